@@ -8,6 +8,7 @@ import typer
 
 from exo_cli.api import BadStateError, EndpointOption, ExitCode, FailedError, Format, Host, OutputOption
 from exo_cli.engine.core.consensus.terms import format_term
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
@@ -36,15 +37,21 @@ def status(
     host = Host.of(ctx)
     reply = _poll_until_healthy(host, wait or 0.0)
     item = reply["item"]
+    requires_health = check or wait is not None
     if host.allows_summary:
         summary = _humanize_status(item) if host.console.on_terminal else item
+        if requires_health and host.console.on_terminal:  # The error lists them.
+            summary["faults"] = []
         table = Table(("", ""), tuple(_summary_rows(summary)), roles={1: Role.MESSAGE})
         host.console.table(table, headers=False, plain=host.format is Format.PLAIN)
     else:
         host.show_item(STATUS, reply)
-    requires_health = check or wait is not None
     if requires_health and item.get("health") != "ok":
         _raise_unhealthy(item)
+    if host.allows_summary:
+        faults = (fault for fault in item.get("faults") or () if "remedy" in fault)
+        for hint in dict.fromkeys(Hint(fault["remedy"], fault.get("advice", "")) for fault in faults):
+            host.console.hint(hint)
 
 
 def _poll_until_healthy(host: Host, timeout_seconds: float) -> rpc.ItemResult[rpc.Status]:
@@ -85,6 +92,10 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
         key_note = ", requires an API key" if "api_key_file" in server else ""
         yield "server", views.format_cell(server["url"]) + key_note
     yield "nodes", _format_state_counts(item.get("nodes"), item.get("node_states"))
+    if absent := item.get("absent_hosts"):
+        yield "absent", ", ".join(absent)
+    if cordoned := item.get("cordoned_hosts"):
+        yield "cordoned", ", ".join(cordoned)
     yield "instances", _format_state_counts(item.get("instances"), item.get("instance_states"))
     for instance in item.get("shortened_contexts") or ():
         yield "context", views.format_placement(instance)

@@ -9,6 +9,7 @@ import json
 import re
 from typing import TYPE_CHECKING, Final
 
+from exo_cli.engine.core.consensus.terms import format_term
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, UNREPORTED, FindingJson
 from exo_cli.engine.core.lib.units import format_bytes, format_count
@@ -33,7 +34,7 @@ LOG_ALIGNMENT = RenamedKind(
         Column("CLUSTER", field_formatter("cluster")),
         Column("FIRST", field_formatter("first_index")),
         Column("LAST", field_formatter("last_index")),
-        Column("TERM", field_formatter("last_term")),
+        Column("TERM", lambda log: format_term(log["last_term"])),
         Column("LAG", lambda log: format_cell(log["lag"]) if log["current"] else "abandoned"),
         Column("DIVERGES AT", field_formatter("divergence_index")),
     ),
@@ -51,7 +52,8 @@ def format_alignment(item: reports.LogComparison) -> Iterator[str]:
         yield f"first difference: record {difference['index']}"
         for record in difference["records"]:
             timestamp = f" at {record['at']}" if record["at"] else ""
-            yield sanitize(f"  {record['path']}: term {record['term']}{timestamp}: {record['type']} {record['text']}")
+            term = format_term(record["term"])
+            yield sanitize(f"  {record['path']}: term {term}{timestamp}: {record['type']} {record['text']}")
     for log in item["logs"]:
         yield from map(sanitize, _format_log_anomalies(log))
 
@@ -65,12 +67,12 @@ def _format_log_anomalies(log: reports.ComparedLog) -> Iterator[str]:
         elif log["current"]:  # The node still uses this log.
             outcome = "are of another term, as during a partition"
         else:
-            outcome = "were discarded"
+            outcome = "were replaced in a merge, which keeps placements and deletions"
         yield f"{log['path']}: records {log['divergence_index']} to {log['last_index']} {outcome}"
     replaced_log = log["adopted_from"] or {}  # The last index and term of the log that a peer's snapshot replaced.
     has_replaced_records = replaced_log.get("index", -1) >= 0
     if has_replaced_records:
-        extent = f"up to record {replaced_log.get('index')} of term {replaced_log.get('term')}"
+        extent = f"up to record {replaced_log.get('index')} of term {format_term(replaced_log.get('term', 0))}"
         yield f"{log['path']}: snapshot installed at record {log['base_index']}, replacing the previous log ({extent})"
     if log["missing"]:
         yield f"{log['path']}: {format_count(log['missing'], 'record')} missing"

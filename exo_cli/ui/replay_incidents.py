@@ -1,19 +1,28 @@
 """Format the incidents and causes that `exo replay` reports."""
 
+import re
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from typing import Final
 
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.replay.reports import Cause, Consequence, Incident
 from exo_cli.ui.console import sanitize
+from exo_cli.ui.table import truncate
 
 MAX_LISTED = 20
 MAX_CONSEQUENCES_LISTED = 5
 MAX_RELATED_LISTED = 3
+_REMEDY_ROWS: Final = ("effect", "advice", "remedy")
 
 
-def format_incident_list(incidents: Sequence[Incident], n_omitted: int = 0, limit: int = MAX_LISTED) -> Iterator[str]:
-    """List up to `limit` incidents under a heading, preferring ongoing and recent ones. Ends with a blank line."""
+def format_incident_list(
+    incidents: Sequence[Incident], n_omitted: int = 0, limit: int = MAX_LISTED, *, brief_columns: int | None = None
+) -> Iterator[str]:
+    """List up to `limit` incidents under a heading, preferring ongoing and recent ones. Ends with a blank line.
+
+    With `brief_columns`, each takes two lines of that width, and the remedies follow the list.
+    """
     if not incidents:
         return
     heading = format_incident_count(incidents, n_omitted)
@@ -23,10 +32,27 @@ def format_incident_list(incidents: Sequence[Incident], n_omitted: int = 0, limi
     yield ""
     # Rank ended incidents below ongoing ones, and older below newer. Show the highest, in their original order.
     ranked_indexes = sorted(range(len(incidents)), key=lambda index: (incidents[index]["status"] == "ongoing", index))
-    shown_indexes = ranked_indexes[-limit:]
-    for index in sorted(shown_indexes):
-        yield from map(sanitize, _format_incident(incidents[index]))
+    shown = [incidents[index] for index in sorted(ranked_indexes[-limit:])]
+    if brief_columns is not None:
+        yield from _format_briefly(shown, brief_columns)
+        return
+    for incident in shown:
+        yield from map(sanitize, _format_incident(incident))
         yield ""
+
+
+def _format_briefly(incidents: Sequence[Incident], columns: int) -> Iterator[str]:
+    for incident in incidents:
+        start = re.sub(r"^\d+-(.+)T(\d+:\d+).*", r"\1 \2", format_start(incident))
+        outcome = format_outcome(incident, "  [{}]")
+        yield truncate(sanitize(f"{start}  {format_title(incident)}"), max(20, columns - len(outcome))) + outcome
+        yield truncate(sanitize(f"  {incident['cause']}"), columns)
+    yield ""
+    for incident in incidents:
+        if incident["remedy"]:
+            yield sanitize(format_title(incident))
+            yield from (sanitize(f"  {label}: {incident[label]}") for label in _REMEDY_ROWS if incident[label])
+            yield ""
 
 
 def format_incident_count(incidents: Sequence[Incident], n_omitted: int = 0) -> str:
@@ -128,7 +154,8 @@ def format_outcome(incident: Incident, template: str = "{}") -> str:
     if incident["pattern"]:  # The fault occurred more than once.
         return template.format("recovered each time")
     if incident["recovery_seconds"] is None:
-        return template.format(f"recovered at record {incident['until_index']}")
+        index = incident["until_index"]
+        return template.format("recovered" if index is None else f"recovered at record {index}")
     return template.format(f"recovered after {format_elapsed(incident['recovery_seconds'])}")
 
 

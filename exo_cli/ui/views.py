@@ -532,7 +532,8 @@ def format_fallback(fallback: rpc.Fallback) -> str:
 def format_fault(fault: rpc.Fault) -> str:
     """Format a health problem. The text of one with a `kind` already names its host."""
     what = format_cell(fault.get("what"))
-    return what if "kind" in fault else f"{format_cell(fault.get('id'))} {what}"
+    subject = fault.get("host", fault["id"]) if fault["id"].startswith("n-") else fault["id"]
+    return what if "kind" in fault else f"{format_cell(subject)} {what}"
 
 
 def format_force_warning(item: rpc.Instance) -> str:

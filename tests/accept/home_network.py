@@ -128,7 +128,7 @@ class Cluster:
         """Check that every machine kept its history, and that its `exo replay` has a new incident like `pattern`."""
         for machine in self.machines:
             assert machine.records()[0] == self._first_records[machine]
-            report = machine.exo("replay").ok().out
+            report = machine.exo("replay", "--verbose").ok().out
             incidents = re.findall(r"^\S+Z  .*(?:\n  .*)*", re.sub(r", \d+ times", "", report), re.MULTILINE)
             # A recurring incident also has the time of its last occurrence.
             recent = [

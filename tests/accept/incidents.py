@@ -65,7 +65,7 @@ def test_wifi_drops_are_one_incident(machines):
     assert (incident["host"], incident["root_cause"], incident["count"]) == ("lap", "partition", 3)
     assert incident["pattern"]["typical_seconds"] > 10
     comparison = desk.exo("replay", "--check", desk.path, lap.path, seconds=TIMEOUT_SECONDS).ok().out
-    assert "were discarded" in comparison
+    assert "were replaced in a merge" in comparison
     assert "same term" not in comparison
 
 

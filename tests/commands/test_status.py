@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from exo_cli.engine.core import state
+from exo_cli.engine.core.consensus import terms
 from tests.support.fake_rpc_server import reply_with
 
 HEALTHY = {
@@ -108,3 +110,14 @@ def test_wait_names_each_problem_once_and_returns_when_healthy(exo, node, monkey
     node(status=lambda *arguments: reply_with({"revision": 7, "item": next(items)})(*arguments))
     outcome = exo("status", "--wait", "1m")
     assert (outcome.code, outcome.err) == (0, "waiting: lap cannot write its event log\n")
+
+
+def test_terms_have_room_for_every_epoch_tag():
+    assert terms.N_EPOCH_TAGS == state.N_EPOCH_TAGS
+
+
+def test_status_names_absent_hosts_and_the_host_of_a_fault(exo, node):
+    fault = {"id": "n-a", "host": "desk", "what": "has no master", "fatal": False}
+    node(status=reply_with({"revision": 7, "item": HEALTHY | {"absent_hosts": ["lap"], "faults": [fault]}}))
+    rows = dict(line.split(maxsplit=1) for line in exo("status").out.splitlines())
+    assert (rows["absent"], rows["fault"]) == ("lap", "desk has no master")

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
+from types import SimpleNamespace
 
 from exo_cli.engine.core import runners
 from exo_cli.engine.core.adoption import AdoptedServer
@@ -188,6 +189,7 @@ class RoutingNode:
     """The members of a node that the router needs to choose a replica."""
 
     secret = None
+    discovery = SimpleNamespace(known_peers=SimpleNamespace(missed_names={}))
 
     @cached_property
     def routing_table(self) -> RoutingTable:

@@ -251,8 +251,8 @@ def test_doctor_shows_remedies(run, color):
 
 @on_each_terminal
 def test_replay_shows_every_word_of_the_piped_report(exo, run):
-    terminal = run("replay", LOG)
-    piped = exo("replay", LOG)
+    terminal = run("replay", LOG, "--verbose")
+    piped = exo("replay", LOG, "--verbose")
     assert terminal.wait_for_exit() == piped.code
     assert "".join(terminal.text.split()) == "".join(piped.out.split())
     assert "1 request interrupted; host-b has not rejoined" in terminal.prose

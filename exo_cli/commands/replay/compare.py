@@ -3,13 +3,13 @@
 from dataclasses import replace
 
 from exo_cli.commands.replay.options import ReplayArgs
-from exo_cli.commands.replay.report import fill_in_log_path, print_history
+from exo_cli.commands.replay.report import fill_in_log_path, print_history, print_incidents
 from exo_cli.engine.core.replay.reports import LogComparison
 from exo_cli.engine.replay.compare import compare_logs, explain_across_logs
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.source import SkipPolicy
 from exo_cli.ui import replay as ui_replay
-from exo_cli.ui import replay_incidents, views
+from exo_cli.ui import views
 from exo_cli.ui.console import sanitize
 
 
@@ -42,8 +42,8 @@ def _print_comparison(args: ReplayArgs, item: LogComparison) -> None:
     node_column = table.headers.index("NODE")
     console.table(replace(table, value_labels={**table.value_labels, node_column: host_labels}))
     console.data("")
+    print_incidents(args, item)
     args.print_lines(
-        replay_incidents.format_incident_list(item["incidents"], item["incidents_omitted"]),
         ui_replay.format_alignment(item),
         ui_replay.format_findings(names.substitute_prose(item["findings"]), args.paths, item["authoritative_log"]),
     )

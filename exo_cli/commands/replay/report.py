@@ -1,14 +1,16 @@
 """The default mode of `exo replay`: incidents, the summary and queries."""
 
 import shlex
+import sys
 from typing import Final
 
 from exo_cli.api import Host
 from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.lib.json_values import get_json_path
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases
-from exo_cli.engine.core.replay.reports import EventRow, History, Incident, Replay, Result, TornTail
+from exo_cli.engine.core.replay.reports import Diagnosis, EventRow, History, Incident, Replay, Result, TornTail
 from exo_cli.engine.replay import replay
 from exo_cli.engine.replay.incident_report import REPLAY_COMMAND
 from exo_cli.engine.replay.names import Names
@@ -86,7 +88,7 @@ def fill_in_log_path(args: ReplayArgs, incidents: list[Incident], path: str) -> 
     if args.skip_unknown:
         words.append("--skip-unknown")
     for incident in incidents:
-        incident["next"] = shlex.join(words) + incident["next"].removeprefix(REPLAY_COMMAND)
+        incident["next"] = incident["next"].replace(f"{REPLAY_COMMAND} ", f"{shlex.join(words)} ", 1)
 
 
 def warn_of_torn_tail(host: Host, torn_tail: TornTail | None) -> None:
@@ -114,6 +116,14 @@ def print_history(args: ReplayArgs, history: History) -> None:
     if incidents:
         incidents = ["", *incidents[:-1]]  # Move the final blank line to the front.
     args.print_lines(ui_replay.format_event_trace(history), incidents)
+
+
+def print_incidents(args: ReplayArgs, item: Diagnosis) -> None:
+    """List the incidents briefly, or with --verbose in full."""
+    console = args.host.console
+    columns = None if console.verbose else console.columns or sys.maxsize
+    omitted = item["incidents_omitted"]
+    args.print_lines(replay_incidents.format_incident_list(item["incidents"], omitted, brief_columns=columns))
 
 
 def _print_causes(args: ReplayArgs, item: Replay, names: Names) -> None:
@@ -154,6 +164,10 @@ def _print_text_report(args: ReplayArgs, item: Replay) -> None:
         return
     if has_query_output and item.get("statistics") is None:  # The statistics' tables already end with a blank line.
         console.data("")
-    args.print_lines(replay_incidents.format_incident_list(item["incidents"], item["incidents_omitted"]))
-    console.table(ui_replay.build_replay_summary(item, checked=args.check), headers=False)
+    print_incidents(args, item)
+    if console.verbose or args.check or "upstream_differences" in item:
+        console.table(ui_replay.build_replay_summary(item, checked=args.check), headers=False)
+    else:
+        summary = ("" if item["incidents"] else "no incidents in ") + format_count(item["events"], "record")
+        console.prose(f"{summary}; --verbose shows details, --check finds stale state")
     args.print_lines(ui_replay.format_findings(item["findings"], logs), ui_replay.format_suggestions(item, logs))

@@ -39,7 +39,16 @@ NODE_LOST = Diagnostic(
     "{host} is not responding",
     Hint(
         "exo node restart",
-        "restart the node on {host}; if it runs, try exo doctor network; if it is gone for good, exo cluster rotate",
+        "restart the node on {host}; if it runs, try exo doctor network; "
+        "if it is gone for good and all others are up, exo cluster rotate",
+    ),
+)
+DATA_MISSING = Diagnostic(
+    "the cluster data of {host} is missing",
+    Hint(
+        "exo cluster invite",
+        "if its disk is not just unmounted, get a code on another member, then run exo cluster leave and "
+        "exo cluster join on {host}; without other members, leave and run exo node start",
     ),
 )
 NO_QUORUM = Diagnostic(
@@ -61,3 +70,5 @@ PORT_BLOCKED = Diagnostic(
     "{peer} cannot connect to ring port {port} of {host} ({link}): a firewall on {host} probably blocks TCP {ports}",
     Hint("exo cluster topology --measure", "open TCP {ports} in the firewall of {host}"),
 )
+SOURCE_LOST = "its source {host} is not responding"
+"""The start of the error of a download that a peer was supplying."""

@@ -12,7 +12,7 @@ from typing import Final
 
 from pydantic import Field
 
-from exo_cli.engine.core.diagnostics import LINK_SEVERED, Diagnostic
+from exo_cli.engine.core.diagnostics import DATA_MISSING, LINK_SEVERED, Diagnostic
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance
@@ -35,6 +35,7 @@ class ConditionKind(StrEnum):
     DISK_SLOW = "disk_slow"
     PACKAGE_CHANGED = "package_changed"
     VERSION_MISMATCH = "version_mismatch"
+    LOCKED_OUT = "locked_out"
     # A link from `peer_id` to `node_id`
     LINK_REFUSED = "link_refused"
     LINK_MTU = "link_mtu"
@@ -55,6 +56,7 @@ class Condition(FrozenModel):
     Attributes:
         peer_id: The node at the other end of an impaired link.
         subject: What is affected, if a node can have several conditions of this kind: a runner ID or an address.
+            For an unwritable log, it is set only if the directory is gone.
         detail: The evidence, such as an error message or a measurement. It may change while the condition lasts.
         host: The name of `node_id`, which may no longer be in the state. `peer_host` is that of `peer_id`.
         is_mutual: No connection passes in either direction, so a refused link is unlikely to be one host's firewall.
@@ -153,6 +155,17 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
             ),
         ),
     ),
+    ConditionKind.LOCKED_OUT: ConditionType(
+        Impact.NONE,
+        Diagnostic(
+            "{host} is locked out: {peer} has another cluster secret, as after exo cluster rotate",
+            Hint(
+                "exo cluster invite",
+                "get a code on {peer}, then run exo cluster leave and exo cluster join on {host}; "
+                "but if {peer} has moved to another cluster, exo cluster rotate on {host} forgets it",
+            ),
+        ),
+    ),
     ConditionKind.LINK_REFUSED: ConditionType(
         Impact.AVOID,
         Diagnostic(
@@ -230,6 +243,8 @@ def diagnose_condition(condition: Condition) -> Diagnostic:
     host = condition.host or condition.node_id
     peer = condition.peer_host or condition.peer_id
     template = LINK_SEVERED if condition.is_mutual else CONDITION_TYPES[condition.kind].template
+    if condition.kind is ConditionKind.LOG_UNWRITABLE and condition.subject:
+        template = DATA_MISSING
     diagnostic = template.fill(host=host, node=condition.node_id, peer=peer, subject=condition.subject)
     return diagnostic.add_evidence(condition.detail)
 

@@ -56,6 +56,7 @@ class DiskLog:
         self.directory = directory
         self.limits = limits or LogLimits()
         self.warnings: list[str] = []
+        self.was_closed = False  # whether it ended with a closing line when it was opened
         self._sync = sync
         self._segments: list[Segment] = []
         self._writer: SegmentWriter | None = None
@@ -293,6 +294,7 @@ class DiskLog:
 
     def _index_entry(self, entry: ScannedLine, segment: Segment, *, is_first: bool) -> None:
         """Advance the log's position past a scanned line. Raises BadDataError if the line is out of order."""
+        self.was_closed = isinstance(entry.line, SegmentFooter)
         match entry.line:
             case SegmentHeader(base_index=index) as header:
                 if not is_first or index + 1 != segment.first_index:

@@ -21,6 +21,7 @@ _FLUSH_SECONDS = 1.0
 _FLUSH_BYTES = 64 << 10
 _COUNTS_INTERVAL_SECONDS = 60.0
 _MAX_COUNTERS = 256
+MISSING_VOTERS_ENTRY = "missing voters"
 LINK_CONDITIONS_ENTRY = "link conditions"
 """The kind of the entry that lists the link conditions that a node observes, whenever they change."""
 

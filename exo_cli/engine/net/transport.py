@@ -218,13 +218,14 @@ class PeerConnection:
 
     async def _diagnose_connect_failure(self) -> str:
         """Return why no connection was made: a different secret, a missing one, or an unreachable peer."""
-        if self._socket.rejection_counts[WRONG_SECRET]:
-            return SECRET_MISMATCH
-        if self._secret is None:
+        if self._secret is None or self._socket.rejection_counts[WRONG_SECRET]:
             host, port = split_address(self._address)
             probe = functools.partial(peer_requires_tls, host, port + self._port_offset, _TLS_PROBE_SECONDS)
             with contextlib.suppress(OSError):
-                if await trio.to_thread.run_sync(probe, abandon_on_cancel=True):
+                has_secret = await trio.to_thread.run_sync(probe, abandon_on_cancel=True)
+                if self._secret is not None:
+                    return f"{SECRET_MISMATCH}: the peer has none" if has_secret is False else SECRET_MISMATCH
+                if has_secret:
                     return "peer requires a cluster secret, but this node has none"
         return "peer unreachable"
 

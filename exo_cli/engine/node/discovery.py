@@ -223,14 +223,14 @@ class KnownPeerTracker:
     def __init__(self, paths: Paths, event_loop: EventLoop) -> None:
         self._file = peers_file(paths)
         self._event_loop = event_loop
-        self._peers = KnownPeers()
+        self.peers = KnownPeers()
         self._scanned_index = event_loop.replica.state.index
 
     async def run(self) -> None:
         """Pass the saved addresses to the replica, then save the known peers whenever they change."""
         try:
             on_disk = read_peers(self._file)
-            self._peers = on_disk
+            self.peers = on_disk
         except BadDataError as error:
             _LOG.warning("%s; recreating the file", error)
             on_disk = KnownPeers()
@@ -242,7 +242,7 @@ class KnownPeerTracker:
         last_error = ""
         while True:
             await self._refresh()
-            peers = self._peers  # Other tasks may replace the attribute during the write.
+            peers = self.peers  # Other tasks may replace the attribute during the write.
             if peers != on_disk:
                 try:
                     await trio.to_thread.run_sync(partial(write_peers, self._file, peers))
@@ -263,39 +263,39 @@ class KnownPeerTracker:
     @property
     def addresses(self) -> tuple[str, ...]:
         """The addresses of all known peers, including lost ones."""
-        return tuple(self._peers.addresses.values())
+        return tuple(self.peers.addresses.values())
 
     @property
     def lost_names(self) -> dict[str, str]:
         """Like `lost_peers`, but may include peers that left permanently in the last few seconds."""
-        return {node_id: self._peers.names.get(node_id, node_id) for node_id in self._lost_ids()}
+        return {node_id: self.peers.names.get(node_id, node_id) for node_id in self._lost_ids()}
 
     @property
     def missed_names(self) -> dict[str, str]:
         """Like `lost_names`, but without clients, which may come and go."""
-        return {node_id: name for node_id, name in self.lost_names.items() if node_id not in self._peers.clients}
+        return {node_id: name for node_id, name in self.lost_names.items() if node_id not in self.peers.clients}
 
     async def retired_addresses(self) -> tuple[str, ...]:
         """Return the last addresses of the nodes that left for good, and those that members have given up."""
         await self._refresh()
-        return self._peers.retired
+        return self.peers.retired
 
     def forget_lost(self) -> None:
         """Remove the lost peers, which cannot rejoin after a secret rotation."""
-        self._peers = exclude_peers(self._peers, self._lost_ids())
+        self.peers = exclude_peers(self.peers, self._lost_ids())
 
     def _lost_ids(self) -> set[str]:
-        return self._peers.addresses.keys() - self._event_loop.replica.state.nodes.keys()
+        return self.peers.addresses.keys() - self._event_loop.replica.state.nodes.keys()
 
     async def _refresh(self) -> None:
         """Merge the current members into the known peers, and retire those that the log shows to have left."""
-        self._peers = merge_known_peers(self._event_loop.replica, self._peers)
+        self.peers = merge_known_peers(self._event_loop.replica, self.peers)
         scan_start = self._scanned_index
         self._scanned_index = self._event_loop.replica.state.index
         if not self._lost_ids():  # Every known peer is still a member, so the log need not be read.
             return
         try:
-            self._peers = exclude_peers(self._peers, await self._departed_since(scan_start))
+            self.peers = exclude_peers(self.peers, await self._departed_since(scan_start))
         except BadDataError:  # The log monitor reports the failed disk. Scan these records again next time.
             self._scanned_index = min(scan_start, self._scanned_index)  # A concurrent call may have rewound further.
 

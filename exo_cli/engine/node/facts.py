@@ -48,6 +48,7 @@ class FactsProbe:
         self._paths = paths
         self._secret = secret
         self._stopping = stopping
+        self.had_clean_stop = False
         self.speed_probe = SpeedProbe(paths, options.cpu_dtype, self._llama_server)
 
     @property
@@ -70,6 +71,7 @@ class FactsProbe:
         )
         facts = await trio.to_thread.run_sync(probe_hardware)
         updates: dict[str, object] = {"endpoints": await self.list_endpoints(address)}
+        updates["had_clean_stop"] = self.had_clean_stop
         with suppress(OSError):
             locations = model_locations(self._paths.models, os.environ)
             updates["free_disk_bytes"] = await trio.to_thread.run_sync(free_download_bytes, locations)

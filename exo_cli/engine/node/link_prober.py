@@ -119,8 +119,9 @@ class LinkProber:
         self._report_conditions(health.list_conditions(now))
 
     def _report_conditions(self, conditions: list[Condition]) -> None:
-        """Post the link conditions, and journal any change, which is the only record if the master is unreachable."""
+        """Post the link conditions, and journal any change on the board: without a master, that is the only record."""
         self._board.report("links", *conditions)
+        conditions = list(self._board.conditions)
         keys = {condition.key for condition in conditions}
         if keys != self._journaled_condition_keys:
             self._journaled_condition_keys = keys

@@ -68,5 +68,6 @@ class LogMonitor:
     def _report(self, problem: str) -> None:
         self._problem = problem
         detail = f"{problem} ({self._directory})"
-        conditions = [self._board.build(ConditionKind.LOG_UNWRITABLE, detail)] if problem else []
+        subject = "deleted" if problem == os.strerror(errno.ENOENT) else ""
+        conditions = [self._board.build(ConditionKind.LOG_UNWRITABLE, detail, subject=subject)] if problem else []
         self._board.report(_MONITOR, *conditions)

@@ -14,7 +14,8 @@ from typing import NamedTuple
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import BadDataError, ExoError
+from exo_cli.engine.core.diagnostics import SOURCE_LOST
+from exo_cli.engine.core.errors import BadDataError, ExoError, UnavailableError
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
@@ -81,6 +82,7 @@ class SharingStore(ModelStore):
         self._request_peer = request_peer
         self._state = state
         self._coordinators = dict[ModelKey, DownloadCoordinator]()
+        self._last_sources = dict[ModelKey, tuple[str, str]]()  # node ID and name, until the download completes
         self._server = ModelServer(self, node_id, state, self._coordinators)
 
     async def handle_request(self, source: str, body: ModelRequest) -> Message:
@@ -228,12 +230,21 @@ class SharingStore(ModelStore):
                     request_peer=self._request_peer,
                     addresses=self._peer_addresses,
                     on_progress=on_progress,
+                    on_source=lambda node_id: self._last_sources.update({key: (node_id, self._node_name(node_id))}),
                 ).run()
                 # Peers see this status. "fetching" means downloading from the hub, and "nothing" means not downloading.
                 coordinator.status = "nothing" if is_offline else "fetching"
-            return await super().fetch(card, on_progress, layers)
+            path = await super().fetch(card, on_progress, layers)
+        except UnavailableError as error:
+            source_id, host = self._last_sources.get(key, ("", ""))
+            if source_id and source_id not in await self._query_inventories(self._peer_addresses(), *key):
+                error.message = f"{SOURCE_LOST.format(host=host)}: {error.message}"
+                error.details["permanent"] = False
+            raise
         finally:
             del self._coordinators[key]
+        self._last_sources.pop(key, None)
+        return path
 
     async def _find_fault(self, card: ModelCard) -> FileFault | None:
         """Return what is wrong with a local model's files, or None. A missing file counts only on its origin."""

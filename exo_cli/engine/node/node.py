@@ -49,6 +49,7 @@ from exo_cli.engine.node.bootstrap import (
     share_malloc_arena,
 )
 from exo_cli.engine.node.conditions import ConditionBoard, run_monitor
+from exo_cli.engine.node.contact_monitor import watch_contact
 from exo_cli.engine.node.discovery import Discovery
 from exo_cli.engine.node.dispatcher import RequestDispatcher
 from exo_cli.engine.node.downloads import DownloadManager
@@ -175,6 +176,7 @@ class Node:
         log_dir = None if self.options.solo else self.paths.log
         log, state = open_log(log_dir, self.node_id, fsync=self.options.fsync)
         stack.callback(self._close_log, log)
+        self._facts_probe.had_clean_stop = isinstance(log, DiskLog) and log.was_closed
         journal = Journal(self.paths.journal)
         stack.callback(journal.close)
         self.transport = await open_transport(self.options, self.secret)
@@ -191,7 +193,7 @@ class Node:
                 await self.transport.aclose()
 
     def _close_log(self, log: DiskLog | MemoryLog) -> None:
-        log.close(build_log_footer(self.replica.state, log) if hasattr(self, "replica") else None)
+        log.close(build_log_footer(self.replica.state, log) if self._stop.requested.is_set() else None)
 
     async def _serve(self, log: DiskLog | MemoryLog, journal: Journal, recorder: Recorder | None) -> None:
         """Start the event loop and all services, and shut them down once a stop is requested."""
@@ -292,6 +294,7 @@ class Node:
         board = self.condition_board
         for monitor in (
             ProcessMonitor(self.replica, board, read_home_id(self.paths), lambda: self.runner_pids).run,
+            partial(watch_contact, self.event_loop, self.discovery.known_peers, board),
             partial(watch_package, self._package, board),
             partial(watch_peer_versions, board, lambda: self.refused_protocols, self._list_member_names),
         ):

@@ -89,6 +89,7 @@ class PeerDownloader:
     request_peer: RequestPeer
     addresses: Callable[[], Mapping[str, str]]
     on_progress: Callable[[int, int], None]
+    on_source: Callable[[str], None] = lambda _node_id: None
     _full_manifest: Manifest | None = None
     _needed_manifest: Manifest | None = None
     _transfer: TransferSink | None = None
@@ -254,6 +255,7 @@ class PeerDownloader:
             _LOG.info("downloading available files of %s from peers", self.card.model_id)
         for file, (node_id, offered_bytes) in self._select_sources(self._transfer.offsets).items():
             address = addresses[node_id]
+            self.on_source(node_id)
             is_valid = await self._download_file(self._transfer, self._needed_manifest, file, address, offered_bytes)
             if not is_valid:
                 _LOG.warning("node %s did not supply a valid %s of %s", node_id, file, self.card.model_id)

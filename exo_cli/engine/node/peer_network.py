@@ -22,7 +22,7 @@ from exo_cli.engine.core.protocol.messages import (
     decode_peer_envelope,
     encode_envelope,
 )
-from exo_cli.engine.net.contract import TopicMessage, Transport
+from exo_cli.engine.net.contract import SECRET_MISMATCH, TopicMessage, Transport
 
 _LINK_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, InvalidMessageError)
 _RESELECT_SECONDS = 0.1
@@ -41,6 +41,7 @@ class PeerNetwork:
         self._sequence = count()
         self.refusals: dict[str, ReportRefusal] = {}
         self._refusal_times: dict[str, float] = {}
+        self.secret_rejected_since: dict[str, float] = {}  # by address
 
     @property
     def refused_protocols(self) -> dict[str, int]:
@@ -110,7 +111,16 @@ class PeerNetwork:
         `seconds` is the timeout. If `data` is true, use the peer's data socket instead of its control socket.
         """
         payload = encode_envelope(self._replica.build_envelope(message))
-        response = self._decode(await self._transport.request(address, payload, timeout_seconds=seconds, data=data))
+        try:
+            reply = await self._transport.request(address, payload, timeout_seconds=seconds, data=data)
+        except trio.BrokenResourceError as error:
+            if str(error) == SECRET_MISMATCH:
+                self.secret_rejected_since.setdefault(address, trio.current_time())
+            else:
+                self.secret_rejected_since.pop(address, None)
+            raise
+        self.secret_rejected_since.pop(address, None)
+        response = self._decode(reply)
         self.learn(response)  # If the response is a handshake, remember the peer addresses that it lists.
         return response
 

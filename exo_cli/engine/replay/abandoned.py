@@ -1,15 +1,18 @@
-"""Find the logs under `abandoned/`, which hold the records that a node dropped to follow another master."""
+"""Read the logs under `abandoned/`, which hold the records that a node dropped to follow another master."""
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
-from exo_cli.engine.core.errors import NotFoundError
+from exo_cli.engine.core.errors import BadDataError, NotFoundError
+from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.log.reader import list_segments
-from exo_cli.engine.replay.source import LogSource, is_pipe, read_last_index
+from exo_cli.engine.replay.source import LogSource, SkipPolicy, fold_source, is_pipe, read_last_index
 from exo_cli.engine.system.filesystem.files import quote_path
 
 MAX_SUGGESTED_LOGS = 3
+MAX_REPLAYED_LOGS = 10
 
 
 def list_abandoned_logs(source: LogSource) -> list[Path]:
@@ -18,6 +21,19 @@ def list_abandoned_logs(source: LogSource) -> list[Path]:
     if abandoned_dir is None or not abandoned_dir.is_dir():
         return []
     return sorted(path for path in abandoned_dir.iterdir() if path.is_dir() and list_segments(path))
+
+
+def replay_abandoned_logs(path: str) -> Iterator[tuple[Path, LogFold]]:
+    """Replay what is readable of the latest abandoned logs of the log at `path`."""
+    if is_pipe(path) or not Path(path).is_dir():
+        return
+    with LogSource(path) as source:
+        logs = list_abandoned_logs(source)
+    for log in logs[-MAX_REPLAYED_LOGS:]:
+        fold = LogFold()
+        with suppress(BadDataError), LogSource(str(log)) as source:
+            fold_source(fold, source, SkipPolicy(skip_bad=True, skip_unknown=True))
+        yield log, fold
 
 
 def make_lookup_error(message: str, path: str, *hint_options: str, query: Sequence[str] = ()) -> NotFoundError:

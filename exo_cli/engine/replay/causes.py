@@ -7,7 +7,7 @@ A fold is a replayed log. `fold.incidents` is its incident tracker, which also r
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
-from exo_cli.engine.core.desired_state import describe_pending, placement_instances
+from exo_cli.engine.core.desired_state import placement_instances
 from exo_cli.engine.core.events import DeleteReason, DownloadKind
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
@@ -21,6 +21,7 @@ from exo_cli.engine.core.scheduler.explain import explain_matching_runners
 from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.replay.incident_report import incident_mentions
 from exo_cli.engine.replay.names import Names
+from exo_cli.engine.replay.remedies import diagnose_placement
 from exo_cli.engine.store.catalogue import shorten_model_name
 
 MAX_DELETED_LISTED = 3
@@ -139,7 +140,7 @@ def _explain_deleted(
     """Return a deleted instance's status and cause: "pending" while its model awaits rescheduling, else "deleted"."""
     pending = fold.state.pending_placements.get(info.placement_id)
     if pending is not None and pending.instance.instance_id == instance_id:
-        return "pending", describe_pending(fold.state, pending)
+        return "pending", diagnose_placement(fold, pending).cause
     cause = _describe_deletion(instance_id, info, incidents)
     if replacements := placement_instances(fold.state, info.placement_id):
         cause += f"; replaced by {replacements[0].instance_id} on {', '.join(replacements[0].node_ids)}"

@@ -55,7 +55,8 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
         raise UsageError("cannot compare a pipe: each log must be read twice", "exo replay --help")
     diff, unlogged_failures = _diff_logs(paths, skip_policy)
     authoritative = diff.authoritative_log
-    result = replay(authoritative.path, check=check, **skip_policy._asdict())
+    query = ReplayQuery(peer_logs=tuple(path for path in paths if path != authoritative.path))
+    result = replay(authoritative.path, check=check, query=query, **skip_policy._asdict())
     replayed = result["item"]
     final_state = load(replayed["state"])
     journal_findings = [finding.to_dict() for finding in unlogged_failures.iter_findings(final_state)]

@@ -8,14 +8,13 @@ diagnostic file. A fold is a replayed log; `fold.is_done` means that it stopped 
 
 import shlex
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from copy import deepcopy
 from datetime import UTC, datetime
+from itertools import chain
 from typing import Literal, NamedTuple
 
-from exo_cli.engine.core.desired_state import describe_pending_reason
-from exo_cli.engine.core.health import Condition
-from exo_cli.engine.core.hints import split_hint
+from exo_cli.engine.core.hints import quote, split_hint
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay import reports
@@ -25,16 +24,16 @@ from exo_cli.engine.core.replay.incidents import (
     MAX_REQUESTS,
     RUNNER_KINDS,
     Incident,
-    IncidentTracker,
     Outage,
     Position,
 )
 from exo_cli.engine.core.replay.recurrence import Pattern, measure_pattern, merge_recurrences
 from exo_cli.engine.core.replay.root_cause import group_by_root_cause
-from exo_cli.engine.core.replay.signals import Signal, summarize_error
-from exo_cli.engine.replay.journal import read_journal_entries, read_link_conditions
+from exo_cli.engine.core.replay.signals import summarize_error
+from exo_cli.engine.replay.abandoned import replay_abandoned_logs
+from exo_cli.engine.replay.journal import iter_unlogged_signals, read_journal_entries
 from exo_cli.engine.replay.names import Names
-from exo_cli.engine.replay.remedies import choose_remedy, has_given_up
+from exo_cli.engine.replay.remedies import choose_remedy, diagnose_placement, has_given_up
 from exo_cli.engine.store.catalogue import shorten_model_name
 
 CRASH_LOOP_FAILURES = 3
@@ -69,45 +68,46 @@ class Period(NamedTuple):
 WHOLE_LOG = Period()
 
 
-def describe_incidents(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> list[reports.Incident]:
-    """Return the incidents of a replayed log, and the rejected placements in its journal, oldest first."""
+def describe_incidents(
+    fold: LogFold, path: str, period: Period = WHOLE_LOG, peer_logs: Sequence[str] = ()
+) -> list[reports.Incident]:
+    """Return the incidents of a replayed log, of its journal and of abandoned records, oldest first."""
     names = Names.of_fold(fold)
-    tracker = _add_unlogged_conditions(fold, path)
+    tracker = fold.incidents
+    if not fold.is_done and fold.last_at and (signals := list(iter_unlogged_signals(path, fold.last_at))):
+        tracker = deepcopy(tracker)
+        for signal, at in signals:
+            tracker.observe(signal, fold.state.index, at)
     incidents = group_by_root_cause(tracker.incidents, tracker.deleted_instances | tracker.instances)
     # A recurring fault is counted and dated within the period.
     incidents = merge_recurrences(filter(period.overlaps, incidents))
     items = [_describe_incident(incident, fold, names) for incident in incidents]
-    # A rejection has no record index, so insert it before the first item with a later time.
-    for rejection in _describe_rejections(fold, path, names, period):
-        rejected_at = rejection["at"] or ""
-        later_positions = (position for position, item in enumerate(items) if (item["at"] or "") > rejected_at)
-        items.insert(next(later_positions, len(items)), rejection)
+    # The others have no index in this log, so each goes before the first item with a later time.
+    others = [*_describe_rejections(fold, path, names, period), *_describe_abandoned(fold, (path, *peer_logs), period)]
+    for other in others:
+        later_positions = (position for position, item in enumerate(items) if (item["at"] or "") > (other["at"] or ""))
+        items.insert(next(later_positions, len(items)), {**other, "since_index": None, "until_index": None})
     return items
 
 
-def _add_unlogged_conditions(fold: LogFold, path: str) -> IncidentTracker:
-    """Return the fold's incident tracker, or a copy with the link conditions that began after the log's last record.
-
-    The log at `path` lacks those conditions, but they may explain its last faults. They are read from the journal, the
-    diagnostic file that the log's node also keeps.
-    """
-    stopped_before_log_end = fold.is_done
-    if stopped_before_log_end:
-        return fold.incidents
-    logged_keys = {condition.key for condition in fold.state.conditions}
-    later_conditions = list[Condition]()
-    for condition in read_link_conditions(path):
-        if condition.since is None or fold.last_at is None:
-            continue  # Without both times, their order is unknown.
-        if condition.key not in logged_keys and condition.since.timestamp() > fold.last_at.timestamp():
-            later_conditions.append(condition)
-    if not later_conditions:
-        return fold.incidents
-    tracker = deepcopy(fold.incidents)
-    for condition in later_conditions:
-        signal = Signal("condition_raised", condition.node_id, conditions=(condition.model_dump_json(),))
-        tracker.observe(signal, fold.state.index, condition.since)
-    return tracker
+def _describe_abandoned(fold: LogFold, paths: Sequence[str], period: Period) -> Iterator[reports.Incident]:
+    """Yield the incidents that only the losing side of a merge has logged."""
+    known_times = {None, *(at for fault in fold.incidents.incidents for at in (fault.start.at, fault.detected.at))}
+    for log, side in chain.from_iterable(map(replay_abandoned_logs, paths)):
+        if side.state.cluster_id != fold.state.cluster_id:
+            continue
+        tracker = side.incidents
+        faults = [fault for fault in tracker.incidents if fault.detected.at not in known_times]
+        known_times.update(fault.detected.at for fault in faults)
+        for incident in merge_recurrences(group_by_root_cause(faults, tracker.deleted_instances | tracker.instances)):
+            if incident.kind == "master_changed" or incident.cleared is None:
+                continue  # This is the partition itself, or outlasted it, so the winning side has logged it too.
+            item = _describe_incident(incident, side, Names.of_fold(side))
+            item["next"] = item["next"].replace(REPLAY_COMMAND, f"exo replay {quote(log)}", 1)
+            if item["status"] == "ongoing":
+                item.update({"status": "ended", "effect": f"when the logs merged: {item['effect']}"})
+            if _is_in_period(item["at"] or "", period, fold):
+                yield {**item, "remedy": None, "advice": None}
 
 
 def incident_mentions(incident: reports.Incident, entity_id: str) -> bool:
@@ -185,11 +185,9 @@ def _list_affected_ids(incident: Incident) -> tuple[list[str], list[str]]:
     for outage in incident.outages:
         model_ids.append(outage.model_id)
         instance_ids += outage.instance_ids
-    exposed_models_by_instance: dict[str, str] = {}
     for fault in incident.faults:
-        exposed_models_by_instance.update(fault.exposed)
-    model_ids += exposed_models_by_instance.values()
-    instance_ids += exposed_models_by_instance.keys()
+        model_ids += fault.exposed.values()
+        instance_ids += fault.exposed.keys()
     return list(dict.fromkeys(filter(None, model_ids))), list(dict.fromkeys(instance_ids))
 
 
@@ -256,12 +254,8 @@ def _iter_effects(incident: Incident, fold: LogFold) -> Iterator[str]:
 
 def _list_impaired_models(incident: Incident) -> list[str]:
     """Return the models that were exposed to a condition but stayed up."""
-    down_model_ids = {outage.model_id for outage in incident.outages}
-    exposed_model_ids: list[str] = []
-    for fault in incident.faults:
-        if fault.condition:
-            exposed_model_ids += fault.exposed.values()
-    return [model_id for model_id in dict.fromkeys(exposed_model_ids) if model_id not in down_model_ids]
+    exposed_ids = {model_id for fault in incident.faults if fault.condition for model_id in fault.exposed.values()}
+    return sorted(exposed_ids - {outage.model_id for outage in incident.outages})
 
 
 def _describe_interruptions(incident: Incident) -> str:
@@ -292,7 +286,9 @@ def _describe_absences(incident: Incident) -> Iterator[str]:
         elif absence_counts[node_id] > 1:
             yield f"{node_id} rejoined each time"
         else:
-            yield f"{node_id} rejoined {_format_delay(incident.start, fault.cleared)}"
+            seconds = _measure_seconds(incident.start, fault.cleared)
+            when = f"at record {fault.cleared.index}" if seconds is None else f"after {format_elapsed(seconds)}"
+            yield f"{node_id} rejoined {when}"
     other_absent_ids = [node_id for node_id in incident.awaited_ids if node_id not in last_absence_by_node]
     if other_absent_nodes := ", ".join(other_absent_ids):
         yield f"whether it has ended is unknown while {other_absent_nodes} is away"
@@ -305,17 +301,14 @@ def _measure_seconds(start: Position, end: Position | None) -> float | None:
     return end.seconds_since(start)
 
 
-def _format_delay(start: Position, end: Position) -> str:
-    seconds = _measure_seconds(start, end)
-    return f"at record {end.index}" if seconds is None else f"after {format_elapsed(seconds)}"
-
-
 def _describe_outage(outage: Outage, fold: LogFold) -> str:
     """Say in one clause what happened to an outage's model, and how the outage ended or why it continues."""
     model = outage.model_id
     nodes = ", ".join(outage.node_ids)
     is_replaced = len(outage.instance_ids) > 1
     down_state = f"pending ({outage.blocker})" if outage.blocker else "down"
+    if outage.serving_ids:
+        return f"{model} kept serving on {', '.join(outage.serving_ids)}, but its move was held up"
     match outage.status:
         case "recovered" if outage.is_resumed:
             return f"{model} was paused until its nodes were back"
@@ -328,7 +321,7 @@ def _describe_outage(outage: Outage, fold: LogFold) -> str:
         case "deleted":
             return f"{model} was {down_state} until it was deleted"
         case "pending" if pending := fold.state.pending_placements.get(outage.placement_id):
-            return f"{model} is pending ({describe_pending_reason(pending.reason, pending.missing_bytes)})"
+            return f"{model} is pending ({diagnose_placement(fold, pending).cause})"
         case "unplaced":
             return f"{model} was deleted and not placed again"
         case "down" if has_given_up(outage, fold):
@@ -341,41 +334,22 @@ def _describe_outage(outage: Outage, fold: LogFold) -> str:
 
 def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]:
     """Return the `exo replay` options that best explain an incident. They need no running cluster."""
-    if (instance_id := _find_down_instance(incident, fold)) is not None:
-        stopped_before_log_end = fold.is_done  # If so, the suggested replay must stop at the same record.
-        at_option = ["--at", str(fold.state.index)] if stopped_before_log_end else []
-        return ["--why", instance_id, *at_option]
-    from_option = ["--from", str(max(0, incident.start.index - _RECORDS_BEFORE))]
-    if not (_has_node_at_fault(incident) and _is_start_in_log(incident, fold)):  # Show the nearby records instead.
-        return ["--events", *from_option, "--to", str(incident.start.index + _RECORDS_AFTER)]
+    known_ids = fold.incidents.instances.keys() | fold.incidents.deleted_instances.keys()
+    for outage in incident.outages:
+        if outage.end is None and outage.latest_instance_id in known_ids:
+            at_option = ["--at", str(fold.state.index)] if fold.is_done else []
+            return ["--why", outage.latest_instance_id, *at_option]
+    start = incident.start
+    from_option = ["--from", str(max(0, start.index - _RECORDS_BEFORE))]
+    is_from_snapshot = (fold.timed and start.at is None) or start.index < (fold.first_index or 0)
+    if is_from_snapshot or not incident.node_id or incident.kind in {"master_changed", "request_migrated"}:
+        return ["--events", *from_option, "--to", str(start.index + _RECORDS_AFTER)]
     subject = incident.runner_id if incident.kind in RUNNER_KINDS else names.select_host_argument(incident.node_id)
     return ["--explain", subject, *from_option]
 
 
-def _find_down_instance(incident: Incident, fold: LogFold) -> str | None:
-    """Return the ID of an instance that is still down, if any. Skip instances that the tracker no longer remembers."""
-    tracker = fold.incidents
-    for outage in incident.outages:
-        instance_id = outage.latest_instance_id
-        if outage.end is None and (instance_id in tracker.instances or instance_id in tracker.deleted_instances):
-            return instance_id
-    return None
-
-
-def _has_node_at_fault(incident: Incident) -> bool:
-    return bool(incident.node_id) and incident.kind not in {"master_changed", "request_migrated"}
-
-
-def _is_start_in_log(incident: Incident, fold: LogFold) -> bool:
-    """Return whether the replayed log (`fold`) contains the record at which an incident began."""
-    records_have_timestamps = fold.timed
-    if records_have_timestamps and incident.start.at is None:
-        return False  # An incident without a start time was found in a state snapshot, not in a record.
-    return incident.start.index >= (fold.first_index or 0)
-
-
 def _is_in_period(at: str, period: Period, fold: LogFold) -> bool:
-    """Return whether a placement that was rejected at the time `at` belongs in the report on `period`.
+    """Return whether an incident at the time `at` that is not in the log belongs in the report on `period`.
 
     A period is bounded by record indexes (`first`, `last`), and possibly also by times (`since`, `until`).
     """
@@ -387,7 +361,7 @@ def _is_in_period(at: str, period: Period, fold: LogFold) -> bool:
     starts_at_index_only = since is None and period.first is not None
     ends_at_index_only = until is None and period.last is not None
     if starts_at_index_only or ends_at_index_only:
-        return False  # A rejection is not in the log, so it has no record index to compare.
+        return False
     if since is not None and at < _format_sortable_time(since):
         return False
     return until is None or at <= _format_sortable_time(until)
@@ -398,8 +372,8 @@ def _format_sortable_time(time: datetime) -> str:
     return format_rfc3339(time.astimezone(UTC)) or ""
 
 
-def _count_rejections(fold: LogFold, path: str, names: Names, period: Period) -> dict[str, tuple[str, int]]:
-    """Return the last time and the count of each of the latest MAX_REJECTIONS causes of a rejected placement.
+def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period) -> Iterator[reports.Incident]:
+    """Yield an incident for each of the latest MAX_REJECTIONS causes of a rejected placement.
 
     A rejection changes no state and so has no log record. It is read from the node's journal instead.
     """
@@ -417,32 +391,8 @@ def _count_rejections(fold: LogFold, path: str, names: Names, period: Period) ->
         if len(latest_by_cause) > MAX_REJECTIONS:
             oldest_cause = next(iter(latest_by_cause))
             del latest_by_cause[oldest_cause]
-    return latest_by_cause
-
-
-def _describe_rejections(fold: LogFold, path: str, names: Names, period: Period) -> list[reports.Incident]:
-    """Return an incident for each recent reason that a placement was rejected."""
-    last_time_and_count_by_cause = _count_rejections(fold, path, names, period)
-    template = _build_rejection_template(fold, names)
-    return [
-        {**template, "at": last_at, "cause": cause, "count": count}
-        for cause, (last_at, count) in last_time_and_count_by_cause.items()
-    ]
-
-
-def _build_rejection_template(fold: LogFold, names: Names) -> reports.Incident:
-    """Return the output fields that all rejected placements share. The caller sets "at", "cause" and "count"."""
-    # The output needs every field of an ordinary incident. Describing a blank incident gives those their empty values.
-    blank_incident = Incident(
-        kind="placement_rejected",
-        root_cause="other",
-        start=_NO_RECORD,
-        cleared=_NO_RECORD,
-        node_id="",
-        cause="",
-        note="the model was not placed",
-    )
-    template = _describe_incident(blank_incident, fold, names)
-    # A rejection has no log record, so it has no indexes, and the next command to run cannot point at a record.
-    template.update({"since_index": None, "until_index": None, "next": f"{REPLAY_COMMAND} --show nodes"})
-    return template
+    for cause, (at, count) in latest_by_cause.items():
+        incident = Incident("placement_rejected", "other", _NO_RECORD, "", cause, cleared=_NO_RECORD)
+        incident.note = "the model was not placed"
+        item = _describe_incident(incident, fold, names)
+        yield {**item, "at": at, "cause": cause, "count": count, "next": f"{REPLAY_COMMAND} --show nodes"}

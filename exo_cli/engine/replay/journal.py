@@ -3,18 +3,21 @@
 import json
 import os
 import re
-from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
 
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import extract_ids, instance_id_from_runner_id
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.replay.reports import EventRow
-from exo_cli.engine.log.journal import LINK_CONDITIONS_ENTRY
+from exo_cli.engine.core.replay.signals import Signal
+from exo_cli.engine.log.journal import LINK_CONDITIONS_ENTRY, MISSING_VOTERS_ENTRY
 from exo_cli.engine.log.reader import ScannedLine
 from exo_cli.engine.replay.source import LogSource, SkipPolicy, find_node_home
+from exo_cli.engine.system.home.paths import find_paths
 
 RUNNER_TAIL_LINES = 10
 _TAIL_BYTES = 1 << 16
@@ -26,14 +29,22 @@ _RUNNER_FAILED = re.compile(r"(\S+): \w+ -> RunnerFailed.*\(attempt ([0-9]+)\)",
 _DOWNLOAD_FAILED = re.compile(r"(\S+) on (\S+): DownloadFailed")
 
 
+def _find_state_dir(path: str) -> Path | None:
+    """Return the state directory of a log's node. Without EXO_HOME, it is not next to the log."""
+    if home := find_node_home(path):
+        return home / "state"
+    local = find_paths(os.environ)
+    return local.state if Path(path).absolute() == local.log else None
+
+
 def read_journal_entries(path: str, *kinds: str) -> Iterator[JsonObject]:
     """Yield entries of the given kinds from the journal next to a log, oldest first, skipping malformed lines."""
-    home = find_node_home(path)
-    if home is None:
+    state_dir = _find_state_dir(path)
+    if state_dir is None:
         return
     mentions_kind = re.compile("|".join(map(re.escape, kinds))).search  # A prefilter: most lines need no parsing.
     for filename in _JOURNAL_FILES:
-        file = home / "state" / "journal" / filename
+        file = state_dir / "journal" / filename
         with suppress(OSError), file.open(errors="replace") as lines:
             for line in filter(mentions_kind, lines):
                 with suppress(ValueError, RecursionError):
@@ -42,18 +53,20 @@ def read_journal_entries(path: str, *kinds: str) -> Iterator[JsonObject]:
                         yield entry
 
 
-def read_link_conditions(path: str) -> list[Condition]:
-    """Return the link impairments that a log's node last wrote to its journal, with `since` set to the entry's time."""
-    latest_entries = deque(read_journal_entries(path, LINK_CONDITIONS_ENTRY), maxlen=1)
-    if not latest_entries:
-        return []
-    entry = latest_entries[0]
-    conditions = list[Condition]()
-    for fields in entry.values():  # Each condition is an object under a key of its own.
-        if isinstance(fields, dict):
+def iter_unlogged_signals(path: str, log_end: datetime) -> Iterator[tuple[Signal, datetime]]:
+    """Yield the conditions and lost voters that a log's node has journaled since `log_end`, and has not seen end."""
+    latest = {entry["kind"]: entry for entry in read_journal_entries(path, LINK_CONDITIONS_ENTRY, MISSING_VOTERS_ENTRY)}
+    for entry in sorted(latest.values(), key=lambda entry: str(entry.get("at"))):
+        for value in entry.values():
             with suppress(ValueError):
-                conditions.append(Condition.model_validate({**fields, "since": entry.get("at")}))
-    return conditions
+                at = datetime.fromisoformat(str(entry.get("at")))
+                if at.timestamp() <= log_end.timestamp():
+                    break
+                if isinstance(value, list):
+                    yield from ((Signal("node_lost", str(voter), detail="no quorum"), at) for voter in value)
+                elif isinstance(value, dict):
+                    condition = Condition.model_validate({**value, "since": at})
+                    yield Signal("condition_raised", condition.node_id, conditions=(condition.model_dump_json(),)), at
 
 
 def read_node_id(path: str) -> str | None:
@@ -125,11 +138,11 @@ def _parse_logged_failures(event_rows: Sequence[EventRow]) -> set[tuple[str, str
 
 def tail_runner_log(path: str, runner_id: str) -> list[str]:
     """Return the last lines of a runner's output, or an empty list if it is unavailable."""
-    home = find_node_home(path)
+    state_dir = _find_state_dir(path)
     is_runner_id = instance_id_from_runner_id(runner_id) != "" and "/" not in runner_id
-    if home is None or not is_runner_id:
+    if state_dir is None or not is_runner_id:
         return []
-    with suppress(OSError), (home / "state" / "runners" / f"{runner_id}.log").open("rb") as stream:
+    with suppress(OSError), (state_dir / "runners" / f"{runner_id}.log").open("rb") as stream:
         size = stream.seek(0, os.SEEK_END)
         stream.seek(max(0, size - _TAIL_BYTES))
         return stream.read().decode(errors="replace").splitlines()[-RUNNER_TAIL_LINES:]

@@ -227,7 +227,7 @@ class ReplayQuery:
         report = cast("Replay", result)  # A `Replay` is a `FoldResult` with the keys that are added below.
         first_index = self.first or 0
         period = Period(self.first, self.last, self.since, self.until)
-        report["incidents"] = describe_incidents(self._fold, path, period)
+        report["incidents"] = describe_incidents(self._fold, path, period, self.peer_logs)
         tracker = self._fold.incidents  # The tracker remembers all host names, but only a limited number of incidents.
         report["incidents_omitted"] = tracker.count_omitted(first_index)
         report["hosts"] = tracker.host_names

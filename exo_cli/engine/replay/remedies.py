@@ -6,12 +6,16 @@ its machine left the cluster permanently. A remedy is a command, or a `Hint`: a 
 A fold is a replayed log, with its final `state`.
 """
 
-from exo_cli.engine.core.events import PendingReason
+from collections.abc import Iterator
+
+from exo_cli.engine.core.diagnostics import NODE_LOST, Diagnostic
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint, quote, split_hint
 from exo_cli.engine.core.replay.fold import LogFold
-from exo_cli.engine.core.replay.incidents import RUNNER_KINDS, Incident, Outage
+from exo_cli.engine.core.replay.incidents import ABSENCE_KINDS, RUNNER_KINDS, Incident, Outage
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
+from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
+from exo_cli.engine.core.state import PendingPlacement
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.store.catalogue import shorten_model_name
 
@@ -22,9 +26,9 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
     may_recur = is_recurring and not incident.is_retired
     if not (is_ongoing or may_recur):
         return None
-    open_outages = [outage for outage in incident.outages if outage.end is None]
-    if remedies := _list_candidate_remedies(incident, open_outages, fold, names, is_recurring=is_recurring):
-        return remedies[0]
+    outages = [outage for outage in incident.outages if outage.end is None]
+    if remedy := next(filter(None, _iter_remedies(incident, outages, fold, names, is_recurring=is_recurring)), None):
+        return remedy
     # Nothing specific applies. If the fault concerns a model's files, suggest downloading them.
     if not incident.model_id:
         return "exo status"
@@ -32,32 +36,37 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
     return Hint(f"exo models pull {quote(incident.model_id)}", f"{step} on {incident.node_id}")
 
 
-def _list_candidate_remedies(
+def _iter_remedies(
     incident: Incident, outages: list[Outage], fold: LogFold, names: Names, *, is_recurring: bool
-) -> list[str]:
-    """List the remedies that apply to an incident and its open outages, best first."""
-    has_given_up_on_any = any(outage.status == "down" and has_given_up(outage, fold) for outage in outages)
-    # Best: place a deleted model again, or fix the known cause of a failed runner or download.
-    remedies = [_suggest_placement(outage, fold) for outage in outages]
-    fixable_outages = _omit_outages_caused_by_node_or_link(incident, outages, fold)
-    remedies += [_suggest_failure_fix(outage, fold, allows_generic=False) for outage in fixable_outages]
-    # Next: address the fault itself. Skip prevention if a model is no longer retried, since it would stay down anyway.
-    if is_recurring and not has_given_up_on_any:
-        remedies.append(_suggest_prevention(incident, fold, names))
-    remedies += [fault.remedy for fault in incident.faults if fault.cleared is None]
-    # Last: look for a fix again, now for every outage. Allow generic advice (a restart) once retries have stopped.
-    remedies += [_suggest_failure_fix(outage, fold, allows_generic=has_given_up(outage, fold)) for outage in outages]
-    remedies += [_suggest_last_resort(incident, outage, fold) for outage in outages]
-    return [remedy for remedy in remedies if remedy]
+) -> Iterator[str | None]:
+    """Yield the remedies that may apply to an incident and its open outages, best first."""
+    state = fold.state
+    is_impaired = incident.condition is not None and incident.cleared is None
+    is_kept_away = incident.cleared is None and split_hint(incident.remedy)[0] != NODE_LOST.command
+    for outage in outages:
+        deleted = fold.incidents.deleted_instances.get(outage.latest_instance_id)
+        instance = state.instances.get(outage.latest_instance_id)
+        pending = state.pending_placements.get(outage.placement_id)
+        if deleted and outage.status == "unplaced":
+            yield f"exo place {quote(deleted.path or shorten_model_name(outage.model_id))}"
+        elif instance and (not is_impaired or has_given_up(outage, fold)):  # Else it waits for the impairment to end.
+            yield from list_failure_hints(state, instance, is_retried=True)
+        elif pending and not is_kept_away:
+            yield diagnose_placement(fold, pending).remedy
+    # Skip prevention if a model is no longer retried, since it would stay down anyway.
+    if is_recurring and not any(outage.status == "down" and has_given_up(outage, fold) for outage in outages):
+        yield _suggest_prevention(incident, fold, names)
+    yield from (fault.remedy for fault in incident.faults if fault.cleared is None)
+    for outage in outages:
+        if instance := state.instances.get(outage.latest_instance_id):
+            yield from list_failure_hints(state, instance, is_retried=not has_given_up(outage, fold))
+        yield Hint(f"exo wait {quote(shorten_model_name(outage.model_id))}", "the cluster is still trying")
 
 
-def _omit_outages_caused_by_node_or_link(incident: Incident, outages: list[Outage], fold: LogFold) -> list[Outage]:
-    """Return the outages that a failed runner or download is to blame for, rather than an impaired node or link."""
-    has_active_impairment = incident.condition is not None and incident.cleared is None
-    if has_active_impairment:
-        # An instance that is still being retried is only waiting for the impairment to end.
-        return [outage for outage in outages if has_given_up(outage, fold)]
-    return outages
+def diagnose_placement(fold: LogFold, pending: PendingPlacement) -> Diagnostic:
+    """Return why a placement waits at the end of a log, and a remedy. Absent nodes are named by ID."""
+    absent = {absence.node_id: absence.node_id for absence in fold.incidents.iter_uncleared(*ABSENCE_KINDS)}
+    return diagnose_pending(fold.state, pending, absent)
 
 
 def has_given_up(outage: Outage, fold: LogFold) -> bool:
@@ -71,27 +80,6 @@ def has_given_up(outage: Outage, fold: LogFold) -> bool:
     return has_terminal_failure or any(progress is not None and progress.permanent for progress in downloads)
 
 
-def _suggest_placement(outage: Outage, fold: LogFold) -> str | None:
-    """Return the command that places a model again, if the cluster will not reschedule it."""
-    instance = fold.incidents.deleted_instances.get(outage.latest_instance_id)
-    if outage.status != "unplaced" or instance is None:
-        return None
-    return f"exo place {quote(instance.path or shorten_model_name(outage.model_id))}"
-
-
-def _suggest_failure_fix(outage: Outage, fold: LogFold, *, allows_generic: bool) -> str | None:
-    """Return the best hint for the failure of an outage's instance, or None if there is no hint or no such instance.
-
-    A failure of unknown cause gets a hint only with `allows_generic`: to read the logs, or to restart the instance.
-    """
-    instance = fold.state.instances.get(outage.latest_instance_id)
-    if instance is None:
-        return None
-    # The only effect of `is_retried` is to leave out the generic hints.
-    hints = list_failure_hints(fold.state, instance, is_retried=not allows_generic)
-    return next(iter(hints), None)
-
-
 def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str | None:
     """Return a remedy that keeps a recurring fault from returning, or None if there is none."""
     has_own_remedy = incident.condition is not None  # A logged condition, such as a lossy link, comes with a remedy.
@@ -99,20 +87,6 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
     if has_own_remedy and not has_runner_recovered:  # A remedy such as a restart is useless once the runner works.
         command, advice = split_hint(incident.remedy)
         return Hint(command, f"it keeps returning: {advice}")
-    if (remedy := _suggest_root_cause_fix(incident, fold, names)) is not None:
-        return remedy
-    host = incident.node_id
-    if incident.kind == "files_damaged":
-        verify_command = f"exo models verify {quote(incident.model_id)}"
-        return Hint(verify_command, f"check the disk of {host}, and what else writes to it")
-    is_ongoing = incident.end is None
-    if is_ongoing and incident.kind not in RUNNER_KINDS:
-        return None  # Advice to read the logs would outrank the remedy for the ongoing fault.
-    return _suggest_node_logs(host, fold, names, shows="what preceded each failure")
-
-
-def _suggest_root_cause_fix(incident: Incident, fold: LogFold, names: Names) -> str | None:
-    """Return the remedy for the root cause of a recurring fault, or None if that cause has no specific remedy."""
     host = incident.node_id
     peer = incident.peer_id or "its peers"
     has_fault_ended = incident.cleared is not None
@@ -136,8 +110,13 @@ def _suggest_root_cause_fix(incident: Incident, fold: LogFold, names: Names) -> 
             outcome = "restarts have not helped" if is_incident_ongoing else "it recovers, but keeps failing"
             logs_command = f"exo runners logs {quote(incident.runner_id)}"
             return Hint(logs_command, f"{outcome}; this shows what the runner did before each failure")
+        case _ if incident.kind == "files_damaged":
+            verify_command = f"exo models verify {quote(incident.model_id)}"
+            return Hint(verify_command, f"check the disk of {host}, and what else writes to it")
+        case _ if is_incident_ongoing and incident.kind not in RUNNER_KINDS:
+            return None  # Advice to read the logs would outrank the remedy for the ongoing fault.
         case _:
-            return None
+            return _suggest_node_logs(host, fold, names, shows="what preceded each failure")
 
 
 def _suggest_node_logs(host: str, fold: LogFold, names: Names, *, shows: str, preface: str = "") -> Hint:
@@ -145,18 +124,3 @@ def _suggest_node_logs(host: str, fold: LogFold, names: Names, *, shows: str, pr
     if host in fold.state.nodes:
         return Hint(f"exo node logs {quote(names.select_host_argument(host))}", f"{preface}this shows {shows}")
     return Hint("exo node logs", f"{preface}this, on {host} once its node runs, shows {shows}")
-
-
-def _suggest_last_resort(incident: Incident, outage: Outage, fold: LogFold) -> str:
-    """Return the remedy for a model that is down although its hosts and links work: make room, delete it, or wait."""
-    model = shorten_model_name(outage.model_id)
-    pending = fold.state.pending_placements.get(outage.placement_id)
-    if pending is not None and pending.reason is PendingReason.INSUFFICIENT_MEMORY:
-        dry_run_command = f"exo place {quote(pending.instance.model_card.path or model)} --new --dry-run"
-        return Hint(dry_run_command, "this shows what fits; the model returns once enough memory is free")
-    if pending is not None and pending.reason is PendingReason.INSUFFICIENT_NODES and incident.is_retired:
-        return Hint(
-            f"exo delete {quote(outage.latest_instance_id)}",
-            "then place it on the remaining nodes; or add a machine instead",
-        )
-    return Hint(f"exo wait {quote(model)}", "the cluster is still trying")

@@ -3,16 +3,17 @@
 import os
 from collections import Counter
 from collections.abc import Iterator
+from itertools import product
 
 import trio
 
 from exo_cli import __version__
+from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.diagnostics import NO_QUORUM, NODE_LOST, Diagnostic
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.health import CONDITION_TYPES, LINK_KINDS, Condition, diagnose_condition
+from exo_cli.engine.core.health import CONDITION_TYPES, LINK_KINDS, Condition, ConditionKind, diagnose_condition
 from exo_cli.engine.core.hints import split_hint
-from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import find_blocked_hop
 from exo_cli.engine.core.placement.device_budgets import device_items
 from exo_cli.engine.core.protocol import rpc
@@ -24,7 +25,8 @@ from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.scheduler.decider import reject_no_quorum
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
 from exo_cli.engine.core.scheduler.failure_remedies import find_failure, list_failure_hints
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
+from exo_cli.engine.core.state import PendingPlacement, State
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.reader import log_size_bytes
 from exo_cli.engine.rpc.context import RpcContext
@@ -105,7 +107,7 @@ def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> r
         "master": node_id == state.master,
         "voter": node_id in state.voters,
         "state": liveness,
-        "cordon": _cordon_status(state, node_id),
+        "cordon": None,
         "addresses": list(facts.addresses),
         "memory_bytes": facts.memory_bytes,
         "memory_available_bytes": facts.memory_available_bytes,
@@ -116,6 +118,8 @@ def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> r
         "build": facts.build,
         "client": facts.is_client,
     }
+    if node_id in state.cordons:
+        item["cordon"] = "draining" if instances_on_node(state, node_id) else "drained"
     if node_id in state.nodes:
         item["incarnation"] = state.nodes[node_id].incarnation
     if facts.host is not None:
@@ -124,13 +128,6 @@ def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> r
     if facts.rdma:
         item["rdma_devices"] = [port.device for port in facts.rdma.ports]
     return item
-
-
-def _cordon_status(state: State, node_id: str) -> str | None:
-    """Return "draining" or "drained" for a cordoned node, else None."""
-    if node_id not in state.cordons:
-        return None
-    return "draining" if instances_on_node(state, node_id) else "drained"
 
 
 def local_node_item(node: RpcContext) -> rpc.Node:
@@ -166,14 +163,14 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
     `health` is `failed` if a fault needs intervention, `pending` if all faults may resolve on their own, else `ok`.
     """
     state = node.state
-    master_connection = master_link_item(node)
     nodes = node_items(node)
     instances = instance_items(state)
-    conditions = node.list_conditions()
-    faults = [*map(_condition_item, conditions), *_local_faults(node, master_connection)]
-    faults += _lost_member_faults(node, nodes, conditions)
-    faults += _instance_faults(state, instances)
-    faults += _server_faults(node)
+    absent = node.discovery.known_peers.missed_names
+    hosts = absent | {entry["node_id"]: entry["name"] for entry in nodes}
+    faults = [*_node_faults(node, nodes), *_instance_faults(node, instances), *_server_faults(node)]
+    for fault, (node_id, host) in product(faults, hosts.items()):
+        if list(hosts.values()).count(host) == 1:
+            fault["what"] = fault["what"].replace(f"{node_id} ({host})", host).replace(node_id, host)
     heartbeats = node.replica.membership.peers
     peer_streams = sum(heartbeats[node_id].open_streams for node_id in state.nodes if node_id in heartbeats)
     server: rpc.ServerField = {"server": node.http_server} if node.http_server else {}
@@ -195,13 +192,15 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
         "strict": state.is_strict,
         "nodes": len(state.nodes),
         "node_states": dict(Counter(entry["state"] for entry in nodes)),
+        "absent_hosts": sorted(absent.values()),
+        "cordoned_hosts": [hosts[node_id] for node_id in state.cordons if node_id in hosts],
         "instances": len(instances),
         "instance_states": dict(Counter(entry["status"] for entry in instances)),
         "downloads": _active_download_items(node),
         "chats": node.open_streams + peer_streams,  # The open response streams of the whole cluster.
         "open_streams": node.open_streams,  # The open response streams of this node alone.
         "dropped": dict(node.dropped),
-        **master_connection,
+        **master_link_item(node),
         **server,
     }
 
@@ -226,11 +225,18 @@ def _diagnosed_item(kind: str, node_id: str, host: str, diagnostic: Diagnostic) 
     return {**item, "kind": kind, "host": host, "remedy": diagnostic.command, "advice": diagnostic.advice}
 
 
-def _condition_item(condition: Condition) -> rpc.Fault:
-    host = condition.host or condition.node_id
-    item = _diagnosed_item(condition.kind.value, condition.node_id, host, diagnose_condition(condition))
-    item["fatal"] = CONDITION_TYPES[condition.kind].needs_action
-    return {**item, "peer_id": condition.peer_id} if condition.peer_id else item
+def _node_faults(node: RpcContext, members: list[rpc.Node]) -> Iterator[rpc.Fault]:
+    """Yield the conditions, and then any loss of contact, unless this node's being locked out explains that."""
+    conditions = node.list_conditions()
+    for condition in conditions:
+        host = condition.host or condition.node_id
+        item = _diagnosed_item(condition.kind.value, condition.node_id, host, diagnose_condition(condition))
+        item["fatal"] = CONDITION_TYPES[condition.kind].needs_action
+        yield {**item, "peer_id": condition.peer_id} if condition.peer_id else item
+    if not any(each.kind is ConditionKind.LOCKED_OUT and each.node_id == node.node_id for each in conditions):
+        for fault in _local_faults(node, master_link_item(node)):
+            yield {**fault, "host": node.name}
+        yield from _lost_member_faults(node, members, conditions)
 
 
 def _local_faults(node: RpcContext, link: rpc.MasterLink) -> Iterator[rpc.Fault]:
@@ -241,7 +247,8 @@ def _local_faults(node: RpcContext, link: rpc.MasterLink) -> Iterator[rpc.Fault]
     elif node.replica.context.is_disabled(node.node_id, trio.current_time()):
         pass  # The health condition that disables this node is already reported as a fault.
     elif link["phase"] not in {"master", "following"}:
-        yield _fault_item(node.node_id, f"has no master ({link['phase']})")
+        attempts = "".join(f"; {address}: {reason}" for address, reason in link["peer_errors"].items())
+        yield _fault_item(node.node_id, f"has no master ({link['phase']}){attempts}")
     elif not node.replica.is_member:
         yield _fault_item(node.node_id, "is not a member of the cluster (joining)")
     elif not node.replica.is_master and not node.replica.follower.hears_master(trio.current_time()):
@@ -282,47 +289,41 @@ def _server_faults(node: RpcContext) -> Iterator[rpc.Fault]:
     yield {**_diagnosed_item("server_down", node.node_id, node.name, diagnostic), "fatal": server["state"] == "failed"}
 
 
-def _instance_faults(state: State, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
+def diagnose_placement(node: RpcContext, pending: PendingPlacement) -> Diagnostic:
+    """Return why a placement waits, and a remedy. If a condition keeps one of its nodes away, that has the remedy."""
+    diagnostic = diagnose_pending(node.state, pending, node.discovery.known_peers.missed_names)
+    away_ids = {*pending.instance.node_ids} - node.state.nodes.keys()
+    for condition in node.list_conditions():
+        if condition.node_id in away_ids or condition.kind is ConditionKind.LOCKED_OUT:
+            return diagnostic._replace(remedy=diagnose_condition(condition).remedy)
+    return diagnostic
+
+
+def _instance_faults(node: RpcContext, instances: list[rpc.Instance]) -> Iterator[rpc.Fault]:
     """Yield a fault for each instance that is not ready. An instance that only needs time is marked as `starting`."""
-    for item in instances:
-        if item["status"] == "ready":
+    state = node.state
+    for item, instance in zip(instances, desired_instances(state), strict=True):
+        status = item["status"]
+        if status == "ready":
             continue
-        fault = _fault_item(item["instance_id"], _describe_unready_instance(item), fatal=item["status"] == "failed")
-        instance = state.instances.get(item["instance_id"])  # None while the instance waits to be rescheduled.
-        if instance is not None:
-            _add_remedy(fault, state, instance)
-        if _only_needs_time(state, item):
+        progress = item["progress"] or ""
+        remedy = ""
+        fault = _fault_item(item["instance_id"], "", fatal=status == "failed")
+        if pending := state.pending_placements.get(instance.placement_id):
+            progress, remedy = diagnose_placement(node, pending)
+        elif hints := list_failure_hints(state, instance, is_retried=not fault["fatal"]):
+            remedy = hints[0]
+            fault["host"] = find_failure(state, instance).host
+        if not (pending or fault["fatal"] or item["error"] or find_blocked_hop(state, instance)):
             fault["starting"] = True
+        summary = progress if progress.startswith(status) else f"{status}: {progress}"
+        fault["what"] = f"({item['model']}) {'has' if fault['fatal'] else 'is'} {summary}"
+        command, advice = split_hint(remedy)
+        if command:
+            fault["remedy"] = command
+        if advice:
+            fault["advice"] = advice
         yield fault
-
-
-def _only_needs_time(state: State, item: rpc.Instance) -> bool:
-    """Return whether an unready instance is starting normally: without errors, and with no port blocked among ranks."""
-    if item["status"] == "failed" or item["error"] or item["pending_reason"]:
-        return False
-    instance = state.instances.get(item["instance_id"])
-    return instance is None or find_blocked_hop(state, instance) is None
-
-
-def _describe_unready_instance(item: rpc.Instance) -> str:
-    """Return text such as "(MODEL) is loading layer 3/28" or "(MODEL) has failed: REASON"."""
-    status = item["status"]
-    progress = item["progress"] or ""
-    progress_repeats_status = progress.startswith(status)
-    summary = progress if progress_repeats_status else f"{status}: {progress}"
-    verb = "has" if status == "failed" else "is"
-    return f"({item['model']}) {verb} {summary}"
-
-
-def _add_remedy(fault: rpc.Fault, state: State, instance: Instance) -> None:
-    """If there is a hint for an instance's failure, add the host, the command to run and any advice to `fault`."""
-    hints = list_failure_hints(state, instance, is_retried=not fault["fatal"])
-    if not hints:
-        return
-    fault["host"] = find_failure(state, instance).host
-    fault["remedy"], advice = split_hint(hints[0])
-    if advice:
-        fault["advice"] = advice
 
 
 def _fault_item(subject_id: str, message: str, *, fatal: bool = False) -> rpc.Fault:

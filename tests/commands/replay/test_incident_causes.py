@@ -246,6 +246,26 @@ SCENARIOS = {
         [stopping("n-b"), *LOSS, 3, join("n-b", 2), 2, elected("n-b"), 8, lost("n-a")],
         [("node_stopped", "n-b", ENDED), ("node_lost", "n-a", ONGOING)],
     ),
+    "restart, then the master that saw it dies": (
+        [*STOP, join("n-b", 2), *ready(), 8, elected("n-b"), 8, *PAUSE, lost("n-a")],
+        [("node_restarted", "n-b", RECOVERED), ("node_lost", "n-a", ONGOING)],
+    ),
+    "freeze after another node's restart": (
+        [*STOP, join("n-b", 2), *ready(), 12, lost("n-c"), 10, join("n-c")],
+        [("node_restarted", "n-b", RECOVERED), ("node_lost", "n-c", RECOVERED)],
+    ),
+    "master freezes after another node's restart": (
+        [join("n-c", 2), 12, elected("n-b")],
+        [("node_restarted", "n-c", ENDED), ("master_changed", "n-a", ENDED)],
+    ),
+    "a sleeper wakes and takes over from a dead master": (
+        [lost("n-c"), 11, elected("n-c"), join("n-c"), 8, *PAUSE, lost("n-a")],
+        [("node_lost", "n-c", RECOVERED), ("node_lost", "n-a", ONGOING)],
+    ),
+    "locked out": (
+        [elected("n-b"), *PAUSE, lost("n-a"), lost("n-c"), 5, raised("locked_out", "n-b", "n-a", observer_id="n-b")],
+        [("locked_out", "n-b", ONGOING)],
+    ),
     "two kills": (
         [*LOSS, 12, lost("n-c")],
         [("node_lost", "n-b", ONGOING), ("node_lost", "n-c", ONGOING)],
@@ -437,3 +457,19 @@ def test_backward_clock_step_leaves_the_duration_unknown():
     assert (incident["status"], incident["recovery_seconds"]) == (RECOVERED, None)
     assert "the clock was set back" in incident["effect"]
     assert "0.0 s" not in "".join(format_incident_list([incident]))
+
+
+def test_five_incidents_fit_one_screen():
+    incidents = replay(*SERVING, *[*PAUSE, lost(), 20, join("n-b"), *BACK, 30_000] * 5)
+    lines = list(format_incident_list(incidents, brief_columns=80))
+    assert (len(incidents), len(lines)) == (5, 13)
+    assert max(map(len, lines)) == 80
+
+
+@pytest.mark.parametrize("absence", [[], [10, lost(), 20]])
+def test_clean_stop_that_the_master_missed_is_no_power_cut(absence):
+    facts = join("n-b").facts.model_copy(update={"had_clean_stop": True})
+    back = events.NodeJoined(node_id="n-b", facts=facts, incarnation=2)
+    restart, stop = replay(*CLUSTER[:-1], 600, join("n-a", 2), *absence, back)
+    assert (restart["kind"], stop["kind"]) == ("node_restarted", "node_stopped")
+    assert "history is missing" in stop["cause"]

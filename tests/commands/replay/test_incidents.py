@@ -1,6 +1,7 @@
 """Incidents, causes and names in `exo replay`. Records are 0.2 s apart."""
 
 import json
+import os
 import shlex
 import shutil
 import time
@@ -18,7 +19,7 @@ from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.replay import incidents
 from exo_cli.engine.core.tasks import Migration, TaskStatus
 from exo_cli.engine.core.topology import Edge, Endpoint
-from exo_cli.engine.log.journal import LINK_CONDITIONS_ENTRY, Journal
+from exo_cli.engine.log.journal import LINK_CONDITIONS_ENTRY, MISSING_VOTERS_ENTRY, Journal
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import index, parallel, replay
 from exo_cli.engine.replay.incident_report import describe_incidents
@@ -100,7 +101,7 @@ SCENARIOS = {
         "node lost: laptop.local (qwen3-4b)  [recovered after 1.6 s]",
         "1 request interrupted, 1 migrated after 12.0 s",
     ),
-    "pending": ([*SERVING, *LOSS, BLOCKED], "[ongoing]", "is pending (needs 1.0 GiB more memory)"),
+    "pending": ([*SERVING, *LOSS, BLOCKED], "[ongoing]", "is pending (lost laptop.local; needs 1.0 GiB more memory"),
     "other placement": ([*SERVING, *LOSS, place("i-2", ("n-a", "n-c"), "i-2"), *ready("i-2")], "[ongoing]", "pending"),
     "pending deleted": (
         [*SERVING, *LOSS, events.PlacementDeleted(placement_id="i-old")],
@@ -163,7 +164,7 @@ SCENARIOS = {
     "memory shortfall": (
         [*SERVING, *LOSS, join("n-b", 2), BLOCKED],
         "node lost: laptop.local (qwen3-4b)  [ongoing]",
-        "remedy: exo place qwen3-4b --new --dry-run",
+        f"remedy: exo place {MODEL} --context 512 --new --dry-run",
     ),
     "staggered reboot": (
         [*SERVING, *STOP, join("n-a", 2), events.TermStarted(master="n-c", cluster_id="c-bench"), *LOSS[2:]],
@@ -242,7 +243,8 @@ def assert_runs(exo, command):
 def test_each_fault_is_one_incident_with_a_working_command(exo, write_log, name):
     log_events, headline, detail = SCENARIOS[name]
     log = write_log(log_events)
-    text = exo("replay", log).out
+    assert exo("replay", log).out.splitlines()[2].endswith(headline)
+    text = exo("replay", log, "--verbose").out
     assert text.startswith("1 incident, ")
     assert text.splitlines()[2].endswith(headline)
     assert detail in text
@@ -296,7 +298,7 @@ def test_terminal_shows_local_time_and_json_utc(exo, write_log, monkeypatch):
         text, [incident] = exo("replay", log).out, read_incidents(exo, log)
     time.tzset()
     assert incident["at"].endswith("T00:00:01.400Z")
-    assert "T05:30:01+05:30  node lost" in text
+    assert "01-01 05:30  node lost" in text
 
 
 def test_normal_operation_is_no_incident(exo, write_log):
@@ -483,3 +485,27 @@ def test_restart_reboot_and_power_cut_differ(exo, write_log, tmp_path, has_peer,
     for source in (log, export):
         (incident,) = read_incidents(exo, source)
         assert cause in incident["cause"]
+
+
+def test_incidents_of_abandoned_records_are_listed_once(exo, tmp_path):
+    shared = [*SERVING, join("n-c", 2)]
+    log = write_segments(tmp_path / "log", shared)
+    for name in ("first", "second"):
+        partition = events.NodeTimedOut(node_id="n-c")
+        write_segments(log / "abandoned" / name, [*shared, CRASH, *STOP, *ready(), partition])
+    restart, crash = read_incidents(exo, str(log))
+    assert (restart["kind"], crash["kind"], crash["since_index"]) == ("node_restarted", "runner_crashed", None)
+    assert_runs(exo, crash["next"])
+    assert_runs(exo, f"exo replay {log} --timeline")
+
+
+def test_journal_is_found_without_exo_home(exo, tmp_path, monkeypatch):
+    monkeypatch.delenv("EXO_HOME", raising=False)
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "share"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    paths = find_paths(os.environ)
+    write_segments(paths.log, [*CLUSTER, LOSS[-1]])
+    with closing(Journal(paths.journal, clock=lambda: datetime(2026, 1, 1, 0, 0, 8, tzinfo=UTC))) as journal:
+        journal.record(MISSING_VOTERS_ENTRY, voters=["n-a", "n-b"])
+    _, incident = read_incidents(exo, str(paths.log))
+    assert (incident["host"], incident["status"]) == ("studio", "ongoing")

@@ -1,7 +1,6 @@
 """Term numbers, which encode (epoch counter, epoch tag, term within the epoch). The first epoch has tag 0."""
 
-from exo_cli.engine.core.state import N_EPOCH_TAGS
-
+N_EPOCH_TAGS = 1 << 16  # as in `core.state`, whose import of pydantic would slow down `exo status`
 _TERMS_PER_EPOCH = 1 << 16
 
 

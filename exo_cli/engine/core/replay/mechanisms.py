@@ -41,28 +41,38 @@ def are_independent(first: Incident, second: Incident) -> bool:
 
 def _may_share_cause(host_fault: Incident, other: Incident) -> bool:
     """Return whether a host's loss, stop or restart may have the same cause as `other`."""
-    if _came_long_before_host_fault(other, host_fault):
+    is_other_host_down = other.kind in _HOST_DOWN_KINDS and other.node_id != host_fault.node_id
+    if is_other_host_down and not host_fault.detected.is_within(DETECTION_SECONDS, other.detected):
+        return False
+    if other.kind in _INSTANCE_KINDS and not host_fault.may_precede(other.start):
         return False
     if host_fault.node_id == other.node_id:
         return not _shows_host_went_down_again(other, host_fault)
     if other.kind in _LINK_KINDS:
         return host_fault.node_id == other.peer_id  # The host must be at the other end of the link.
-    is_unexplained = other.failure_cause in _UNSPECIFIC_CAUSES  # A specific cause is, for example, a lack of memory.
-    return is_unexplained and _may_share_cause_across_hosts(host_fault, other)
-
-
-def _may_share_cause_across_hosts(host_fault: Incident, other: Incident) -> bool:
-    """Return whether a host's loss, stop or restart may have the same cause as `other`, a fault on a different host."""
-    was_only_member = host_fault.reason == "alone"  # The host restarted while the cluster had no other member.
-    other_host_joined_later = was_only_member and host_fault.start.index < other.start.index
+    if other.failure_cause not in _UNSPECIFIC_CAUSES:
+        return False
+    other_host_joined_later = host_fault.reason == "alone" and host_fault.start.index < other.start.index
     if _was_taken_down_on_purpose(host_fault) or other_host_joined_later:
         # Such a fault can break instances on the other host, but cannot take that host down or change its address.
-        return other.kind not in _HOST_DOWN_KINDS and other.kind != "address_changed"
-    are_both_lost = host_fault.kind == other.kind == "node_lost"
-    if are_both_lost and host_fault.peer_id == other.peer_id:  # A lost node's peer is the master that noticed the loss.
-        # If two nodes go silent together, then one master times them out at nearly the same time.
-        return _are_close(other.detected, host_fault.detected, _SIMULTANEOUS_LOSS_SECONDS)
-    return True  # Nothing rules out a common cause, such as a power cut.
+        return not is_other_host_down and other.kind != "address_changed"
+    return not is_other_host_down or _may_have_gone_down_together(host_fault, other)
+
+
+def _may_have_gone_down_together(first: Incident, second: Incident) -> bool:
+    """Return whether one event, such as a power cut, may have taken down both hosts."""
+    if (
+        _are_close(first.detected, second.detected, _SIMULTANEOUS_LOSS_SECONDS)
+        and first.witness_id == second.witness_id
+    ):
+        return True
+    if first.kind == second.kind == "node_lost" and first.witness_id == second.witness_id:
+        return False  # One master would have timed them out at nearly the same time.
+    if first.root_cause == "partition" and second.root_cause == "host":
+        return False  # Only one of them stopped running.
+    has_outlived_first = second.node_id == first.witness_id and second.detected.index >= first.detected.index
+    was_first_back = first.cleared is not None and not second.may_precede(first.cleared)
+    return not has_outlived_first and not was_first_back
 
 
 def _was_taken_down_on_purpose(host_fault: Incident) -> bool:
@@ -106,13 +116,6 @@ def _shows_host_went_down_again(other: Incident, host_fault: Incident) -> bool:
     return other.kind == host_fault.kind
 
 
-def _came_long_before_host_fault(other: Incident, host_fault: Incident) -> bool:
-    """Return whether `other` came too long before `host_fault` to be its symptom, or part of the same power cut."""
-    if other.kind in _HOST_DOWN_KINDS and other.node_id != host_fault.node_id:
-        return not host_fault.detected.is_within(DETECTION_SECONDS, other.detected)
-    return other.kind in _INSTANCE_KINDS and not host_fault.may_precede(other.start)
-
-
 def rank_condition(condition: Condition) -> int:
     """Return a condition's causal rank. A condition can be caused only by one of lower rank or of its own kind."""
     kinds = [kind for kind in ConditionKind if kind not in _NO_PROGRESS_CONDITIONS]
@@ -123,42 +126,23 @@ def explains(cause: Incident, symptom: Incident, instances: Instances) -> bool:
     """Return whether `cause` accounts for `symptom`."""
     if _is_version_mismatch(cause) and _upgrade_explains(cause, symptom):
         return True
-    if cause.condition is not None:
-        return _condition_explains(cause, symptom, instances)
-    return symptom.condition is not None and _loss_explains_condition(cause, symptom)
-
-
-def _restart_began_mismatch(stop: Incident, mismatch: Incident) -> bool:
-    """Return whether `stop` is a node's clean stop, and `mismatch` a version mismatch that came soon after its restart.
-
-    An upgraded node's own log shows this sequence: the stop, the restart, and then peers with the wrong version.
-    """
-    restart = stop.cleared
-    if mismatch.kind != "version_mismatch" or stop.kind != "node_stopped" or restart is None:
-        return False
-    return restart.index <= mismatch.start.index and mismatch.start.is_within(DETECTION_SECONDS, restart)
-
-
-def _condition_explains(cause: Incident, symptom: Incident, instances: Instances) -> bool:
-    """Return whether `cause`, which is a condition, accounts for `symptom`."""
+    if cause.kind in HOST_KINDS and symptom.kind == "download_failed":
+        return symptom.peer_id == cause.node_id and _began_during_loss(symptom, cause)
+    if cause.condition is None:
+        return symptom.condition is not None and _loss_explains_condition(cause, symptom)
     if not _overlaps_in_time(cause, symptom):
         return False
-    if symptom.condition is not None:
-        return _explains_other_condition(cause, symptom, instances)
-    if _loss_explains_condition(loss=symptom, effect=cause):
-        return False  # It is the other way around: `symptom` led to the condition.
-    return _explains_fault(cause, symptom, instances)
-
-
-def _explains_other_condition(cause: Incident, symptom: Incident, instances: Instances) -> bool:
-    """Return whether the condition `cause` accounts for the condition `symptom`."""
+    if symptom.condition is None:
+        if cause.condition.kind is ConditionKind.LOCKED_OUT:
+            return symptom.kind in {"node_lost", "master_changed", "connection_lost", *_LINK_KINDS}
+        is_reversed = _loss_explains_condition(loss=symptom, effect=cause)
+        return not is_reversed and _explains_fault(cause, symptom, instances)
     if _is_duplicate_report(report=symptom, original=cause):
         return True
     # Only a lack of progress (a lagging log or a stalled runner) can result from a different problem.
-    if _get_condition(symptom).kind not in _NO_PROGRESS_CONDITIONS:
+    if symptom.condition.kind not in _NO_PROGRESS_CONDITIONS:
         return False
-    # `rank_condition` orders the kinds of condition from causes to effects.
-    is_in_causal_order = rank_condition(_get_condition(cause)) < rank_condition(_get_condition(symptom))
+    is_in_causal_order = rank_condition(cause.condition) < rank_condition(symptom.condition)
     return is_in_causal_order and _impairs_same_component(cause, symptom, instances)
 
 
@@ -168,48 +152,37 @@ def _is_version_mismatch(fault: Incident) -> bool:
 
 def _upgrade_explains(mismatch: Incident, fault: Incident) -> bool:
     """Return whether `fault` was part of the rolling upgrade that caused a version `mismatch`."""
-    if _restart_began_mismatch(fault, mismatch):
-        return True
-    is_fully_resolved = fault.cleared is not None and fault.end is not None
-    if not is_fully_resolved:
-        return False  # A fault that is ongoing, or whose models are still down, must be reported separately.
-    if fault.kind in _RESTART_KINDS:
-        return _restart_ended_mismatch(fault, mismatch)
-    return fault.root_cause == "version" and _is_from_same_upgrade(fault, mismatch)
-
-
-def _is_from_same_upgrade(problem: Incident, mismatch: Incident) -> bool:
-    """Return whether a version `problem` (a changed exo package or a second mismatch) accompanies `mismatch`."""
-    is_later_on_other_node = problem.node_id != mismatch.node_id and problem.detected.index >= mismatch.detected.index
-    if _is_version_mismatch(problem) and not is_later_on_other_node:
-        return False  # A second mismatch counts only as a sign that the upgrade has moved on to the next node.
-    mismatch_lasts_until_problem = _lasts_until(mismatch, problem.start, slack_seconds=DETECTION_SECONDS)
-    return mismatch_lasts_until_problem and _lasts_until(problem, mismatch.start, slack_seconds=DETECTION_SECONDS)
-
-
-def _restart_ended_mismatch(restart: Incident, mismatch: Incident) -> bool:
-    """Return whether a node restarted during a version mismatch, and the mismatch ended soon after it was back up."""
-    if restart.cleared is None or mismatch.cleared is None:
+    if fault.cleared is None:
         return False
-    began_during_mismatch = mismatch.start.index < restart.start.index <= mismatch.cleared.index
-    return began_during_mismatch and mismatch.cleared.is_within(CONDITION_DETECTION_SECONDS, restart.cleared)
+    # An upgraded node's own log shows its stop, its restart, and then peers with the wrong version.
+    is_soon_after = fault.cleared.index <= mismatch.start.index and _lasts_until(
+        fault, mismatch.start, DETECTION_SECONDS
+    )
+    if mismatch.kind == "version_mismatch" and fault.kind == "node_stopped" and is_soon_after:
+        return True
+    if fault.end is None:
+        return False  # A fault whose models are still down must be reported separately.
+    if fault.kind in _RESTART_KINDS:  # It must have ended the mismatch.
+        if mismatch.cleared is None or not mismatch.start.index < fault.start.index <= mismatch.cleared.index:
+            return False
+        return mismatch.cleared.is_within(CONDITION_DETECTION_SECONDS, fault.cleared)
+    is_later_on_other_node = fault.node_id != mismatch.node_id and fault.detected.index >= mismatch.detected.index
+    if fault.root_cause != "version" or (_is_version_mismatch(fault) and not is_later_on_other_node):
+        return False  # A second mismatch counts only as a sign that the upgrade has moved on to the next node.
+    mismatch_lasts_until_fault = _lasts_until(mismatch, fault.start, DETECTION_SECONDS)
+    return mismatch_lasts_until_fault and _lasts_until(fault, mismatch.start, DETECTION_SECONDS)
 
 
 def _overlaps_in_time(cause: Incident, fault: Incident) -> bool:
     """Return whether `fault` and the condition `cause` were active together, allowing for delays in detection."""
     if cause.cleared is not None and fault.start.index > cause.cleared.index:
         # The fault came after the condition ended, but may be a heartbeat timeout that began during the condition.
-        return is_no_later_than(fault.start, cause.cleared, slack_seconds=LOST_SECONDS)
+        return _lasts_until(cause, fault.start, LOST_SECONDS)
     # A condition is noticed late, so the fault may seem to end before the condition starts. Allow extra time for a
     # link, which must first fail several probes, and for a pair of conditions, which are both noticed late.
     needs_extra_time = _is_link_condition(cause) or fault.condition is not None
     slack_seconds = CONDITION_DETECTION_SECONDS if needs_extra_time else DETECTION_SECONDS
     return _lasts_until(fault, cause.start, slack_seconds)
-
-
-def is_no_later_than(position: Position, limit: Position, slack_seconds: float) -> bool:
-    """Return whether `position` is at most `slack_seconds` after `limit`. If either time is unknown, return True."""
-    return position.is_within(slack_seconds, limit)
 
 
 def _lasts_until(fault: Incident, position: Position, slack_seconds: float = 0) -> bool:
@@ -252,32 +225,19 @@ def _is_same_link_fault(first: Incident, second: Incident) -> bool:
 
 def _impairs_same_component(cause: Incident, symptom: Incident, instances: Instances) -> bool:
     """Return whether the condition `cause` can block the work of the node, link or instance that shows `symptom`."""
-    if not _can_block_work(cause):
+    is_host_condition = not _is_link_condition(cause) and not cause.runner_id
+    if cause.root_cause == "version" or (is_host_condition and impact_of(_get_condition(cause)) is Impact.NONE):
         return False
     impairs_host_or_link = not cause.runner_id
     impaired_node_ids = {cause.node_id, cause.peer_id} if _is_link_condition(cause) else {cause.node_id}
-    if _is_about_node(symptom):
+    is_node_condition = symptom.condition is not None and not symptom.runner_id
+    if is_node_condition or symptom.kind in {"node_lost", "master_changed", "download_failed"}:
         return impairs_host_or_link and symptom.node_id in impaired_node_ids
     if symptom.kind in _LINK_KINDS:  # The condition must be on the failed link, or on a host at one end of that link.
         return impairs_host_or_link and impaired_node_ids.issubset({symptom.node_id, symptom.peer_id})
     # The symptom is about instances. One of those instances must use the runner, link or host that has the condition.
     affected_ids = [*symptom.exposed, *_list_downed_instance_ids(symptom)]  # `exposed` is keyed by instance ID.
     return any(bears_on(cause, instances[instance_id]) for instance_id in affected_ids if instance_id in instances)
-
-
-def _can_block_work(cause: Incident) -> bool:
-    """Return whether the condition `cause` can hold up the work of a host, link or runner."""
-    is_host_condition = not _is_link_condition(cause) and not cause.runner_id
-    if is_host_condition and impact_of(_get_condition(cause)) is Impact.NONE:
-        return False  # The scheduler does not act on such a condition.
-    return cause.root_cause != "version"  # Version problems have separate rules, in `_version_problem_explains`.
-
-
-def _is_about_node(fault: Incident) -> bool:
-    """Return whether a fault concerns a node, rather than the model instances or runners on it."""
-    if fault.kind in {"node_lost", "master_changed", "download_failed"}:
-        return True
-    return fault.condition is not None and not fault.runner_id
 
 
 def _explains_fault(cause: Incident, fault: Incident, instances: Instances) -> bool:
@@ -288,30 +248,14 @@ def _explains_fault(cause: Incident, fault: Incident, instances: Instances) -> b
         return False
     if _was_removed_as_unhealthy(fault):  # The master removes a node only for a condition that disables the node.
         return fault.node_id == cause.node_id and impact_of(_get_condition(cause)) is Impact.DISABLE
-    return _explains_failure(cause, fault, instances)
-
-
-def _explains_failure(cause: Incident, fault: Incident, instances: Instances) -> bool:
-    """Return whether the condition `cause` accounts for `fault`, a failure such as a crash or a lost node."""
     if fault.node_id == cause.node_id:  # Version, memory and disk problems act directly on their own host.
-        category = cause.root_cause
-        if category == "version":
-            return _version_problem_explains(cause, fault)
-        is_same_resource_problem = category in {"memory", "disk"} and fault.root_cause == category
-        if is_same_resource_problem or _slow_disk_delayed_recovery(cause, fault):
+        if _get_condition(cause).kind is ConditionKind.VERSION_MISMATCH:
+            return fault.kind in {"node_lost", "version_mismatch"}
+        if cause.root_cause == "version":  # A package that changes under a running node breaks its runners.
+            return fault.kind in RUNNER_KINDS
+        is_same_resource = cause.root_cause in {"memory", "disk"} and fault.root_cause == cause.root_cause
+        if is_same_resource or _slow_disk_delayed_recovery(cause, fault):
             return True
-    return _explains_by_blocking_work(cause, fault, instances)
-
-
-def _version_problem_explains(cause: Incident, fault: Incident) -> bool:
-    """Return whether `cause`, a host's version mismatch or changed exo package, accounts for `fault` on that host."""
-    if _get_condition(cause).kind is ConditionKind.VERSION_MISMATCH:
-        return fault.kind in {"node_lost", "version_mismatch"}  # A mismatch keeps the node out of the cluster.
-    return fault.kind in RUNNER_KINDS  # A package that changes under a running node breaks the node's runners.
-
-
-def _explains_by_blocking_work(cause: Incident, fault: Incident, instances: Instances) -> bool:
-    """Return whether the condition `cause` led to `fault` by blocking a node, link or runner."""
     if fault.kind == "version_mismatch":
         return False  # Being blocked does not change a node's version.
     if fault.kind == "node_lost":
@@ -348,7 +292,7 @@ def _may_have_cut_off_node(cause: Incident, loss: Incident) -> bool:
     began_together = _are_close(cause.start, loss.detected, DETECTION_SECONDS)
     if loss.cleared is None:
         # The node is still missing and may simply be off. An older condition counts only if it is still reported.
-        return began_together or _is_still_reported(cause)
+        return began_together or (cause.cleared is None and not cause.awaited_ids)
     has_returned_unchanged = loss.root_cause == "partition"
     if has_returned_unchanged:
         return True  # The node was running all along.
@@ -356,12 +300,6 @@ def _may_have_cut_off_node(cause: Incident, loss: Incident) -> bool:
     # blocked at the time of the loss, as by a firewall, then the restart may have been a user's attempt at a fix.
     is_link_blocked = _is_link_condition(cause) and _needs_manual_fix(cause)
     return is_link_blocked and began_together
-
-
-def _is_still_reported(incident: Incident) -> bool:
-    """Return whether some node still reports the condition of `incident`."""
-    # When the reports stop, the incident stays open until any missing nodes, listed in `awaited_ids`, have rejoined.
-    return incident.cleared is None and not incident.awaited_ids
 
 
 def _loss_explains_condition(loss: Incident, effect: Incident) -> bool:

@@ -118,7 +118,9 @@ def _is_same_fault(old: Incident, new: Incident) -> bool:
     if not (old.can_recur and new.can_recur):
         return False
     has_same_nodes = {old.node_id, old.peer_id} == {new.node_id, new.peer_id}
-    if _is_network_outage(old) and (_is_network_outage(new) or _is_missing_for_unknown_reason(new)):
+    if _is_network_outage(old) and _is_missing_for_unknown_reason(new):
+        return new.node_id == old.node_id or (has_same_nodes and old.kind != "node_lost")
+    if _is_network_outage(old) and _is_network_outage(new):
         # One node's flaky connection can be logged as a different kind of fault each time, and by a different peer.
         return has_same_nodes or old.node_id == new.node_id
     if old.condition is not None and new.condition is not None:

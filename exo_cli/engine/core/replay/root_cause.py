@@ -13,7 +13,7 @@ from typing import Final
 
 from exo_cli.engine.core.replay.incidents import HOST_KINDS, Incident, IncidentKind, Outage, Position
 from exo_cli.engine.core.replay.incidents.faults import DETECTION_SECONDS
-from exo_cli.engine.core.replay.mechanisms import Instances, are_independent, explains, is_no_later_than, rank_condition
+from exo_cli.engine.core.replay.mechanisms import Instances, are_independent, explains, rank_condition
 
 # Among faults that were logged at about the same time, an earlier kind explains a later one. A host that went down
 # explains them all, so "node_lost" stands here for one that was only unreachable.
@@ -77,22 +77,15 @@ def _merge_coinciding_faults(faults: Sequence[Incident]) -> Iterator[Incident]:
     """Group the faults that stem from one event, such as a power cut, and yield one incident per group."""
     groups: list[list[Incident]] = []
     for new_faults in _pair_elections(faults):
-        if (group := _find_group(new_faults, groups)) is not None:
-            group.extend(new_faults)
+        main_fault = new_faults[-1]  # In a pair, the loss of the master rather than the election.
+        for group in reversed(groups):
+            is_compatible = not any(are_independent(main_fault, earlier) for earlier in group)
+            if is_compatible and any(_belongs_to(fault, group) for fault in new_faults):
+                group.extend(new_faults)
+                break
         else:
             groups.append(new_faults)
     yield from map(_combine_group, groups)
-
-
-def _find_group(new_faults: Sequence[Incident], groups: Sequence[list[Incident]]) -> list[Incident] | None:
-    """Return the latest group to which `new_faults` (one fault, or a pair from `_pair_elections`) belong, if any."""
-    main_fault = new_faults[-1]  # In a pair, the loss of the master rather than the election.
-    for group in reversed(groups):
-        if any(are_independent(main_fault, earlier) for earlier in group):
-            continue
-        if any(_belongs_to(fault, group) for fault in new_faults):
-            return group
-    return None
 
 
 def _combine_group(group: Sequence[Incident]) -> Incident:
@@ -126,21 +119,15 @@ def _pair_elections(faults: Sequence[Incident]) -> Iterator[list[Incident]]:
     remaining = deque(faults)
     while remaining:
         fault = remaining.popleft()
-        if fault.kind == "master_changed" and (master_loss := _pop_master_loss(remaining, election=fault)):
-            yield [fault, master_loss]
-        else:
-            yield [fault]
-
-
-def _pop_master_loss(later_faults: deque[Incident], election: Incident) -> Incident | None:
-    """Remove and return the first loss of the old master that began soon after `election`, if any."""
-    old_master_id = election.node_id
-    for index, fault in enumerate(later_faults):
-        is_master_loss = fault.kind == "node_lost" and fault.node_id == old_master_id
-        if is_master_loss and is_no_later_than(fault.start, election.start, slack_seconds=DETECTION_SECONDS):
-            del later_faults[index]
-            return fault
-    return None
+        pair = [fault]
+        if fault.kind == "master_changed":
+            for later in remaining:
+                is_master_loss = later.kind in {"node_lost", "node_restarted"} and later.node_id == fault.node_id
+                if is_master_loss and later.start.is_within(DETECTION_SECONDS, fault.start):
+                    remaining.remove(later)
+                    pair.append(later)
+                    break
+        yield pair
 
 
 def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
@@ -164,29 +151,20 @@ def _is_same_membership_event(earlier: Incident, later: Incident) -> bool:
         return False
     if later.start.at is None:  # Without a timestamp, nothing shows that the two were close together.
         return False
-    # One node's clean stop does not explain an election between other nodes. Either fault may be the stop.
-    if _are_unrelated_stop_and_election(earlier, later) or _are_unrelated_stop_and_election(later, earlier):
-        return False
-    began_together = later.start.is_within(DETECTION_SECONDS, earlier.start)
-    return began_together or _is_delayed_effect(earlier, later)
-
-
-def _is_delayed_effect(earlier: Incident, later: Incident) -> bool:
-    """Return whether two membership faults, such as a node's loss and an election, are related but began far apart."""
+    for host_fault, election in ((earlier, later), (later, earlier)):
+        is_bystander = host_fault.node_id not in {election.node_id, election.peer_id}
+        if host_fault.kind in HOST_KINDS and election.kind == "master_changed" and is_bystander:
+            return False
+    if later.start.is_within(DETECTION_SECONDS, earlier.start):
+        return True
     is_rolling_upgrade = "version_mismatch" in {earlier.kind, later.kind}  # Upgrading each node in turn takes a while.
     if not (later.kind in _NODE_LOSS_AFTEREFFECTS or is_rolling_upgrade):
         return False
     if earlier.cleared is not None:  # The later fault must begin during the earlier fault, or soon after its end.
-        return is_no_later_than(later.start, earlier.cleared, slack_seconds=DETECTION_SECONDS)
+        return later.start.is_within(DETECTION_SECONDS, earlier.cleared)
     # An ongoing fault sets no time limit, so require instead that the later fault involves the same node.
     outage_node_ids = (node_id for outage in later.outages for node_id in outage.node_ids)
     return earlier.node_id in {later.node_id, later.peer_id, *outage_node_ids}
-
-
-def _are_unrelated_stop_and_election(stop: Incident, election: Incident) -> bool:
-    """Return whether these are an election and the clean stop of a node that was neither the old nor the new master."""
-    is_other_host = stop.node_id not in {election.node_id, election.peer_id}
-    return stop.root_cause == "stop" and election.kind == "master_changed" and is_other_host
 
 
 def _causal_rank(fault: Incident) -> tuple[int, bool]:
@@ -217,25 +195,15 @@ def _find_root_indexes(incidents: Sequence[Incident], instances: Instances) -> l
         # Only this iteration can attach `incident` to a cause, so `incident` is still the root of its tree.
         tree = [member for member, root in zip(incidents, roots, strict=True) if root == index]
         outside_tree = [other for other in likeliest_causes_first if roots[other] != index]  # This prevents a cycle.
-        for cause_index in _iter_cause_indexes(incident, outside_tree, incidents, instances):
+        for cause_index in sorted(outside_tree, key=lambda other: _are_disjoint(incidents[other], incident)):
+            if not explains(incidents[cause_index], incident, instances):
+                continue
             new_root = roots[cause_index]
-            if _may_precede_all(incidents[new_root], tree):
+            is_upgrade = incidents[new_root].root_cause == "version"  # That begins long before it is noticed.
+            if is_upgrade or all(incidents[new_root].may_precede(symptom.start) for symptom in tree):
                 roots = [new_root if root == index else root for root in roots]  # Move the whole tree.
                 break
     return roots
-
-
-def _iter_cause_indexes(
-    symptom: Incident, candidate_indexes: Iterable[int], incidents: Sequence[Incident], instances: Instances
-) -> Iterator[int]:
-    """Yield the index of each candidate that explains `symptom`. Candidates that overlap it in time come first."""
-    overlapping_first = sorted(candidate_indexes, key=lambda index: _are_disjoint(incidents[index], symptom))
-    return (index for index in overlapping_first if explains(incidents[index], symptom, instances))
-
-
-def _may_precede_all(root: Incident, symptoms: Iterable[Incident]) -> bool:
-    """Return whether a cause may have begun before its symptoms. An upgrade begins long before it is noticed."""
-    return root.root_cause == "version" or all(root.may_precede(symptom.start) for symptom in symptoms)
 
 
 def _are_disjoint(first: Incident, second: Incident) -> bool:
@@ -277,22 +245,13 @@ def _cut_superseded_outages(incident: Incident, incidents: Sequence[Incident]) -
             superseded_at = max(faults_ended_at, superseding.start, key=lambda position: position.index)
             outages.append(replace(outage, status="superseded", end=superseded_at))
         elif incident.is_retired and outage.end is None:  # The node has left permanently, and the model is still down.
-            yield _build_departure_incident(outage, departed_node_id=incident.node_id, departed_at=faults_ended_at)
+            cause = f"it ran on {incident.node_id}, which is no longer a member"
+            departure = Incident("placement_pending", "other", faults_ended_at, node_id="", cause=cause)
+            yield replace(departure, cleared=faults_ended_at, is_retired=True, outages=[outage])
             outages.append(replace(outage, status="superseded", end=faults_ended_at))
         else:
             outages.append(outage)
     yield replace(incident, outages=outages)
-
-
-def _build_departure_incident(outage: Outage, departed_node_id: str, departed_at: Position) -> Incident:
-    """Return an incident for a model that is still down after its node has left the cluster permanently."""
-    message = f"it ran on {departed_node_id}, which is no longer a member"
-    # `node_id` is empty because no current member is at fault. `root_cause` is only a broad category.
-    incident = Incident("placement_pending", root_cause="other", start=departed_at, node_id="", cause=message)
-    incident.cleared = departed_at  # The departure is instantaneous. The outage is what keeps the incident open.
-    incident.is_retired = True  # This flag says that the node will not return.
-    incident.outages = [outage]
-    return incident
 
 
 def _find_last_cleared(incident: Incident) -> Position | None:
@@ -307,17 +266,12 @@ def _find_superseding_incident(outage: Outage, fault_end: Position, incidents: S
         return None  # The outage was over by then.
     candidates: list[Incident] = []
     for incident in incidents:
-        began_before_outage_ended = _ends_after(outage.end, incident.start)
-        if began_before_outage_ended and _keeps_placement_down(incident, outage.placement_id, beyond=fault_end):
+        outage_ends = (other.end for other in incident.outages if other.placement_id == outage.placement_id)
+        keeps_it_down = any(_ends_after(end, fault_end) for end in outage_ends)
+        has_lasting_fault = keeps_it_down and _ends_after(_find_last_cleared(incident), fault_end)
+        if has_lasting_fault and _ends_after(outage.end, incident.start):
             candidates.append(incident)
     return min(candidates, key=lambda candidate: candidate.start.index, default=None)
-
-
-def _keeps_placement_down(incident: Incident, placement_id: str, beyond: Position) -> bool:
-    """Return whether an incident's outage of a placement, and one of the incident's faults, both last past `beyond`."""
-    outage_ends = (outage.end for outage in incident.outages if outage.placement_id == placement_id)
-    is_still_down = any(_ends_after(end, beyond) for end in outage_ends)
-    return is_still_down and _ends_after(_find_last_cleared(incident), beyond)
 
 
 def _ends_after(end: Position | None, position: Position) -> bool:

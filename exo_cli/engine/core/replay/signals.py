@@ -123,6 +123,7 @@ class Signal(NamedTuple):
     remedy: str = ""
     boot_id: str = ""
     is_stopping: bool = False
+    had_clean_stop: bool = False
 
 
 SignalSink = Callable[[Signal, int, datetime | None], None]
@@ -363,6 +364,11 @@ def _on_task_status(state: State, event: TaskStatusUpdated) -> Signal | None:
     return Signal("task_failed", instance_id=task.instance_id, task_ids=(event.task_id,))
 
 
+def _on_node_joined(state: State, event: NodeJoined) -> Signal:
+    signal = _make_node_signal(event.node_id, event.facts, event.incarnation)
+    return signal._replace(peer_id=state.master, had_clean_stop=event.facts.had_clean_stop)
+
+
 def _on_node_timed_out(state: State, event: NodeTimedOut) -> Signal | None:
     node = state.nodes.get(event.node_id)
     if node is not None and node.facts.is_client:
@@ -447,7 +453,7 @@ SIGNAL_EXTRACTORS: Final[Mapping[type, Callable[[State, Any], Signal | None]]] =
     TaskCreated: _on_task_created,
     TaskStatusUpdated: _on_task_status,
     NodeDownloadProgress: _on_download_progress,
-    NodeJoined: lambda _, event: _make_node_signal(event.node_id, event.facts, event.incarnation),
+    NodeJoined: _on_node_joined,
     NodeGatheredInfo: _on_node_info,
     NodeTimedOut: _on_node_timed_out,
     NodeRefused: _on_node_refused,

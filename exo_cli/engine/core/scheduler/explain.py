@@ -35,11 +35,7 @@ def explain_runner(state: State, runner_id: str, at: datetime | None, *, upstrea
     shard = instance.shard_for_runner(runner_id) if instance is not None else None
     if instance is None or shard is None:
         return []
-    state = _restrict_to_instance(state, instance)
-    local = _infer_local_state(state, shard.node_id, at)
-    now = at.timestamp() if at else 0.0
-    tasks = {task_id: task for task_id, task in state.tasks.items() if isinstance(task, GenerationTask)}
-    view = PlannerView(local, state, tasks, now)
+    view = _infer_view(state, instance, shard, at)
     verdicts = []
     for name, rule in RULES.items():
         step = next(rule(view), None)  # The view has no other runner on this node.
@@ -75,60 +71,30 @@ def _describe_idle_rule(rule: str, view: PlannerView, instance: Instance, shard:
             return f"runner is {view.runner_status(shard.runner_id) or 'not in the state'}"
 
 
-def _infer_local_state(state: State, node_id: str, at: datetime | None) -> LocalState:
-    """Reconstruct a node's local state, assuming that each logged runner is alive and each failure caused a backoff."""
-    local = LocalState(node_id)
-    running_task_ids = {task_id for task_id, task in state.tasks.items() if task.task_status == TaskStatus.RUNNING}
-    for instance in state.instances.values():
-        shard = instance.shard_on_node(node_id)
-        runner = state.runners.get(shard.runner_id) if shard is not None else None
-        if shard is not None and runner is not None:
-            local.runners[shard.runner_id] = LocalRunner(
-                shard.runner_id,
-                instance,
-                attempt=runner.attempt or 0,
-                status=runner.status,
-                group_attempts=_infer_group_attempts(state, instance, runner),
-                forwarded=running_task_ids,
-            )
-        failures = state.failures.get(instance.instance_id)
-        if at is not None and failures is not None and failures.last_at is not None:
-            for _ in range(failures.count):
-                local.start_backoff.record_failure(instance.instance_id, failures.last_at.timestamp())
-    for model_id, progress in state.downloads.get(node_id, {}).items():
+def _infer_view(state: State, instance: Instance, shard: Shard, at: datetime | None) -> PlannerView:
+    """Reconstruct what a node knows of one runner, assuming that it is alive and that each failure caused a backoff."""
+    instance_id = instance.instance_id
+    runners: dict[str, Runner] = {key: state.runners[key] for key in instance.runner_ids if key in state.runners}
+    generations = {task_id: task for task_id, task in state.tasks.items() if isinstance(task, GenerationTask)}
+    local = LocalState(shard.node_id)
+    if runner := runners.get(shard.runner_id):
+        process = LocalRunner(shard.runner_id, instance, runner.attempt or 0, runner.status)
+        process.forwarded = {task_id for task_id, task in generations.items() if task.task_status == TaskStatus.RUNNING}
+        for rank_id, rank in runners.items():  # One with a later status may have restarted since they connected.
+            process.group_attempts[rank_id] = None if rank.since_index > runner.since_index else rank.attempt
+        local.runners[shard.runner_id] = process
+    failures = state.failures.get(instance_id)
+    if at is not None and failures is not None and failures.last_at is not None:
+        for _ in range(failures.count):
+            local.start_backoff.record_failure(instance_id, failures.last_at.timestamp())
+    for model_id, progress in state.downloads.get(shard.node_id, {}).items():
         if progress.kind == DownloadKind.ONGOING:
             local.downloading.add(model_id)
         if progress.permanent:
             local.download_backoff.block(model_id)
-    return local
-
-
-def _infer_group_attempts(state: State, instance: Instance, runner: Runner) -> dict[str, int | None]:
-    """Infer the attempt number that each rank of the instance had when `runner` connected to the process group.
-
-    A rank whose status was logged after `runner`'s may have restarted in between, so its entry is None (unknown).
-    """
-    attempts: dict[str, int | None] = {}
-    for member_id in instance.runner_ids:
-        member = state.runners.get(member_id)
-        if member is not None:
-            has_newer_status = member.since_index > runner.since_index
-            attempts[member_id] = None if has_newer_status else member.attempt
-    return attempts
-
-
-def _restrict_to_instance(state: State, instance: Instance) -> State:
-    """Return the state without other instances. There may be thousands, and the rules treat them independently."""
-    instance_id = instance.instance_id
-    return State(
-        instances={instance_id: instance},
-        runners={
-            runner_id: state.runners[runner_id] for runner_id in instance.runner_ids if runner_id in state.runners
-        },
-        tasks={task_id: task for task_id, task in state.tasks.items() if task.instance_id == instance_id},
-        failures=state.failures,
-        downloads=state.downloads,
-    )
+    # Leave out the other instances. There may be thousands, and the rules treat them independently.
+    own = State(instances={instance_id: instance}, runners=runners, failures=state.failures, downloads=state.downloads)
+    return PlannerView(local, own, generations, at.timestamp() if at else 0.0)
 
 
 def is_stuck(state: State, instance: Instance, at: datetime | None, *, upstream: bool = False) -> bool:

@@ -145,7 +145,7 @@ def _reschedule(
     """
     # A paused instance may still resume with its full context, so do not accept a shorter context during the pause.
     stays_paused = pending.is_paused and not ends_pause
-    plan_or_blocked = _plan_to_fit(state, lost, allow_download=allow_download, may_shorten_context=not stays_paused)
+    plan_or_blocked = plan_to_fit(state, lost, allow_download=allow_download, may_shorten_context=not stays_paused)
     if isinstance(plan_or_blocked, Plan):
         return creation_events(state, _build_replacement(lost, plan_or_blocked, command_id))
     blocked: PlacementBlocked = plan_or_blocked
@@ -166,7 +166,7 @@ def _can_resume(state: State, pending: PendingPlacement) -> bool:
 def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: str) -> Decision:
     """Replace a pending placement's instance at a user's request, or return a rejection if no plan fits."""
     lost = follow_hosts(state, pending)  # This is the lost instance, with the new node ID of any reinstalled host.
-    plan = _plan_to_fit(state, lost, allow_download=True, may_shorten_context=True)
+    plan = plan_to_fit(state, lost, allow_download=True, may_shorten_context=True)
     if isinstance(plan, Plan):
         return creation_events(state, _build_replacement(lost, plan, command_id))
     reason = describe_pending_reason(plan.reason, plan.missing_bytes)
@@ -271,7 +271,7 @@ def _move_events(state: State, instance: Instance, plan: Plan, command_id: str) 
 # Planning
 
 
-def _plan_to_fit(
+def plan_to_fit(
     state: State, lost: Instance, *, allow_download: bool, may_shorten_context: bool
 ) -> Plan | PlacementBlocked:
     """Plan a replacement with the placement's full context, or return what blocks it.

@@ -2,6 +2,7 @@
 
 import os
 
+from exo_cli.engine.core.diagnostics import DATA_MISSING
 from exo_cli.engine.core.errors import ConflictError, UnavailableError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -43,6 +44,10 @@ class RestartHandlers:
         node = self._node
         if node.options.solo:  # A solo node is a temporary one that `exo chat` has started for itself.
             raise ConflictError("an open chat is running its own node", "exo node stop && exo node start --detach")
+        for file in (node.paths.secret, node.paths.node_id):
+            if node.secret is not None and not file.exists():
+                message = f"the node keeps running, because it could not rejoin without {file}"
+                raise ConflictError(message, DATA_MISSING.fill(host=node.name).remedy)
         # `--peer` applies to one start only, but a node that has not joined its cluster yet needs the addresses again.
         if node.options.peers and not node.replica.is_member:
             options = {"peer": list(node.options.peers), **options}

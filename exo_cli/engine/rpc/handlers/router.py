@@ -19,8 +19,7 @@ from exo_cli.engine.core.errors import (
     UnavailableError,
     UsageError,
 )
-from exo_cli.engine.core.events import PendingReason
-from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.hints import Hint, format_hint_inline, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, Capability
@@ -47,7 +46,7 @@ from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.on_demand_context import select_shared_context
 from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, plan_in_thread
 from exo_cli.engine.rpc.names import serves_model
-from exo_cli.engine.rpc.node_json import no_master_error, no_quorum_error
+from exo_cli.engine.rpc.node_json import diagnose_placement, no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address
 from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.rpc.wait_notices import require_enabled
@@ -128,7 +127,7 @@ class RequestRouter:
             if deadline is not None:
                 deadline.observe(state, starting_instances)
             if starting_instances or being_rescheduled:
-                instance, progress = _choose_instance_to_await(state, starting_instances, being_rescheduled)
+                instance, progress = _choose_instance_to_await(self._node, starting_instances, being_rescheduled)
                 awaited_id, awaited_placement_id = instance.instance_id, instance.placement_id
                 wait_reason = f"waiting for {awaited_id}: {progress}"
             else:
@@ -369,22 +368,24 @@ def _find_capability_error(state: State, model: str | None, capability: Capabili
 
 
 def _choose_instance_to_await(
-    state: State, starting: Sequence[Instance], pending: Sequence[PendingPlacement]
+    node: RpcContext, starting: Sequence[Instance], pending: Sequence[PendingPlacement]
 ) -> tuple[Instance, str]:
     """Return an instance that should serve soon, and its progress. Raises UnavailableError if there is none."""
     if starting:
-        _, progress = instance_status(state, starting[0])
+        _, progress = instance_status(node.state, starting[0])
         return starting[0], progress
     for placement in pending:
         if placement.holds_requests:  # It is paused or being rescheduled.
-            return placement.instance, describe_pending(state, placement)
+            if not node.state.cordons:  # Planning at each change of state would only say to wait.
+                return placement.instance, describe_pending(node.state, placement)
+            cause, remedy = diagnose_placement(node, placement)
+            return placement.instance, f"{cause}; {format_hint_inline(remedy)}" if remedy else cause
     stuck = pending[0]
-    instance_id = stuck.instance.instance_id
-    is_deferred = stuck.reason is PendingReason.DOWNLOAD_DEFERRED
+    cause, remedy = diagnose_placement(node, stuck)
     raise UnavailableError(
-        f"{stuck.instance.served_card.model_id} is pending: {describe_pending(state, stuck)}",
-        Hint(f"exo runners restart {instance_id}", "to download now") if is_deferred else "exo status",
-        Hint(f"exo delete {instance_id}", "to place it differently"),
+        f"{stuck.instance.served_card.model_id} is pending: {cause}",
+        remedy or "exo status",
+        Hint(f"exo delete {stuck.instance.instance_id}", "to place it differently"),
         code="placement_pending",
     )
 

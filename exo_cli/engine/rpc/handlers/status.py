@@ -6,9 +6,10 @@ from typing import cast
 
 import trio
 
-from exo_cli.engine.core.desired_state import describe_pending, desired_instances
+from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.hints import format_hint_inline
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.protocol import rpc
@@ -25,7 +26,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.model_info import describe_residency
 from exo_cli.engine.rpc.names import resolve_model_name, resolve_node, resolve_request_target, serves_model
-from exo_cli.engine.rpc.node_json import cluster_status_item, local_node_item, node_items
+from exo_cli.engine.rpc.node_json import cluster_status_item, diagnose_placement, local_node_item, node_items
 from exo_cli.engine.rpc.peers import gather_items
 from exo_cli.engine.rpc.weights import identify_weights
 from exo_cli.engine.runner.supervisor import log_path
@@ -96,17 +97,20 @@ def runner_items_with_logs(node: RpcContext, state: State | None = None) -> list
     return [{**item, "log_path": find_log(item)} for item in items]
 
 
-def _explain_pending(state: State, query: str) -> list[rpc.Reason]:
+def _explain_pending(node: RpcContext, query: str) -> list[rpc.Reason]:
     """Return a verdict for each pending placement whose ID, model or former node starts with `query`."""
     items: list[rpc.Reason] = []
-    for placement_id, pending in state.pending_placements.items():
+    for placement_id, pending in node.state.pending_placements.items():
         instance = pending.instance  # The lost instance that awaits a replacement.
         model_id = instance.served_card.model_id
         names = (placement_id, instance.instance_id, model_id, *instance.node_ids, *pending.node_names)
         prefixes = (query, *list_model_ids(query))  # A catalog name also matches the model IDs that it stands for.
         if any(name.startswith(prefixes) for name in names):
-            why = f"{model_id} waits for rescheduling: {describe_pending(state, pending)}"
+            cause, remedy = diagnose_placement(node, pending)
+            why = f"{model_id} waits for rescheduling: {cause}"
             rules: list[rpc.Rule] = [{"rule": "reschedule", "acts": False, "why": why}]
+            if remedy:
+                rules.append({"rule": "remedy", "acts": False, "why": format_hint_inline(remedy)})
             items.append(
                 {"runner_id": instance.instance_id, "node_id": "-", "status": "pending", "stuck": False, "rules": rules}
             )
@@ -222,7 +226,7 @@ class StatusHandlers:
         if not rows:  # It may be a catalog name, which stands for one or two model IDs.
             for model_id in list_model_ids(query):
                 rows += explain_matching_runners(state, model_id, now)
-        items = rows + _explain_pending(state, query)
+        items = rows + _explain_pending(self._node, query)
         if query and not items:
             raise NotFoundError(f"no placement matches {query!a}", "exo runners")
         return {"revision": state.index, "items": items}

@@ -200,7 +200,7 @@ class Download(TypedDict):
 
 
 class Status(MasterLink):
-    """A summary of the cluster, as seen by one node."""
+    """A summary of the cluster, as seen by one node. An absent host was lost or stopped, and may return."""
 
     health: str
     faults: list[Fault]
@@ -215,6 +215,8 @@ class Status(MasterLink):
     strict: bool
     nodes: int
     node_states: dict[str, int]
+    absent_hosts: NotRequired[list[str]]
+    cordoned_hosts: NotRequired[list[str]]
     instances: int
     instance_states: dict[str, int]
     shortened_contexts: "list[Instance]"

@@ -29,6 +29,7 @@ _ROOT_CAUSES: Final[Mapping[ConditionKind, RootCause]] = {
     ConditionKind.DISK_SLOW: "disk",
     ConditionKind.PACKAGE_CHANGED: "version",
     ConditionKind.VERSION_MISMATCH: "version",
+    ConditionKind.LOCKED_OUT: "other",
     ConditionKind.LINK_REFUSED: "firewall",
 }
 

@@ -136,7 +136,8 @@ class Outage:
 
     `instance_ids` holds the instance and its latest replacement, if any. A "pending" model will be rescheduled, and an
     "unplaced" one will not. A "superseded" outage outlasted its fault and continues in another incident. `blocker` is
-    the last reason that rescheduling had to wait.
+    the last reason that rescheduling had to wait. If only the target of a move failed, `serving_ids` has the nodes of
+    the original.
     """
 
     model_id: str
@@ -146,6 +147,7 @@ class Outage:
     status: Literal["down", "pending", "unplaced", "recovered", "deleted", "superseded"] = "down"
     blocker: str = ""
     is_resumed: bool = False
+    serving_ids: tuple[str, ...] = ()
     end: Position | None = None
 
     @property
@@ -175,6 +177,7 @@ class Incident:
         count: How often the fault occurred, first at `first_start` if that is before `start`.
         note: An effect other than an outage.
         peer_id: The node at the other end of a connection, or the new master.
+        witness_id: The master that logged a node's loss or restart, and so was running then.
         address: The address of `node_id` on a faulty link.
         task_ids: The interrupted requests, of which `n_migrated` resumed after at most `pause_seconds`.
         reason: How a node was lost, as in `NodeTimedOut`, or "alone" if it restarted without peers.
@@ -197,6 +200,7 @@ class Incident:
     count: int = 1
     note: str = ""
     peer_id: str = ""
+    witness_id: str = ""
     address: str = ""
     model_id: str = ""
     runner_id: str = ""
@@ -260,7 +264,7 @@ class Incident:
         """Return the ends of the outages or faults that must be over before the incident is. None means ongoing."""
         if self.occurrences:  # A recurring incident is over when all of its occurrences are.
             return [occurrence.end for occurrence in self.occurrences]
-        outage_ends = [outage.end for outage in self.outages]
+        outage_ends = [outage.end for outage in self.outages if self.runner_id or not outage.serving_ids]
         if self.condition:  # If the root cause is a condition, such as packet loss, all conditions must clear too.
             return outage_ends + [fault.cleared for fault in self.faults if fault.condition]
         if outage_ends:  # Any other incident is over once its outages are, even if the fault itself persists.

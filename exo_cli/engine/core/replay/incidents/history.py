@@ -102,6 +102,9 @@ class FaultHistory:
     def open_outage(self, incident: Incident, instance_id: str, instance: InstanceInfo) -> None:
         """Add an instance's outage to `incident`, with the requests that were interrupted or moved to a replica."""
         outage = Outage(instance.model_id, instance.placement_id, [instance_id], instance.node_ids)
+        for other in self.instances.values():
+            if other.placement_id == instance.placement_id and other.is_serving and not instance.was_ready:
+                outage.serving_ids = () if incident.node_id in other.node_ids else other.node_ids
         incident.outages.append(outage)
         if instance.deleted is not None:
             self.apply_deletion(outage, instance)

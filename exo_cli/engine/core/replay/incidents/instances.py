@@ -11,6 +11,7 @@ a broad category, such as "disk".
 from collections.abc import Mapping
 from typing import Final
 
+from exo_cli.engine.core.diagnostics import SOURCE_LOST
 from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.replay.incidents.faults import (
@@ -351,6 +352,9 @@ def on_download_failed(history: FaultHistory, signal: Signal, now: Position) -> 
     incident.model_id = signal.model_id
     incident.failure_cause = signal.failure_cause
     incident.is_timeout = signal.is_timeout
+    for node_id, name in history.host_names.items():
+        if signal.detail.startswith(SOURCE_LOST.format(host=name)):
+            incident.peer_id = node_id
     _open_download_outages(history, incident)
     if is_new_failure or incident.outages:  # An old failure matters only if it keeps an instance from serving.
         history.add_incident(incident)

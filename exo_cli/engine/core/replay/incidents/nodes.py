@@ -8,7 +8,7 @@ An absence is an incident that lasts until a node is back. A loss is the absence
 master deletes a lost node's instances just before it logs the loss, so `history.lost_instance_ids` saves their IDs.
 """
 
-from exo_cli.engine.core.diagnostics import NODE_LOST
+from exo_cli.engine.core.diagnostics import NO_QUORUM, NODE_LOST
 from exo_cli.engine.core.hints import Hint, fill_hint
 from exo_cli.engine.core.replay.incidents.conditions import confirm_recovery
 from exo_cli.engine.core.replay.incidents.faults import (
@@ -28,7 +28,11 @@ from exo_cli.engine.core.replay.signals import Signal
 MAX_HOSTS = 1000
 _LEFT_FOR_GOOD_REASONS = frozenset({"left", "retired"})
 _LEFT_CLUSTER_MESSAGE = "it left the cluster"
-_LOSS_MESSAGES = {"silent": "its heartbeats stopped", "impaired": "the master removed it until it works again"}
+_LOSS_MESSAGES = {
+    "silent": "its heartbeats stopped",
+    "impaired": "the master removed it until it works again",
+    "no quorum": "it stopped responding, and without a quorum nothing has been logged since",
+}
 # By whether the machine rebooted, and whether the node had logged its stop.
 _RESTART_MESSAGES = {
     (False, False): "the node process restarted",
@@ -36,6 +40,7 @@ _RESTART_MESSAGES = {
     (True, False): "the machine went down without a clean stop, as in a power cut",
     (True, True): "the machine rebooted after a clean shutdown",
 }
+_UNLOGGED_STOP_MESSAGE = "it was shut down cleanly; history is missing here, and is in its own log"
 _IMPAIRED_REMEDY = Hint("exo status --check", "run this on {host}, whose node rejoins once it works")
 
 
@@ -43,8 +48,6 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
     """Record a node that joined or changed, and end its absence. Add an incident for a restart or a new address."""
     node_id = signal.node_id
     old_host = history.hosts.get(node_id)
-    has_restarted = old_host is not None and old_host.incarnation != signal.incarnation
-    has_rebooted = bool(old_host and old_host.boot_id and signal.boot_id and old_host.boot_id != signal.boot_id)
     address_change = _describe_address_change(old_host, signal)
     reported_name = signal.detail  # If the report lacks the node's name, this is the node's ID.
     name = reported_name if reported_name != node_id else history.host_names.get(node_id, node_id)
@@ -55,14 +58,15 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
     absences = [absence for absence in history.iter_uncleared(*ABSENCE_KINDS) if absence.node_id == node_id]
     for absence in absences:
         absence.cleared = now
-        if has_rebooted and absence.kind != "version_mismatch":
-            absence.cause += ", and its machine rebooted"
-        elif absence.kind == "node_lost" and absence.reason != "impaired":  # An impairment explains its own loss.
-            _explain_loss(absence, address_change, has_restarted=has_restarted)
-    _end_upstream_absences(history, signal, name, now)
+        if old_host is not None and absence.kind != "version_mismatch":
+            _explain_absence(history, absence, signal, old_host)
+    if now.at is None and not signal.addresses:  # In a log of upstream exo, a node has a new ID after each start.
+        for absence in history.iter_uncleared(*ABSENCE_KINDS):
+            if history.host_names.get(absence.node_id) == name:
+                absence.cleared = now
 
-    if has_restarted and old_host is not None and old_host.is_expected:  # The master never noticed the node was down.
-        _report_restart(history, node_id, _RESTART_MESSAGES[has_rebooted, old_host.is_stopping], now)
+    if old_host is not None and old_host.is_expected and old_host.incarnation != signal.incarnation:
+        _report_restart(history, signal, old_host, now)
     if signal.is_client:
         return  # A client node runs no models, so its address does not matter.
     is_address_change_reported = any(absence.root_cause == "address" for absence in absences)
@@ -73,33 +77,47 @@ def on_node_reported(history: FaultHistory, signal: Signal, now: Position) -> No
         _open_node_outages(history, incident)
 
 
-def _end_upstream_absences(history: FaultHistory, signal: Signal, node_name: str, now: Position) -> None:
-    """In a log of the upstream exo project, clear a node's absences by name, because its ID changes at each start."""
-    is_upstream_log = now.at is None and not signal.addresses  # Upstream exo logs no times or addresses.
-    for absence in history.iter_uncleared(*ABSENCE_KINDS):
-        if is_upstream_log and history.host_names.get(absence.node_id) == node_name:
-            absence.cleared = now
+def _has_rebooted(old: HostInfo, signal: Signal) -> bool:
+    return bool(old.boot_id and signal.boot_id and old.boot_id != signal.boot_id)
 
 
-def _explain_loss(loss: Incident, address_change: str | None, *, has_restarted: bool) -> None:
-    """Set the cause of a node's loss from how it came back: restarted, at a new address, or unchanged."""
-    if has_restarted:
-        loss.cause += ", and it restarted"
-    elif address_change:
-        loss.root_cause = "address"
-        loss.cause = address_change
-    else:
-        observer = loss.peer_id or "the cluster"
-        loss.root_cause = "partition"
-        loss.cause = f"{observer} could not reach {loss.node_id}, which did not restart (a network outage or sleep)"
+def _explain_absence(history: FaultHistory, absence: Incident, signal: Signal, old: HostInfo) -> None:
+    """Correct the cause of a node's absence by how it came back: restarted, at a new address, or unchanged."""
+    n_starts = signal.incarnation - old.incarnation
+    is_unexplained = absence.kind == "node_lost" and absence.reason != "impaired"
+    witness = history.hosts.get(absence.witness_id)
+    was_witness_away = witness and witness.joined and absence.detected.is_within(DETECTION_SECONDS, witness.joined)
+    n_logged_stops = int(absence.kind == "node_stopped")
+    if signal.had_clean_stop and n_starts > n_logged_stops and absence.reason != "impaired":
+        if n_logged_stops or was_witness_away:
+            absence.kind, absence.root_cause, absence.cause = "node_stopped", "stop", _UNLOGGED_STOP_MESSAGE
+        else:
+            absence.root_cause, absence.cause = "partition", f"while out of contact, {_UNLOGGED_STOP_MESSAGE}"
+    elif _has_rebooted(old, signal):
+        absence.cause += ", and its machine rebooted"
+    elif is_unexplained and n_starts:
+        absence.cause += ", and it restarted"
+    elif is_unexplained and (address_change := _describe_address_change(old, signal)):
+        absence.root_cause, absence.cause = "address", address_change
+    elif is_unexplained:
+        observer = absence.peer_id or "the cluster"
+        absence.root_cause = "partition"
+        absence.cause = (
+            f"{observer} could not reach {signal.node_id}, which did not restart (a network outage or sleep)"
+        )
 
 
-def _report_restart(history: FaultHistory, node_id: str, cause: str, now: Position) -> None:
+def _report_restart(history: FaultHistory, signal: Signal, old: HostInfo, now: Position) -> None:
     """Add an instantaneous incident for a member that restarted before the master noticed its absence."""
-    restart = Incident("node_restarted", root_cause="host", start=now, cleared=now, node_id=node_id, cause=cause)
-    restart.member_ids = history.list_expected()  # The nodes that are expected to be running.
-    if restart.member_ids == [node_id]:
+    cause = _RESTART_MESSAGES[_has_rebooted(old, signal), old.is_stopping or signal.had_clean_stop]
+    restart = Incident("node_restarted", "host", now, signal.node_id, cause, cleared=now, witness_id=signal.peer_id)
+    restart.member_ids = history.list_expected()
+    if restart.member_ids == [signal.node_id]:
         restart.reason = "alone"  # This marks a one-node cluster, whose restarts do not count as a recurring fault.
+    elif signal.had_clean_stop:
+        restart.kind, restart.root_cause = "node_stopped", "stop"
+        if signal.peer_id != signal.node_id and not old.is_stopping:
+            restart.cause = _UNLOGGED_STOP_MESSAGE
     history.add_incident(restart)
     _open_node_outages(history, restart)
 
@@ -163,20 +181,14 @@ def _build_gone_node_incident(history: FaultHistory, signal: Signal, now: Positi
     else:  # The node's heartbeats stopped ("silent"), or the master removed the node as unhealthy ("impaired").
         message = _LOSS_MESSAGES.get(reason, reason)
         incident = Incident("node_lost", root_cause="host", start=now, node_id=node_id, cause=message, reason=reason)
-        incident.peer_id = signal.peer_id  # The master that noticed the loss.
+        incident.peer_id = incident.witness_id = signal.peer_id
         incident.member_ids = history.list_expected()  # The nodes that were believed to be running until now.
-        incident.latency_seconds = _find_max_detection_delay(history, reason, now)
-    remedy_template = _IMPAIRED_REMEDY if reason == "impaired" else NODE_LOST.remedy
+        is_master_new = history.master_since is not None and now.is_within(DETECTION_SECONDS, history.master_since)
+        if reason == "silent" and not is_master_new:  # The default leaves time for an election.
+            incident.latency_seconds = TIMEOUT_SECONDS
+    remedy_template = {"impaired": _IMPAIRED_REMEDY, "no quorum": NO_QUORUM.remedy}.get(reason, NODE_LOST.remedy)
     incident.remedy = fill_hint(remedy_template, host=node_id)
     return incident
-
-
-def _find_max_detection_delay(history: FaultHistory, reason: str, now: Position) -> float:
-    """Return how many seconds a node's loss may have gone undetected before it was logged at `now`."""
-    is_master_new = history.master_since is not None and now.is_within(DETECTION_SECONDS, start=history.master_since)
-    if reason == "silent" and not is_master_new:
-        return TIMEOUT_SECONDS  # An established master notices a silent node as soon as its heartbeats time out.
-    return DETECTION_SECONDS  # This general limit is longer, and leaves time to elect a new master first.
 
 
 def _clear_incidents_of_departed_node(history: FaultHistory, node_id: str, now: Position) -> None:
@@ -215,21 +227,15 @@ def _open_node_outages(history: FaultHistory, incident: Incident) -> None:
         earlier_incidents = [earlier for earlier, _outage in history.list_open_outages(instance_id)]
         only_connections_failed = all(earlier.kind == "connection_lost" for earlier in earlier_incidents)
         if instance.down_since is not None and only_connections_failed:
-            _backdate(history, incident, instance.down_since, symptoms=earlier_incidents)
+            if incident.may_precede(instance.down_since):
+                incident.start = incident.start.earliest(instance.down_since)
+                for symptom in earlier_incidents:
+                    if symptom.start.index >= instance.down_since.index:
+                        incident.absorb(symptom)
+                        history.incidents.remove(symptom)
             history.open_outage(incident, instance_id, instance)
         elif incident.kind != "address_changed":  # Unlike other node faults, a new address need not stop an instance.
             history.open_outage(incident, instance_id, instance)
-
-
-def _backdate(history: FaultHistory, incident: Incident, down_since: Position, symptoms: list[Incident]) -> None:
-    """Move an incident's start back to when an instance went down, and absorb the symptoms that began since."""
-    if not incident.may_precede(down_since):
-        return  # The instance went down too early for this fault to be the cause.
-    incident.start = incident.start.earliest(down_since)
-    for symptom in symptoms:
-        if symptom.start.index >= down_since.index:
-            incident.absorb(symptom)
-            history.incidents.remove(symptom)
 
 
 def _find_instances_on_node(history: FaultHistory, incident: Incident) -> dict[str, InstanceInfo]:

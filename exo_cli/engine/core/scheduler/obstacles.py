@@ -1,0 +1,129 @@
+"""Find the smallest change that would place a waiting model, by planning as if earlier commands had been undone."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from exo_cli.engine.core.desired_state import describe_pending
+from exo_cli.engine.core.diagnostics import NODE_LOST, Diagnostic
+from exo_cli.engine.core.events import PendingReason
+from exo_cli.engine.core.hints import Hint, format_hint_inline, quote
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
+from exo_cli.engine.core.placement.command_line import format_place_command
+from exo_cli.engine.core.scheduler.hosts import follow_hosts, host_names
+from exo_cli.engine.core.scheduler.instances import replacement_command
+from exo_cli.engine.core.scheduler.rescheduler import plan_to_fit
+from exo_cli.engine.core.state import PendingPlacement, State
+
+
+class _Obstacle(NamedTuple):
+    """The lasting effect of a command. `undo` returns the state as it would be after `remedy`."""
+
+    cause: str
+    remedy: str
+    undo: Callable[[State], State]
+    is_harmless: bool = False
+
+
+def diagnose_pending(state: State, pending: PendingPlacement, absent: Mapping[str, str]) -> Diagnostic:
+    """Return why a placement waits, and the next step. `absent` has the names of the nodes that may return, by ID.
+
+    A step that deletes a model or lifts a limit is only an alternative while one of the model's nodes may return.
+    """
+    cause = describe_pending(state, pending)
+    lost = follow_hosts(state, pending)
+    is_blocked = pending.reason not in {PendingReason.RESCHEDULING, PendingReason.REJOINING}
+    obstacles = _find_obstacles(state, pending, lost) if is_blocked else []
+    cause = "; ".join([cause, *(obstacle.cause for obstacle in obstacles)])
+    if obstacles:
+        later_steps = (f"then {format_hint_inline(obstacle.remedy)}" for obstacle in obstacles[1:])
+        remedy = Hint(obstacles[0].remedy, "; ".join(later_steps))
+        if all(obstacle.is_harmless for obstacle in obstacles):
+            return Diagnostic(cause, remedy)
+    elif pending.reason is PendingReason.DOWNLOAD_DEFERRED:
+        return Diagnostic(cause, Hint(f"exo runners restart {lost.instance_id}", "to download now"))
+    else:
+        remedy = _suggest_other_options(state, lost) if is_blocked else Hint("")
+
+    for node_id in (*lost.node_ids, *(lost.placement.nodes if lost.placement else ())):
+        if node_id in absent:
+            alternative = remedy and f"or, {format_hint_inline(remedy)}"
+            return Diagnostic(cause, Hint(NODE_LOST.fill(host=absent[node_id]).remedy, alternative))
+        # A client reports no engines or GPUs, so no plan can be tried on it.
+        if not obstacles and node_id in state.nodes and state.nodes[node_id].facts.is_client:
+            host = state.nodes[node_id].facts.name
+            cause += f"; {host} was started with --client"
+            return Diagnostic(cause, Hint("exo node restart --no-client", f"on {host}"))
+    return Diagnostic(cause, remedy)
+
+
+def _find_obstacles(state: State, pending: PendingPlacement, lost: Instance) -> list[_Obstacle]:
+    """Return a minimal set of obstacles without which the master would place `lost`, or [] if there is none."""
+    is_deferred = pending.reason is PendingReason.DOWNLOAD_DEFERRED
+
+    def fits_without(obstacles: Sequence[_Obstacle]) -> bool:
+        trial = state
+        for obstacle in obstacles:
+            trial = obstacle.undo(trial)
+        return isinstance(plan_to_fit(trial, lost, allow_download=not is_deferred, may_shorten_context=True), Plan)
+
+    needed = [obstacle for obstacle in _list_obstacles(state) if obstacle.is_harmless or not is_deferred]
+    if not needed or not fits_without(needed):
+        return []
+    for obstacle in needed[::-1]:
+        others = [other for other in needed if other is not obstacle]
+        if fits_without(others):
+            needed = others
+    return needed
+
+
+def _list_obstacles(state: State) -> Iterator[_Obstacle]:
+    """Yield all that may keep a model off the members, starting with what costs least to undo."""
+    hosts = {node_id: host_names(state, [node_id])[0] or node_id for node_id in state.nodes}
+    for node_id, host in hosts.items():
+        if cordon := state.cordons.get(node_id):
+            when = f" at {cordon.since:%Y-%m-%d %H:%M %Z}" if cordon.since else ""
+            cause = f"{host} is still cordoned by exo node drain{when}"
+            yield _Obstacle(cause, f"exo node uncordon {quote(host)}", partial(_uncordon, node_id), is_harmless=True)
+    for node_id, host in hosts.items():
+        if limits := ", ".join(limit.describe(host) for limit in state.memory_limits if limit.node_id == node_id):
+            remedy = Hint(f"exo node uncordon {quote(host)} --reset-limits", f"once {host} has more free memory")
+            yield _Obstacle(f"{limits}, since it ran out", remedy, partial(_reset_limits, node_id))
+        facts = state.nodes[node_id].facts
+        if facts.max_memory_bytes:
+            all_mib = (facts.memory_bytes + sum(gpu.memory_bytes for gpu in facts.devices if not gpu.shares_ram)) >> 20
+            remedy = Hint(f"exo node restart --max-memory {all_mib}MiB", f"on {host}, to lift its limit")
+            yield _Obstacle(f"{host} was started with --max-memory", remedy, partial(_lift_max_memory, node_id))
+    for instance_id, instance in reversed(state.instances.items()):
+        model_id = instance.served_card.model_id
+        remedy = Hint(f"exo delete {instance_id}", f"if you can do without {model_id}")
+        yield _Obstacle(f"{model_id} holds the memory", remedy, partial(without_instances, removed=[instance]))
+
+
+def _uncordon(node_id: str, state: State) -> State:
+    return replace(state, cordons={key: cordon for key, cordon in state.cordons.items() if key != node_id})
+
+
+def _reset_limits(node_id: str, state: State) -> State:
+    return replace(state, memory_limits=tuple(limit for limit in state.memory_limits if limit.node_id != node_id))
+
+
+def _lift_max_memory(node_id: str, state: State) -> State:
+    facts = copy_with(state.nodes[node_id].facts, {"max_memory_bytes": None})
+    return replace(state, nodes=state.nodes | {node_id: copy_with(state.nodes[node_id], {"facts": facts})})
+
+
+def _suggest_other_options(state: State, lost: Instance) -> Hint:
+    """Suggest placing a model without its node constraints if it then fits, and otherwise a dry run."""
+    command = copy_with(replacement_command(lost), {"min_nodes": 1, "strategy": None})
+    plan = choose_plan(state, command)
+    placement = lost.placement
+    if placement and isinstance(plan, Plan) and not plan.missing_bytes:
+        uses_other_nodes = placement.nodes and not set(plan.node_ids).issubset(placement.nodes)
+        if uses_other_nodes or placement.layers or len(plan.shards) < placement.min_nodes:
+            advice = "to drop the --nodes, --layers or --min-nodes that it was placed with"
+            return Hint(f"{format_place_command(command)} && exo delete {lost.instance_id}", advice)
+    return Hint(f"{format_place_command(command)} --dry-run", "to see what fits")

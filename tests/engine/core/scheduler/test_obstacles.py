@@ -1,0 +1,72 @@
+"""The smallest change that places a waiting model."""
+
+import pytest
+
+from exo_cli.engine.core.events import PendingReason
+from exo_cli.engine.core.instance import Placement
+from exo_cli.engine.core.memory_limits import MemoryLimit
+from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
+from exo_cli.engine.core.state import Cordon, PendingPlacement
+from tests.support.builders import MIB, make_card, make_instance, make_node_facts, make_state, wall_time
+
+CARD = make_card("wanted", layer_bytes=400 * MIB, bits=4)
+SMALL = {"memory_bytes": 256 * MIB}
+
+
+def diagnose(nodes, *, cordoned="", absent=None, others=(), limits=(), **constraints):
+    facts = {name: make_node_facts(f"host-{name}", **options) for name, options in nodes.items()}
+    state = make_state(nodes=facts, instances=others)
+    state.cordons = dict.fromkeys(cordoned, Cordon(since=wall_time(0)))
+    state.memory_limits = limits
+    allowed = constraints.pop("allowed", ())
+    lost = make_instance("i", "z", CARD, placement=Placement(placement_id="i", nodes=allowed, **constraints))
+    pending = PendingPlacement(instance=lost, node_names=("mini",), reason=PendingReason.INSUFFICIENT_NODES)
+    return diagnose_pending(state, pending, absent or {})
+
+
+def test_only_the_cordon_that_matters_is_named():
+    diagnostic = diagnose({"a": SMALL, "b": {}}, cordoned="ab", absent={"z": "mini"})
+    assert diagnostic.remedy == "exo node uncordon host-b"
+    assert "host-b is still cordoned by exo node drain at 2026" in diagnostic.cause
+    assert "host-a" not in diagnostic.cause
+
+
+@pytest.mark.parametrize(("facts", "allowed"), [(SMALL, ()), ({}, ("z",))])
+def test_cordon_is_not_blamed_if_lifting_it_would_not_help(facts, allowed):
+    diagnostic = diagnose({"a": facts}, cordoned="a", allowed=allowed, absent={"z": "mini"})
+    assert "cordon" not in diagnostic.cause + diagnostic.remedy
+    assert "node on mini" in diagnostic.advice
+
+
+def test_every_needed_step_is_given():
+    diagnostic = diagnose({"a": {"max_memory_bytes": 100 * MIB}}, cordoned="a")
+    assert diagnostic.command == "exo node uncordon host-a"
+    assert diagnostic.advice.endswith("exo node restart --max-memory 8192MiB")
+
+
+def test_learned_limit_is_named():
+    limit = MemoryLimit(node_id="a", limit_bytes=MIB, size_bytes=8192 * MIB)
+    assert diagnose({"a": {}}, limits=(limit,)).command == "exo node uncordon host-a --reset-limits"
+
+
+def test_deleting_a_model_is_the_last_resort():
+    others = [make_instance("big", "a", CARD), make_instance("small", "a")]
+    assert diagnose({"a": {}}, others=others).command == "exo delete big"
+    assert diagnose({"a": {}, "b": {}}, others=others, cordoned="b").remedy == "exo node uncordon host-b"
+    diagnostic = diagnose({"a": {}}, others=others, absent={"z": "mini"})
+    assert diagnostic.command == "exo node restart"
+    assert diagnostic.advice.endswith("exo delete big")
+
+
+@pytest.mark.parametrize("constraint", [{"allowed": ("z",)}, {"min_nodes": 2}])
+def test_constrained_model_is_placed_again_before_it_is_deleted(constraint):
+    place, delete = diagnose({"a": {}}, **constraint).command.split(" && ")
+    assert place.startswith("exo place wanted")
+    assert "--new" in place
+    assert "nodes" not in place
+    assert delete == "exo delete i"
+
+
+def test_former_node_that_became_a_client_is_named():
+    diagnostic = diagnose({"z": {"is_client": True, "backends": ()}})
+    assert (diagnostic.command, diagnostic.advice) == ("exo node restart --no-client", "on host-z")
