@@ -67,7 +67,8 @@ def no_quorum_error(node: RpcContext) -> ExoError | None:
     missing_voters = node.replica.blocking_voters(trio.current_time()) if node.state.is_strict else None
     if not missing_voters:
         return None
-    names = [node.discovery.known_peers.lost_names.get(voter) or node.state.name_of(voter) for voter in missing_voters]
+    lost_names = node.discovery.known_peers.missed_names
+    names = [lost_names.get(voter) or node.state.name_of(voter) for voter in missing_voters]
     return rejection_to_error(reject_no_quorum(names))
 
 

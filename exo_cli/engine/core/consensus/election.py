@@ -18,7 +18,6 @@ A partition can therefore have a master on each side, and each is the other's *r
 `choose_master` prefers continues, in a higher epoch than its rival.
 """
 
-import sys
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
@@ -363,8 +362,8 @@ class Election:
         if not heartbeat.follower_count or self.is_stale(heartbeat.term):
             return
         if self.has_master(now.seconds):
-            # Only a master knows its present followers, so it counts as having all until it steps down by itself.
-            current = Claim("", self.term, follower_count=sys.maxsize)
+            # Only a master knows its present followers, so it counts as having more until it steps down by itself.
+            current = Claim("", self.term, follower_count=heartbeat.follower_count + 1)
             if self._prevails(current, [Claim(envelope.source, heartbeat.term, heartbeat.follower_count)]):
                 return
         context.record_master_contact(now.seconds)

@@ -222,6 +222,8 @@ class Follower:
             case SendRequest(message=SubmitRequest(term=term)):
                 if term != self.link.term:
                     return None  # the commands stay in `outbox`, and will be sent to the current master
+            case _:
+                pass
         if response is None or isinstance(response, ErrorResponse):
             self.delay_submit(now)  # the master may be gone, so pause before forwarding more commands to it
             if request is not None and self.link.phase in {"joining", "catching"}:

@@ -10,6 +10,7 @@ from exo_cli.engine.core.consensus.effects import Effects, Now, Publish
 from exo_cli.engine.core.consensus.failure_detector import HEARTBEAT_INTERVAL_SECONDS
 from exo_cli.engine.core.events import VotersChanged
 from exo_cli.engine.core.protocol.messages import MAX_REPORTED_BUSY, MAX_REPORTED_UNREACHABLE, Heartbeat, PeerHeartbeat
+from exo_cli.engine.core.state import State
 
 TARGET_VOTER_COUNT = 3
 MIN_STABLE_SECONDS = 3.0
@@ -133,21 +134,13 @@ class ProgressTracker:
     def next_voter_change(self, now: float) -> VotersChanged | None:
         """Return the next single-voter change toward three voters, or toward the master alone if too few qualify.
 
-        A strict cluster keeps a lost voter until another node replaces it, or it leaves the roster.
         The previous change must be replicated first, or two voter sets could both have a majority (Raft thesis, 4.1).
         """
         state = self._context.state
-        master = self._context.node_id
         is_change_pending = self._context.log.unstable or self._config_change_index > self.replicated_index(now)
         if is_change_pending or not self._context.is_member:  # The master's join completes an older log's roster.
             return None
-        eligible = {node_id for node_id, node in state.nodes.items() if node.facts.votes is not False}
-        candidates = [master, *(voter for voter in state.voters if voter in eligible), *self._stable_followers(now)]
-        if state.is_strict:
-            candidates += [voter for voter in state.voters if voter in state.roster and voter not in state.nodes]
-        desired = list(dict.fromkeys(candidates))[:TARGET_VOTER_COUNT]
-        if len(desired) < TARGET_VOTER_COUNT:
-            desired = [master]
+        desired = self._desired_voters(state, now)
         missing = [voter for voter in desired if voter not in state.voters]
         extra = [voter for voter in state.voters if voter not in desired]
         if not missing and not extra:
@@ -159,6 +152,16 @@ class ProgressTracker:
         unreachable = [voter for voter in extra if voter not in live_nodes]
         removed = unreachable[0] if unreachable else extra[0]
         return VotersChanged(voters=tuple(voter for voter in state.voters if voter != removed))
+
+    def _desired_voters(self, state: State, now: float) -> list[str]:
+        """Prefer the current voters. A strict cluster keeps a lost one until it is replaced or leaves the roster."""
+        master = self._context.node_id
+        eligible = {node_id for node_id, node in state.nodes.items() if node.facts.votes is not False}
+        candidates = [master, *(voter for voter in state.voters if voter in eligible), *self._stable_followers(now)]
+        if state.is_strict:
+            candidates += [voter for voter in state.voters if voter in state.roster and voter not in state.nodes]
+        desired = list(dict.fromkeys(candidates))[:TARGET_VOTER_COUNT]
+        return desired if len(desired) == TARGET_VOTER_COUNT else [master]
 
     def choose_successor(self, now: float) -> str | None:
         """If this master is configured as a non-voter, return a stable, uncordoned follower to take over, if any."""
