@@ -195,12 +195,14 @@ async def _fetch_model_info(
 async def _fetch_models_by_name(context: ServerContext) -> dict[str, rpc.Instance | None]:
     """Map each name that clients can use to its instance, or to None if the model would be placed on demand."""
     models = dict[str, rpc.Instance | None]()
-    instances = (await context.node.call(rpc.instances()))["items"]
-    for instance in instances:
+    reply = await context.node.call(rpc.instances())
+    for instance in reply["items"]:
         names = (instance["model"], *instance.get("presets", ()), catalog_name(instance["model"]))
         for name in names:
             models.setdefault(name, instance)
     if context.auto_place:
+        for instance in reply.get("unloaded", ()):
+            models.setdefault(catalog_name(instance["model"]), None)
         stored_models = (await context.node.call(rpc.models()))["items"]
         for stored in stored_models:
             is_conversion = stored.get("source") == "cache"  # The cached conversion of a GGUF file cannot be placed.

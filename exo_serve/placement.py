@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
-from exo_cli.api import ExoError, JsonObject, NotFoundError, UsageError, rpc
+from exo_cli.api import ConflictError, ExoError, JsonObject, NotFoundError, UsageError, quote, rpc
 from exo_serve.apis.ollama_models import parse_keep_alive
 from exo_serve.client_identity import identify_client
 from exo_serve.context import ServerContext
@@ -115,21 +115,26 @@ async def _retire_replaced_instances(context: ServerContext, name: str, min_toke
 
 
 async def unload_model(context: ServerContext, name: str, author: str) -> None:
-    """Delete a model's idle instances, and make the busy ones unload once their requests finish."""
+    """Unload a model's idle instances, and make the busy ones unload once their requests finish."""
     tasks = (await context.node.call(rpc.tasks()))["items"]
     busy_ids = {task["instance_id"] for task in tasks}
-    for item in await find_instances(context, name):
+    instances = await find_instances(context, name)
+    if any(item.get("pin") for item in instances):
+        raise ConflictError(f"cannot unload {name}: it is pinned", f"exo place {quote(instances[0]['model'])} --no-pin")
+    for item in instances:
         if item["instance_id"] in busy_ids:
             await _set_keep_alive(context, [item], rpc.UNLOAD_WHEN_IDLE_SECONDS)
         else:
             with suppress(NotFoundError):
-                await context.node.call(rpc.delete(instance_id=item["instance_id"], client=CLIENT_NAME, user=author))
+                await context.node.call(
+                    rpc.delete(instance_id=item["instance_id"], unload=True, client=CLIENT_NAME, user=author)
+                )
 
 
 async def _set_keep_alive(context: ServerContext, instances: list[rpc.Instance], seconds: int) -> None:
-    """Set the instances' idle timeout to `seconds`, where it differs. 0 means forever."""
+    """Set the unpinned instances' idle timeout to `seconds`, where it differs. 0 means forever."""
     for item in instances:
-        if (item["keep_alive_seconds"] or 0) != seconds:
+        if (item["keep_alive_seconds"] or 0) != seconds and not item.get("pin"):
             request = rpc.set_keep_alive(
                 instance_id=item["instance_id"], keep_alive_seconds=seconds, client=CLIENT_NAME
             )

@@ -333,21 +333,17 @@ def _plan_spec_changes(resolved: _ResolvedSpec, instances: Mapping[str, rpc.Inst
     return _plan_model_changes(spec, resolved.model, instances, reusable_ids=ids_matching_spec)
 
 
-def _has_reschedule_conflict(spec: ModelSpec, instance: rpc.Instance) -> bool:
-    """Return whether a spec and an instance both have a `reschedule` value, and the two differ."""
-    wanted: bool | None = spec.params.get("reschedule")
-    return wanted is not None and "reschedule" in instance and instance["reschedule"] != wanted
-
-
 def _plan_model_changes(
     spec: ModelSpec, model: str, instances: Mapping[str, rpc.Instance], reusable_ids: list[str]
 ) -> Iterator[InstanceChange]:
     """Yield the changes for one model: keep matching replicas, create the missing ones and delete the rest.
 
     `reusable_ids` are the `instances` that a `place` request for the spec could reuse. An instance matches if it is
-    reusable and also agrees with the spec on `reschedule`. A different keep-alive is changed in place.
+    reusable and also agrees with the spec on `reschedule` and `pin`. A different keep-alive is changed in place.
     """
-    matching_ids = [key for key in reusable_ids if not _has_reschedule_conflict(spec, instances[key])]
+    wanted = {key: spec.params[key] for key in ("reschedule", "pin") if spec.params.get(key) is not None}
+    unreported = wanted | {"pin": False}  # `pin` is reported only when set, and old nodes omit `reschedule`.
+    matching_ids = [key for key in reusable_ids if wanted.items() <= {**unreported, **instances[key]}.items()]
     keepable_ids = [key for key in matching_ids if instances[key]["status"] != "failed"]
     keepable_ids.sort(key=lambda instance_id: instances[instance_id]["status"] != "ready")  # ready ones first
     retained_ids = keepable_ids[: spec.replicas]

@@ -86,7 +86,10 @@ def delete(
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Delete model instances and cancel their running requests."""
+    """Delete model instances and cancel their running requests.
+
+    A deleted model no longer returns with its path and options. That also applies to one that is unloaded now.
+    """
     host = Host.of(ctx)
     selectors = _parse_selectors(instances or [], delete_all=every)
     with host.connect() as client:
@@ -115,7 +118,8 @@ def _print_deleted(host: Host, target: Deletion) -> None:
 
 def _confirm_delete_all(host: Host, client: Client, *, yes: bool) -> list[str]:
     """Return the IDs of all instances, after asking for confirmation unless `yes` is set."""
-    items = client.call(rpc.instances())["items"]
+    reply = client.call(rpc.instances())
+    items = reply["items"] + reply.get("unloaded", [])
     if not items:
         host.console.info("no instances")
     elif not yes:

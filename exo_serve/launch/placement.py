@@ -234,7 +234,8 @@ def _is_worth_reloading(existing: rpc.Instance, limit: rpc.ContextLimit | None) 
 
 
 def _build_params(request: ModelRequest, limit: rpc.ContextLimit) -> rpc.PlaceParams:
-    params: rpc.PlaceParams = {"model": request.model, "context_tokens": limit["context_tokens"], "evict": True}
+    params: rpc.PlaceParams = {"model": request.model, "context_tokens": limit["context_tokens"]}
+    params |= {"evict": True, "again": True}
     if limit["kv_bits"]:  # An explicit None would override a preset's `kv_bits`.
         params["kv_bits"] = limit["kv_bits"]
     return params

@@ -117,6 +117,6 @@ async def test_ollama_options_resize_and_unload_an_instance(home, context, api):
     await chat([], keep_alive=0)
     home.call("place", model="sized", context_tokens=256, keep_alive_seconds=600)
     for num_ctx in (300, 350, 400):
-        await chat([(default, 600)], options={"num_ctx": num_ctx})
+        await chat([(512, 600)], options={"num_ctx": num_ctx})
     await chat([], options={"num_ctx": 128}, keep_alive=0)
-    await chat([(default, None)], options={"num_ctx": 128})
+    await chat([(256, 600)], options={"num_ctx": 128})

@@ -80,6 +80,14 @@ async def test_stop_spares_running_requests(fake, api, tasks, expected):
     assert [(method, params.get("keep_alive_seconds")) for method, params in list_changes(fake)] == [expected]
 
 
+async def test_clients_cannot_unload_a_pinned_model(fake, api):
+    fake.methods["instances"] = reply_with({"items": [INSTANCE | {"pin": True}]})
+    assert (await api.request("POST", "/api/generate", {"model": "smollm2", "keep_alive": 0})).status == 409
+    for keep_alive in (0, "5m"):
+        await api.request("POST", "/api/generate", {"model": "smollm2", "keep_alive": keep_alive, "prompt": "hi"})
+    assert [method for method, _ in list_changes(fake)] == ["chat"] * 2
+
+
 async def test_load_waits_for_the_model_and_sets_its_keep_alive(fake, api):
     assert (await api.request("POST", "/api/chat", {"model": "smollm2", "keep_alive": "1h"})).status == 200
     (_, keep), (_, chat) = list_changes(fake)

@@ -6,6 +6,7 @@ from exo_cli.engine.core.events import (
     DeleteReason,
     InstanceCreated,
     InstanceDeleted,
+    InstancesYielding,
     KeepAliveChanged,
     MajorityRequired,
     NodeCordoned,
@@ -58,6 +59,7 @@ EDGE = st.builds(Edge, source=NODE, sink=NODE, address=st.sampled_from(["x:1", "
 EVENTS = st.one_of(
     st.builds(InstanceCreated, instance=PLACED_INSTANCE),
     st.builds(InstanceDeleted, instance_id=INSTANCE, reason=st.sampled_from(DeleteReason)),
+    st.builds(InstancesYielding, instance_ids=st.lists(INSTANCE, max_size=2).map(tuple)),
     st.builds(KeepAliveChanged, instance_id=INSTANCE, keep_alive_seconds=st.sampled_from([None, 60])),
     st.builds(
         TuningSaved,

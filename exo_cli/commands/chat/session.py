@@ -254,8 +254,9 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
 
 def _call_place_once(host: Host, client: Client, conversation: Conversation, model: str) -> rpc.Instance:
     capability = "vision" if conversation.has_images else "completion"
-    # `again` makes the keep-alive default to that of the model's previous instance.
-    request = rpc.place(model=model, evict=True, again=True, capability=capability, **host.command_metadata())
+    request = rpc.place(
+        model=model, evict=True, again=True, takes_turns=True, capability=capability, **host.command_metadata()
+    )
     # "Unload when idle" is left out here, and set after the response instead.
     if conversation.keep_alive_seconds not in {None, rpc.UNLOAD_WHEN_IDLE_SECONDS}:
         request.params["keep_alive_seconds"] = conversation.keep_alive_seconds

@@ -68,6 +68,12 @@ def desired_instances(state: State) -> list[Instance]:
     return [*state.instances.values(), *(pending.instance for pending in state.pending_placements.values())]
 
 
+def unloaded_instances(state: State) -> list[Instance]:
+    """Return the saved instance of each model that is not placed now."""
+    placed_ids = {instance.served_card.model_id for instance in desired_instances(state)}
+    return [instance for model_id, instance in state.saved_placements.items() if model_id not in placed_ids]
+
+
 def describe_pending(state: State, pending: PendingPlacement) -> str:
     """Explain in one line why a placement has no instance: its absent nodes, what blocks it, and any pause."""
     reason = describe_pending_reason(pending.reason, pending.missing_bytes) + _describe_needed_context(pending)

@@ -59,7 +59,7 @@ class PendingReason(StrEnum):
 
 
 class PlacementAdopted(FrozenModel):
-    """An instance got a placement: its first, in a format 1 log, or one with a minimum context."""
+    """An instance got a placement: its first, in a format 1 log, or one that a later `place` has amended."""
 
     type: Literal["PlacementAdopted"] = "PlacementAdopted"
     instance_id: Identifier
@@ -120,6 +120,13 @@ class KeepAliveChanged(FrozenModel):
     type: Literal["KeepAliveChanged"] = "KeepAliveChanged"
     instance_id: Identifier
     keep_alive_seconds: int | None = Field(default=None, ge=1)
+
+
+class InstancesYielding(FrozenModel):
+    """Exactly these instances now take no new requests, so that a queued model can evict them."""
+
+    type: Literal["InstancesYielding"] = "InstancesYielding"
+    instance_ids: tuple[Identifier, ...]
 
 
 class TuningSaved(FrozenModel):
@@ -354,6 +361,7 @@ Event = Annotated[
     InstanceCreated
     | InstanceDeleted
     | KeepAliveChanged
+    | InstancesYielding
     | TuningSaved
     | PlacementAdopted
     | PlacementBlocked

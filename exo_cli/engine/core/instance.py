@@ -184,6 +184,7 @@ class Placement(FrozenModel):
         min_context_tokens: The longest context that a user has asked of it since, which replacements must keep.
         failed_plans: The instances that have been replaced for a failure since the placement last served.
         is_trial: Whether `exo bench --tune` is trying the instance's options. A failure then corrects no plan.
+        is_saved: Whether an owner chose the options, so that the model returns with them after an unload.
     """
 
     placement_id: Identifier
@@ -199,6 +200,8 @@ class Placement(FrozenModel):
     min_context_tokens: int = omitted_if_unset(0)
     failed_plans: tuple[FailedPlan, ...] = omitted_if_unset(())
     is_trial: bool = omitted_if_unset(False)
+    is_saved: bool = omitted_if_unset(False)
+    pin: bool = omitted_if_unset(False)
 
 
 class _InstanceFields(FrozenModel):
@@ -240,6 +243,14 @@ class Instance(ResolvedOptions, _InstanceFields):
     def is_adopted(self) -> bool:
         """Whether another program holds the model, and the runner only forwards requests."""
         return self.model_card.server is not None
+
+    @property
+    def is_pinned(self) -> bool:
+        return self.placement is not None and self.placement.pin
+
+    @property
+    def is_evictable(self) -> bool:
+        return not self.is_pinned and not self.is_adopted
 
     @property
     def uses_rpc(self) -> bool:

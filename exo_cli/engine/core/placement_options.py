@@ -19,6 +19,8 @@ Transport = Literal["tls", "tcp", "rdma"]
 """How ranks exchange activations. Without a choice, they use TLS where they can."""
 ProcessorKind = Literal["cpu", "gpu"]
 DRAFT_KEYWORDS = ("lookup", "mtp", "none")
+UNLOAD_WHEN_IDLE_SECONDS = 1
+"""A keep-alive that only unloads an instance after its running requests. Later instances do not inherit it."""
 HelpGroup = Literal["Model", "Sharding", "Scheduling"]
 
 
@@ -229,6 +231,16 @@ class PlacementOptions(InstanceOptions, PresetOptions):
             "Scheduling",
             "TIME",
             default_help="the node's setting, else forever",
+        ),
+    ]
+    pin: Annotated[
+        bool | None,
+        Option(
+            "--pin",
+            "Let no other model evict this one, and no HTTP client unload it.",
+            "Scheduling",
+            default_help="no-pin for a new instance",
+            since_protocol=7,
         ),
     ]
     reschedule: Annotated[

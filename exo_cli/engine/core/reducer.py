@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any, Final
 
-from exo_cli.engine.core.desired_state import placement_instances
+from exo_cli.engine.core.desired_state import desired_instances, placement_instances
 from exo_cli.engine.core.events import (
     ConditionCleared,
     ConditionRaised,
@@ -20,6 +20,7 @@ from exo_cli.engine.core.events import (
     Event,
     InstanceCreated,
     InstanceDeleted,
+    InstancesYielding,
     KeepAliveChanged,
     MajorityRequired,
     NodeCordoned,
@@ -53,6 +54,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.memory_limits import LIMIT_LIFETIME, MAX_MEMORY_LIMITS
 from exo_cli.engine.core.observed_speeds import add_sample, drop_expired
+from exo_cli.engine.core.placement_options import UNLOAD_WHEN_IDLE_SECONDS
 from exo_cli.engine.core.runners import (
     SERVING,
     RunnerConnected,
@@ -70,6 +72,7 @@ from exo_cli.engine.core.runners import (
 from exo_cli.engine.core.state import (
     MAX_ENDED_PLACEMENTS,
     MAX_OUTCOMES,
+    MAX_SAVED_PLACEMENTS,
     MAX_TOMBSTONES,
     MAX_TUNINGS,
     Cordon,
@@ -344,6 +347,26 @@ def _on_instance_created(state: State, event: InstanceCreated, index: int, at: d
         state.endings.pop(event.instance.instance_id, None)
         state.past_instances.pop(event.instance.instance_id, None)
     _touch_instance(state, event.instance.instance_id, at)
+    _save_placement(state, event.instance, is_new_choice=event.instance.instance_id == event.instance.placement_id)
+
+
+def _save_placement(state: State, instance: Instance, *, is_new_choice: bool = False) -> None:
+    """Save an owner's placement or a change to it. Only a new choice displaces another placement of the model."""
+    if instance.placement is None or not instance.placement.is_saved or instance.placement.is_trial:
+        return
+    model_id = instance.served_card.model_id
+    saved = state.saved_placements.get(model_id, instance)
+    if not is_new_choice and saved.placement_id != instance.placement_id:
+        return
+    if not is_new_choice and instance.keep_alive_seconds == UNLOAD_WHEN_IDLE_SECONDS:
+        instance = copy_with(instance, {"keep_alive_seconds": saved.keep_alive_seconds})
+    state.saved_placements.pop(model_id, None)  # Reinserting makes it the newest entry.
+    state.saved_placements[model_id] = instance
+    _evict_oldest(state.saved_placements, MAX_SAVED_PLACEMENTS)
+
+
+def _on_instances_yielding(state: State, event: InstancesYielding, index: int, at: datetime | None) -> None:
+    state.yielding = event.instance_ids
 
 
 def _touch_instance(state: State, instance_id: str, at: datetime | None) -> None:
@@ -364,10 +387,12 @@ def _update_instance(state: State, instance_id: str, updates: Mapping[str, objec
     """Set fields of an instance, whether it is live or is the lost instance that a pending placement retains."""
     if (instance := state.instances.get(instance_id)) is not None:
         state.instances[instance_id] = copy_with(instance, updates)
+        _save_placement(state, state.instances[instance_id])
     for placement_id, pending in state.pending_placements.items():
         if pending.instance.instance_id == instance_id:
             updated = copy_with(pending.instance, updates)
             state.pending_placements[placement_id] = copy_with(pending, {"instance": updated})
+            _save_placement(state, updated)
 
 
 def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
@@ -389,7 +414,7 @@ def _update_placement_of_deleted(state: State, instance: Instance, event: Instan
     elif event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule:
         _mark_pending(state, instance, at)
     else:
-        _end_placement(state, instance.placement_id, event.reason)
+        _end_placement(state, instance.placement_id, event.reason, instance)
 
 
 def _evict_oldest(entries: dict[str, Any], max_entries: int) -> None:
@@ -428,14 +453,27 @@ def _mark_pending(
     )
 
 
-def _end_placement(state: State, placement_id: str, reason: DeleteReason) -> None:
+def _end_placement(state: State, placement_id: str, reason: DeleteReason, last: Instance | None) -> None:
+    """End a placement. Unless its `last` instance was only unloaded, forget it, and save another of that model."""
     state.pending_placements.pop(placement_id, None)
     state.ended_placements[placement_id] = reason
     _evict_oldest(state.ended_placements, MAX_ENDED_PLACEMENTS)
+    if last is None or reason in {DeleteReason.IDLE, DeleteReason.EVICTED}:
+        return
+    model_id = last.served_card.model_id
+    others = [each for each in desired_instances(state) if each.served_card.model_id == model_id]
+    saved = state.saved_placements.get(model_id)
+    is_model_deleted = reason is DeleteReason.REQUESTED and not others
+    if saved is not None and (saved.placement_id == placement_id or is_model_deleted):
+        del state.saved_placements[model_id]
+        for other in reversed(others):
+            _save_placement(state, other)
 
 
 def _on_placement_adopted(state: State, event: PlacementAdopted, index: int, at: datetime | None) -> None:
     _update_instance(state, event.instance_id, {"placement": event.placement})
+    if (instance := state.instances.get(event.instance_id)) is not None:
+        _save_placement(state, instance, is_new_choice=True)
 
 
 def _on_placement_blocked(state: State, event: PlacementBlocked, index: int, at: datetime | None) -> None:
@@ -453,7 +491,9 @@ def _on_placement_restored(state: State, event: PlacementRestored, index: int, a
 
 
 def _on_placement_deleted(state: State, event: PlacementDeleted, index: int, at: datetime | None) -> None:
-    _end_placement(state, event.placement_id, event.reason)
+    known = (*desired_instances(state), *state.saved_placements.values())
+    last = next((instance for instance in known if instance.placement_id == event.placement_id), None)
+    _end_placement(state, event.placement_id, event.reason, last)
 
 
 def _on_task_created(state: State, event: TaskCreated, index: int, at: datetime | None) -> None:
@@ -586,6 +626,7 @@ def _on_successor_named(state: State, event: SuccessorNamed, index: int, at: dat
 _EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None], None]]] = {
     InstanceCreated: _on_instance_created,
     InstanceDeleted: _on_instance_deleted,
+    InstancesYielding: _on_instances_yielding,
     TuningSaved: _on_tuning_saved,
     KeepAliveChanged: _on_keep_alive_changed,
     PlacementAdopted: _on_placement_adopted,

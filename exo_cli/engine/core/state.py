@@ -30,6 +30,7 @@ N_EPOCH_TAGS = 1 << 16
 MAX_OUTCOMES = 1000
 MAX_TOMBSTONES = 100
 MAX_TUNINGS = 100
+MAX_SAVED_PLACEMENTS = 100
 MAX_ENDED_PLACEMENTS = 1000
 
 
@@ -161,6 +162,9 @@ class State:
     `used_at` is when each instance was placed or last started or finished a request. `endings` holds the tombstones of
     recently deleted instances. Both are excluded from the hash, so that older logs keep their hashes.
 
+    `saved_placements` has, by model ID, the instance whose files and options an unloaded model returns with. `yielding`
+    has the instances whose turn is over; see `scheduler.turns`.
+
     `cordons` is keyed by node ID and includes offline nodes. `successor` is the target of a pending leadership
     transfer. `is_strict` means that the cluster requires a quorum to make progress.
 
@@ -192,6 +196,8 @@ class State:
     is_strict: bool = False
     pending_placements: dict[str, PendingPlacement] = field(default_factory=dict[str, PendingPlacement])
     ended_placements: dict[str, DeleteReason] = field(default_factory=dict[str, DeleteReason])
+    saved_placements: dict[str, Instance] = field(default_factory=dict[str, Instance])
+    yielding: tuple[str, ...] = ()
     conditions: tuple[Condition, ...] = ()
     speeds: tuple[ObservedSpeed, ...] = ()
     tunings: tuple[Tuning, ...] = ()
@@ -204,6 +210,7 @@ class State:
         clone.successor = self.successor
         clone.is_strict = self.is_strict
         clone.conditions = self.conditions
+        clone.yielding = self.yielding
         clone.speeds = self.speeds
         clone.tunings = self.tunings
         clone.memory_limits = self.memory_limits
@@ -347,7 +354,17 @@ _NOT_HASHED = frozenset({"since", "last_at", "serving_since", "used_at", "ending
 _HASHED_IF_SET = frozenset({"cordons", "successor", "is_strict"})
 # Omitted while empty, so that format 1 snapshots are reproduced exactly.
 _DUMPED_IF_SET = frozenset(
-    {"pending_placements", "ended_placements", "conditions", "speeds", "tunings", "memory_limits", "roster"}
+    {
+        "pending_placements",
+        "ended_placements",
+        "saved_placements",
+        "yielding",
+        "conditions",
+        "speeds",
+        "tunings",
+        "memory_limits",
+        "roster",
+    }
 )
 
 

@@ -109,7 +109,7 @@ def _choose_default_format(state: State, entry: CatalogEntry, engine: str, store
 def without_other_models(state: State, model_ids: Collection[str]) -> State:
     """Return the state as it would be once the instances of all other models were evicted."""
     others = [each for each in state.instances.values() if each.model_card.model_id not in model_ids]
-    return without_instances(state, others)
+    return without_instances(state, [each for each in others if not each.is_pinned])
 
 
 async def add_related_formats(node: ModelHost, name: str, request: PlacementRequest) -> PlacementRequest:

@@ -95,6 +95,6 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.rotate, rotation.rotate),
         **bind(rpc.cluster_models, ClusterModelHandlers(node).cluster_models),
         **bind(rpc.model_info, ModelInfoHandlers(node).show),
-        **model_methods(node, SpeedHandlers(node).measure_cluster),
+        **model_methods(node, SpeedHandlers(node).measure_cluster, instances.forget_model),
         **secret_methods,
     }

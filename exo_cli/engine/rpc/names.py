@@ -88,7 +88,7 @@ async def expand_alias(node: ModelHost, name: str) -> str:
     """
     name = normalize_hub_name(name)
     if name.startswith("/"):  # A local path is not an alias.
-        cards = (instance.served_card for instance in desired_instances(node.state))
+        cards = (each.served_card for each in (*desired_instances(node.state), *node.state.saved_placements.values()))
         placed_paths = [Path(card.path) for card in cards if card.path]
         return await trio.to_thread.run_sync(_normalize_path, name, placed_paths)
     if name.endswith(":latest") and (preset := await find_preset(node, name)):
@@ -100,7 +100,7 @@ async def expand_alias(node: ModelHost, name: str) -> str:
     stored = set[str]()
     with suppress(OSError):  # An unreadable model directory must not keep the user from managing instances.
         stored = await trio.to_thread.run_sync(node.store.names)
-    return _match_alias(name, placed, stored)
+    return _match_alias(name, placed, {*stored, *node.state.saved_placements})
 
 
 def _match_alias(name: str, placed_ids: set[str], known_names: set[str]) -> str:
@@ -153,29 +153,23 @@ async def resolve_model_source(node: ModelHost, name: str) -> str:
     The user may also have typed an alias or an instance ID. An instance ID is looked up by way of its *placement*,
     which keeps its ID when the instance is replaced.
     """
-    name_or_placement_id = await resolve_request_target(node, name)
-    for instance in desired_instances(node.state):  # These include the instances that await rescheduling.
-        if serves_model(instance, name_or_placement_id):
-            is_id = _is_placement_id(node.state, name_or_placement_id)
-            model_name = instance.served_card.model_id if is_id else name_or_placement_id
-            return await _find_path_of_unstored_model(node, model_name, instance) or model_name
-    return name_or_placement_id
-
-
-async def _find_path_of_unstored_model(node: ModelHost, model_name: str, instance: Instance) -> str | None:
-    """Return the path from which this node placed `instance`, if the store does not know `model_name`. Else None."""
+    name = await resolve_request_target(node, name)
+    placed = next((each for each in desired_instances(node.state) if serves_model(each, name)), None)
+    instance = placed or find_saved(node.state, name)
+    if instance is None:
+        return name
     card = instance.served_card
-    is_from_other_node = card.origin is not None and card.origin != node.node_id
-    is_repository_or_path = "/" in model_name  # The store resolves such a name by itself.
-    if not card.path or is_from_other_node or is_repository_or_path:
-        return None
-    stored_names = await trio.to_thread.run_sync(node.store.names)
-    return None if model_name in stored_names else card.path
+    if name == instance.placement_id:
+        name = card.model_id
+    is_repository_or_path = "/" in name  # The store resolves such a name by itself.
+    if not card.path or card.origin not in {None, node.node_id} or is_repository_or_path:
+        return name
+    return name if name in await trio.to_thread.run_sync(node.store.names) else card.path
 
 
-def _is_placement_id(state: State, name: str) -> bool:
-    """Return whether `name` identifies a placement that has an instance or is waiting to be rescheduled."""
-    return placement_status(state, name).latest_instance is not None
+def find_saved(state: State, name: str) -> Instance | None:
+    """Return the instance of the newest saved placement of a model's name or path."""
+    return next((each for each in reversed(state.saved_placements.values()) if serves_model(each, name)), None)
 
 
 # Instances and runners

@@ -215,7 +215,7 @@ def test_busy_model_makes_place_take_another_format_and_a_request_wait(monkeypat
     busy_id = place_idle(node, "qwen3-8b")
     monkeypatch.setattr(stand_in_node, "decide", partial(decide, busy=[busy_id]))
     with pytest.raises(InfeasibleError) as raised:
-        node.place("qwen3-4b", evict=True, again=True)
+        node.place("qwen3-4b", evict=True, takes_turns=True)
     assert raised.value.details["in_use"] == [busy_id]
     item = node.place("qwen3-4b", evict=True)["item"]
     assert (item["engine"], "evicted" in item) == ("llamacpp", False)

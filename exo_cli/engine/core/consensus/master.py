@@ -19,7 +19,7 @@ from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.proposals import PendingProposals, PendingRequest, rejected_result
 from exo_cli.engine.core.consensus.reports import Reporter
 from exo_cli.engine.core.errors import ExitCode, Rejection
-from exo_cli.engine.core.events import By, Event, Record
+from exo_cli.engine.core.events import By, Event, InstancesYielding, Record
 from exo_cli.engine.core.health import Impact, impact_of
 from exo_cli.engine.core.placement.eligibility import is_expired
 from exo_cli.engine.core.protocol.commands import (
@@ -45,6 +45,7 @@ from exo_cli.engine.core.scheduler.decider import check_precondition, decide, or
 from exo_cli.engine.core.scheduler.drainer import DrainTracker
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance, find_retried_placement
 from exo_cli.engine.core.scheduler.rescheduler import RescheduleTracker
+from exo_cli.engine.core.scheduler.turns import TurnQueue
 from exo_cli.engine.core.state import Outcome, with_reachable_nodes
 
 # How long a deleted instance's runner has to report its shutdown before the master reports it instead.
@@ -77,6 +78,7 @@ class MasterRole:
         self._timed_out_nodes: set[str] = set()
         self._drainer = DrainTracker()
         self._rescheduler = RescheduleTracker()
+        self._turns = TurnQueue()
         self._next_write_test_at = float("-inf")  # when to append again if the log has become unwritable
         self.lag_monitor = LagMonitor(context.node_id, context.membership)
 
@@ -201,6 +203,9 @@ class MasterRole:
             return reject_no_quorum([context.state.name_of(voter) for voter in unreachable_voters])
         state = context.tentative
         match command:
+            case PlaceInstance(takes_turns=True):
+                decision = self._decide_preferring_live_nodes(command, command_id, now)
+                return self._turns.admit(state, command, decision, now.seconds, now.at)
             case PlaceInstance() | MoveInstance():
                 return self._decide_preferring_live_nodes(command, command_id, now)
             case ReconcilePlacement():
@@ -321,6 +326,7 @@ class MasterRole:
         self._timed_out_nodes.clear()
         self.lag_monitor = LagMonitor(self._context.node_id, self._context.membership)
         self._rescheduler = RescheduleTracker()
+        self._turns = TurnQueue()
 
     # Maintenance -------------------------------------------------------------------------------------------------
 
@@ -340,6 +346,9 @@ class MasterRole:
         self._remove_timed_out_nodes(now, effects)
         self._log_conditions(now, effects)
         self._unload_idle_instances(now, effects)
+        yielding_ids = self._turns.select_yielding(context.tentative, now.seconds)
+        if context.term_started and yielding_ids != context.tentative.yielding:
+            context.propose([InstancesYielding(instance_ids=yielding_ids)], By(node=context.node_id), now, effects)
         moves = list(self._drainer.due_commands(context.tentative, self._find_busy_instances, now.seconds, now.at))
         for move in moves:
             command_id = f"move-{move.instance_id}-{context.tentative.index}"

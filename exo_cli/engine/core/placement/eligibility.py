@@ -36,13 +36,15 @@ def is_expired(state: State, instance: Instance, now: datetime, busy: Collection
     """Return whether an instance has been idle for its keep-alive period."""
     if instance.keep_alive_seconds is None or not is_idle(state, instance, busy):
         return False
+    if instance.instance_id in state.yielding:  # Its memory is promised to a queued model.
+        return False
     since = idle_since(state, instance)
     return since is not None and (now - since).total_seconds() >= instance.keep_alive_seconds
 
 
 def least_recently_used(state: State, busy: Collection[str]) -> list[Instance]:
-    """Return the idle instances that hold memory, least recently used first."""
-    idle = (each for each in state.instances.values() if is_idle(state, each, busy) and not each.is_adopted)
+    """Return the idle instances that may be evicted, least recently used first."""
+    idle = (each for each in state.instances.values() if is_idle(state, each, busy) and each.is_evictable)
     return sorted(idle, key=lambda instance: idle_since(state, instance) or datetime.min.replace(tzinfo=UTC))
 
 

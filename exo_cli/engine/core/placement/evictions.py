@@ -69,7 +69,8 @@ def _find_needed_evictions(state: State, idle: Sequence[Instance], best: Plan) -
         if not command.layers:  # Explicit layer counts already fix the nodes.
             command = copy_with(command, {"nodes": best.node_ids})
         scope = scope._replace(strategy=best.problem.strategy, n_nodes=len(best.shards))
-        candidates = _list_instances_on_same_hosts(idle, best)
+        nodes_on_same_hosts = {other for node_id in best.node_ids for other in best.problem.ledger.neighbors(node_id)}
+        candidates = [instance for instance in idle if not nodes_on_same_hosts.isdisjoint(instance.node_ids)]
 
     def is_enough(evicted: Sequence[Instance]) -> bool:
         if not evicted:  # The caller has already found that this is not enough.
@@ -81,12 +82,6 @@ def _find_needed_evictions(state: State, idle: Sequence[Instance], best: Plan) -
         return isinstance(plan, Plan) and is_nearly_as_good(plan, best)
 
     return find_minimal_evictions(candidates, is_enough) or ()  # The search returns None if there are no candidates.
-
-
-def _list_instances_on_same_hosts(instances: Sequence[Instance], plan: Plan) -> list[Instance]:
-    """Return the instances that share a host with one of the plan's nodes. Only those can free memory for the plan."""
-    nodes_on_same_hosts = {other for node_id in plan.node_ids for other in plan.problem.ledger.neighbors(node_id)}
-    return [instance for instance in instances if not nodes_on_same_hosts.isdisjoint(instance.node_ids)]
 
 
 def find_minimal_evictions(
@@ -114,7 +109,7 @@ def find_blocking_instances(state: State, command: PlaceInstance, busy: Collecti
     """Return the instances in use that would have to be evicted, besides all idle ones, for the model to fit."""
     idle = least_recently_used(state, busy)
     state = without_instances(state, idle)
-    in_use = list(state.instances.values())
+    in_use = [instance for instance in state.instances.values() if instance.is_evictable]
     scope = Scope(memo={})
 
     def is_enough(evicted: Sequence[Instance]) -> bool:

@@ -31,6 +31,8 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
         keep_alive_seconds: The idle timeout of a newly created instance.
         reschedule: Null means true.
         is_default_context: Whether the receiving node chose `context_tokens`, and not the user.
+        is_saved: See `Placement`.
+        takes_turns: See `scheduler.turns`.
     """
 
     type: Literal["PlaceInstance"] = "PlaceInstance"
@@ -43,13 +45,19 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     reschedule: bool | None = None  # type: ignore[assignment]  # the commands of 0.1.0 lack it
     is_default_context: bool = omitted_if_unset(False)
+    is_saved: bool = omitted_if_unset(False)
+    takes_turns: bool = omitted_if_unset(False)
 
 
 class DeleteInstance(FrozenModel):
-    """Delete an instance and its placement. The ID may be that of an instance that was lost or replaced."""
+    """Delete an instance and its placement. The ID may be that of an instance that was lost, replaced or unloaded.
+
+    With `unload`, the placement ends as if it had timed out, and so stays saved.
+    """
 
     type: Literal["DeleteInstance"] = "DeleteInstance"
     instance_id: Identifier
+    unload: bool = omitted_if_unset(False)
 
 
 class SetKeepAlive(FrozenModel):

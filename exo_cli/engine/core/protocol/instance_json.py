@@ -203,6 +203,8 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
     }
     if original_tokens := instance.shortened_from_tokens:
         item["shortened_from_tokens"] = original_tokens
+    if instance.is_pinned:
+        item["pin"] = True
     if instance.failed_plans:
         item["replaced_because"] = _describe_failed_plan(state, instance.failed_plans[-1])
     if not pending:

@@ -16,6 +16,7 @@ from exo_cli.engine.core.events import (
     Event,
     InstanceCreated,
     InstanceDeleted,
+    InstancesYielding,
     KeepAliveChanged,
     MajorityRequired,
     NodeCordoned,
@@ -148,7 +149,7 @@ def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
             yield "node", event.master
         case VotersChanged():
             yield from (("node", node_id) for node_id in event.voters)
-        case MajorityRequired() | TuningSaved():
+        case MajorityRequired() | TuningSaved() | InstancesYielding():
             pass
 
 
@@ -194,6 +195,8 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
             return _describe_new_instance(instance)
         case InstanceDeleted():
             return _describe_deletion(state, event)
+        case InstancesYielding():
+            return f"instances that yield to a queued model: {', '.join(event.instance_ids) or 'none'}"
         case TuningSaved(tuning=tuning):
             return f"{tuning.model_id} tuned on {', '.join(tuning.node_ids)}: {tuning.options.format() or 'defaults'}"
         case KeepAliveChanged(keep_alive_seconds=seconds):
@@ -278,6 +281,8 @@ def _describe_placement_event(event: PlacementAdopted | PlacementBlocked | Place
     match event:
         case PlacementAdopted() if tokens := event.placement.min_context_tokens:
             return f"instance {event.instance_id} keeps at least {tokens} tokens of context"
+        case PlacementAdopted() if event.placement.is_saved:
+            return f"instance {event.instance_id} is saved, and {'pinned' if event.placement.pin else 'not pinned'}"
         case PlacementAdopted():
             return f"instance {event.instance_id} became a placement"
         case PlacementBlocked():

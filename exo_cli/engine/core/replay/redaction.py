@@ -25,7 +25,7 @@ from exo_cli.engine.core.topology import address_host
 _ALIAS_PREFIXES: Final = {
     "node": "n", "node_id": "n", "master": "n", "successor": "n", "voters": "n", "sink": "n", "node_ids": "n",
     "nodes": "n", "origin": "n", "observer_id": "n", "peer_id": "n",
-    "instance_id": "i", "subject": "i", "replaces": "i", "placement_id": "i",
+    "instance_id": "i", "subject": "i", "replaces": "i", "placement_id": "i", "instance_ids": "i", "yielding": "i",
     "runner_id": "r",
     "task_id": "t", "cancelled_task_id": "t", "previous_task_id": "t",
     "model_id": "m",
@@ -38,7 +38,7 @@ _ALIAS_PREFIXES: Final = {
 _MAP_KEY_FIELDS: Final = {
     "nodes": "node_id", "instances": "instance_id", "past_instances": "instance_id", "failures": "instance_id",
     "runners": "runner_id", "tasks": "task_id", "downloads": "node_id", "outcomes": "command_id",
-    "used_at": "instance_id", "endings": "instance_id", "cordons": "node_id",
+    "used_at": "instance_id", "endings": "instance_id", "cordons": "node_id", "saved_placements": "model_id",
     "pending_placements": "placement_id", "ended_placements": "placement_id",
 }  # fmt: skip
 # Constants that exo itself writes to free-form string fields.

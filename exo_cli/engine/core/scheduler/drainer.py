@@ -94,16 +94,9 @@ def _relax_constraints(placement: Placement | None, plan: Plan) -> Placement | N
     if placement is None:
         return None
     node_ids = [shard.node_id for shard in plan.shards]
-    return Placement(
-        placement_id=placement.placement_id,
-        min_nodes=min(placement.min_nodes, len(node_ids)),
-        nodes=tuple(dict.fromkeys([*placement.nodes, *node_ids])) if placement.nodes else (),
-        reschedule=placement.reschedule,
-        is_auto=placement.is_auto,
-        node_names=placement.node_names,
-        default_context_tokens=placement.default_context_tokens,
-        min_context_tokens=placement.min_context_tokens,
-    )
+    nodes = tuple(dict.fromkeys([*placement.nodes, *node_ids])) if placement.nodes else ()
+    reset = {"layers": None, "force": False, "original_shards": None, "failed_plans": (), "is_trial": False}
+    return copy_with(placement, {"min_nodes": min(placement.min_nodes, len(node_ids)), "nodes": nodes, **reset})
 
 
 def plan_replacement(state: State, instance: Instance) -> Plan | Rejection:

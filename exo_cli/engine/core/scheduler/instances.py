@@ -23,11 +23,11 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.ids import derive_instance_id, instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance, Placement
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.placement import Plan, check_restart_memory
+from exo_cli.engine.core.placement import Plan, check_restart_memory, without_instances
 from exo_cli.engine.core.placement.context_length import default_context_plan
-from exo_cli.engine.core.placement.eligibility import is_expired, prefer_not_draining
+from exo_cli.engine.core.placement.eligibility import is_expired, is_idle, prefer_not_draining
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions, find_blocking_instances
-from exo_cli.engine.core.placement.refusal import add_blocking_instances, require_fit
+from exo_cli.engine.core.placement.refusal import add_blocking_instances, reject_insufficient_memory, require_fit
 from exo_cli.engine.core.placement.replicas import satisfies_command
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol.commands import (
@@ -74,6 +74,8 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
     """
     if command.context_tokens is not None or find_existing_instance(state, command):
         return command
+    if command.takes_turns:  # The master may find them idle a moment later.
+        state = without_instances(state, find_blocking_instances(state, command, busy=()))
     _, plan = choose_plan_with_evictions(state, command)
     if isinstance(plan, Rejection) or plan.missing_bytes:
         return command
@@ -83,7 +85,7 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
 def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
     """Return the events that place a model, evictions first. If a matching instance exists, reuse it instead."""
     if existing := find_existing_instance(state, command):
-        return _min_context_events(existing, command)  # At most, the instance gets a higher minimum context length.
+        return _amendment_events(existing, command)
     if find_retried_placement(state, command, command_id):  # This command has already taken effect.
         return ()
     evicted, plan = plan_with_evictions(state, command, busy)
@@ -93,13 +95,8 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
         event for instance in evicted for event in deletion_events(state, instance.instance_id, DeleteReason.EVICTED)
     ]
     instance = plan.to_instance(command_id)
-    instance = copy_with(instance, {"placement": _build_placement(state, command, instance)})
-    return (*evictions, *creation_events(state, instance))
-
-
-def _build_placement(state: State, command: PlaceInstance, instance: Instance) -> Placement:
     is_default_context = command.is_default_context or command.context_tokens is None
-    return Placement(
+    placement = Placement(
         placement_id=instance.instance_id,
         min_nodes=command.min_nodes,
         nodes=command.nodes,
@@ -109,22 +106,27 @@ def _build_placement(state: State, command: PlaceInstance, instance: Instance) -
         is_auto=command.strategy == AUTO_STRATEGY,
         node_names=host_names(state, command.nodes),
         default_context_tokens=instance.context_tokens if is_default_context else None,
+        is_saved=command.is_saved,
+        pin=bool(command.pin),
     )
+    return (*evictions, *creation_events(state, copy_with(instance, {"placement": placement})))
 
 
-def _min_context_events(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
-    """Return the event, if one is needed, that raises an instance's minimum context length to what a user asked for.
+def _amendment_events(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
+    """Return the event, if one is needed, that saves or pins a reused instance, or raises its minimum context length.
 
     If exo chose the instance's context length, then a replacement may get a shorter one, but never below this minimum.
     """
     placement = instance.placement
-    if placement is None or placement.default_context_tokens is None:
-        return ()  # exo did not choose the context length, so the context is never shortened.
-    requested_tokens = None if command.is_default_context else command.context_tokens  # None unless the user gave one.
-    if requested_tokens is None or requested_tokens <= placement.min_context_tokens:
+    if placement is None:
         return ()
-    updated = copy_with(placement, {"min_context_tokens": requested_tokens})
-    return (PlacementAdopted(instance_id=instance.instance_id, placement=updated),)  # This event stores a placement.
+    updates: dict[str, object] = {"is_saved": placement.is_saved or command.is_saved}
+    if command.pin is not None:
+        updates["pin"] = command.pin
+    if placement.default_context_tokens and command.context_tokens and not command.is_default_context:
+        updates["min_context_tokens"] = max(command.context_tokens, placement.min_context_tokens)
+    updated = copy_with(placement, updates)
+    return () if updated == placement else (PlacementAdopted(instance_id=instance.instance_id, placement=updated),)
 
 
 def find_retried_placement(state: State, command: PlaceInstance, command_id: str) -> str | None:
@@ -157,6 +159,20 @@ def replacement_command(instance: Instance) -> PlaceInstance:
     )
 
 
+def restore_command(saved: Instance) -> PlaceInstance:
+    """Build the command that a saved instance's owner gave, with the engine and files that were chosen for it."""
+    placement = saved.placement
+    assert placement is not None, "only a placement can be saved"
+    fields = {key: getattr(placement, key) for key in ("min_nodes", "nodes", "layers", "force", "reschedule")}
+    if placement.default_context_tokens and not placement.min_context_tokens:
+        fields["context_tokens"] = None
+    if saved.strategy == "pipeline" and not placement.is_auto:  # The default, which needs no flag.
+        fields["strategy"] = None
+    return copy_with(
+        replacement_command(saved), fields | {"new": False, "is_saved": True, "pin": placement.pin or None}
+    )
+
+
 def plan_with_evictions(
     state: State, command: PlaceInstance, busy: Collection[str] = ()
 ) -> tuple[tuple[Instance, ...], Plan | Rejection]:
@@ -166,10 +182,17 @@ def plan_with_evictions(
     enough, the rejection names the instances in use that would also have to be evicted.
     """
     evicted, best_effort = choose_plan_with_evictions(state, command, busy)  # This plan may still be short of memory.
-    plan_or_rejection = require_fit(best_effort, command)  # This rejects such a plan, unless the command has `--force`.
-    if isinstance(plan_or_rejection, Rejection) and command.evict:
-        return (), add_blocking_instances(plan_or_rejection, find_blocking_instances(state, command, busy))
-    return evicted, plan_or_rejection
+    outcome = require_fit(best_effort, command)  # This rejects such a plan, unless the command has `--force`.
+    if command.takes_turns and isinstance(outcome, Plan) and outcome.missing_bytes:
+        # A saved `--force` was no consent to overcommit beside the models that have been loaded since.
+        neighbors = [each for each in state.instances.values() if {*each.node_ids} & {*outcome.node_ids}]
+        evicted = tuple(each for each in neighbors if each.is_evictable)
+        if in_use := [each for each in evicted if not is_idle(state, each, busy)]:
+            return (), add_blocking_instances(reject_insufficient_memory(outcome), in_use)
+        _, outcome = choose_plan_with_evictions(without_instances(state, evicted), copy_with(command, {"evict": False}))
+    if not isinstance(outcome, Rejection) or not command.evict:
+        return evicted, outcome
+    return (), add_blocking_instances(outcome, find_blocking_instances(state, command, busy))
 
 
 def decide_keep_alive(state: State, command: SetKeepAlive) -> Decision:
@@ -201,20 +224,27 @@ def decide_delete(state: State, command: DeleteInstance) -> Decision:
     """
     # The named instance may have been replaced since, in which case this finds its replacement.
     latest_instance = placement_status(state, command.instance_id).latest_instance
-    if latest_instance is not None:
-        return placement_deletion_events(state, latest_instance.placement_id)
+    saved = {instance.instance_id: instance for instance in state.saved_placements.values()}
+    if instance := latest_instance or saved.get(command.instance_id):
+        if command.unload and instance.is_adopted:  # No request could bring it back.
+            message = f"cannot unload {instance.served_card.model_id}: another server runs it"
+            return Rejection("conflict", message, f"exo delete {instance.instance_id}", ExitCode.CONFLICT)
+        reason = DeleteReason.IDLE if command.unload else DeleteReason.REQUESTED
+        return placement_deletion_events(state, instance.placement_id, reason)
     # The runners of a deleted instance stay in the state until they have shut down.
     is_shutting_down = any(instance_id_from_runner_id(runner_id) == command.instance_id for runner_id in state.runners)
     return () if is_shutting_down else _reject_unknown_instance(command.instance_id)
 
 
-def placement_deletion_events(state: State, placement_id: str) -> tuple[Event, ...]:
+def placement_deletion_events(
+    state: State, placement_id: str, reason: DeleteReason = DeleteReason.REQUESTED
+) -> tuple[Event, ...]:
     """Return the events that delete a placement, with any instances, at a user's request."""
     events: list[Event] = []
     for instance in placement_instances(state, placement_id):
-        events += deletion_events(state, instance.instance_id, DeleteReason.REQUESTED)
-    # Deleting an instance also ends its placement, so only a pending placement needs an event of its own.
-    return tuple(events) or (PlacementDeleted(placement_id=placement_id),)
+        events += deletion_events(state, instance.instance_id, reason)
+    # Deleting an instance also ends its placement, so only one without instances needs its own event.
+    return tuple(events) or (PlacementDeleted(placement_id=placement_id, reason=reason),)
 
 
 def deletion_events(state: State, instance_id: str, reason: DeleteReason) -> tuple[Event, ...]:

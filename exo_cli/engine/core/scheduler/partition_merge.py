@@ -9,7 +9,7 @@ one. When it ends, it leaves a tombstone in `ended_placements`, which discards t
 If both sides newly placed the same model, the losing side's placement is a duplicate, and the merge drops it.
 """
 
-from exo_cli.engine.core.desired_state import desired_instances, placement_instances
+from exo_cli.engine.core.desired_state import desired_instances, placement_instances, unloaded_instances
 from exo_cli.engine.core.events import DeleteReason, Event, PendingReason, PlacementDeleted, PlacementRestored
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.eligibility import is_in_use
@@ -46,7 +46,7 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
 
 def _find_missing_deletions(local: State, snapshot: State) -> list[str]:
     """Return the IDs of the placements that a user deleted in `local` and that have not ended in the snapshot."""
-    active_in_snapshot = _active_placements(snapshot)
+    active_in_snapshot = {*_active_placements(snapshot), *(each.placement_id for each in unloaded_instances(snapshot))}
     # If `ended_placements` is full, the snapshot may have ended a placement and then discarded the record.
     remembers_all_endings = len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS
     missing_ids = list[str]()
@@ -164,8 +164,9 @@ def _is_instance_admissible(state: State, instance: Instance) -> bool:
 def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
     """Return the events that apply a losing side's changes to the winning side's `state`, unless already applied."""
     events = list[Event]()
+    unloaded_ids = {instance.placement_id for instance in unloaded_instances(state)}
     for placement_id in command.deleted:
-        if placement_id not in state.ended_placements:
+        if placement_id not in state.ended_placements or placement_id in unloaded_ids:
             events += placement_deletion_events(state, placement_id)
     for instance in command.restored:  # The master will reschedule the placements of these instances.
         if _is_new_to(state, instance.placement_id):

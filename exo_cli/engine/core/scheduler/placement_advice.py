@@ -43,6 +43,8 @@ def add_advice(error: ExoError, state: State, request: PlacementRequest) -> ExoE
         # or an instance that looks idle here was busy, and so the master could not evict it.
         return error
     lines = [error.message]
+    if pinned := sorted({each.served_card.model_id for each in state.instances.values() if each.is_pinned}):
+        lines.append(f"pinned, and so not evicted: {', '.join(pinned)}")
     hints = list[str]()
     details = dict(error.details)
     if nearest := suggest_alternative(state, request):

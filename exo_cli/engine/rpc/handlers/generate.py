@@ -25,6 +25,7 @@ from exo_cli.engine.core.chunks import (
 )
 from exo_cli.engine.core.conversations import Turn
 from exo_cli.engine.core.errors import BadStateError, ExoError, UnavailableError, UsageError, WaitTimeoutError
+from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, ClientId
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.image_input import describe_omission, replace_images
@@ -54,6 +55,7 @@ from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.request_progress import RequestProgress
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
 from exo_cli.engine.rpc.names import find_preset, resolve_request_target
+from exo_cli.engine.store.catalogue import list_model_ids
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.random_ids import random_id
 
@@ -173,7 +175,8 @@ class _Generation:
         self._truncates = bool(cast("rpc.ChatRequest", params).get("truncate"))
         placement = _select_placement_options(params)
         self._auto_place: rpc.PlaceParams | None = None
-        if params.get("place"):  # The client allows placing the model on demand.
+        # A batch must survive the turn of another model, but not place a model that a user has deleted.
+        if params.get("place") or (params.get("background") and _was_evicted(node.state, self._model or "")):
             self._auto_place = {**placement, "client": self._client, "stored_only": bool(params.get("stored_only"))}
         self._deadline = WaitDeadline(params)
         preset_context = preset.context_tokens if preset else None
@@ -419,6 +422,11 @@ class _Generation:
             if self._reports_progress or not isinstance(chunk, ProgressChunk):
                 await self._emit(_chunk_event(chunk, next(self._sequence)))
         raise AssertionError("a stream ends with its terminal frame")
+
+
+def _was_evicted(state: State, model: str) -> bool:
+    endings = map(state.latest_tombstone, list_model_ids(model))
+    return any(ending and ending.reason is DeleteReason.EVICTED for ending in endings)
 
 
 def _new_task_id() -> str:

@@ -1,12 +1,13 @@
 """RPC handlers that place, delete and restart instances, and placement dry runs."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TypeVar, cast
 
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.desired_state import desired_instances, placement_status
+from exo_cli.engine.core.desired_state import desired_instances, placement_status, unloaded_instances
 from exo_cli.engine.core.errors import (
     BadStateError,
     ExoError,
@@ -70,7 +71,6 @@ from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
 from exo_cli.engine.rpc.handlers.placement_resolver import (
     PlacementResolver,
     ResolvedPlacement,
-    can_wait,
     check_same_files,
     plan_in_thread,
 )
@@ -300,7 +300,16 @@ class InstanceHandlers:
         A preset is resolved locally to its model and context size, so peers need not know it. A keep-alive also
         updates an existing instance.
         """
-        resolved = await PlacementResolver(self._node).resolve(params)
+        resolver = PlacementResolver(self._node)
+        try:
+            return await self._place_resolved(await resolver.resolve(params), params)
+        except ExoError as error:
+            if resolver.saved and resolver.saved in unloaded_instances(self._node.state):
+                name = quote(resolver.saved.served_card.model_id)
+                error.hints = (*error.hints, Hint(f"exo delete {name}", "forgets its saved path and options"))
+            raise
+
+    async def _place_resolved(self, resolved: ResolvedPlacement, params: rpc.PlaceParams) -> rpc.Placement:
         existing = find_existing_instance(self._node.state, resolved.command)
         is_path = resolved.name.startswith("/")
         if existing and is_path:  # Two different paths can yield the same model name.
@@ -314,25 +323,16 @@ class InstanceHandlers:
         try:
             item = await self._create(resolved)
         except InfeasibleError as error:
-            if await self._should_retry_without_eviction(error, resolved, params):
+            is_blocked = "in_use" in error.details
+            if is_blocked and resolved.command.takes_turns:
+                raise
+            # The model may also fit beside the busy instances, as in a smaller format.
+            beside = resolved.request.amend(evict=False)
+            if is_blocked and await plan_in_thread(self._node, plan_request, beside) is not None:
                 # The retry is a different command, so it must not reuse the idempotency key.
                 return await self.place({**params, "evict": False, "command_id": None}, _emit=None)
             raise await plan_in_thread(self._node, _explain_refusal, resolved.request, error) from None
         return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
-
-    async def _should_retry_without_eviction(
-        self, error: InfeasibleError, resolved: ResolvedPlacement, params: rpc.PlaceParams
-    ) -> bool:
-        """Return whether to retry with `evict=False`, because the master refused to evict busy instances.
-
-        The retry is worthwhile if the model also fits beside those instances, as it may in a smaller format. There is
-        no retry for a placement that can wait until the instances are idle.
-        """
-        is_blocked_by_busy_instances = "in_use" in error.details
-        if not is_blocked_by_busy_instances or can_wait(params):
-            return False
-        plan = await plan_in_thread(self._node, plan_request, resolved.request.amend(evict=False))
-        return plan is not None
 
     async def _list_candidates(self, resolved: ResolvedPlacement) -> rpc.Placement:
         revision = self._node.state.index
@@ -355,6 +355,7 @@ class InstanceHandlers:
         # The response needs these facts as they are before the placement changes the state.
         missing_memory_bytes = await plan_in_thread(node, _predict_shortfall, command)
         evictable_ids = list(node.state.instances) if command.evict else []
+        existing = find_existing_instance(node.state, command)
         storage_warning = await trio.to_thread.run_sync(node.store.describe_download_fallback, command.model_card)
 
         # If the chosen context length no longer fits, the fallback command lets the master choose one.
@@ -364,9 +365,14 @@ class InstanceHandlers:
         item |= {"changed": result.changed, "replicated": result.replicated}
         if preset := resolved.preset:
             item["preset"] = preset.name
-        is_reused = result.changed != "created"
-        if is_reused:
-            return await self._update_keep_alive(item, command, params) if "keep_alive_seconds" in params else item
+        if result.changed != "created":
+            if "keep_alive_seconds" in params or command.pin:
+                keep = SetKeepAlive(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds)
+                result = await self.submit(keep, {"client": params.get("client"), "user": params.get("user")})
+                item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": result.changed}
+            if existing and existing.is_pinned != instance.is_pinned:
+                item["changed"] = "changed"
+            return item
 
         if preset:
             await trio.to_thread.run_sync(node.store.presets.record_placement, preset.name, instance.placement_id)
@@ -383,15 +389,6 @@ class InstanceHandlers:
         if evicted_ids := _list_evicted(node.state, evictable_ids):
             item["evicted"] = evicted_ids
         return item
-
-    async def _update_keep_alive(
-        self, item: rpc.Instance, command: PlaceInstance, params: rpc.PlaceParams
-    ) -> rpc.Instance:
-        result = await self.submit(
-            SetKeepAlive(instance_id=item["instance_id"], keep_alive_seconds=command.keep_alive_seconds),
-            {"client": params.get("client"), "user": params.get("user")},
-        )
-        return {**item, "keep_alive_seconds": command.keep_alive_seconds, "changed": result.changed}
 
     async def _add_digests_if_needed(self, command: PlaceInstance, params: rpc.PlaceParams) -> PlaceInstance:
         """Hash the files of the command's local models, and return the command with their digests.
@@ -427,8 +424,8 @@ class InstanceHandlers:
         """Submit `command`, which is `fallback` with any default context filled in, and wait until it is applied."""
         try:
             result = await self.submit(command, params)
-        except InfeasibleError:
-            if command is fallback:
+        except InfeasibleError as error:
+            if command is fallback or (command.takes_turns and "in_use" in error.details):
                 raise
             # Memory was taken after the default context was chosen, so let the master choose a shorter one.
             retry_params: rpc.PlaceParams = {**params, "command_id": None}
@@ -461,10 +458,26 @@ class InstanceHandlers:
         if preset := await find_preset(self._node, query):
             query = await self._find_preset_instance(preset)
         items = [*instance_items(self._node.state), *deleting_instance_items(self._node.state)]
-        item = resolve_instance(query, self._node.state, items)
-        instance_id = item["instance_id"]
-        result = await self.submit(DeleteInstance(instance_id=instance_id), params)
-        return self._respond({**item, "status": "deleting"}, result)
+        unloaded = self._find_unloaded(query)
+        try:
+            item = resolve_instance(query, self._node.state, items)
+        except NotFoundError:
+            if unloaded is None:
+                raise
+            item = {"instance_id": unloaded.instance_id, "model": unloaded.served_card.model_id}
+        command = DeleteInstance(instance_id=item["instance_id"], unload=bool(params.get("unload")))
+        return self._respond({**item, "status": "deleting"}, await self.submit(command, params))
+
+    def _find_unloaded(self, query: str) -> Instance | None:
+        unloaded = unloaded_instances(self._node.state)
+        return next((each for each in unloaded if each.instance_id == query or serves_model(each, query)), None)
+
+    async def forget_model(self, name: str) -> None:
+        """Delete the saved placement of a model whose files this node has removed, if it used those files."""
+        saved = self._find_unloaded(name)
+        if saved and self._node.node_id in {*saved.node_ids, saved.served_card.origin}:
+            with suppress(ExoError):  # The removal has succeeded, even without a master.
+                await self.submit(DeleteInstance(instance_id=saved.instance_id), {"client": "exo models rm"})
 
     async def _find_preset_instance(self, preset: Preset) -> str:
         """Return the ID of the instance that was created by placing `preset`, rather than by placing its base model.
@@ -472,7 +485,7 @@ class InstanceHandlers:
         Raises NotFoundError if there is no such instance, and UsageError if there are several.
         """
         placement_ids = await trio.to_thread.run_sync(self._node.store.presets.placement_ids, preset.name)
-        instances = desired_instances(self._node.state)
+        instances = [*desired_instances(self._node.state), *unloaded_instances(self._node.state)]
         own_items: list[rpc.Instance] = [
             {"instance_id": each.instance_id, "preset": preset.name}
             for each in instances

@@ -20,7 +20,7 @@ from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.catalog_names import require_stored
 from exo_cli.engine.rpc.context import RpcContext
-from exo_cli.engine.rpc.names import resolve_model_name, serves_model
+from exo_cli.engine.rpc.names import find_saved, resolve_model_name, serves_model
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.runner.supervisor import RUNNER_ARGV
 from exo_cli.engine.system.hardware import PROBE_TIMEOUT_SECONDS
@@ -42,9 +42,11 @@ class ModelInfoHandlers:
         """
         name = await resolve_model_name(self._node, params.get("model") or "")
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
-        card = (
-            instance.model_card if instance else await self._node.store.resolve(await require_stored(self._node, name))
-        )
+        if known := instance or find_saved(self._node.state, name):
+            card = known.model_card
+        else:
+            name = await require_stored(self._node, name)
+            card = await self._node.store.resolve(name)
         rank0 = instance.shards[0] if instance else None
         base_capabilities = (
             instance_capabilities(self._node.state, instance) if instance else (card.capabilities or TEXT_ONLY)

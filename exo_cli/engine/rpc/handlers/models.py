@@ -67,11 +67,15 @@ PROGRESS_INTERVAL_SECONDS = 1.0
 _GGUF_FILE_TYPE = re.compile(r"\b(?:[IT]?Q\d(?:_[0-9A-Z]{1,3})+|B?F16|F32|MXFP4)\b")
 
 
+_OnRemoved = Callable[[str], Awaitable[None]]
+
+
 class LocalModelHandlers:
     """Handlers for model files on this machine. They do not change the replicated state."""
 
-    def __init__(self, node: ModelHost) -> None:
+    def __init__(self, node: ModelHost, on_removed: _OnRemoved | None = None) -> None:
         self._node = node
+        self._on_removed = on_removed
 
     async def models(self, params: rpc.ModelParams, _emit: object) -> rpc.ListResult[rpc.Model]:
         """List the local copies of `model` (default: all models).
@@ -186,6 +190,8 @@ class LocalModelHandlers:
         if instance_ids := self._instances_using(name) or await self._instances_using_files(name):
             raise ConflictError(f"{name} is placed on this node", f"exo delete {instance_ids[0]}")
         directories = await trio.to_thread.run_sync(self._node.store.remove, name)
+        if self._on_removed:
+            await self._on_removed(name)
         return {
             "revision": self._node.state.index,
             "item": {"model": name, "deleted": [str(path) for path in directories]},
@@ -477,9 +483,11 @@ async def _run_conversion(
             await trio.to_thread.run_sync(clean_up_partial, target)
 
 
-def model_methods(node: ModelHost, measure_speeds: MeasureSpeeds) -> dict[str, RpcMethod]:
+def model_methods(
+    node: ModelHost, measure_speeds: MeasureSpeeds, on_removed: _OnRemoved | None = None
+) -> dict[str, RpcMethod]:
     """Map the model and preset RPC method names to their handlers."""
-    local = LocalModelHandlers(node)
+    local = LocalModelHandlers(node, on_removed)
     search = ModelSearchHandlers(node, measure_speeds)
     imports = ModelImportHandlers(node)
     return {

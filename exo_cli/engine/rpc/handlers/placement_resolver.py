@@ -12,7 +12,7 @@ from pydantic import ValidationError
 
 from exo_cli.engine.core.adoption import AdoptedServer
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.desired_state import desired_instances, unloaded_instances
 from exo_cli.engine.core.errors import (
     AuthError,
     ConflictError,
@@ -29,6 +29,7 @@ from exo_cli.engine.core.instance import Draft, Instance
 from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.models.gguf_mlx import describe_conversion_loss
 from exo_cli.engine.core.placement import Plan, format_place_command
+from exo_cli.engine.core.placement.command_line import format_model_argument, place_params
 from exo_cli.engine.core.placement.engines import ADOPTED, AUTO, ENGINES, engine_name, engine_profile, runs_on
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
 from exo_cli.engine.core.placement.score import reads_gguf_natively
@@ -41,7 +42,7 @@ from exo_cli.engine.core.placement_options import (
 )
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions
+from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions, restore_command
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, Variant, choose_variant, plan_request
 from exo_cli.engine.core.scheduler.tuning import apply_tuning
@@ -58,7 +59,7 @@ from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.speed import WAIT_SECONDS, SpeedHandlers, list_unmeasured_nodes
-from exo_cli.engine.rpc.names import find_preset, resolve_model_name, resolve_model_source, resolve_node
+from exo_cli.engine.rpc.names import find_preset, find_saved, resolve_model_name, resolve_model_source, resolve_node
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.ollama_files import check_gguf_format
@@ -168,18 +169,8 @@ class ResolvedPlacement(NamedTuple):
     preset: Preset | None = None
 
 
-def can_wait(params: rpc.PlaceParams) -> bool:
-    """Return whether a placement can wait for the other models to become idle, and then evict them.
-
-    The engine and format of such a placement are chosen as if the other models were already gone.
-    """
-    is_on_demand = params.get("again")  # This is set when a model is placed automatically, as for a chat request.
-    may_evict = params.get("evict")
-    return bool(is_on_demand and may_evict)
-
-
-def _choose_variant(state: State, request: PlacementRequest, params: rpc.PlaceParams) -> Variant:
-    if can_wait(params):
+def _choose_variant(state: State, request: PlacementRequest) -> Variant:
+    if request.command.takes_turns:  # It waits until the other models are gone.
         state = without_other_models(state, [request.command.model_card.model_id])
     return choose_variant(state, request)
 
@@ -194,7 +185,7 @@ def _find_better_format(state: State, resolved: ResolvedPlacement) -> str | None
         return None
     if find_existing_instance(state, resolved.command):
         return None  # The chosen format is already placed.
-    if can_wait(resolved.params):  # Judge the fit as it will be once the other models are evicted.
+    if request.command.takes_turns:  # Judge the fit as it will be once the other models are evicted.
         state = without_other_models(state, [resolved.command.model_card.model_id])
     chosen_only = replace(request, formats=request.formats[:1])
     if plan_request(state, chosen_only):
@@ -228,7 +219,7 @@ def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str |
     chosen_format = request.formats[0]  # Any further formats are only alternatives.
     text_only_card = chosen_format.card.model_copy(update={"projector_bytes": None, "capabilities": None})
     text_only_request = replace(request, formats=[replace(chosen_format, card=text_only_card)])
-    command = _choose_variant(state, text_only_request, resolved.params).command
+    command = _choose_variant(state, text_only_request).command
     if command.engine != "mlx":
         return None
     _, plan = choose_plan_with_evictions(state, command)
@@ -243,6 +234,9 @@ class PlacementResolver:
 
     def __init__(self, node: RpcContext) -> None:
         self._node = node
+        self.saved: Instance | None = None
+        """The saved placement that the request restores."""
+        self._remote_cards = dict[str, ModelCard]()  # Its models whose files are on another node, by name.
 
     async def resolve(self, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Turn a `place` request into a command. Raises ExoError if a model cannot be loaded."""
@@ -253,7 +247,14 @@ class PlacementResolver:
         if preset := await find_preset(self._node, name):
             name = preset.model
             params = cast("rpc.PlaceParams", {**option_values(preset, PresetOptions), **params})
-        if params.get("stored_only"):
+        if params.get("again"):
+            self.saved = find_saved(self._node.state, preset.served_model if preset else name)
+            is_saved = name.startswith("/")  # Nothing else would remember the path.
+        else:  # An extra replica that is not even rescheduled is temporary.
+            is_saved = not (params.get("new") and params.get("reschedule") is False)
+        if self.saved:
+            name, params, is_saved = await self._restore(self.saved, params)
+        elif params.get("stored_only"):
             name = await require_stored(self._node, name)
         resolved = await self._resolve_with_speeds(name, params)
         if warning := await plan_in_thread(self._node, _describe_conversion, resolved):
@@ -264,7 +265,34 @@ class PlacementResolver:
         tuned_command, tuning_note = await plan_in_thread(self._node, apply_tuning, resolved.command)
         if tuning_note:
             resolved.notes["tuning_note"] = tuning_note
-        return resolved._replace(command=tuned_command, preset=preset)
+        if self.saved and not find_existing_instance(self._node.state, tuned_command):
+            command_line = format_place_command(restore_command(self.saved))
+            resolved.notes["format_note"] = f"using the saved placement: {command_line}"
+        return resolved._replace(command=tuned_command.model_copy(update={"is_saved": is_saved}), preset=preset)
+
+    async def _restore(self, saved: Instance, params: rpc.PlaceParams) -> tuple[str, rpc.PlaceParams, bool]:
+        """Fill in `params` from a saved placement. Return the model's name, those, and whether they change nothing."""
+        state = self._node.state
+        command = restore_command(saved)
+        options: dict[str, Any] = place_params(command)
+        options |= {"nodes": list(command.nodes), "keep_alive_seconds": command.keep_alive_seconds or 0}
+        merged: dict[str, Any] = options | {key: value for key, value in params.items() if value is not None}
+        if command.context_tokens and params.get("takes_turns"):  # A request's context is only a minimum.
+            merged["context_tokens"] = max(merged["context_tokens"], command.context_tokens)
+        if not command.layers:  # As in rescheduling, some of the candidate nodes may be away.
+            absent_ids = set(command.nodes) - state.nodes.keys()
+            merged["nodes"] = [node for node in merged["nodes"] if node not in absent_ids] or merged["nodes"]
+        if saved not in unloaded_instances(state):  # A client must not be able to pin a second copy.
+            merged["pin"] = None
+        if merged.get("context_tokens", 0) > saved.context_tokens:
+            merged["force"] = params.get("force")
+        for component in saved.components:
+            card = component.model_card
+            if card.origin not in {None, self._node.node_id}:
+                self._remote_cards[format_model_argument(card)] = card
+        is_unchanged = all(merged.get(key) == options.get(key) for key in _OPTIONS if key != "evict")
+        name = await resolve_model_source(self._node, format_model_argument(saved.model_card))
+        return name, cast("rpc.PlaceParams", merged), is_unchanged
 
     async def _resolve_adopted(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Resolve a model that `exo adopt` has recorded on this node. It has its server's context, and stays placed."""
@@ -337,14 +365,15 @@ class PlacementResolver:
         engine_or_auto = self._node.engine_name(params.get("engine"))
         resolve_card = partial(self._resolve_card, engine=engine_or_auto, context_tokens=params.get("context_tokens"))
         base_name, card, adapter = await resolve_adapter(self._node, name, params.get("adapter"), resolve_card)
-        if adapter:
-            await self._check_adapter_name(adapter)
+        for instance in desired_instances(self._node.state):
+            if adapter and instance.served_card.model_id == adapter.model_id:
+                await trio.to_thread.run_sync(check_same_files, adapter, instance)
         model_format = await self._read_format(card, engine_or_auto)
         file_problem = await warning_field(self._node, card)  # Check the files for problems such as corruption.
         notes: rpc.PlacementNotes = {"warning": file_problem["warning"]} if file_problem else {}
         request = await self._build_request(model_format, adapter, engine_or_auto, params)
 
-        best_engine = await plan_in_thread(self._node, _choose_variant, request, params)  # This resolves "auto".
+        best_engine = await plan_in_thread(self._node, _choose_variant, request)  # This resolves "auto".
         if best_engine.error:
             raise best_engine.error
         command = await self._check_models(best_engine.command, params)
@@ -355,12 +384,6 @@ class PlacementResolver:
         # Add the catalog's other formats and quantizations, as alternatives in case this model does not fit.
         request = await add_related_formats(self._node, typed_name, replace(request, formats=[model_format]))
         return ResolvedPlacement(base_name, request, command, params, notes)
-
-    async def _check_adapter_name(self, adapter: ModelCard) -> None:
-        """Raise ConflictError if an adapter of the same name is already placed from another path."""
-        for instance in desired_instances(self._node.state):
-            if instance.served_card.model_id == adapter.model_id:
-                await trio.to_thread.run_sync(check_same_files, adapter, instance)
 
     async def _build_request(
         self, model_format: ModelFormat, adapter: ModelCard | None, engine: str, params: rpc.PlaceParams
@@ -373,7 +396,9 @@ class PlacementResolver:
         draft = await self._resolve_draft(params.get("draft"), engine, target=card)
         draft_format = await self._read_format(draft, engine) if isinstance(draft, ModelCard) else None
         return PlacementRequest(
-            command.model_copy(update={"draft": draft, "adapter": adapter}),
+            command.model_copy(
+                update={"draft": draft, "adapter": adapter, "takes_turns": bool(params.get("takes_turns"))}
+            ),
             [model_format],
             draft_format,
             has_secret=self._node.secret is not None,
@@ -382,7 +407,7 @@ class PlacementResolver:
 
     def _find_default_keep_alive(self, model_id: str, params: rpc.PlaceParams) -> int | None:
         """Return the keep-alive for a request that gives none. A model placed again on demand inherits its last one."""
-        node_default = self._node.options.keep_alive_seconds
+        node_default = None if params.get("pin") else self._node.options.keep_alive_seconds
         deletion = self._node.state.latest_tombstone(model_id) if params.get("again") else None
         if deletion is None:
             return node_default
@@ -413,6 +438,8 @@ class PlacementResolver:
         return command
 
     async def _read_format(self, card: ModelCard, engine: str) -> ModelFormat:
+        if card in self._remote_cards.values():  # It is already sized for its engine.
+            return ModelFormat(card)
         headers = await self._node.store.gguf_headers(card)
         if engine == AUTO or engine_name(engine) in ENGINES:  # A plugin may run Ollama's own files.
             check_gguf_format(card, headers)
@@ -437,8 +464,7 @@ class PlacementResolver:
             valid_context_tokens = n_tokens if n_tokens and n_tokens > 0 else None
             return command.model_copy(update={"draft": draft, "context_tokens": valid_context_tokens})
 
-        can_wait_to_evict_other_models = can_wait(params)
-        return await resolve_catalog_name(self._node, name, build_command, can_wait=can_wait_to_evict_other_models)
+        return await resolve_catalog_name(self._node, name, build_command, can_wait=bool(params.get("takes_turns")))
 
     async def _resolve_draft(self, name: str | None, engine: str, target: ModelCard | None) -> Draft | None:
         """Return the draft model's card. None and keywords, such as `lookup`, are returned as they are.
@@ -502,6 +528,8 @@ class PlacementResolver:
             requested_tokens = min(context_tokens or 0, _MAX_STAND_IN_CONTEXT)
             context_length = max(stand_in.context_length, requested_tokens)  # A placeholder grows to fit the request.
             return stand_in.model_copy(update={"model_id": name, "context_length": context_length})
+        if name in self._remote_cards:
+            return self._remote_cards[name]
         card = await self._node.store.resolve(name)
         if card.revision:
             return card

@@ -1,5 +1,6 @@
 """Request routing: find, await or place an instance of a model, and choose among its replicas."""
 
+import math
 import os
 import shlex
 from collections.abc import Sequence
@@ -53,6 +54,7 @@ from exo_cli.engine.rpc.wait_notices import require_enabled
 from exo_cli.engine.store.presets import Preset
 
 MIGRATION_POLL_SECONDS = 0.25
+PLACEMENT_RETRY_SECONDS = 0.5
 _NOT_PLACED_CODES = {"no_instance", "no_image_engine"}  # "no_image_engine" means that no image model is placed.
 
 
@@ -85,6 +87,7 @@ class RequestRouter:
         self._node = node
         self._commands = InstanceHandlers(node)
         self.conversations = ConversationHistory()
+        self._queued = dict[str, tuple[_Postponed, float]]()  # By model: why it waits, and when to ask again.
         # Routing logs an HMAC of each prompt, because a plain hash would let a reader of the log confirm a guess.
         # The HMAC key is the cluster secret, or this random key if the node has no secret.
         self._fallback_digest_key = os.urandom(32)
@@ -118,6 +121,12 @@ class RequestRouter:
             instances, being_rescheduled = _find_candidates(state, request, requirements)
             if (route := self._route_if_ready(model, request, instances, being_rescheduled)) is not None:
                 return route
+            for instance in instances:
+                if instance.instance_id in state.yielding:  # The request found its model placed, so may bring it back.
+                    auto_place = auto_place or {}
+                    if model in {None, instance.placement_id}:
+                        model = instance.served_card.model_id
+                        requirements = requirements._replace(model=model)
 
             # No instance is ready. Wait for one that is starting or being rescheduled, or else place the model.
             require_enabled(self._node)  # Raise if this node no longer gets state updates, as the wait would never end.
@@ -141,20 +150,19 @@ class RequestRouter:
             if wait_reason != last_wait_reason:
                 last_wait_reason = wait_reason
                 await emit({"type": "waiting", "text": wait_reason, "instance_id": awaited_id})
-            await self._node.wait_changed(1.0)
+            await self._node.wait_changed(PLACEMENT_RETRY_SECONDS)
 
     def _route_if_ready(
         self, model: str | None, request: GenerationParams, instances: list[Instance], pending: list[PendingPlacement]
     ) -> Route | None:
-        """Return the route to one of the ready `instances`, or None if none is ready.
+        """Return the route to one of the ready `instances`, or None if none takes requests.
 
         Raises UsageError if the request names no model and several models could be meant.
         """
         ready = [instance for instance in instances if is_serving(self._node.state, instance)]
         if model is None:
-            placed_candidates = ready or instances  # Instances that are not ready count only if none is ready.
-            pending_candidates = [placement.instance for placement in pending]  # These await rescheduling.
-            _require_single_model(placed_candidates + pending_candidates, request.capability)
+            _require_single_model((ready or instances) + [each.instance for each in pending], request.capability)
+        ready = [instance for instance in ready if instance.instance_id not in self._node.state.yielding]
         return self._choose_replica(ready, request) if ready else None
 
     async def reroute(
@@ -208,24 +216,26 @@ class RequestRouter:
         routing_error = self._no_instance_error(model, failed_instances, request)
         if routing_error.code not in _NOT_PLACED_CODES or model is None or options is None:
             raise routing_error
+        if queued := self._queued.get(model):  # Planning is costly, so the requests for a model share their retries.
+            postponed, retry_at = queued
+            if trio.current_time() < retry_at:
+                return postponed
+            self._queued[model] = postponed, math.inf
         params: rpc.PlaceParams = {
             **options,
             "model": model,
             "evict": True,
-            "again": True,  # This marks the placement as on demand, so the model inherits its last keep-alive time.
+            "again": True,
+            "takes_turns": True,
             "retry_hashing": True,  # This promises that the caller retries while the model's files are being hashed.
             "capability": request.capability,
         }
-        return await self._place_or_postpone(params, deadline)
-
-    async def _place_or_postpone(
-        self, params: rpc.PlaceParams, deadline: WaitDeadline | None
-    ) -> rpc.Instance | _Postponed:
-        """Place a model and return its instance, or return why the placement must be tried again later."""
         accepts_longer_context = params.pop("context_is_minimum", False)  # `place` does not handle this option.
         try:
-            if accepts_longer_context:
-                await self._enlarge_context(params)
+            if accepts_longer_context and (min_tokens := params.pop("context_tokens", None)):
+                resolved = await PlacementResolver(self._node).resolve(params)
+                shared = PlacementRequest.for_command(resolved.command)
+                params["context_tokens"] = await plan_in_thread(self._node, select_shared_context, shared, min_tokens)
             reply = await self._commands.place(params, discard_event)
             return reply["item"]
         except UnavailableError as error:  # "hashing" means that the model is still being hashed or checked.
@@ -239,14 +249,11 @@ class RequestRouter:
             if not isinstance(in_use, list):
                 raise
             names = ", ".join(map(str, cast("list[object]", in_use)))
-            return _Postponed(f"{params['model']} is queued: waiting for {names} to become idle")
-
-    async def _enlarge_context(self, params: rpc.PlaceParams) -> None:
-        """Replace the minimum context in `params` with a longer one if possible: other clients share the instance."""
-        if min_tokens := params.pop("context_tokens", None):
-            resolved = await PlacementResolver(self._node).resolve(params)
-            request = PlacementRequest.for_command(resolved.command)
-            params["context_tokens"] = await plan_in_thread(self._node, select_shared_context, request, min_tokens)
+            postponed = _Postponed(f"{model} is queued: waiting for the turn of {names} to end")
+        finally:
+            self._queued.pop(model, None)
+        self._queued[model] = postponed, trio.current_time() + PLACEMENT_RETRY_SECONDS
+        return postponed
 
     def _require_capability(self, instance_id: str, capability: Capability) -> None:
         state = self._node.state
@@ -372,6 +379,8 @@ def _choose_instance_to_await(
 ) -> tuple[Instance, str]:
     """Return an instance that should serve soon, and its progress. Raises UnavailableError if there is none."""
     if starting:
+        if starting[0].instance_id in node.state.yielding:
+            return starting[0], "it yields to a queued model"
         _, progress = instance_status(node.state, starting[0])
         return starting[0], progress
     for placement in pending:

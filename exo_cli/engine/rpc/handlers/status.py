@@ -6,7 +6,7 @@ from typing import cast
 
 import trio
 
-from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.desired_state import desired_instances, unloaded_instances
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.hints import format_hint_inline
@@ -209,6 +209,10 @@ class StatusHandlers:
             item["capabilities"] = list(instance_capabilities(state, instance))
             if instance.instance_id in state.instances:  # Otherwise it is a pending placement.
                 item.update(cast("rpc.Instance", describe_residency(state, instance)))
+        if unloaded := unloaded_instances(state):
+            response["unloaded"] = [
+                {"instance_id": each.instance_id, "model": each.served_card.model_id} for each in unloaded
+            ]
         if resolved_name:
             response["matches"] = _find_serving_ids(state, resolved_name, presets)
             if params.get("details"):

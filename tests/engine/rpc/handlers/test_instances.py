@@ -38,7 +38,7 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
             apply(state, make_record(event, state.index + 1))
 
     async def submit(command, _params):
-        commit(decide_place(state, make_place_command(card, context_tokens=16_384), "rival", ()))
+        commit(decide_place(state, make_place_command(card, context_tokens=16_384, is_saved=True), "rival", ()))
         commit(events := decide_place(state, command, "x", ()))
         changed = "created" if events else "unchanged"
         return CommandResult(command_id="x", status="committed", subject=[*state.instances][-1], changed=changed)

@@ -141,7 +141,8 @@ async def test_model_is_not_placed_again_if_the_winner_of_a_partition_deleted_it
     assert (await route_request(node, auto_place={"client": "me"}))[0] == "instance_deleted"
 
 
-async def test_placement_is_queued_while_busy_instance_holds_memory():
+async def test_placement_is_queued_while_busy_instance_holds_memory(monkeypatch):
+    monkeypatch.setattr("exo_cli.engine.rpc.handlers.router.PLACEMENT_RETRY_SECONDS", 0)
     node = FakeNode()
     other = make_instance("other", card=make_card("org/other", layer_bytes=LAYER_MIB << 20))
     node.state.instances["other"] = other
@@ -150,7 +151,22 @@ async def test_placement_is_queued_while_busy_instance_holds_memory():
     node.events["org/other"] = lambda _: InstanceDeleted(instance_id="other", reason=DeleteReason.IDLE)
     model, messages = await route_request(node, auto_place={"client": "me"})
     assert model == "org/m"
-    assert messages[0] == "m is queued: waiting for other to become idle"
+    assert messages[0] == "m is queued: waiting for the turn of other to end"
+
+
+async def test_request_for_a_yielding_model_waits_and_brings_it_back():
+    node = FakeNode(**{"org/m": lambda key: InstanceDeleted(instance_id=key, reason=DeleteReason.EVICTED)})
+    node.state = make_state(
+        nodes="a", instances=[make_instance("i", card=make_card("org/m"))], runners={"i-0": "Ready"}
+    )
+    node.state.yielding, messages = ("i",), []
+
+    async def emit(event):
+        messages.append(event["text"])
+
+    route = await RequestRouter(node).route(None, make_chat("hi"), emit)
+    assert messages[0] == "waiting for i: it yields to a queued model"
+    assert (route.instance.model_card.model_id, route.instance.instance_id != "i") == ("org/m", True)
 
 
 async def test_oversized_model_is_rejected():

@@ -467,6 +467,7 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     keep_alive_seconds: int | None
     placement_id: str
     reschedule: bool
+    pin: bool
     pending_reason: str | None
     runners: list[str]
     nodes: list[str]

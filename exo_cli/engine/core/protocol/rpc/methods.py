@@ -7,6 +7,7 @@ instances and tasks are selected by ID, name or a unique prefix.
 from typing import Any, Generic, Literal, Never, NotRequired, Required, TypedDict, TypeVar
 
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.placement_options import UNLOAD_WHEN_IDLE_SECONDS as UNLOAD_WHEN_IDLE_SECONDS
 from exo_cli.engine.core.protocol.rpc import items
 from exo_cli.engine.core.protocol.rpc.request import Emit as Emit
 from exo_cli.engine.core.protocol.rpc.request import Method as Method
@@ -227,18 +228,21 @@ class ModelParams(TypedDict, total=False):
 class InstanceList(ListResult[items.Instance]):
     """All instances. `matches` has the IDs of those that would serve a request for `model`, if that was given.
 
+    `unloaded` has the `model` and last `instance_id` of each saved placement whose model has no instance.
     With `details`, `weights` has an identifier for each distinct set of weights among those.
     """
 
     matches: NotRequired[list[str]]
     weights: NotRequired[list[str]]
+    unloaded: NotRequired[list[items.Instance]]
 
 
 class PlaceParams(CommandMetadata, Conditional, total=False):
     """A model or preset to place. Every placement option is accepted; those that code sets or reads by name are listed.
 
     Attributes:
-        again: Default to the keep-alive of the model's last instance, unless a user deleted it.
+        again: Default to the model's saved placement, instead of replacing it.
+        takes_turns: The client repeats the call while instances in use block it, so they must eventually yield.
         stored_only: Refuse a model that would have to be downloaded from the hub.
         context_is_minimum: Only for a placement on demand; see `RoutingParams`.
         retry_hashing: The client repeats the call after a `hashing` error. Otherwise, a local model that is slow to
@@ -255,8 +259,12 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
     draft: str | None
     adapter: str | None
     evict: bool
+    new: bool
+    reschedule: bool
+    pin: bool
     force: bool
     again: bool
+    takes_turns: bool
     stored_only: bool
     context_is_minimum: bool
     retry_hashing: bool
@@ -288,9 +296,10 @@ class RolloutStep(TypedDict):
 
 
 class InstanceParams(CommandMetadata, Conditional, total=False):
-    """An instance or runner. A `keep_alive_seconds` of 0 removes the idle timeout."""
+    """An instance or runner. A `keep_alive_seconds` of 0 removes the idle timeout. `unload` keeps a saved placement."""
 
     instance_id: str | None
+    unload: bool
     runner_id: str
     keep_alive_seconds: int | None
 
@@ -300,10 +309,6 @@ class RunnersParams(TypedDict, total=False):
 
     remote_memory: bool
     local: bool
-
-
-UNLOAD_WHEN_IDLE_SECONDS = 1
-"""A keep-alive that only unloads an instance after its running requests. Later instances do not inherit it."""
 
 
 class WhyParams(TypedDict, total=False):

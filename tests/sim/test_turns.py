@@ -1,0 +1,103 @@
+"""Models that do not fit together take turns, and return as they were placed."""
+
+from itertools import count
+
+import pytest
+
+from exo_cli.engine.core.events import By
+from exo_cli.engine.core.protocol.commands import DeleteInstance, PromoteNode, Submission
+from exo_cli.engine.core.scheduler import turns
+from exo_cli.engine.core.scheduler.instances import restore_command
+from exo_cli.engine.core.state import is_serving
+from tests.sim.test_placements import Cluster
+from tests.support.builders import make_card, make_task
+
+pytestmark = pytest.mark.long
+TURN_SECONDS, SWAP_SECONDS = 8, 8
+
+
+class SteadyClient:
+    """Keeps a request in flight for a model, and acts as its node's router does."""
+
+    def __init__(self, cluster, model, via):
+        self.world, self.node, self.model = cluster.world, cluster.nodes[via], model
+        self.is_active, self.longest_wait, self.instances = True, 0, {}
+        self._host, self._ids, self._task_id, self._since = cluster.nodes[1], count(), None, self.world.now
+        self._step()
+        cluster.run(0.2)  # An idle model may be evicted as its first request arrives, which only a real router retries.
+
+    def _step(self):
+        if not self.is_active:
+            return
+        self.world.call_later(0.5, self._step)
+        if self._task_id:
+            if self._task_id in self._host.task_outcomes:
+                assert self._host.task_outcomes[self._task_id] == "Complete"
+                self._task_id, self._since = None, self.world.now
+            return
+        self.longest_wait = max(self.longest_wait, self.world.now - self._since)
+        state, new_id = self.node.replica.state, f"{self.model}-{self.node.name}-{next(self._ids)}"
+        instance = next((each for each in state.instances.values() if each.model_card.model_id == self.model), None)
+        if instance is None:
+            command = restore_command(state.saved_placements[self.model])
+            command = command.model_copy(update={"evict": True, "takes_turns": True})
+            self.node.submit(Submission(command_id=new_id, by=By(node=self.node.name), command=command), lambda _: None)
+        elif is_serving(state, instance) and instance.instance_id not in state.yielding:
+            self._task_id, self.instances[instance.instance_id] = new_id, instance
+            self._host.open_chat(make_task(new_id, instance.instance_id))
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    """Node n1 has room for one of the models a, b and c, and holds a."""
+    monkeypatch.setattr(turns, "TURN_SECONDS", TURN_SECONDS)
+    cluster = Cluster(2)
+    for name in "cba":
+        layer_bytes = cluster.nodes[1].facts.memory_available_bytes // 2 // make_card().n_layers
+        card = make_card(name, layer_bytes=layer_bytes)
+        cluster.place(card, nodes=("n1",), context_tokens=256, evict=True, is_saved=True)
+    assert len(cluster.nodes[0].replica.state.instances) == 1
+    return cluster
+
+
+@pytest.mark.parametrize(("models", "has_failover"), [("aab", False), ("abc", False), ("ab", True)])
+def test_every_model_gets_its_turn_without_thrashing(cluster, models, has_failover):
+    clients = [SteadyClient(cluster, model, number % 2) for number, model in enumerate(models)]
+    cluster.run(TURN_SECONDS)
+    if has_failover:
+        cluster.submit(PromoteNode(node_id="n1"))
+    cluster.run(60)
+    n_turns = len(set(models)) - 1 + has_failover
+    for client in clients:
+        assert client.longest_wait <= n_turns * (TURN_SECONDS + SWAP_SECONDS) + SWAP_SECONDS
+        assert 2 <= len(client.instances) <= 5
+        assert {(each.context_tokens, each.node_ids) for each in client.instances.values()} == {(256, ("n1",))}
+        client.is_active = False
+    cluster.settle()
+    assert cluster.nodes[0].replica.state.yielding == ()
+
+
+def test_model_stops_yielding_to_a_client_that_left(cluster):
+    steady, leaving = SteadyClient(cluster, "a", 0), SteadyClient(cluster, "b", 1)
+    leaving.is_active = False
+    cluster.run(turns.LEASE_SECONDS + 5)
+    assert 1 < steady.longest_wait < turns.LEASE_SECONDS
+    assert (len(steady.instances), cluster.nodes[1].replica.state.yielding) == (1, ())
+
+
+def test_pinned_model_never_yields(cluster):
+    saved = cluster.nodes[0].replica.state.saved_placements["a"]
+    cluster.place(saved.model_card, pin=True)
+    steady, other = SteadyClient(cluster, "a", 0), SteadyClient(cluster, "b", 1)
+    cluster.run(2 * TURN_SECONDS)
+    steady.is_active = False
+    cluster.run(TURN_SECONDS)
+    assert (steady.longest_wait < 1, other.instances) == (True, {})
+
+
+@pytest.mark.parametrize("side", [0, 1])
+def test_deletion_of_an_unloaded_model_survives_a_partition(cluster, side):
+    cluster.isolate("n1")
+    cluster.submit(DeleteInstance(instance_id=cluster.nodes[0].replica.state.saved_placements["b"].instance_id), side)
+    cluster.settle()
+    assert cluster.nodes[0].replica.state.saved_placements.keys() == {"a", "c"}
