@@ -24,6 +24,7 @@ NEEDS = ("root", "ollama")
 KINDS = ("ollama", "llama-server")
 N_ROWS = int(os.environ.get("ROWS", "200"))
 QUESTION = "Count from 1 to 9: 1, 2, 3,"
+WEATHER_QUESTION = {"role": "user", "content": "What is the temperature in Rome?"}
 CITY = {"type": "object", "properties": {"city": {"enum": ["Paris", "Rome"]}}, "required": ["city"]}
 pytestmark = [pytest.mark.timeout(1200), pytest.mark.parametrize("kind", KINDS)]
 
@@ -158,21 +159,31 @@ def test_batch_survives_an_outage_which_is_one_incident_and_heals(
     assert not desk.find_files_containing(b"Describe river")
 
 
-def test_tool_call_and_its_result(house, kind, model_cache):
-    """This replaces the server's model, so it comes last."""
-    house.desk.delete(house.ids[kind])
-    house.servers[kind].kill()
-    server = ForeignServer(kind, house.servers[kind].machine, model_cache.gguf("1.7b", "F16"))
-    model = server.adopt(house.desk)["model"]
-    assert model == f"{server.machine.ip}/small"
+def test_tool_result_gets_the_servers_own_answer(house, kind):
+    call = {"id": "c", "type": "function", "function": {"name": "get_temperature", "arguments": '{"city": "Rome"}'}}
+    result = {"role": "tool", "tool_call_id": "c", "content": "31 degrees"}
+    messages = [WEATHER_QUESTION, {"role": "assistant", "content": "", "tool_calls": [call]}, result]
+    body = {"messages": messages, "temperature": 0, "max_tokens": 2}
+    reply = post(house.desk, "/v1/chat/completions", model=house.ids[kind], **body)
+    direct = json.loads(
+        house.servers[kind].fetch("/v1/chat/completions", json.dumps(body | {"model": "small"}).encode())
+    )
+    assert reply["usage"]["prompt_tokens"] == direct["usage"]["prompt_tokens"]
+    assert reply["choices"][0]["message"]["content"] == direct["choices"][0]["message"]["content"]
+
+
+def test_tool_call(house, kind, model_cache):
+    """Ollama cannot force a call, so it gets a larger model, and this test comes last."""
     tool = {"name": "get_temperature", "description": "Get a city's temperature.", "parameters": CITY}
-    messages = [{"role": "user", "content": "What is the temperature in Rome?"}]
-    body = {"model": model, "messages": messages, "tools": [{"type": "function", "function": tool}]}
-    body |= {"temperature": 0, "max_tokens": 40}
-    message = post(house.desk, "/v1/chat/completions", **body)["choices"][0]["message"]
+    body = {"messages": [WEATHER_QUESTION], "tools": [{"type": "function", "function": tool}]}
+    if kind == "ollama":
+        house.desk.delete(house.ids[kind])
+        house.servers[kind].kill()
+        server = ForeignServer(kind, house.servers[kind].machine, model_cache.gguf("1.7b", "F16"))
+        body["model"] = server.adopt(house.desk)["model"]
+    else:
+        body |= {"model": house.ids[kind], "tool_choice": "required", "parallel_tool_calls": False}
+    message = post(house.desk, "/v1/chat/completions", **body, temperature=0, max_tokens=40)["choices"][0]["message"]
     assert message.get("tool_calls"), message
     [call] = message["tool_calls"]
     assert (call["function"]["name"], json.loads(call["function"]["arguments"])) == (tool["name"], {"city": "Rome"})
-    messages += [message, {"role": "tool", "tool_call_id": call["id"], "content": "31 degrees"}]
-    assert "31" in post(house.desk, "/v1/chat/completions", **body)["choices"][0]["message"]["content"]
-    server.kill()
