@@ -25,6 +25,12 @@ KINDS = ("ollama", "llama-server")
 N_ROWS = int(os.environ.get("ROWS", "200"))
 QUESTION = "Count from 1 to 9: 1, 2, 3,"
 WEATHER_QUESTION = {"role": "user", "content": "What is the temperature in Rome?"}
+FUNCTION = {"name": "get_temperature", "arguments": '{"city": "Rome"}'}
+WEATHER_CALL = {
+    "role": "assistant",
+    "content": "",
+    "tool_calls": [{"id": "c", "type": "function", "function": FUNCTION}],
+}
 CITY = {"type": "object", "properties": {"city": {"enum": ["Paris", "Rome"]}}, "required": ["city"]}
 pytestmark = [pytest.mark.timeout(1200), pytest.mark.parametrize("kind", KINDS)]
 
@@ -155,14 +161,16 @@ def test_batch_survives_an_outage_which_is_one_incident_and_heals(
     desk.exo("chat", "-m", house.ids[kind], "--max-tokens", 2, "Hi").ok()
     incidents = house.list_incidents()
     assert len(incidents) == len(earlier) + 1, incidents
+    assert {(each["failure_cause"], each["count"], each["status"]) for each in incidents} == {
+        ("server", 1, "recovered")
+    }
     assert {file.parent.name for file in desk.find_files_containing(KEY.encode())} == {"servers"}
     assert not desk.find_files_containing(b"Describe river")
 
 
 def test_tool_result_gets_the_servers_own_answer(house, kind):
-    call = {"id": "c", "type": "function", "function": {"name": "get_temperature", "arguments": '{"city": "Rome"}'}}
     result = {"role": "tool", "tool_call_id": "c", "content": "31 degrees"}
-    messages = [WEATHER_QUESTION, {"role": "assistant", "content": "", "tool_calls": [call]}, result]
+    messages = [WEATHER_QUESTION, WEATHER_CALL, result]
     body = {"messages": messages, "temperature": 0, "max_tokens": 2}
     reply = post(house.desk, "/v1/chat/completions", model=house.ids[kind], **body)
     direct = json.loads(
@@ -181,7 +189,8 @@ def test_tool_call(house, kind, model_cache):
         house.servers[kind].kill()
         server = ForeignServer(kind, house.servers[kind].machine, model_cache.gguf("1.7b", "F16"))
         body["model"] = server.adopt(house.desk)["model"]
-    else:
+    else:  # llama-server lets text precede a required call, so the small model needs examples.
+        body["messages"] = [WEATHER_QUESTION, WEATHER_CALL] * 2 + [WEATHER_QUESTION]
         body |= {"model": house.ids[kind], "tool_choice": "required", "parallel_tool_calls": False}
     message = post(house.desk, "/v1/chat/completions", **body, temperature=0, max_tokens=40)["choices"][0]["message"]
     assert message.get("tool_calls"), message

@@ -243,6 +243,8 @@ class Incident:
     @property
     def can_recur(self) -> bool:
         """Whether repeats form a pattern. The restarts of a node without peers, which include clean ones, do not."""
+        if self.failure_cause is FailureCause.SERVER:  # One node may have adopted a model from several servers.
+            return False
         return not self.is_deliberate and self.reason != "alone" and self.kind != "log_gap" and bool(self.node_id)
 
     @property

@@ -233,7 +233,9 @@ def _open_or_continue_incident(
         return history.add_incident(incident)
     if failure.is_repeat:  # The caller drops duplicates, so this is a crash first reported as a lost connection.
         return _merge_into_earlier_crash(history, connection_loss=continued_incident, crash=failure, now=now)
-    continued_incident.count += 1
+    is_same_server_outage = failure.failure_cause is FailureCause.SERVER and continued_incident.end is None
+    if not is_same_server_outage:
+        continued_incident.count += 1
     return continued_incident
 
 
