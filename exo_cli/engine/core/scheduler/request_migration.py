@@ -8,6 +8,7 @@ from exo_cli.engine.core.desired_state import describe_pending, placement_status
 from exo_cli.engine.core.events import DeleteReason, PendingReason
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.instance_json import instance_status
+from exo_cli.engine.core.runners import RunnerLoading
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import MigrationCause
 
@@ -244,8 +245,12 @@ class MigrationPolicy:
             if node is None or node_id in suspects:
                 return f"node {node.facts.name if node else node_id} is not responding"
         status, progress = instance_status(state, instance)
-        if progress.startswith(("downloading", "loading layer")):  # A step that a restart repeats is no progress.
+        if progress.startswith("downloading"):  # A step that a restart repeats is no progress.
             self._load_step_times.setdefault(progress, now)
+        for shard in instance.shards:
+            runner = state.runners.get(shard.runner_id)
+            if runner is not None and isinstance(runner.status, RunnerLoading):
+                self._load_step_times.setdefault(f"layer {runner.status.layers_loaded} on {shard.node_id}", now)
         if status != "ready":
             return progress
         # The runners that interrupted the request may look ready only because the state does not show their failure

@@ -136,6 +136,18 @@ def test_request_waits_for_a_large_model_while_its_load_advances():
     assert isinstance(policy.decide(state, 4 * MAX_WAIT_SECONDS, ()), Abort)
 
 
+def test_request_waits_for_the_slower_rank_of_an_even_split():
+    state, policy = interrupt("node_lost")
+    now = 0
+    for runner_id, seconds_per_layer in zip(SOURCE.runner_ids, (1, MAX_WAIT_SECONDS - 1), strict=True):
+        for n_layers in range(3):
+            now += seconds_per_layer
+            status = RunnerLoading(layers_loaded=n_layers, total_layers=3)
+            state.runners[runner_id] = replace(state.runners[runner_id], status=status)
+            assert isinstance(policy.decide(state, now, ()), Wait)
+        set_ready(state, SOURCE)
+
+
 def test_attempts_and_waiting_are_bounded():
     state, policy = interrupt("node_lost")
     assert isinstance(policy.decide(state, MAX_WAIT_SECONDS, {"a"}), Abort)
