@@ -21,7 +21,7 @@ from exo_cli.engine.core.models import gguf_names
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.families import FAMILIES, find_family
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture
-from exo_cli.engine.core.models.model_config import get_rope_parameters, normalize_config
+from exo_cli.engine.core.models.model_config import get_rope_parameters, get_text_fields, normalize_config
 from exo_cli.engine.inference.mlx_lm_imports import build_model
 from exo_cli.engine.store.gguf_reader import read_header
 from tests.oracle import cases, gguf_cases
@@ -58,8 +58,9 @@ SYNONYMS = {
     "expert_used_count": "moe_k num_experts_per_tok",
     "expert_weights_scale": "moe_routed_scaling_factor route_scale routed_scaling_factor",
     "feed_forward_length": "n_inner",
+    "final_logit_softcapping": "final_logit_softcapping",
     ("leading_dense_block_count", 0): "first_k_dense_replace moe_layer_start_index num_dense_layers",
-    "logit_scale": "logit_scale logits_scaling",
+    "logit_scale": "logit_scale logits_scaling output_multiplier",
     "residual_scale": "residual_multiplier",
     "rope.dimension_count": "qk_rope_head_dim",
     "shortconv.l_cache": "conv_L_cache",
@@ -199,7 +200,9 @@ def derive_mapping(case, folder):
     config, header = normalize_config(checkpoint["config"]), read_header(file).metadata
     name, model = header["general.architecture"], build_model(config)
     mapping = GgufArchitecture(name, config["model_type"], case=case)
-    stored = {key: mx.array(gguf_cases.create_tensor(key, shape)) for key, shape in checkpoint["tensors"].items()}
+    config = get_text_fields(config)
+    shapes = {key: shape for key, shape in checkpoint["tensors"].items() if "vision" not in key}
+    stored = {key: mx.array(gguf_cases.create_tensor(key, shape)) for key, shape in shapes.items()}
     irregular = {stem for record in find_family(mapping.model_type).gguf for stem in record.tensors}
     paths, fields = match_tensors(file, model.sanitize(stored), config, irregular)
     arguments = {

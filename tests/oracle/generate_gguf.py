@@ -49,6 +49,7 @@ LATENT = {"moe_intermediate_size": 32, "kv_lora_rank": 64, "qk_nope_head_dim": 3
 DEEPSEEK = LATENT | {"rope_scaling": YARN | {"mscale": 0.7, "mscale_all_dim": 0.7}, "n_shared_experts": 2}
 MISTRAL_ROPE = YARN | {"rope_theta": 70.0, "mscale": 1.0, "mscale_all_dim": 1.0, "llama_4_scaling_beta": 0.3}
 MISTRAL_ROPE |= {"original_max_position_embeddings": 16, "beta_fast": 2.0}
+MISTRAL4_ROPE = MISTRAL_ROPE | {"llama_4_scaling_beta": 0.1, "partial_rotary_factor": 0.2}
 QWEN3_5 = {"linear_num_value_heads": 6, "mtp_num_hidden_layers": 1}
 GEMMA4 = {"head_dim": 32, "global_head_dim": 64, "vocab_size_per_layer_input": VOCAB_SIZE, "moe_intermediate_size": 32}
 GEMMA4_SHARED = {"attention_k_eq_v": False, "num_global_key_value_heads": 2, "use_double_wide_mlp": True}
@@ -86,6 +87,7 @@ RECIPES = {
     "minimax_m2": Recipe("minimax_m2", "minimax-m2", {}),
     "ministral3": Recipe("ministral3", "tekken", {"rope_parameters": MISTRAL_ROPE, "sliding_window": None}),
     "mistral": Recipe("mistral", "spm", {"sliding_window": None, "head_dim": 32}),
+    "mistral4": Recipe("mistral4", "tekken", LATENT | {"rope_parameters": MISTRAL4_ROPE, "n_group": 1}),
     "mixtral": Recipe("mixtral", "spm", {"sliding_window": None}),
     "nemotron_h_moe": Recipe("nemotron_h", "tekken", NEMOTRON | {"hybrid_override_pattern": "ME*M"}),
     "nemotron_h_latent": Recipe(
@@ -127,6 +129,7 @@ DERIVED_RECIPES = {
     ),
     "ernie4_5": Recipe("ernie4_5", "spm", {"head_dim": 32}),
     "ernie4_5_moe": Recipe("ernie4_5_moe", "spm", MOE | {"intermediate_size": 128}),
+    "exaone": Recipe("exaone", "exaone", {"rope_scaling": LLAMA3}),
     "exaone4": Recipe(
         "exaone4", "exaone4", {"rope_scaling": LLAMA3, "sliding_window": None, "layer_types": ["full_attention"] * 4}
     ),
@@ -153,6 +156,7 @@ DERIVED_RECIPES = {
     "mamba": Recipe("mamba", "olmo", {"state_size": 8, "intermediate_size": 128}),
     "mamba2": Recipe("mamba2", "spm", {"intermediate_size": 128}),
     "mellum": Recipe("mellum", "mellum2", MOE | {"rope_parameters": MELLUM_ROPE}),
+    "muse_glimmer": Recipe("muse_glimmer", "llama4", {"head_dim": 32, "final_logit_softcapping": 3.0}),
     "nemotron": Recipe("nemotron", "spm", {}),
     "olmo2": Recipe("olmo2", "dbrx", {}),
     "olmo3": Recipe("olmo3", "dbrx", {"rope_scaling": PLAIN_YARN | {"attention_factor": 1.138629436111989}}),
@@ -171,6 +175,11 @@ DERIVED_RECIPES = {
 OWN_VOCABULARY_TYPES = {"glm4", "qwen3", *(recipe.model_type for recipe in RECIPES.values())}
 OWN_VOCABULARY_TYPES -= {"internlm3", "solar_open"}
 """The other types get the converter's plain vocabulary, because their own code may expect the published one."""
+PUBLISHED_KEYS = {
+    "exaone": {"architectures": ["ExaoneForCausalLM"], "activation_function": "silu"},
+    "mistral4": {"architectures": ["Mistral3ForConditionalGeneration"]},
+}
+"""What the converter needs from a published config, and transformers does not save."""
 
 
 def write_checkpoint(folder, recipe):
@@ -268,6 +277,7 @@ def convert(folder, recipe):
     config = model_base.load_hparams(folder, False)
     # The converter reads these as they are published, and transformers saves them in another form.
     config |= {key: recipe.settings[key] for key in ("layer_types", "rotary_pct") if key in recipe.settings}
+    config |= PUBLISHED_KEYS.get(recipe.model_type, {})
     (folder / "config.json").write_text(json.dumps(config))  # Some classes read the file themselves.
     converter = import_module("conversion").get_model_class(config["architectures"][0])
     originals = model_base.load_hparams, converter.set_vocab

@@ -21,28 +21,36 @@ CLASS_NAMES = {
 }
 """The converter's classes that are named neither after the model type nor as in transformers."""
 SAME_FAMILY = {"bailing_moe_v3": "bailing_hybrid", "kimi_vl": "deepseek_v3", "kimi_k25": "deepseek_v3"}
+UNVERIFIED = "transformers has it under another name, and exo has not yet compared the two implementations."
 REASONS = {
     "apertus": "The parameters of its activation are metadata, which the importer cannot turn into weights.",
     "bailing_hybrid": "Its delta attention has no mapping yet.",
+    "bitnet": "mlx-lm needs its own packing of ternary weights, which the importer does not write.",
     "dbrx": "mlx-lm has a module for each expert, and the file stacks them.",
-    "exaone": "A checkpoint from transformers converts to `llama`, so no test file has the architecture `exaone`.",
     "gemma3n": "The file stacks the AltUp projections, and mlx-lm has a module for each.",
+    "hunyuan": UNVERIFIED,
     "kimi_linear": "Its delta attention has no mapping yet.",
     "llama4": "The file omits the attention's chunk size and temperature, which a short test cannot check.",
     "mimo_v2_flash": "Its KV heads differ by layer, and its values have their own size. Neither has a mapping yet.",
     "minicpm3": "The importer does not read LongRoPE factors for latent attention.",
-    "minimax_m3_vl": "Mappings are not derived from multimodal checkpoints.",
-    "mistral4": "The converter takes it only as a multimodal checkpoint, from which mappings are not derived.",
-    "muse_glimmer": "Mappings are not derived from multimodal checkpoints.",
+    "minimax_m3_vl": "Its block-sparse attention has no mapping yet.",
+    "muse_spark": "mlx-lm runs it only on Metal.",
+    "olmo": "mlx-lm's implementation needs the ai2-olmo package.",
     "phimoe": "The file omits the threshold of its SparseMixer router.",
+    "youtu_llm": UNVERIFIED,
 }
-NO_REFERENCE = "Not [verified](architectures.md) against transformers, even as safetensors."
+NOT_IN_TRANSFORMERS = {
+    *("bailing_moe", "deepseek", "deepseek_v41", "internlm2", "kimi_k3", "minicpm", "nanbeige", "nemotron-nas"),
+    *("openelm", "plamo", "plamo2", "plamo3", "qwen", "rwkv7", "spark2_5", "step3p5", "talkie"),
+}
+"""As of transformers 5.24, which has `step3p5` only as a part of `step3p7`."""
+NO_REFERENCE = "transformers has no standalone language model of this type to compare with."
 TEMPLATE = """# GGUF families
 
 <!-- Written by `python -m tests.oracle.gguf_sweep`; do not edit. -->
 
-llama.cpp's converter and mlx-lm have {n_all} text families in common. The mlx engine runs {n_proven} of them from
-GGUF, out of the {n_verified} that exo compares with transformers.
+llama.cpp's converter and mlx-lm have {n_all} text families in common. transformers lacks {n_lacking} of them, so
+{n_comparable} can be compared with it. The mlx engine runs {n_proven} of those from GGUF.
 The others run on [llama.cpp](../concepts/llamacpp.md).
 
 ## On both engines
@@ -56,6 +64,9 @@ A file stays on llama.cpp if it has a tokenizer, a metadata key or a tensor that
 So do the text halves of Qwen-VL models and dense Nemotron-H models.
 `exo place FILE --engine mlx --dry-run` names the obstacle.
 MLX splits a GGUF model only if its type has a row in the [table of architectures](architectures.md).
+
+A mistral4 file omits the attention temperature. MLX applies transformers' default and llama.cpp applies none, so the
+engines differ after the original context length (8,192 tokens in Mistral Small 4).
 
 ## Only on llama.cpp
 
@@ -89,14 +100,15 @@ def find_family_of_case(case):
 def render():
     families = list_common_families()
     proven = families & set(map(find_family_of_case, gguf_cases.list_cases()))
-    verified = {name for name in families if find_family(name).is_verified}
-    assert verified - proven == REASONS.keys(), (verified - proven) ^ REASONS.keys()
+    comparable = families - NOT_IN_TRANSFORMERS
+    assert not any(find_family(name).is_verified for name in NOT_IN_TRANSFORMERS)
+    assert comparable - proven == REASONS.keys(), (comparable - proven) ^ REASONS.keys()
     by_reason = defaultdict(list)
     for name in sorted(families - proven):
         by_reason[REASONS.get(name, NO_REFERENCE)].append(name)
     rows = "\n".join(f"| {', '.join(names)} | {reason} |" for reason, names in by_reason.items())
-    counts = {"n_all": len(families), "n_proven": len(proven), "n_verified": len(verified)}
-    return TEMPLATE.format(proven=", ".join(sorted(proven)), rows=rows, **counts)
+    counts = {"n_all": len(families), "n_lacking": len(families - comparable), "n_comparable": len(comparable)}
+    return TEMPLATE.format(proven=", ".join(sorted(proven)), n_proven=len(proven), rows=rows, **counts)
 
 
 if __name__ == "__main__":

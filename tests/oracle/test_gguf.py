@@ -37,7 +37,7 @@ __all__ = ["disable_compile"]
 TOLERANCE = 5e-5
 CASES = gguf_cases.list_cases()
 # CI samples these families, whose cases would take half a minute together.
-SLOW_PREFIXES = ("gemma2", "gemma4", "glm_moe_dsa", "granite", "minimax", "nemotron", "phi", "qwen3_next")
+SLOW_PREFIXES = ("gemma2", "gemma4", "glm_moe_dsa", "granite", "minimax", "mistral4", "nemotron", "phi", "qwen3_next")
 SLOW_PREFIXES += tuple(
     entry.case for entry in gguf_names.DERIVED_ARCHITECTURES if not entry.case.startswith(("gemma", "glm", "qwen"))
 )
@@ -197,7 +197,9 @@ def test_gpu_computes_in_16_bits_but_keeps_sensitive_parameters(tmp_path, name):
         for key, dtype in parameters
     )
     stage = create_stage(model, spec)
-    expected = mx.bfloat16 if name in ("gemma3", "glm4", "glm4_unbiased") else mx.float16
+    expected = (
+        mx.bfloat16 if name in ("gemma3", "glm4", "glm4_unbiased", "laguna", "mellum", "mistral4") else mx.float16
+    )
     if name in ("mamba", "falcon_mamba"):  # `A_log` promotes the activations, but there is no KV cache to double.
         expected = mx.float32
     assert stage.forward_tokens(mx.array([cases.TOKENS[:4]]), stage.new_cache()).dtype == expected
@@ -262,6 +264,14 @@ def test_gemma3_27b_scales_queries_by_its_hidden_size(tmp_path):
     sizes = {"block_count": 62, "embedding_length": 5376, "attention.head_count": 32}
     header.metadata.update({f"gemma3.{key}": size for key, size in sizes.items()})
     assert plan_conversion([header]).config["query_pre_attn_scalar"] == 168
+
+
+@pytest.mark.parametrize(("period", "full_layers"), [(4, [3]), (2, [1, 3])])
+def test_sliding_window_pattern_may_be_a_period(tmp_path, period, full_layers):
+    header = read_header(gguf_cases.write_gguf(tmp_path, "muse_glimmer"))
+    header.metadata["muse-glimmer.attention.sliding_window_pattern"] = period
+    layer_types = plan_conversion([header]).config["layer_types"]
+    assert [layer for layer, kind in enumerate(layer_types) if kind == "full_attention"] == full_layers
 
 
 def test_glm_stops_at_the_end_of_a_turn_or_tool_call(tmp_path):
@@ -333,6 +343,7 @@ def test_older_qwen3_next_layout(tmp_path):
         ("glm4", {"rope.dimension_sections": (4, 12)}, {}, "dimension_sections"),
         ("jamba", {}, {"blk.1.attn_output.weight": "blk.2.attn_output.weight"}, "irregular"),
         ("lfm2", {"attention.sliding_window": 8}, {}, "sliding_window"),
+        ("mistral4", {"attention.temperature_scale": 0.2}, {}, "temperature_scale"),
         ("olmoe", {}, {"blk.0.attn_q_norm.weight": "blk.0.attn_q.bias"}, "with the tensor attn_q.bias"),
         ("phi", {}, {"output_norm.bias": "x"}, "without the tensor output_norm.bias"),
     ],
@@ -348,3 +359,8 @@ def test_file_that_would_compute_something_else_is_left_to_llama_cpp(tmp_path, n
 def test_end_token_stops_a_response_except_in_harmony(tokens, stop_ids):
     vocabulary = Vocabulary({"tokenizer.ggml.tokens": tokens, "tokenizer.ggml.eos_token_id": 0})
     assert vocabulary.build_model_config()["eos_token_id"] == stop_ids
+
+
+def test_muse_stops_at_the_end_of_a_turn_but_not_of_a_message():
+    vocabulary = Vocabulary({"tokenizer.ggml.tokens": ["a", "<|eom|>", "<|eot|>"], "tokenizer.ggml.eos_token_id": 0})
+    assert vocabulary.build_model_config()["eos_token_id"] == [0, 2]

@@ -128,7 +128,7 @@ def test_file_that_shrinks_while_loading_is_reported(tmp_path):
 @pytest.mark.parametrize(
     "name",
     sample(
-        ["qwen3_5_moe", "gpt_oss", "glm4_moe_lite", "granitemoehybrid", "lfm2_moe"],
+        ["qwen3_5_moe", "gpt_oss", "glm4_moe_lite", "granitemoehybrid", "lfm2_moe", "mistral4", "muse_glimmer"],
         "qwen3_5_moe",
         rest=pytest.mark.accept,
     ),

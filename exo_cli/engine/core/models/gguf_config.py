@@ -47,7 +47,7 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
 
     for key, source in architecture.settings.items():  # A source is a GGUF key, or a key and its default.
         if isinstance(source, str):
-            config[key] = metadata.get_number(source, is_real=source.endswith(("epsilon", "scale")))
+            config[key] = metadata.get_number(source, is_real=source.endswith(("epsilon", "scale", "softcapping")))
         else:
             config[key] = metadata.get_number(*source)
     if "mamba_n_heads" in config:
@@ -76,10 +76,13 @@ def build_config(architecture: GgufArchitecture, header_metadata: Mapping[str, o
 
 def _read_layer_types(metadata: GgufMetadata, shapes: Shapes, n_layers: int, other: str, full: str) -> list[str]:
     """Return each layer's type: `full` for full attention, and `other` for a sliding window or a recurrent block."""
-    if other == "sliding_attention":
-        is_other = metadata.get_flags("attention.sliding_window_pattern", flag_all_but_every(4, n_layers))
-    else:
+    pattern_key = "attention.sliding_window_pattern"
+    if other != "sliding_attention":
         is_other = [f"blk.{layer}.attn_output.weight" not in shapes for layer in range(n_layers)]
+    elif isinstance(metadata.get(pattern_key), list):
+        is_other = metadata.get_flags(pattern_key, [False] * n_layers)
+    else:
+        is_other = flag_all_but_every(metadata.get_number(pattern_key, 4), n_layers)
     return [other if flag else full for flag in is_other]
 
 

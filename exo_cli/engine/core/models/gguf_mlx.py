@@ -63,6 +63,7 @@ def _amend_mapping(derived: GgufArchitecture) -> GgufArchitecture:
                 tensors={name: record.tensors[name] for name in derived.tensors},
                 constants={**derived.constants, **record.constants},
                 read_settings=record.read_settings,
+                is_unused=record.is_unused,
             )
     return derived
 

@@ -29,6 +29,8 @@ DERIVED_ARCHITECTURES = (
         "moe_k": "expert_used_count", "moe_layer_start_index": ("leading_dense_block_count", 0)},
         constants={"use_bias": False}, required={"interleave_moe_layer_step": 1}, case="ernie4_5_moe",
         biases=("exp_probs_b",)),
+    GgufArchitecture("exaone", "exaone", settings={"layer_norm_epsilon": "attention.layer_norm_rms_epsilon"},
+        rope_tensors=("rope_freqs.weight",), layers_path="transformer.h", case="exaone"),
     GgufArchitecture("exaone4", "exaone4", constants={"sliding_window": None, "sliding_window_pattern": None},
         rope_tensors=("rope_freqs.weight",), case="exaone4"),
     GgufArchitecture("exaone4", "exaone4", settings={"sliding_window": "attention.sliding_window"},
@@ -128,6 +130,10 @@ DERIVED_ARCHITECTURES = (
         "moe_intermediate_size": "expert_feed_forward_length", "num_experts_per_tok": "expert_used_count"},
         constants={"norm_topk_prob": True}, required={"expert_weights_norm": True}, layer_types=("sliding_attention",
         "full_attention"), case="mellum"),
+    GgufArchitecture("muse-glimmer", "muse_glimmer", tensors={"attn_q_norm": (), "attn_k_norm": (), "output_norm": ()},
+        settings={"sliding_window": "attention.sliding_window", "final_logit_softcapping": "final_logit_softcapping",
+        "output_multiplier": "logit_scale"}, constants={"hidden_activation": "silu"}, has_offset_norms=True,
+        has_interleaved_qk=True, layer_types=("sliding_attention", "full_attention"), case="muse_glimmer"),
     GgufArchitecture("nemotron", "nemotron", settings={"norm_eps": "attention.layer_norm_rms_epsilon"},
         constants={"hidden_act": "relu2"}, has_partial_rope=True, has_offset_norms=True, case="nemotron",
         biases=("attn_norm", "ffn_norm", "output_norm")),
@@ -155,32 +161,34 @@ DERIVED_ARCHITECTURES = (
 MODEL_TYPES_BY_TENSOR = {
     ("attn_gate", "linear_attn.in_proj_z"): "qwen3_5 qwen3_5_moe",
     ("attn_gate", "self_attn.g_proj"): "laguna",
-    ("attn_gate", "self_attn.gate_proj"): "afmoe",
+    ("attn_gate", "self_attn.gate_proj"): "afmoe muse_glimmer",
+    ("attn_k", "attn.attention.k_proj"): "exaone",
     ("attn_k", "mixer.k_proj"): "nemotron_h",
     ("attn_k", "self_attn.k_proj"):
         "afmoe cohere cohere2 dots1 ernie4_5 ernie4_5_moe exaone4 exaone4_sliding exaone_moe falcon_h1 gemma gemma2 "
         "gemma3_text gemma4_text glm glm4 glm4_moe glm4_unbiased gpt_oss granite granitemoe granitemoehybrid "
         "granitemoehybrid_dense hunyuan_v1_dense jamba laguna lfm2 lfm2_moe llama mellum minimax_m2 ministral3 "
-        "mixtral nemotron olmo2 olmo3 olmoe phi qwen2 qwen2_moe qwen3 qwen3_5 qwen3_5_moe qwen3_moe seed_oss smollm3 "
-        "stablelm starcoder2",
+        "mixtral muse_glimmer nemotron olmo2 olmo3 olmoe phi qwen2 qwen2_moe qwen3 qwen3_5 qwen3_5_moe qwen3_moe "
+        "seed_oss smollm3 stablelm starcoder2",
     ("attn_k_norm", "self_attn.k_layernorm"): "lfm2 lfm2_moe",
     ("attn_k_norm", "self_attn.k_norm"):
         "afmoe dots1 exaone4 exaone4_sliding exaone_moe gemma3_text gemma4_text glm4_moe laguna mellum minimax_m2 "
         "olmo2 olmo3 olmoe qwen3 qwen3_5 qwen3_5_moe qwen3_moe",
     ("attn_k_norm", "self_attn.key_layernorm"): "hunyuan_v1_dense",
-    ("attn_kv_a_mqa", "self_attn.kv_a_proj_with_mqa"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa",
-    ("attn_kv_a_norm", "self_attn.kv_a_layernorm"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa",
-    ("attn_kv_b", "self_attn.kv_b_proj"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa",
+    ("attn_kv_a_mqa", "self_attn.kv_a_proj_with_mqa"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa mistral4",
+    ("attn_kv_a_norm", "self_attn.kv_a_layernorm"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa mistral4",
+    ("attn_kv_b", "self_attn.kv_b_proj"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa mistral4",
     ("attn_norm", "input_layernorm"):
         "afmoe cohere cohere2 deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5 ernie4_5_moe exaone_moe falcon_h1 "
         "gemma gemma2 gemma3_text gemma4_text glm glm4 glm4_moe glm4_unbiased glm_moe_dsa gpt_neox gpt_oss granite "
         "granitemoe granitemoehybrid granitemoehybrid_dense hunyuan_v1_dense jamba laguna llama mellum minimax_m2 "
-        "ministral3 mixtral nemotron olmoe phi phi3 qwen2 qwen2_moe qwen3 qwen3_5 qwen3_5_moe qwen3_moe seed_oss "
-        "smollm3 stablelm starcoder2",
-    ("attn_norm", "ln_1"): "gpt2 gpt_bigcode",
+        "ministral3 mistral4 mixtral muse_glimmer nemotron olmoe phi phi3 qwen2 qwen2_moe qwen3 qwen3_5 qwen3_5_moe "
+        "qwen3_moe seed_oss smollm3 stablelm starcoder2",
+    ("attn_norm", "ln_1"): "exaone gpt2 gpt_bigcode",
     ("attn_norm", "norm"): "falcon_mamba mamba mamba2 nemotron_h",
     ("attn_norm", "operator_norm"): "lfm2 lfm2_moe",
     ("attn_output", "attention.dense"): "gpt_neox",
+    ("attn_output", "attn.attention.out_proj"): "exaone",
     ("attn_output", "attn.c_proj"): "gpt2 gpt_bigcode",
     ("attn_output", "mixer.o_proj"): "nemotron_h",
     ("attn_output", "self_attn.dense"): "phi",
@@ -188,19 +196,20 @@ MODEL_TYPES_BY_TENSOR = {
         "afmoe cohere cohere2 deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5 ernie4_5_moe exaone4 "
         "exaone4_sliding exaone_moe falcon_h1 gemma gemma2 gemma3_text gemma4_text glm glm4 glm4_moe glm4_unbiased "
         "glm_moe_dsa gpt_oss granite granitemoe granitemoehybrid granitemoehybrid_dense hunyuan_v1_dense jamba laguna"
-        " llama mellum minimax_m2 ministral3 mixtral nemotron olmo2 olmo3 olmoe phi3 qwen2 qwen2_moe qwen3 qwen3_5 "
-        "qwen3_5_moe qwen3_moe seed_oss smollm3 stablelm starcoder2",
+        " llama mellum minimax_m2 ministral3 mistral4 mixtral muse_glimmer nemotron olmo2 olmo3 olmoe phi3 qwen2 "
+        "qwen2_moe qwen3 qwen3_5 qwen3_5_moe qwen3_moe seed_oss smollm3 stablelm starcoder2",
     ("attn_output", "self_attn.out_proj"): "lfm2 lfm2_moe",
+    ("attn_q", "attn.attention.q_proj"): "exaone",
     ("attn_q", "mixer.q_proj"): "nemotron_h",
     ("attn_q", "self_attn.q_proj"):
         "afmoe cohere cohere2 deepseek_v2 deepseek_v3 dots1 ernie4_5 ernie4_5_moe exaone4 exaone4_sliding exaone_moe "
         "falcon_h1 gemma gemma2 gemma3_text gemma4_text glm glm4 glm4_moe glm4_unbiased gpt_oss granite granitemoe "
         "granitemoehybrid granitemoehybrid_dense hunyuan_v1_dense jamba laguna lfm2 lfm2_moe llama mellum minimax_m2 "
-        "ministral3 mixtral nemotron olmo2 olmo3 olmoe phi qwen2 qwen2_moe qwen3 qwen3_5 qwen3_5_moe qwen3_moe "
-        "seed_oss smollm3 stablelm starcoder2",
-    ("attn_q_a", "self_attn.q_a_proj"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa",
-    ("attn_q_a_norm", "self_attn.q_a_layernorm"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa",
-    ("attn_q_b", "self_attn.q_b_proj"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa",
+        "ministral3 mistral4 mixtral muse_glimmer nemotron olmo2 olmo3 olmoe phi qwen2 qwen2_moe qwen3 qwen3_5 "
+        "qwen3_5_moe qwen3_moe seed_oss smollm3 stablelm starcoder2",
+    ("attn_q_a", "self_attn.q_a_proj"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa mistral4",
+    ("attn_q_a_norm", "self_attn.q_a_layernorm"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa mistral4",
+    ("attn_q_b", "self_attn.q_b_proj"): "deepseek_v2 deepseek_v3 deepseek_v32 glm_moe_dsa mistral4",
     ("attn_q_norm", "self_attn.q_layernorm"): "lfm2 lfm2_moe",
     ("attn_q_norm", "self_attn.q_norm"):
         "afmoe dots1 exaone4 exaone4_sliding exaone_moe gemma3_text gemma4_text glm4_moe laguna mellum minimax_m2 "
@@ -210,13 +219,14 @@ MODEL_TYPES_BY_TENSOR = {
     ("attn_qkv", "linear_attn.in_proj_qkv"): "qwen3_5 qwen3_5_moe",
     ("attn_qkv", "self_attn.qkv_proj"): "phi3",
     ("attn_sinks", "self_attn.sinks"): "gpt_oss",
+    ("attn_v", "attn.attention.v_proj"): "exaone",
     ("attn_v", "mixer.v_proj"): "nemotron_h",
     ("attn_v", "self_attn.v_proj"):
         "afmoe cohere cohere2 dots1 ernie4_5 ernie4_5_moe exaone4 exaone4_sliding exaone_moe falcon_h1 gemma gemma2 "
         "gemma3_text gemma4_text glm glm4 glm4_moe glm4_unbiased gpt_oss granite granitemoe granitemoehybrid "
         "granitemoehybrid_dense hunyuan_v1_dense jamba laguna lfm2 lfm2_moe llama mellum minimax_m2 ministral3 "
-        "mixtral nemotron olmo2 olmo3 olmoe phi qwen2 qwen2_moe qwen3 qwen3_5 qwen3_5_moe qwen3_moe seed_oss smollm3 "
-        "stablelm starcoder2",
+        "mixtral muse_glimmer nemotron olmo2 olmo3 olmoe phi qwen2 qwen2_moe qwen3 qwen3_5 qwen3_5_moe qwen3_moe "
+        "seed_oss smollm3 stablelm starcoder2",
     ("exp_probs_b", "feed_forward.expert_bias"): "lfm2_moe",
     ("exp_probs_b", "mlp.e_score_correction_bias"): "ernie4_5_moe",
     ("exp_probs_b", "mlp.expert_bias"): "afmoe",
@@ -224,13 +234,13 @@ MODEL_TYPES_BY_TENSOR = {
     ("ffn_down", "feed_forward.down_proj"): "falcon_h1 jamba lfm2_moe",
     ("ffn_down", "feed_forward.w2"): "lfm2",
     ("ffn_down", "mixer.down_proj"): "nemotron_h",
-    ("ffn_down", "mlp.c_proj"): "gpt2 gpt_bigcode starcoder2",
+    ("ffn_down", "mlp.c_proj"): "exaone gpt2 gpt_bigcode starcoder2",
     ("ffn_down", "mlp.dense_4h_to_h"): "gpt_neox",
     ("ffn_down", "mlp.down_proj"):
         "afmoe cohere cohere2 deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5 ernie4_5_moe exaone4 "
         "exaone4_sliding exaone_moe gemma gemma2 gemma3_text gemma4_text glm glm4 glm4_moe glm4_unbiased glm_moe_dsa "
-        "granite granitemoehybrid_dense hunyuan_v1_dense laguna llama ministral3 nemotron olmo2 olmo3 phi3 qwen2 "
-        "qwen3 qwen3_5 seed_oss smollm3 stablelm",
+        "granite granitemoehybrid_dense hunyuan_v1_dense laguna llama ministral3 mistral4 muse_glimmer nemotron olmo2"
+        " olmo3 phi3 qwen2 qwen3 qwen3_5 seed_oss smollm3 stablelm",
     ("ffn_down", "mlp.fc2"): "phi",
     ("ffn_down_exps", "block_sparse_moe.switch_mlp.down_proj"): "granitemoehybrid",
     ("ffn_down_exps", "feed_forward.switch_mlp.down_proj"): "jamba lfm2_moe",
@@ -239,14 +249,15 @@ MODEL_TYPES_BY_TENSOR = {
     ("ffn_down_shexp", "mixer.shared_experts.down_proj"): "nemotron_h",
     ("ffn_down_shexp", "mlp.shared_expert.down_proj"): "laguna qwen2_moe qwen3_5_moe",
     ("ffn_down_shexp", "mlp.shared_experts.down_proj"):
-        "afmoe deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5_moe exaone_moe glm4_moe glm_moe_dsa",
+        "afmoe deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5_moe exaone_moe glm4_moe glm_moe_dsa mistral4",
     ("ffn_gate", "feed_forward.gate_proj"): "falcon_h1 jamba lfm2_moe",
     ("ffn_gate", "feed_forward.w1"): "lfm2",
+    ("ffn_gate", "mlp.c_fc_0"): "exaone",
     ("ffn_gate", "mlp.gate_proj"):
         "afmoe cohere cohere2 deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5 ernie4_5_moe exaone4 "
         "exaone4_sliding exaone_moe gemma gemma2 gemma3_text gemma4_text glm4_moe glm_moe_dsa granite "
-        "granitemoehybrid_dense hunyuan_v1_dense laguna llama ministral3 olmo2 olmo3 qwen2 qwen3 qwen3_5 seed_oss "
-        "smollm3 stablelm",
+        "granitemoehybrid_dense hunyuan_v1_dense laguna llama ministral3 mistral4 muse_glimmer olmo2 olmo3 qwen2 "
+        "qwen3 qwen3_5 seed_oss smollm3 stablelm",
     ("ffn_gate_exps", "block_sparse_moe.switch_mlp.gate_proj"): "granitemoehybrid",
     ("ffn_gate_exps", "feed_forward.switch_mlp.gate_proj"): "jamba lfm2_moe",
     ("ffn_gate_exps", "mlp.experts.gate_proj"): "afmoe dots1",
@@ -260,29 +271,30 @@ MODEL_TYPES_BY_TENSOR = {
     ("ffn_gate_inp_shexp", "mlp.shared_expert_gate"): "qwen2_moe qwen3_5_moe",
     ("ffn_gate_shexp", "mlp.shared_expert.gate_proj"): "laguna qwen2_moe qwen3_5_moe",
     ("ffn_gate_shexp", "mlp.shared_experts.gate_proj"):
-        "afmoe deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5_moe exaone_moe glm4_moe glm_moe_dsa",
+        "afmoe deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5_moe exaone_moe glm4_moe glm_moe_dsa mistral4",
     ("ffn_norm", "ffn_norm"): "lfm2 lfm2_moe",
-    ("ffn_norm", "ln_2"): "gpt2 gpt_bigcode",
+    ("ffn_norm", "ln_2"): "exaone gpt2 gpt_bigcode",
     ("ffn_norm", "post_attention_layernorm"):
         "deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5 ernie4_5_moe exaone_moe gemma glm glm4 glm4_unbiased "
         "glm_moe_dsa gpt_neox granite granitemoe granitemoehybrid granitemoehybrid_dense hunyuan_v1_dense laguna "
-        "llama mellum minimax_m2 ministral3 mixtral nemotron olmoe phi3 qwen2 qwen2_moe qwen3 qwen3_moe smollm3 "
-        "stablelm starcoder2",
-    ("ffn_norm", "pre_feedforward_layernorm"): "gemma2 gemma3_text gemma4_text",
+        "llama mellum minimax_m2 ministral3 mistral4 mixtral nemotron olmoe phi3 qwen2 qwen2_moe qwen3 qwen3_moe "
+        "smollm3 stablelm starcoder2",
+    ("ffn_norm", "pre_feedforward_layernorm"): "gemma2 gemma3_text gemma4_text muse_glimmer",
     ("ffn_norm", "pre_ff_layernorm"): "falcon_h1 jamba",
     ("ffn_norm", "pre_mlp_layernorm"): "afmoe",
     ("ffn_up", "feed_forward.up_proj"): "falcon_h1 jamba lfm2_moe",
     ("ffn_up", "feed_forward.w3"): "lfm2",
     ("ffn_up", "mixer.up_proj"): "nemotron_h",
     ("ffn_up", "mlp.c_fc"): "gpt2 gpt_bigcode starcoder2",
+    ("ffn_up", "mlp.c_fc_1"): "exaone",
     ("ffn_up", "mlp.dense_h_to_4h"): "gpt_neox",
     ("ffn_up", "mlp.fc1"): "phi",
     ("ffn_up", "mlp.gate_up_proj"): "glm glm4 glm4_unbiased phi3",
     ("ffn_up", "mlp.up_proj"):
         "afmoe cohere cohere2 deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5 ernie4_5_moe exaone4 "
         "exaone4_sliding exaone_moe gemma gemma2 gemma3_text gemma4_text glm4_moe glm_moe_dsa granite "
-        "granitemoehybrid_dense hunyuan_v1_dense laguna llama ministral3 nemotron olmo2 olmo3 qwen2 qwen3 qwen3_5 "
-        "seed_oss smollm3 stablelm",
+        "granitemoehybrid_dense hunyuan_v1_dense laguna llama ministral3 mistral4 muse_glimmer nemotron olmo2 olmo3 "
+        "qwen2 qwen3 qwen3_5 seed_oss smollm3 stablelm",
     ("ffn_up_exps", "block_sparse_moe.switch_mlp.up_proj"): "granitemoehybrid",
     ("ffn_up_exps", "feed_forward.switch_mlp.up_proj"): "jamba lfm2_moe",
     ("ffn_up_exps", "mlp.experts.up_proj"): "afmoe dots1",
@@ -290,7 +302,7 @@ MODEL_TYPES_BY_TENSOR = {
     ("ffn_up_shexp", "mixer.shared_experts.up_proj"): "nemotron_h",
     ("ffn_up_shexp", "mlp.shared_expert.up_proj"): "laguna qwen2_moe qwen3_5_moe",
     ("ffn_up_shexp", "mlp.shared_experts.up_proj"):
-        "afmoe deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5_moe exaone_moe glm4_moe glm_moe_dsa",
+        "afmoe deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5_moe exaone_moe glm4_moe glm_moe_dsa mistral4",
     ("indexer.attn_k", "self_attn.indexer.wk"): "deepseek_v32 glm_moe_dsa",
     ("indexer.attn_q_b", "self_attn.indexer.wq_b"): "deepseek_v32 glm_moe_dsa",
     ("indexer.k_norm", "self_attn.indexer.k_norm"): "deepseek_v32 glm_moe_dsa",
@@ -298,11 +310,12 @@ MODEL_TYPES_BY_TENSOR = {
     ("inp_gate", "per_layer_input_gate"): "gemma4_text",
     ("layer_output_scale", "layer_scalar"): "gemma4_text",
     ("output", "lm_head"):
-        "afmoe deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5 ernie4_5_moe exaone4 exaone4_sliding exaone_moe "
-        "falcon_h1 falcon_mamba gemma3_text gemma4_text glm glm4 glm4_moe glm4_unbiased glm_moe_dsa gpt_bigcode "
-        "gpt_oss granite granitemoe granitemoehybrid granitemoehybrid_dense hunyuan_v1_dense jamba laguna llama mamba"
-        " mamba2 mellum minimax_m2 ministral3 mixtral nemotron nemotron_h olmo2 olmo3 olmoe phi phi3 qwen2 qwen2_moe "
-        "qwen3 qwen3_5 qwen3_5_moe qwen3_moe seed_oss smollm3 stablelm starcoder2",
+        "afmoe deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5 ernie4_5_moe exaone exaone4 exaone4_sliding "
+        "exaone_moe falcon_h1 falcon_mamba gemma3_text gemma4_text glm glm4 glm4_moe glm4_unbiased glm_moe_dsa "
+        "gpt_bigcode gpt_oss granite granitemoe granitemoehybrid granitemoehybrid_dense hunyuan_v1_dense jamba laguna"
+        " llama mamba mamba2 mellum minimax_m2 ministral3 mistral4 mixtral muse_glimmer nemotron nemotron_h olmo2 "
+        "olmo3 olmoe phi phi3 qwen2 qwen2_moe qwen3 qwen3_5 qwen3_5_moe qwen3_moe seed_oss smollm3 stablelm "
+        "starcoder2",
     ("output", "model.embed_out"): "gpt_neox",
     ("output_norm", "backbone.norm_f"): "falcon_mamba mamba mamba2 nemotron_h",
     ("output_norm", "model.final_layer_norm"): "gpt_neox",
@@ -312,20 +325,20 @@ MODEL_TYPES_BY_TENSOR = {
         "afmoe cohere cohere2 deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5 ernie4_5_moe exaone4 "
         "exaone4_sliding exaone_moe gemma gemma2 gemma3_text gemma4_text glm glm4 glm4_moe glm4_unbiased glm_moe_dsa "
         "gpt_oss granite granitemoe granitemoehybrid granitemoehybrid_dense hunyuan_v1_dense laguna llama mellum "
-        "minimax_m2 ministral3 mixtral nemotron olmo2 olmo3 olmoe phi3 qwen2 qwen2_moe qwen3 qwen3_5 qwen3_5_moe "
-        "qwen3_moe seed_oss smollm3 stablelm starcoder2",
-    ("output_norm", "transformer.ln_f"): "gpt_bigcode",
+        "minimax_m2 ministral3 mistral4 mixtral nemotron olmo2 olmo3 olmoe phi3 qwen2 qwen2_moe qwen3 qwen3_5 "
+        "qwen3_5_moe qwen3_moe seed_oss smollm3 stablelm starcoder2",
+    ("output_norm", "transformer.ln_f"): "exaone gpt_bigcode",
     ("per_layer_model_proj", "model.per_layer_model_projection"): "gemma4_text",
     ("per_layer_proj_norm", "model.per_layer_projection_norm"): "gemma4_text",
     ("per_layer_token_embd", "model.embed_tokens_per_layer"): "gemma4_text",
     ("position_embd", "model.wpe"): "gpt2",
     ("position_embd", "transformer.wpe"): "gpt_bigcode",
     ("post_attention_norm", "post_attention_layernorm"):
-        "afmoe exaone4 exaone4_sliding gemma2 gemma3_text gemma4_text glm4_moe gpt_oss olmo2 olmo3 qwen3_5 "
-        "qwen3_5_moe seed_oss",
+        "afmoe exaone4 exaone4_sliding gemma2 gemma3_text gemma4_text glm4_moe gpt_oss muse_glimmer olmo2 olmo3 "
+        "qwen3_5 qwen3_5_moe seed_oss",
     ("post_attention_norm", "post_self_attn_layernorm"): "glm4 glm4_unbiased",
     ("post_ffw_norm", "post_feedforward_layernorm"):
-        "exaone4 exaone4_sliding gemma2 gemma3_text gemma4_text olmo2 olmo3",
+        "exaone4 exaone4_sliding gemma2 gemma3_text gemma4_text muse_glimmer olmo2 olmo3",
     ("post_ffw_norm", "post_mlp_layernorm"): "afmoe glm4 glm4_unbiased",
     ("post_ffw_norm_1", "post_feedforward_layernorm_1"): "gemma4_text",
     ("post_ffw_norm_2", "post_feedforward_layernorm_2"): "gemma4_text",
@@ -368,10 +381,10 @@ MODEL_TYPES_BY_TENSOR = {
         "afmoe cohere cohere2 deepseek_v2 deepseek_v3 deepseek_v32 dots1 ernie4_5 ernie4_5_moe exaone4 "
         "exaone4_sliding exaone_moe falcon_h1 gemma gemma2 gemma3_text gemma4_text glm glm4 glm4_moe glm4_unbiased "
         "glm_moe_dsa gpt_oss granite granitemoe granitemoehybrid granitemoehybrid_dense hunyuan_v1_dense jamba laguna"
-        " lfm2 lfm2_moe llama mellum minimax_m2 ministral3 mixtral nemotron olmo2 olmo3 olmoe phi phi3 qwen2 "
-        "qwen2_moe qwen3 qwen3_5 qwen3_5_moe qwen3_moe seed_oss smollm3 stablelm starcoder2",
+        " lfm2 lfm2_moe llama mellum minimax_m2 ministral3 mistral4 mixtral muse_glimmer nemotron olmo2 olmo3 olmoe "
+        "phi phi3 qwen2 qwen2_moe qwen3 qwen3_5 qwen3_5_moe qwen3_moe seed_oss smollm3 stablelm starcoder2",
     ("token_embd", "model.wte"): "gpt2",
-    ("token_embd", "transformer.wte"): "gpt_bigcode",
+    ("token_embd", "transformer.wte"): "exaone gpt_bigcode",
     ("token_embd_norm", "model.embedding_norm"): "lfm2 lfm2_moe",
 }
 """By GGUF name, as in `Tensors`, and module path: the cases or model types that have this pair, separated by spaces."""

@@ -84,7 +84,9 @@ PRE_TOKENIZERS = {
     **dict.fromkeys(("deepseek-v3", "hunyuan-dense"), PreTokenizer(_DEEPSEEK_V3)),
     **dict.fromkeys(("exaone4", "gpt-2", "olmo", "phi-2"), PreTokenizer((_GPT2,))),
     **dict.fromkeys(("command-r", "exaone", "mellum2", "refact", "smollm", "starcoder"), PreTokenizer((_DIGIT, _GPT2))),
-    **dict.fromkeys(("gpt-4o", "minimax-m2"), PreTokenizer(_o200k_pattern(_THREE_DIGITS, f"{_CONTRACTION}?"))),
+    **dict.fromkeys(
+        ("gpt-4o", "llama4", "minimax-m2"), PreTokenizer(_o200k_pattern(_THREE_DIGITS, f"{_CONTRACTION}?"))
+    ),
     **dict.fromkeys(
         ("falcon-h1", "falcon3", "lfm2", "llama-bpe", "llama-v3", "llama3"),
         PreTokenizer(_gpt4_pattern(_THREE_DIGITS), ignores_merges=True, adds_bos=True),

@@ -19,10 +19,10 @@ from exo_cli.engine.core.models.tool_syntax import (
 )
 
 # Loading joins or splits these if the model holds them in the other form, which would requantize them.
-_JOINT_KV: Tensors = {"attn_kv_b": Target("self_attn.kv_b_proj", is_float=True)}
-_SPLIT_KV = {"attn_k_b": "self_attn.embed_q", "attn_v_b": "self_attn.unembed_out"}
-_FLOAT_SPLIT_KV: Tensors = {name: Target(path, is_float=True) for name, path in _SPLIT_KV.items()}
-_LATENT_SETTINGS: Settings = {
+JOINT_KV: Tensors = {"attn_kv_b": Target("self_attn.kv_b_proj", is_float=True)}
+SPLIT_KV = {"attn_k_b": "self_attn.embed_q", "attn_v_b": "self_attn.unembed_out"}
+_FLOAT_SPLIT_KV: Tensors = {name: Target(path, is_float=True) for name, path in SPLIT_KV.items()}
+LATENT_SETTINGS: Settings = {
     **tensors.GROUPED_ROUTING,
     "kv_lora_rank": "attention.kv_lora_rank",
     "qk_rope_head_dim": "rope.dimension_count",
@@ -36,8 +36,8 @@ def _read_v2_gguf(_metadata: GgufMetadata, config: Config, _shapes: Shapes) -> N
 _V2_GGUF = GgufArchitecture(
     "deepseek2",
     "deepseek_v2",
-    {**tensors.EXPERTS, **_JOINT_KV, **_FLOAT_SPLIT_KV},
-    {key: source for key, source in _LATENT_SETTINGS.items() if key != "norm_topk_prob"},
+    {**tensors.EXPERTS, **JOINT_KV, **_FLOAT_SPLIT_KV},
+    {key: source for key, source in LATENT_SETTINGS.items() if key != "norm_topk_prob"},
     required=SOFTMAX_GATING,
     read_settings=_read_v2_gguf,
 )
@@ -45,17 +45,17 @@ _V2_GGUF = GgufArchitecture(
 _V3_GGUF = GgufArchitecture(
     "deepseek2",
     "deepseek_v3",
-    {**tensors.BIASED_EXPERTS, **_JOINT_KV, **_SPLIT_KV},
-    _LATENT_SETTINGS,
+    {**tensors.BIASED_EXPERTS, **JOINT_KV, **SPLIT_KV},
+    LATENT_SETTINGS,
     required=SIGMOID_GATING,
     marker="exp_probs_b",
 )
 V32_GGUF = GgufArchitecture(
     "deepseek32",
     "deepseek_v32",
-    {**tensors.BIASED_EXPERTS, **_JOINT_KV, **_SPLIT_KV},
+    {**tensors.BIASED_EXPERTS, **JOINT_KV, **SPLIT_KV},
     {
-        **_LATENT_SETTINGS,
+        **LATENT_SETTINGS,
         "index_n_heads": "attention.indexer.head_count",
         "index_head_dim": "attention.indexer.key_length",
         "index_topk": "attention.indexer.top_k",

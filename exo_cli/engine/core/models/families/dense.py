@@ -22,7 +22,7 @@ from exo_cli.engine.core.models.families.record import (
     OllamaVariant,
     SettingLimits,
 )
-from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Shapes
+from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Shapes, Target
 from exo_cli.engine.core.models.gguf_metadata import GgufMetadata, UnsupportedGgufError
 from exo_cli.engine.core.models.tool_syntax import (
     INDEX,
@@ -75,6 +75,18 @@ _PHI3_GGUF = GgufArchitecture(
     read_settings=_read_phi3_gguf,
     has_partial_rope=True,
     rope_tensors=tuple(tensors.LONGROPE_FACTORS.values()),
+)
+# The converter stores `qk_scale_factor` as the weights of a query norm, and adds a key norm whose weights are ones.
+_MUSE_GLIMMER_GGUF = GgufArchitecture(
+    "muse-glimmer",
+    "muse_glimmer",
+    {
+        "attn_q_norm": Target("self_attn.qk_scale_factor", is_parameter=True),
+        "attn_k_norm": (),
+        "output_norm": Target("model.norm"),  # Unlike the layers' norms, it has no offset.
+    },
+    constants={"has_qk_scale_weights": True},
+    is_unused=lambda _config, _layer, name: name == "attn_k_norm",
 )
 
 FAMILIES = (
@@ -152,6 +164,7 @@ FAMILIES = (
         "muse_glimmer",
         is_verified=True,
         limits=SettingLimits(fixed={"hidden_activation": ("silu",), **NO_ATTENTION_BIAS}),
+        gguf=(_MUSE_GLIMMER_GGUF,),
         tool_formats={
             "muse": replace(create_invoke_syntax("function_calls", "atem:"), recipient=f" to={NAME}<|message|>")
         },

@@ -3,6 +3,7 @@
 from exo_cli.engine.core.models import gguf_tensors as tensors
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.families.common import DEFAULT_HEAD_DIM
+from exo_cli.engine.core.models.families.deepseek import JOINT_KV, LATENT_SETTINGS, SPLIT_KV
 from exo_cli.engine.core.models.families.record import (
     Architecture,
     CacheLayout,
@@ -14,7 +15,7 @@ from exo_cli.engine.core.models.families.record import (
     VisionFamily,
 )
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture, Shapes
-from exo_cli.engine.core.models.gguf_metadata import GgufMetadata
+from exo_cli.engine.core.models.gguf_metadata import SOFTMAX_GATING, GgufMetadata
 from exo_cli.engine.core.models.tool_syntax import NAME, ToolSyntax
 
 
@@ -27,6 +28,21 @@ def _read_ministral3_gguf(metadata: GgufMetadata, config: Config, _shapes: Shape
         "mscale_all_dim": metadata.get_number("rope.scaling.yarn_log_multiplier", 0.0),
     }
 
+
+def _read_mistral4_gguf(metadata: GgufMetadata, config: Config, _shapes: Shapes) -> None:
+    """Add the attention temperature with transformers' default, because the converter omits it."""
+    original_context = metadata.get_original_context(config)
+    config["rope_parameters"] = {"llama_4_scaling_beta": 0.1, "original_max_position_embeddings": original_context}
+
+
+_MISTRAL4_GGUF = GgufArchitecture(
+    "mistral4",
+    "mistral4",
+    {**tensors.EXPERTS, **JOINT_KV, **SPLIT_KV},
+    LATENT_SETTINGS,
+    required=SOFTMAX_GATING,
+    read_settings=_read_mistral4_gguf,
+)
 
 FAMILIES = (
     Family(
@@ -72,6 +88,8 @@ FAMILIES = (
         {"mistral4": Architecture("mistral4", supports_tensor_parallel=True)},
         is_verified=True,
         layout=CacheLayout(mixer="latent"),
+        overflows_float16=True,
+        gguf=(_MISTRAL4_GGUF,),
     ),
     Family(
         "mixtral",

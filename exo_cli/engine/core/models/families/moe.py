@@ -128,6 +128,7 @@ FAMILIES = (
         "laguna",
         is_verified=True,
         limits=SettingLimits(fixed={**NO_ATTENTION_BIAS, "gating": (True, "per-head")}),
+        overflows_float16=True,
         gguf=(GgufArchitecture("laguna", "laguna", read_settings=_read_laguna_gguf),),
     ),
     Family(
@@ -151,6 +152,7 @@ FAMILIES = (
             fixed=NO_ATTENTION_BIAS,
             rules=(Rule("mlp_layer_types", "sparse only", lambda kinds, _: "dense" not in kinds),),
         ),
+        overflows_float16=True,
         gguf=(GgufArchitecture("mellum", "mellum", read_settings=read_gguf_rope_by_layer_type),),
     ),
     Family(

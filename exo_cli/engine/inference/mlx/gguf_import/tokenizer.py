@@ -22,7 +22,7 @@ _SPACE = "\N{LOWER ONE EIGHTH BLOCK}"
 _STOP_TOKENS = frozenset(
     {"<|eot_id|>", "<|eom_id|>", "<|end_of_text|>", "<|im_end|>", "<|endoftext|>", "<end_of_turn>", "<eos>"}
     | {"<|return|>", "<|call|>", "<|observation|>", "<|end|>", "<turn|>", "<|tool_response>", "[EOT]", "[EOS]"}
-    | {"<|flush|>", "<|calls|>"}
+    | {"<|flush|>", "<|calls|>", "<|eot|>"}
 )
 
 
