@@ -24,9 +24,12 @@ def place(cluster: Cluster, min_nodes: int = 1) -> None:
     cluster.submit(resolve_placement(cluster.nodes["n0"], make_place_command(make_card("good"), min_nodes=min_nodes)))
 
 
-def serve(cluster: Cluster) -> None:
-    """Serve a model that is split over two nodes."""
+def split(cluster: Cluster) -> None:
     place(cluster, min_nodes=2)
+
+
+def serve(cluster: Cluster) -> None:
+    place(cluster)
     cluster.run(2 * SETUP_SECONDS)
 
 
@@ -34,7 +37,7 @@ def idle(cluster: Cluster) -> None:
     cluster.run(SETUP_SECONDS)
 
 
-ACTIVITIES = {activity.__name__: activity for activity in (idle, found, promote, place, serve)}
+ACTIVITIES = {activity.__name__: activity for activity in (idle, found, promote, place, split, serve)}
 
 
 class Case(NamedTuple):

@@ -12,7 +12,7 @@ from exo_cli.engine.core.protocol.commands import Command, Submission
 from exo_cli.engine.core.protocol.messages import CommandResult
 from tests.sim.invariants import check_all
 from tests.sim.node import SimNode
-from tests.sim.search.faults import CUTS, Fault, list_faults
+from tests.sim.search.faults import CUTS, HEAL_ALL, Fault, list_faults
 from tests.sim.workload import Clients
 from tests.sim.world import World
 from tests.support.builders import MIB, make_node_facts
@@ -134,6 +134,10 @@ class Cluster(World):
 
     def inject(self, fault: Fault) -> None:
         """Start a fault, or heal it if it is active."""
+        if fault == HEAL_ALL:
+            for active in list(self.faults):
+                self.inject(active)
+            return
         node, is_on = self.nodes[fault.node], fault not in self.faults
         self.path.append(f"{self.n_events}:{fault}")
         self.log_trace("", "FAULT" if is_on else "HEAL", fault)

@@ -2,7 +2,9 @@
 
 A *run* goes from one injection until the cluster is at rest. Each write on the way, and the rest, is a *point* from
 which further runs branch. Every injection counts toward the depth, except healing at rest, so that each sequence ends
-with its faults healed in every order. A run is pruned at a *lull*, when only timers are pending, if an earlier run
+with its faults healed in every order and all at once.
+
+A run is pruned at a *lull*, when only timers are pending, if an earlier run
 has gone on from an equal state.
 """
 
@@ -16,7 +18,7 @@ from tests.sim.rare_states import RareState
 from tests.sim.search.cases import Case
 from tests.sim.search.checkpoint import Checkpoint
 from tests.sim.search.cluster import Cluster
-from tests.sim.search.faults import Fault
+from tests.sim.search.faults import HEAL_ALL, Fault
 from tests.sim.search.fingerprint import fingerprint_all, fingerprint_consensus
 from tests.sim.world import InvariantViolationError
 
@@ -107,7 +109,8 @@ class Search:
             return
         self.points.add(point)
         checkpoint = Checkpoint(cluster)
-        self._queues[n_faults + bool(cluster.write)].extend((checkpoint, fault) for fault in cluster.faults)
+        heals = [*cluster.faults, HEAL_ALL] if len(cluster.faults) > 1 else cluster.faults
+        self._queues[n_faults + bool(cluster.write)].extend((checkpoint, heal) for heal in heals)
         if n_faults < self.depth:
             for fault in cluster.list_new_faults():
                 if any(fnmatch(str(fault), pattern) for pattern in self._patterns):

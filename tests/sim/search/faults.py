@@ -31,6 +31,9 @@ class Fault(NamedTuple):
         return by_kind.get(self.kind, set())
 
 
+HEAL_ALL = Fault("heal", "all")
+
+
 def list_faults(node: str, names: Collection[str]) -> list[Fault]:
     faults = [Fault(kind, node) for kind in (*NODE_FAULTS, "isolate", "no_outbound")]
     if len(names) > 2:  # With one peer, these equal `no_outbound` at one end.
