@@ -159,6 +159,8 @@ class IdentityGuard:
         context.follower.stop_probing(address)
         if is_same_cluster:  # the peer follows this node
             context.follower.link.peer_errors.pop(address, None)
+            # If its timeout could not be logged, it is still a member, and has no reason to send a `Hello`.
+            effects.messages.append(Subscribe(address, "gossip"))
             return
         if context.is_master:  # A follower always reports the mismatch, because it has failed to join that peer.
             if not welcome.stays:
