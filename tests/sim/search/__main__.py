@@ -9,7 +9,7 @@ from fnmatch import fnmatch
 from itertools import islice
 
 from tests.sim.__main__ import TRACE_LINES, print_trace
-from tests.sim.rare_states import format_counts
+from tests.sim.rare_states import format_counts, list_unreached
 from tests.sim.search.cases import CASES
 from tests.sim.search.explorer import Search
 
@@ -49,6 +49,10 @@ def main() -> int:
             flush=True,
         )
     print(f"{format_counts(rare_states)}\ncounterexamples: {n_failures}")
+    is_whole = len(cases) == len(CASES) and args.faults == ["*"] and args.depth is None
+    if is_whole and (unreached := list_unreached(rare_states)):
+        print(f"FAILED no sequence reached: {', '.join(unreached)}")
+        return 1
     return 1 if n_failures else 0
 
 

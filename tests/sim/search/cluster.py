@@ -7,7 +7,7 @@ from random import Random
 
 from exo_cli.engine.core.consensus.effects import Effects, PeersRestored
 from exo_cli.engine.core.consensus.failure_detector import HEARTBEAT_INTERVAL_SECONDS, SUSPECT_SECONDS
-from exo_cli.engine.core.events import By
+from exo_cli.engine.core.events import By, RunnerStatusUpdated
 from exo_cli.engine.core.protocol.commands import Command, Submission
 from exo_cli.engine.core.protocol.messages import CommandResult
 from tests.sim.invariants import check_all
@@ -18,6 +18,7 @@ from tests.sim.world import World
 from tests.support.builders import MIB, make_node_facts
 
 START_STAGGER_SECONDS = 0.07
+BLIP_SECONDS = 0.8
 
 
 class _MeanDelays(Random):
@@ -102,11 +103,12 @@ class Cluster(World):
     def observe_write(self, node: SimNode, effects: Effects) -> None:
         """Stop after this event, and check the safety rules that `Disk` and `SimNode` leave to the end of a run."""
         if effects.records:
-            self.write = (node.name, effects.records[0].event.type)
+            event = effects.records[0].event
+            self.write = (node.name, event.runner_status.type if isinstance(event, RunnerStatusUpdated) else event.type)
         else:
             self.write = (node.name, "vote" if effects.reset_log is None else "snapshot")
         if not node.disk.is_read_only:
-            self.changed_at = self.now
+            self.changed_at = max(self.changed_at, self.now)
         vote, previous = effects.vote, node.disk.vote
         if vote and vote.candidate and vote != previous and vote.term <= previous.term:
             self.fail(f"{node.name} votes {vote} after {previous}")
@@ -118,19 +120,11 @@ class Cluster(World):
                     self.fail(f"{node.name} is elected without the acknowledged {command_id}")
 
     def list_new_faults(self) -> list[Fault]:
-        """Return the faults that would change something: those of the writing node, or at rest those of any."""
+        """Return the faults that can start now: those of the writing node, or at rest those of any."""
         names = [self.write[0]] if self.write else self.nodes
         running = [name for name, node in self.nodes.items() if node.is_alive and not node.is_frozen]
-        faults, outcomes = [], [set()]
-        for fault in (fault for name in names if name in running for fault in list_faults(name, self.nodes)):
-            if fault.kind in {*CUTS, "isolate"}:
-                links = fault.list_cut_links(self.nodes) - self.partitions
-                if links in outcomes:
-                    continue
-                outcomes.append(links)
-            if fault not in self.faults:
-                faults.append(fault)
-        return faults
+        faults = (fault for name in names if name in running for fault in list_faults(name, self.nodes))
+        return [fault for fault in faults if fault not in self.faults]
 
     def inject(self, fault: Fault) -> None:
         """Start a fault, or heal it if it is active."""
@@ -143,10 +137,14 @@ class Cluster(World):
         self.log_trace("", "FAULT" if is_on else "HEAL", fault)
         self.changed_at = self.now
         began_at = self.faults.pop(fault, self.now)
-        if is_on and fault.kind != "restart":
+        if is_on and fault.kind not in {"restart", "blip"}:
             self.faults[fault] = self.now
-        self.partitions = {link for active in self.faults for link in active.list_cut_links(self.nodes)}
+        self._cut_links()
         match fault.kind:
+            case "blip":
+                self.partitions |= fault.list_cut_links(self.nodes)
+                self.call_later(BLIP_SECONDS, self._cut_links)
+                self.changed_at += BLIP_SECONDS
             case "restart":
                 node.kill()
                 node.start()
@@ -161,6 +159,9 @@ class Cluster(World):
                 node.freeze(0)
             case "full_disk":
                 node.disk.is_read_only = is_on
+
+    def _cut_links(self) -> None:
+        self.partitions = {link for fault in self.faults for link in fault.list_cut_links(self.nodes)}
 
     def check_settled(self) -> None:
         """Check every invariant if no fault is active, or else that the healthy nodes work together if they may."""

@@ -3,13 +3,16 @@
 from collections.abc import Collection
 from typing import NamedTuple
 
-NODE_FAULTS = ("crash", "restart", "sleep", "full_disk")
+NODE_FAULTS = ("crash", "restart", "sleep", "blip", "full_disk")
 CUTS = ("cut", "no_outbound", "no_inbound")
 """One-way cuts: from a node to one peer, to all of them, and from all of them."""
 
 
 class Fault(NamedTuple):
-    """Injecting a fault that is already active heals it. A restart is a crash that heals at once."""
+    """Injecting a fault that is already active heals it.
+
+    Two heal by themselves: a restart, and a blip, which isolates a node for too short a time to be noticed.
+    """
 
     kind: str
     node: str
@@ -26,6 +29,7 @@ class Fault(NamedTuple):
             "no_outbound": outbound,
             "no_inbound": inbound,
             "isolate": outbound | inbound,
+            "blip": outbound | inbound,
             "sleep": outbound | inbound,
         }
         return by_kind.get(self.kind, set())
