@@ -1,6 +1,6 @@
 """Keep the log in line with this node: compare its facts, runners, downloads and tasks, and report each difference.
 
-The comparison follows every input, so it does not matter whether the node changed, or a report was lost, rolled back
+The comparison is continuous, so it does not matter whether the node changed, or a report was lost, rolled back
 or wrong. What it cannot see is history (a failure, a finished task), which the reconciler hands over as it happens.
 """
 

@@ -116,11 +116,8 @@ class DownloadTracker:
 
     def cancel_unneeded(self, state: State) -> list[CancelDownload]:
         """Return one cancellation for each active download that no local instance needs."""
-        needed = {
-            instance.model_card.model_id
-            for instance in state.instance_components()
-            if self._needs_download(state, instance)
-        }
+        instances = state.instance_components() if self._local.downloading else []
+        needed = {instance.model_card.model_id for instance in instances if self._needs_download(state, instance)}
         unneeded = self._local.downloading - needed
         to_cancel = sorted(unneeded - self._cancelled)
         self._cancelled = unneeded
