@@ -38,7 +38,7 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp llama-server ready chat test test-models test-long test-slice test-arm check release-check size plans lock bench accept oracle docs site sim soak clean
+.PHONY: help env llamacpp llama-server ready chat test test-models test-long test-slice test-arm check release-check size plans lock bench accept oracle docs site sim search soak clean
 
 help:
 	@echo "make env      create .venv from the lock file"
@@ -57,6 +57,7 @@ help:
 	@echo "make accept   run an acceptance suite: make accept SUITE=replay"
 	@echo "make oracle   regenerate the expected logits with transformers: make oracle TYPES=llama"
 	@echo "make sim      simulate a cluster with fault injection: make sim SEEDS=200"
+	@echo "make search   search sequences of faults on two and three simulated nodes"
 	@echo "make soak     kill and pause real nodes under load: make soak MINUTES=10"
 	@echo "make bench    run the benchmarks"
 	@echo "make docs     regenerate the reference, man pages and JSON Schemas"
@@ -129,6 +130,9 @@ oracle: ready
 
 sim: ready
 	@.venv/bin/python -m tests.sim --seeds $(SEEDS)
+
+search: ready
+	@.venv/bin/python -m tests.sim.search
 
 soak: ready
 	@.venv/bin/python -m tests.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))

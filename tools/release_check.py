@@ -203,7 +203,8 @@ MODEL_CACHE = os.environ.get("MODEL_CACHE", "build/test-models")
 RPC_TESTS = "tests/engine/inference/llamacpp/test_rpc.py"
 BENCHMARKS = ("chat", "cli", "cluster", "inference", "placement", "replay", "serve", "store")
 STAGES = {
-    "sim": SimulatorStage("python -m tests.sim", n_seeds=200, batch_size=10),
+    "sim": SimulatorStage("python -m tests.sim", n_seeds=200, batch_size=200),
+    "search": CommandStage(["python -m tests.sim.search"]),
     "diagnosis": SimulatorStage("python -m tests.sim.diagnosis", n_seeds=550, batch_size=550),
     "gpu-path": PytestStage(
         [*XDIST, "-n", "3", "-m", "not system and not long and not accept"], {"EXO_EMULATE_GPU": "1"}

@@ -1,4 +1,4 @@
-"""Mutations that bring back six consensus bugs, each of which took hundreds of random seeds to find."""
+"""Mutations that bring back six consensus bugs."""
 
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.election import Election

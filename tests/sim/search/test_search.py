@@ -4,6 +4,7 @@ from collections import deque
 
 import pytest
 
+from exo_cli.engine.core.protocol.messages import Vote
 from tests.sim import mutations
 from tests.sim.search import past_bugs
 from tests.sim.search.cases import CASES
@@ -55,6 +56,21 @@ def test_search_finds_bug_and_replays_it(mutation, name, faults, violation):
         with pytest.raises(InvariantViolationError, match=violation):
             Search(case, depth=0).replay(case.start(), path)
     Search(case, depth=0).replay(case.start(), path)
+
+
+def test_sole_voter_overtakes_a_node_that_is_many_terms_ahead(monkeypatch):
+    """The search misses this bug, because none of its sequences takes a node so far ahead of a sole voter."""
+
+    def settle():
+        case = CASES["idle-2-strict"]
+        cluster = case.start()
+        cluster.nodes["n1"].replica.election.last_vote = Vote(term=100, candidate="n1")
+        Search(case, depth=0).replay(cluster, [])
+
+    settle()
+    past_bugs.forget_the_term_that_deposed_a_master(monkeypatch)
+    with pytest.raises(InvariantViolationError, match="still writes"):
+        settle()
 
 
 def test_restored_cluster_behaves_like_the_original():
