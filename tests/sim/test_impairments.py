@@ -12,11 +12,11 @@ from exo_cli.engine.core.consensus.lag_monitor import LagMonitor
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.health import ConditionKind
-from exo_cli.engine.core.scheduler import partition_merge
 from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.sim.impairments import IMPAIRMENTS
 from tests.sim.lasting_faults import LastingFaults, list_conditions
 from tests.sim.scenario import make_world
+from tests.sim.search.past_bugs import campaign_against_any_rival, displace_rejoining_instances
 from tests.support.tiers import sample
 
 pytestmark = pytest.mark.long
@@ -165,10 +165,6 @@ def node_that_yields_to_a_master_it_cannot_reach_does_not_elect_itself_again():
     cluster.recover()
 
 
-def campaign_against_any_rival(patch):
-    patch.setattr(Election, "_would_lose_to_rival", lambda *_: False)
-
-
 def sides_that_each_kept_one_placement_serving_both_rejoin():
     cluster = start(4)
     master, host, *sides = cluster.nodes
@@ -196,10 +192,6 @@ def sides_that_each_kept_one_placement_serving_both_rejoin():
         side.freeze(0)
     host.start()
     cluster.recover()
-
-
-def displace_rejoining_instances(patch):
-    patch.setattr(partition_merge, "_is_rejoining", lambda *_: False)
 
 
 def strict_master_that_nobody_can_replace_keeps_its_role():
