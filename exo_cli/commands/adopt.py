@@ -74,10 +74,7 @@ def adopt(
     host = Host.of(ctx)
     if name is not None and (problem := validate_model_name(name)):
         raise UsageError(f"--as: {problem}", "exo adopt --help")
-    key = None if api_key_file is None else read_text(api_key_file, "--api-key-file").strip()
-    if key is not None and not re.fullmatch(r"[!-~]{1,4096}", key):
-        raise UsageError("--api-key-file: expected one key, in ASCII and without spaces", "exo adopt --help")
-    server = RemoteServer(url=_parse_url(url), key=key, model=model or "", context_tokens=context)
+    server = RemoteServer(url=_parse_url(url), key=_read_key(api_key_file), model=model or "", context_tokens=context)
     with host.connect() as client:
         server = _inspect_server(host, server)
         server = server.model_copy(update={"n_slots": parallel or server.n_slots})
@@ -96,7 +93,7 @@ def adopt(
             is_unchanged = RemoteServer.load(host.paths, server.engine) == server
         server.save(host.paths)
         is_current = any(item["status"] == "ready" and item["instance_id"] in placed["matches"] for item in former)
-        params = {"model": model_id, "engine": server.engine, "pin": True, "new": not (is_unchanged and is_current)}
+        params = {"model": model_id, "engine": server.engine, "new": not (is_unchanged and is_current)}
         instance = host.place(client, cast("rpc.PlaceParams", params))
         for item in former:
             if item["instance_id"] != instance["instance_id"]:
@@ -104,6 +101,15 @@ def adopt(
         instance = host.wait_until_ready(client, instance, None)
         revision = client.call(rpc.instances())["revision"]
     host.show_field(views.INSTANCE, {"revision": revision, "item": instance}, "instance_id")
+
+
+def _read_key(file: str | None) -> str | None:
+    if file is None:
+        return None
+    key = read_text(file, "--api-key-file").strip()
+    if not re.fullmatch(r"[!-~]{1,4096}", key):
+        raise UsageError("--api-key-file: expected one key, in ASCII and without spaces", "exo adopt --help")
+    return key
 
 
 def _parse_url(text: str) -> str:

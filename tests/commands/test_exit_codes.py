@@ -74,6 +74,7 @@ LOCAL_COMMANDS = (
 )  # fmt: skip
 # Commands covered by the named test module.
 TESTED_ELSEWHERE = {
+    "adopt": "e2e/test_adopt.py",
     "apply": "test_desired_state", "diff": "test_desired_state",
     "chat": "test_chat", "completion install": "test_completion", "plugin exec": "test_plugins",
     "cluster init": "test_cluster", "cluster join": "test_cluster", "cluster rotate": "test_secret_rotation",
