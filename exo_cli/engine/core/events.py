@@ -238,7 +238,7 @@ class NodeJoined(FrozenModel):
     node_id: Identifier
     facts: NodeFacts
     incarnation: int = Field(ge=0)
-    roster: dict[Identifier, int] | None = omitted_if_unset(None)
+    roster: dict[Identifier, int] | None = Field(default=None, exclude_if=is_none)
 
 
 class NodeGatheredInfo(FrozenModel):
