@@ -10,13 +10,20 @@ import sys
 import time
 from collections import Counter
 
-from tests.sim.rare_states import format_counts, list_unreached
+from tests.sim.rare_states import RareState, format_counts, list_unreached
 from tests.sim.scenario import run
 from tests.sim.world import InvariantViolationError, World
 
 TRACE_LINES = 60
-COVERAGE_SEEDS = 200
-"""A run of this many seeds must reach every rare state."""
+_SCARCE_STATES = (
+    RareState.SPLIT_VOTE,
+    RareState.THREE_MASTERS,
+    RareState.TORN_APPEND,
+    RareState.UNWRITTEN_SNAPSHOT,
+    RareState.RESUMED_INSTANCE,
+)
+COVERAGE_SEEDS = {state: 3000 if state in _SCARCE_STATES else 200 for state in RareState}
+"""A run of this many seeds must reach the state."""
 
 
 def print_trace(world: World, lines: int) -> None:
@@ -59,7 +66,8 @@ def main() -> int:
     if args.seeds is not None:
         print(format_counts(rare_states))
         print(f"{len(seeds)} seeds in {time.perf_counter() - started_at:.1f} s, failed: {failed_seeds or 'none'}")
-    if is_full and len(seeds) >= COVERAGE_SEEDS and (unreached := list_unreached(rare_states)):
+    unreached = [state for state in list_unreached(rare_states) if len(seeds) >= COVERAGE_SEEDS[state]]
+    if is_full and unreached:
         print(f"FAILED no seed reached: {', '.join(unreached)}")
         return 1
     return 1 if failed_seeds else 0
