@@ -1,7 +1,8 @@
 """Soak test: kill, freeze and degrade three real nodes under chat load (`python -m tests.soak --minutes N`).
 
 Each round injects a random fault, submits commands, and requires recovery within a deadline. A seed reproduces the
-fault sequence but not its timing. `tests/support/soak_clients.py` checks the chat outcomes.
+fault sequence but not its timing. `tests/support/soak_clients.py` checks the chat outcomes, and `soak_commands.py` the
+acknowledgements.
 """
 
 import argparse
@@ -13,17 +14,21 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
 from exo_cli.engine.core.errors import ExoError
 from tests.e2e.cluster import Home, Item, filter_alive, filter_by_argument, find_home_processes
 from tests.support.soak_clients import ChatClient, History
+from tests.support.soak_commands import Answer, CommandHistory
 
 NODES, CLIENTS = 3, 4
 RECOVERY_SECONDS = 60.0
 CHAOS = "drop=5%,lose=2%,delay=1ms-60ms"
-EXTRA_INSTANCES = 3
+TIMED_OUT_SECONDS = 15.0
+MODES = ("default", "strict")
 _SERVING = {"RunnerReady", "RunnerRunning"}
 
 
@@ -34,8 +39,9 @@ class InvariantError(AssertionError):
 class Soak:
     """A cluster under test, its chat clients, and the commands it has acknowledged."""
 
-    def __init__(self, directory: Path, seed: int) -> None:
+    def __init__(self, directory: Path, seed: int, mode: str) -> None:
         self.seed, self.rng, self.history = seed, random.Random(seed), History()
+        directory.mkdir(exist_ok=True)
         self.script = directory / "script.txt"
         self.script.write_text('seats 8\nrate 50\nrepeat forever token "w{n} "\n')
         self.homes = [
@@ -47,29 +53,30 @@ class Soak:
             for index in range(CLIENTS)
         ]
         self.chaos_node: int | None = None
-        self.placed: set[str] = set()
-        self.deleted: set[str] = set()
+        self.commands = CommandHistory(is_strict=mode == "strict")
+        self._model_numbers = count()
         self._actions: list[Callable[[int], None]] = []
 
     def run(self, seconds: float) -> None:
         """Run fault rounds for about `seconds`. Raises InvariantError."""
-        deadline = time.monotonic() + seconds
         for index in range(NODES):
             self.start(index)
             self.node_ids.append(str(self.homes[index].call("node")["item"]["node_id"]))
         self.wait_until_healthy()
         for client in self.clients:
             client.start()
+        deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
-            self.run_round()
+            self.run_round(deadline - time.monotonic())
         for client in self.clients:
             client.stop()
         self.wait_until_healthy(expect_idle=True)
         self.history.log(
             f"{self.history.n_completed} chats completed, {self.history.n_interrupted} were interrupted by faults"
         )
-        if not self.history.n_completed:
-            raise InvariantError("no chat completed")
+        self.history.log(self.commands.summarize())
+        if not self.history.n_completed or all(answer.error for answer in self.commands.answers):
+            raise InvariantError("no chat completed, or no command was acknowledged")
         for home in self.homes:
             home.stop().ok()
         if leaked := [process for home in self.homes for process in find_home_processes(home)]:
@@ -80,11 +87,13 @@ class Soak:
         home, argv = self.homes[index], ["--no-beacon"]
         if self.chaos_node == index:
             argv += ["--chaos", f"{CHAOS},seed={self.seed}"]
+        if self.commands.is_strict and not self.node_ids:
+            argv.append("--strict")
         peer = self.homes[0] if index and index >= len(self.node_ids) else None
         home.start(*argv, engine=self.script, name=f"n{index}", peer=peer)
 
-    def run_round(self) -> None:
-        """Inject one fault, wait for recovery and check the chat outcomes."""
+    def run_round(self, seconds_left: float) -> None:
+        """Inject one fault while a client of each node submits commands, wait for recovery and check the outcomes."""
         if not self._actions:  # sample without replacement so that short runs cover every fault
             self._actions = [
                 self.kill,
@@ -95,10 +104,22 @@ class Soak:
                 self.submit_without_fault,
             ]
             self.rng.shuffle(self._actions)
+            if seconds_left > 3 * TIMED_OUT_SECONDS:
+                self._actions.append(self.lose_majority)
         action = self._actions.pop()
         index = self.rng.randrange(NODES)
         fault = self.history.begin_fault(index)
-        action(index)
+        placements = self.list_placements(self.homes[0])
+        with ThreadPoolExecutor(NODES) as pool:
+            clients = [
+                pool.submit(self.run_command_client, node, placements[node::NODES], self.rng.random())
+                for node in range(NODES)
+            ]
+            time.sleep(self.rng.uniform(0, 0.5))
+            action(index)
+        errors = [error for client in clients for error in client.result() if error]
+        if errors and not fault.nodes and self.chaos_node is None:
+            raise InvariantError(f"commands failed without a fault: {errors}")
         self.wait_until_healthy()
         self.history.end_fault(fault)
         self.history.check_chats()
@@ -108,7 +129,6 @@ class Soak:
         pause = self.rng.choice([0.0, 1.0, 3.0])
         self.history.log(f"kill -9 n{index}, start after {pause} s")
         children = self.homes[index].kill()
-        self.submit_random_command(index)
         time.sleep(pause)
         self.start(index)
         self._wait(lambda: str(filter_alive(children) or ""), "orphans", 15)
@@ -119,10 +139,27 @@ class Soak:
         self.history.log(f"freeze n{index} for {pause} s")
         os.kill(self.homes[index].pid, signal.SIGSTOP)
         try:
-            self.submit_random_command(index)
             time.sleep(pause)
         finally:
             os.kill(self.homes[index].pid, signal.SIGCONT)
+
+    def lose_majority(self, survivor: int) -> None:
+        """Freeze one node until it has timed out, kill another, and submit commands to the last."""
+        frozen, killed = (survivor + 1) % NODES, (survivor + 2) % NODES
+        self.history.set_fault_targets(*range(NODES))
+        self.history.log(f"freeze n{frozen}, and kill -9 n{killed} after {TIMED_OUT_SECONDS} s")
+        os.kill(self.homes[frozen].pid, signal.SIGSTOP)
+        try:
+            time.sleep(TIMED_OUT_SECONDS)
+            self.homes[killed].kill()
+            start = time.monotonic()
+            self.place(survivor)
+            time.sleep(max(0, start + TIMED_OUT_SECONDS - time.monotonic()))
+            self.place(survivor)
+            self.commands.minority_intervals.append((start, time.monotonic()))
+        finally:
+            os.kill(self.homes[frozen].pid, signal.SIGCONT)
+        self.start(killed)
 
     def toggle_chaos(self, index: int) -> None:
         """Restart a node with `--chaos`, or restart the current chaos node without it."""
@@ -136,30 +173,38 @@ class Soak:
 
     def submit_without_fault(self, _index: int) -> None:
         self.history.set_fault_targets()
-        self.submit_random_command(None)
-        self.submit_random_command(None)
 
-    def submit_random_command(self, excluded: int | None) -> None:
-        """Place or delete an instance through a node other than `excluded`, and record the acknowledgment."""
-        entry_node = self.rng.choice([index for index in range(NODES) if index != excluded])
-        placing = len(self.placed) < EXTRA_INSTANCES and (not self.placed or self.rng.random() < 0.6)
-        delete_id = None if placing else self.rng.choice(sorted(self.placed))
-        description = (
-            f"place through n{entry_node}" if delete_id is None else f"delete {delete_id} through n{entry_node}"
-        )
+    def run_command_client(self, node: int, placements: list[Item], seed: float) -> list[str]:
+        """Delete some of `placements` through a node, and place a model if none is left. Return each error."""
+        rng, errors = random.Random(seed), []
+        n_kept = rng.randrange(2) if placements else 0
+        for item in placements[n_kept:]:
+            time.sleep(rng.random())
+            errors.append(self.submit(node, "delete", item["model"], instance_id=item["placement_id"]))
+        if not n_kept:
+            time.sleep(rng.random())
+            errors.append(self.place(node))
+        return errors
+
+    def place(self, node: int) -> str:
+        model = f"extra{next(self._model_numbers)}x"
+        return self.submit(node, "place", model, model=model, new=True)
+
+    def submit(self, node: int, method: str, model: str, /, **params: object) -> str:
+        """Submit a command through a node, record the answer and return any error."""
+        start, is_replicated, error = time.monotonic(), False, ""
         try:
-            with self.homes[entry_node].client() as client:
-                if delete_id is None:
-                    item = client.call("place", model="extra", new=True, deadline_seconds=30)["item"]
-                else:
-                    self.placed.discard(delete_id)  # the delete may take effect even if the call fails
-                    item = client.call("delete", instance_id=delete_id, deadline_seconds=30)["item"]
-        except ExoError as error:
-            self.history.log(f"{description}: {error.code}: {error.message}")
-            return
-        self.history.log(f"{description}: {item['instance_id']}, replicated: {item['replicated']}")
-        if item["replicated"]:
-            (self.placed if delete_id is None else self.deleted).add(delete_id or str(item["placement_id"]))
+            is_replicated = self.homes[node].call(method, deadline_seconds=30, **params)["item"]["replicated"]
+        except ExoError as failure:
+            error = f"{failure.code}: {failure.message}"
+        self.commands.answers.append(Answer(method, model, start, time.monotonic(), is_replicated, error))
+        self.history.log(f"{method} {model} through n{node}: {error or f'replicated: {is_replicated}'}")
+        return error
+
+    def list_placements(self, home: Home) -> list[Item]:
+        """Return one instance of each placement, apart from those of the chat clients."""
+        instances = (item for item in home.call("instances")["items"] if item["model"] != "steady")
+        return list({item["placement_id"]: item for item in instances}.values())
 
     def wait_until_healthy(self, *, expect_idle: bool = False) -> None:
         """Wait until all checks pass. Raises InvariantError with the last problem on timeout."""
@@ -183,7 +228,7 @@ class Soak:
 
     def _check_cluster(self, expect_idle: bool) -> str:
         statuses = [home.call("status")["item"] for home in self.homes]
-        for key, expected in (("nodes", NODES), ("node_states", {"alive": NODES})):
+        for key, expected in (("nodes", NODES), ("strict", self.commands.is_strict), ("node_states", {"alive": NODES})):
             if any(status[key] != expected for status in statuses):
                 return f"{key}: {[status[key] for status in statuses]}"
         if len({status["master"] for status in statuses}) > 1 or statuses[0]["master"] not in self._known_ids(statuses):
@@ -222,11 +267,8 @@ class Soak:
 
     def _check_durability(self) -> str:
         for home in self.homes:
-            instance_ids = {str(instance["placement_id"]) for instance in home.call("instances")["items"]}
-            if resurrected := instance_ids & self.deleted:
-                return f"{home.path.name} resurrected deleted instances: {resurrected}"
-            if lost := self.placed - instance_ids:
-                return f"{home.path.name} has lost acknowledged placements: {lost}"
+            if violation := self.commands.find_violation([item["model"] for item in self.list_placements(home)]):
+                return f"{home.path.name}: {violation}"
         return ""
 
     def close(self) -> None:
@@ -239,9 +281,9 @@ class Soak:
             home.close()
 
 
-def run_soak(directory: Path, seed: int, seconds: float) -> None:
+def run_soak(directory: Path, seed: int, seconds: float, mode: str = "default") -> None:
     """Run a soak test. On failure, raise InvariantError with the history, log paths and a command to reproduce it."""
-    soak_run = Soak(directory, seed)
+    soak_run = Soak(directory, seed, mode)
     try:
         soak_run.run(seconds)
     except Exception as error:
@@ -249,7 +291,7 @@ def run_soak(directory: Path, seed: int, seconds: float) -> None:
         logs = "\n".join(
             f"  {home.path}/data/log, {directory}/s{n}/command-*/err" for n, home in enumerate(soak_run.homes)
         )
-        command = f"python -m tests.soak --seed {seed} --minutes {seconds / 60:g}"
+        command = f"python -m tests.soak --mode {mode} --seed {seed} --minutes {seconds / 60:g}"
         raise InvariantError(f"{error}\nhistory:\n{lines}\nlogs:\n{logs}\nreproduce: {command}") from error
     finally:
         soak_run.close()
@@ -259,13 +301,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.soak")
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=None, help="seed of the fault sequence (default: random)")
+    parser.add_argument("--mode", choices=MODES, help="the kind of cluster (default: each for half of the time)")
     args = parser.parse_args()
     seed = random.SystemRandom().randrange(10**6) if args.seed is None else args.seed
     directory = Path(tempfile.mkdtemp(prefix="soak-"))
     print(f"seed {seed}, in {directory}", flush=True)
     History.verbose = True
     try:
-        run_soak(directory, seed, args.minutes * 60)
+        modes = [args.mode] if args.mode else MODES
+        for mode in modes:
+            print(f"{mode} mode", flush=True)
+            run_soak(directory / mode, seed, args.minutes * 60 / len(modes), mode)
     except InvariantError as error:
         print(f"FAILED {error}", flush=True)
         return 1
