@@ -142,3 +142,27 @@ def test_model_returns_with_its_disk(new_home, engine, tmp_path):
     unmounted.rename(disk)
     home.exo("status", "--wait", "2m", seconds=LOAD_SECONDS).ok()
     assert_answers(home)
+
+
+@pytest.mark.model
+def test_new_limit_and_client_option_apply_to_a_placed_model(new_home):
+    desk, lap = new_home(), new_home()
+    homes = {desk.start(name="desk")["node_id"]: desk, lap.start(name="lap", peer=desk)["node_id"]: lap}
+    desk.exo("place", "smollm2", "--context", 512, seconds=LOAD_SECONDS).ok()
+    first = homes.pop(desk.runners()[0]["node_id"])
+    [(second_id, second)] = homes.items()
+
+    first.exo("node", "restart", "--max-memory", "100MB").ok()
+    wait_until(lambda: [each["node_id"] for each in second.runners()] == [second_id], "the model to move")
+    assert "Paris" in first.exo("chat", QUESTION, "--temperature", 0, "--max-tokens", 12, seconds=LOAD_SECONDS).ok().out
+
+    second.exo("node", "restart", "--client").ok()
+    wait_until(lambda: first.events("PlacementBlocked"), "the model to wait")
+    print(first.exo("status", "--check").failed(8).out)
+    assert not first.runner_processes() + second.runner_processes()
+
+    second.exo("node", "restart", "--no-client").ok()
+    first.exo("status", "--wait", LOAD_SECONDS, seconds=LOAD_SECONDS).ok()
+    assert count_loads(first) == 3
+    print(first.exo("replay").ok().out)
+    first.exo("replay", "--check").ok()

@@ -15,6 +15,16 @@ def check_placements(world: World, state: State, events: list[Event]) -> None:
     check_no_duplicates(world, state)
     check_deleted_never_return(world, state)
     check_options_are_kept(world, events)
+    check_node_limits(world, state)
+
+
+def check_node_limits(world: World, state: State) -> None:
+    unforced = [instance for instance in state.instances.values() if not instance.placement.force]
+    loaded = [shard for instance in unforced if is_serving(state, instance) for shard in instance.shards]
+    for name, node in world.nodes.items():
+        limit_bytes = 0 if node.facts.is_client else node.facts.max_memory_bytes
+        if limit_bytes is not None and sum(each.memory_bytes for each in loaded if each.node_id == name) > limit_bytes:
+            world.fail(f"{name} holds more than its options allow")
 
 
 def check_fitting_placements_are_scheduled(world: World, state: State) -> None:

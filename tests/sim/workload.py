@@ -295,6 +295,9 @@ class FaultInjector:
 
     def _restart(self, node: SimNode) -> None:
         if not node.is_alive:
+            if self.world.has_hardware and self.world.chance(0.2):
+                limit_bytes = node.facts.memory_bytes // self.world.rng.choice([1, 4, 16])
+                node.facts = node.facts.model_copy(update={"max_memory_bytes": limit_bytes})
             node.start()
 
     def _repair_disk(self, node: SimNode) -> None:

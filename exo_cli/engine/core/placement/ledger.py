@@ -391,6 +391,23 @@ def find_overcommitments(state: State, instance: Instance) -> list[Overcommitmen
     return [overcommitment for exceeded in ledger.check(claims) for overcommitment in exceeded]
 
 
+def find_over_limit(state: State, node_id: str, facts: NodeFacts) -> Iterator[Instance]:
+    """Yield the instances that a node may not load under the options in its new `facts`. The oldest keep their room."""
+    limits = {NODE_LIMIT: facts.max_memory_bytes} | {gpu.device_id: gpu.max_memory_bytes for gpu in facts.devices}
+    ledger = Ledger(replace(state, runners={}))  # Only reservations count, since the node's runners have exited.
+    reserved = Counter[str]()
+    for instance in state.instances.values():
+        if (shard := instance.shard_on_node(node_id)) is None:
+            continue
+        needed = reserved.copy()
+        if instance.placement and not instance.placement.force:
+            needed.update(ledger.list_charges(ledger.read_claim(instance, shard)))
+        if facts.is_client or any(limit and needed[pool] > limit for pool, limit in limits.items()):
+            yield instance
+        else:
+            reserved = needed
+
+
 def count_excess_bytes(state: State, shard: Shard) -> list[int]:
     """Return by how much the engine's buffers exceed the reservation on each of a shard's GPUs; empty if unreported."""
     runner = state.runners.get(shard.runner_id)

@@ -27,7 +27,7 @@ from exo_cli.engine.core.events import (
     TaskStatusUpdated,
 )
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.placement.ledger import find_overcommitments, without_instances
+from exo_cli.engine.core.placement.ledger import find_over_limit, find_overcommitments, without_instances
 from exo_cli.engine.core.placement.refusal import reject_overcommitment
 from exo_cli.engine.core.protocol.commands import (
     Command,
@@ -218,12 +218,12 @@ def _join_node(state: State, report: ReportNode) -> Decision:
         node_id=report.node_id, facts=report.facts, incarnation=report.incarnation, roster=added or None
     )
     # The previous incarnation's runners died with it. `NodeJoined` goes last, so that a torn write is retried.
-    return (
-        *_fail_node_tasks(state, report.node_id, f"node {report.node_id} restarted"),
-        *_shut_down_node_runners(state, report.node_id),
-        *link_tracker.stale_edge_events(state, report),
-        joined,
-    )
+    events = _fail_node_tasks(state, report.node_id, f"node {report.node_id} restarted")
+    events += _shut_down_node_runners(state, report.node_id)
+    if report.node_id in state.nodes:
+        for instance in find_over_limit(state, report.node_id, report.facts):
+            events += _omit_redundant_events(_pause_or_delete(state, instance, node_may_return=False), earlier=events)
+    return (*events, *link_tracker.stale_edge_events(state, report), joined)
 
 
 def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
