@@ -301,7 +301,8 @@ async def _handle_request(context: ServerContext, routes: Mapping[str, Route], e
             await send_error(exchange, internal_error, format_error)
     finally:
         path_template = next((route.path for route in routes.values()), "other")
-        context.metrics.record_request(path_template, exchange.status)
+        if (request.method, request["path"]) != ("OPTIONS", "/"):  # That is the node's probe.
+            context.metrics.record_request(path_template, exchange.status)
 
 
 def _select_error_formatter(path: str, routes: Mapping[str, Route]) -> ErrorFormatter:

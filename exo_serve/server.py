@@ -52,7 +52,9 @@ def run_supervised_server(host: Host, listen: str, context: ServerContext, api_k
         if "in use" in error.message:
             next_port = port % 65535 + 1  # Wraps around to 1.
             suggested_address = listen.removesuffix(str(port)) + str(next_port)
-        error.hints = (Hint(f"exo node start --serve {quote(suggested_address)}", "or free that address"),)
+        error.hints = (
+            Hint(f"exo node start --serve {quote(suggested_address)}", "free that address, or choose another"),
+        )
         raise
     except UsageError as error:
         error.hints = (f"exo node start --serve {quote(listen)} --api-key-file FILE",)

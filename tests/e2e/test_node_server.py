@@ -110,3 +110,36 @@ def test_server_that_cannot_start_is_refused_and_changes_nothing(new_home, scrip
         before = home.start(engine=script("echo"))
         home.exo("node", "restart", "--serve", port).failed(11, f"exo node restart --serve {port + 1}")
     assert home.show()["options"] == before["options"]
+
+
+@pytest.mark.accept
+@pytest.mark.release_only
+def test_frozen_server_and_taken_port_are_conditions_and_incidents(new_home, script):
+    desk, lap, engine = new_home(), new_home(), script("echo")
+
+    def list_faults(home):
+        return [each["what"] for each in home.call("status")["item"]["faults"] if each.get("kind") == "server_down"]
+
+    desk.start(engine=engine, name="desk")
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        lap.start("--serve", other.getsockname()[1], engine=engine, name="lap", peer=desk)
+        [fault] = wait_until(lambda: list_faults(desk), "the condition")
+        assert "HTTP server of lap" in fault
+        assert "in use" in fault
+        assert len(list_faults(lap)) == 1
+        lap.exo("status", "--check").failed(7)
+    first = wait_for_server(lap)
+    desk.place("m", engine, nodes=["lap"])
+    desk.exo("status", "--wait", 60).ok()
+
+    lap.children()
+    psutil.Process(first["pid"]).suspend()
+    assert "does not answer" in wait_until(lambda: list_faults(desk), "the condition")[0]
+    for home in (desk, lap):
+        home.exo("status", "--check").failed(8)
+    assert get_tags(wait_for_server(lap, first["pid"])["url"])[0] == 200
+    desk.exo("status", "--wait", 60).ok()
+    wait_until(lambda: len(desk.events("ConditionCleared")) >= 2, "the log")
+    replay = desk.exo("replay").ok().out
+    print(replay)
+    assert "HTTP server of lap" in replay

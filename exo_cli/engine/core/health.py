@@ -36,6 +36,7 @@ class ConditionKind(StrEnum):
     PACKAGE_CHANGED = "package_changed"
     VERSION_MISMATCH = "version_mismatch"
     LOCKED_OUT = "locked_out"
+    SERVER_DOWN = "server_down"
     # A link from `peer_id` to `node_id`
     LINK_REFUSED = "link_refused"
     LINK_MTU = "link_mtu"
@@ -166,6 +167,14 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
             ),
         ),
     ),
+    ConditionKind.SERVER_DOWN: ConditionType(
+        Impact.NONE,
+        Diagnostic(
+            "the HTTP server of {host} is down",
+            Hint("exo status", "if the automatic restart does not help, run this on {host} for the remedy"),
+        ),
+        needs_action=False,
+    ),
     ConditionKind.LINK_REFUSED: ConditionType(
         Impact.AVOID,
         Diagnostic(
@@ -235,7 +244,7 @@ def affects(condition: Condition, instances: Collection[Instance], *, via: str |
     node_ids = {via, *(node_id for instance in instances for node_id in instance.node_ids)}
     if condition.peer_id is not None:  # A link matters only if both of its ends are in use.
         return {condition.node_id, condition.peer_id} <= node_ids
-    return condition.node_id in node_ids
+    return condition.node_id in node_ids and condition.kind is not ConditionKind.SERVER_DOWN
 
 
 def diagnose_condition(condition: Condition) -> Diagnostic:

@@ -155,7 +155,8 @@ class Node:
         else:
             self.store = ModelStore(paths.models, trusts_code=trusts_code, conversions=paths.converted)
         self.condition_board = ConditionBoard(self.node_id)
-        self._http_supervisor = ServerSupervisor(build_server_argv(options, paths)) if options.serves_http else None
+        server_argv = build_server_argv(options, paths)
+        self._http_supervisor = ServerSupervisor(server_argv, self.condition_board) if options.serves_http else None
         self._stop = ShutdownTrigger()
         self._facts_probe = FactsProbe(
             self.name, options, paths, secret=lambda: self.secret, stopping=self._stop.requested

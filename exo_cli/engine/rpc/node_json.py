@@ -230,6 +230,9 @@ def _node_faults(node: RpcContext, members: list[rpc.Node]) -> Iterator[rpc.Faul
     """Yield the conditions, and then any loss of contact, unless this node's being locked out explains that."""
     conditions = node.list_conditions()
     for condition in conditions:
+        is_own_server = condition.kind is ConditionKind.SERVER_DOWN and condition.node_id == node.node_id
+        if is_own_server and any(_server_faults(node)):
+            continue  # That fault also has the remedy.
         host = condition.host or condition.node_id
         item = _diagnosed_item(condition.kind.value, condition.node_id, host, diagnose_condition(condition))
         item["fatal"] = CONDITION_TYPES[condition.kind].needs_action

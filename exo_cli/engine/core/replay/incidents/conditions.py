@@ -100,6 +100,8 @@ def confirm_recovery(history: FaultHistory, node_id: str, now: Position) -> None
 
 def bears_on(fault: Incident, instance: InstanceInfo) -> bool:
     """Return whether an instance uses the runner, link or host that has a condition."""
+    if fault.condition and fault.condition.kind is ConditionKind.SERVER_DOWN:
+        return False
     if fault.runner_id:
         return fault.runner_id in instance.runner_ids
     return {fault.node_id, fault.peer_id or fault.node_id} <= set(instance.node_ids)
