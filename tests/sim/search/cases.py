@@ -3,7 +3,8 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from exo_cli.engine.core.protocol.commands import PromoteNode
+from exo_cli.engine.core.events import By
+from exo_cli.engine.core.protocol.commands import PromoteNode, Submission
 from tests.sim.search.cluster import Cluster
 from tests.sim.search.faults import Fault
 from tests.sim.workload import resolve_placement
@@ -49,6 +50,17 @@ def partition(cluster: Cluster) -> None:
     cluster.run(5 * SETUP_SECONDS)
 
 
+def conflict(cluster: Cluster) -> None:
+    """Place the same model on both sides of a partition."""
+    idle(cluster)
+    cluster.inject(Fault("isolate", "n1"))
+    cluster.run(3 * SETUP_SECONDS)
+    for node in cluster.nodes.values():
+        command = resolve_placement(node, make_place_command(make_card("good")))
+        node.submit(Submission(command_id=node.name, by=By(node=node.name), command=command), lambda _: None)
+    cluster.run(5 * SETUP_SECONDS)
+
+
 class Case(NamedTuple):
     activity: Callable[[Cluster], None]
     n_nodes: int
@@ -66,7 +78,7 @@ class Case(NamedTuple):
 
 
 _DEPTHS_BY_SIZE = {
-    2: {idle: 2, download: 2, found: 1, promote: 1, place: 1, split: 1, partition: 1},
+    2: {idle: 2, download: 2, found: 1, promote: 1, place: 1, split: 1, partition: 1, conflict: 1},
     3: {idle: 2, found: 1, promote: 1, split: 1, partition: 1},
 }
 _CASES = [
