@@ -33,14 +33,10 @@ async def show_version(_context: ServerContext, exchange: Exchange) -> None:
     await exchange.reply(200, {"version": ollama.API_VERSION, "exo_version": __version__})
 
 
-async def _fetch_instances(context: ServerContext) -> list[rpc.Instance]:
-    return (await context.node.call(rpc.instances()))["items"]
-
-
 async def check_health(context: ServerContext, exchange: Exchange) -> None:
     """Respond with 200 if any model is ready, otherwise with 503 and the reason."""
     try:
-        instances = await _fetch_instances(context)
+        instances = (await context.node.call(rpc.instances()))["items"]
         ready_models = sorted({instance["model"] for instance in instances if instance["status"] == "ready"})
         reason = None if ready_models else "no model is ready"
     except ExoError as error:

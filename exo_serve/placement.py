@@ -31,6 +31,12 @@ async def find_instances(context: ServerContext, name: str) -> list[rpc.Instance
     return [item for item in reply["items"] if item.get("instance_id") in reply.get("matches", ())]
 
 
+async def _find_managed_instances(context: ServerContext, name: str) -> list[rpc.Instance]:
+    """Return a model's instances, but adopted ones only if it has no others: exo cannot resize or unload those."""
+    instances = await find_instances(context, name)
+    return [item for item in instances if not item["engine"].startswith("adopted:")] or instances
+
+
 @asynccontextmanager
 async def open_inference(
     context: ServerContext, exchange: Exchange, id_prefix: str, body: Any
@@ -55,7 +61,7 @@ async def open_inference(
             yield generation
         return
 
-    instances = await find_instances(context, body.model)
+    instances = await _find_managed_instances(context, body.model)
     min_context_tokens = await _clamp_context(context, body.model, instances, body.num_ctx) if body.num_ctx else 0
     too_small = [item for item in instances if item["context_tokens"] < min_context_tokens]
     large_enough = [item for item in instances if item not in too_small]
@@ -75,7 +81,10 @@ async def open_inference(
             if keep_alive_seconds == 0:
                 await _set_keep_alive(context, await find_instances(context, body.model), rpc.UNLOAD_WHEN_IDLE_SECONDS)
             elif needs_replacement:
-                await _retire_replaced_instances(context, body.model, min_context_tokens)
+                instances = await _find_managed_instances(context, body.model)
+                too_small = [item for item in instances if item["context_tokens"] < min_context_tokens]
+                if any(item["status"] == "ready" and item not in too_small for item in instances):
+                    await _set_keep_alive(context, too_small, rpc.UNLOAD_WHEN_IDLE_SECONDS)
 
 
 async def _clamp_context(context: ServerContext, name: str, instances: list[rpc.Instance], context_tokens: int) -> int:
@@ -106,19 +115,11 @@ def _inherit_options(instances: list[rpc.Instance]) -> JsonObject:
     return options
 
 
-async def _retire_replaced_instances(context: ServerContext, name: str, min_tokens: int) -> None:
-    """Make the instances with a context below `min_tokens` unload when idle, provided that a larger one is ready."""
-    instances = await find_instances(context, name)
-    too_small = [item for item in instances if item["context_tokens"] < min_tokens]
-    if any(item["status"] == "ready" and item not in too_small for item in instances):
-        await _set_keep_alive(context, too_small, rpc.UNLOAD_WHEN_IDLE_SECONDS)
-
-
 async def unload_model(context: ServerContext, name: str, author: str) -> None:
     """Unload a model's idle instances, and make the busy ones unload once their requests finish."""
     tasks = (await context.node.call(rpc.tasks()))["items"]
     busy_ids = {task["instance_id"] for task in tasks}
-    instances = await find_instances(context, name)
+    instances = await _find_managed_instances(context, name)
     if any(item.get("pin") for item in instances):
         raise ConflictError(f"cannot unload {name}: it is pinned", f"exo place {quote(instances[0]['model'])} --no-pin")
     for item in instances:

@@ -157,6 +157,8 @@ def _inspect_server(host: Host, server: "RemoteServer") -> "RemoteServer":
     if wanted_tokens and n_tokens < wanted_tokens:
         message = f"--context: the server runs this model with {n_tokens} tokens, got {wanted_tokens}"
         raise UsageError(message, f"{_format_command(server)} --context {n_tokens}")
+    if wanted_tokens and n_tokens > wanted_tokens:
+        host.console.info(f"warning: ignoring --context: the server runs this model with {n_tokens} tokens")
     return server.model_copy(update={"context_tokens": n_tokens})
 
 

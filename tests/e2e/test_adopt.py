@@ -56,6 +56,32 @@ def test_native_replica_takes_over_in_an_outage(home, server, script):
     assert home.exo("chat", "-m", instance_id, "three").ok().out == "from afar\n"
 
 
+def test_unloaded_replica_returns_in_an_outage_and_outlives_the_adopted_one(home, server, script):
+    home.place("both", script("echo"))
+    [native] = home.call("instances")["items"]
+    adopted_id = home.exo("adopt", server.url, "--as", "both").ok().out.strip()
+    home.call("delete", instance_id=native["instance_id"], unload=True)
+    assert [item["model"] for item in home.call("instances")["unloaded"]] == ["both"]
+    server.statuses = repeat(502)
+    request = {"model": "both", "messages": [{"role": "user", "content": "hi"}], "place": True, "timeout_seconds": 30}
+    restored_id = home.call("chat", **request)["item"]["instance_id"]
+    assert restored_id != adopted_id
+    home.call("delete", instance_id=restored_id, unload=True)
+    home.call("delete", instance_id=adopted_id)
+    assert home.call("state")["item"]["saved_placements"]["both"]["engine"] == native["engine"]
+
+
+def test_tagged_name_works_and_a_redacted_outage_names_no_server(home, server):
+    url = server.url.replace("127.0.0.1", "localhost")
+    assert "ignoring --context" in home.exo("adopt", url, "--as", "pc/qwen3:30b", "--context", 1024).ok().err
+    assert home.exo("chat", "-m", "pc/qwen3:30b", "Hi").ok().out == "from afar\n"
+    server.statuses = iter([502])
+    assert home.exo("chat", "-m", "pc/qwen3:30b", "Hi").ok().out == "from afar\n"
+    home.exo("delete", "pc/qwen3:30b").ok()
+    assert url in str(home.events("RunnerStatusUpdated"))
+    assert url not in home.exo("replay", "--export", "-", "--redact").ok().out
+
+
 def test_bad_input(home, server):
     home.exo("place", "m", "--engine", f"adopted:{server.url}#never").failed(3, "has not adopted")
     assert "hunter2" not in home.exo("adopt", server.url.replace("//", "//me:hunter2@")).failed(2, "password").err

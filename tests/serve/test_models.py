@@ -88,6 +88,15 @@ async def test_clients_cannot_unload_a_pinned_model(fake, api):
     assert [method for method, _ in list_changes(fake)] == ["chat"] * 2
 
 
+async def test_resizing_and_stopping_pass_over_an_adopted_replica(fake, api):
+    adopted = INSTANCE | {"instance_id": "i-2", "engine": "adopted:http://pc#m", "context_tokens": 4096}
+    fake.methods["instances"] = reply_with({"items": [adopted, INSTANCE]})
+    await api.request("POST", "/api/generate", {"model": "smollm2", "options": {"num_ctx": 8192}})
+    await api.request("POST", "/api/generate", {"model": "smollm2", "keep_alive": 0})
+    (_, chat), (_, delete) = list_changes(fake)
+    assert (chat["placement"]["engine"], delete["instance_id"]) == ("mlx", "i-1")
+
+
 async def test_load_waits_for_the_model_and_sets_its_keep_alive(fake, api):
     assert (await api.request("POST", "/api/chat", {"model": "smollm2", "keep_alive": "1h"})).status == 200
     (_, keep), (_, chat) = list_changes(fake)

@@ -95,6 +95,13 @@ def test_pinned_model_never_yields(cluster):
     assert (steady.longest_wait < 1, other.instances) == (True, {})
 
 
+def test_pin_also_stops_a_model_that_is_already_queued(cluster):
+    steady, _ = SteadyClient(cluster, "a", 0), SteadyClient(cluster, "b", 1)
+    cluster.place(cluster.nodes[0].replica.state.saved_placements["a"].model_card, pin=True)
+    cluster.run(2 * TURN_SECONDS)
+    assert steady.longest_wait < 1
+
+
 @pytest.mark.parametrize("side", [0, 1])
 def test_deletion_of_an_unloaded_model_survives_a_partition(cluster, side):
     cluster.isolate("n1")

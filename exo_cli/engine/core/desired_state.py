@@ -69,8 +69,8 @@ def desired_instances(state: State) -> list[Instance]:
 
 
 def unloaded_instances(state: State) -> list[Instance]:
-    """Return the saved instance of each model that is not placed now."""
-    placed_ids = {instance.served_card.model_id for instance in desired_instances(state)}
+    """Return the saved instance of each model that is not placed now, or only as an adopted replica."""
+    placed_ids = {each.served_card.model_id for each in desired_instances(state) if not each.is_adopted}
     return [instance for model_id, instance in state.saved_placements.items() if model_id not in placed_ids]
 
 

@@ -458,12 +458,12 @@ def _end_placement(state: State, placement_id: str, reason: DeleteReason, last: 
     state.pending_placements.pop(placement_id, None)
     state.ended_placements[placement_id] = reason
     _evict_oldest(state.ended_placements, MAX_ENDED_PLACEMENTS)
-    if last is None or reason in {DeleteReason.IDLE, DeleteReason.EVICTED}:
+    if last is None or last.is_adopted or reason in {DeleteReason.IDLE, DeleteReason.EVICTED}:
         return
     model_id = last.served_card.model_id
     others = [each for each in desired_instances(state) if each.served_card.model_id == model_id]
     saved = state.saved_placements.get(model_id)
-    is_model_deleted = reason is DeleteReason.REQUESTED and not others
+    is_model_deleted = reason is DeleteReason.REQUESTED and all(other.is_adopted for other in others)
     if saved is not None and (saved.placement_id == placement_id or is_model_deleted):
         del state.saved_placements[model_id]
         for other in reversed(others):

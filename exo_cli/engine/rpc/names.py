@@ -154,8 +154,8 @@ async def resolve_model_source(node: ModelHost, name: str) -> str:
     which keeps its ID when the instance is replaced.
     """
     name = await resolve_request_target(node, name)
-    placed = next((each for each in desired_instances(node.state) if serves_model(each, name)), None)
-    instance = placed or find_saved(node.state, name)
+    placed = (each for each in desired_instances(node.state) if serves_model(each, name) and not each.is_adopted)
+    instance = next(placed, None) or find_saved(node.state, name)
     if instance is None:
         return name
     card = instance.served_card

@@ -70,7 +70,7 @@ class TurnQueue:
         claimed_ids = set[str]()
         yielding_ids = set[str]()
         for waiter in self._waiters.values():
-            waiter.blocker_ids &= state.instances.keys()
+            waiter.blocker_ids &= {key for key, instance in state.instances.items() if instance.is_evictable}
             is_next = claimed_ids.isdisjoint(waiter.blocker_ids)
             if not is_next or not all(is_serving(state, state.instances[key]) for key in waiter.blocker_ids):
                 waiter.turn_started_at = now

@@ -46,7 +46,7 @@ from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.on_demand_context import select_shared_context
 from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, plan_in_thread
-from exo_cli.engine.rpc.names import serves_model
+from exo_cli.engine.rpc.names import find_saved, serves_model
 from exo_cli.engine.rpc.node_json import diagnose_placement, no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address
 from exo_cli.engine.rpc.server import discard_event
@@ -127,10 +127,14 @@ class RequestRouter:
                     if model in {None, instance.placement_id}:
                         model = instance.served_card.model_id
                         requirements = requirements._replace(model=model)
+            if auto_place is not None and requirements.model and find_saved(state, requirements.model):
+                # An adopted replica that is down must not keep the owner's own from returning.
+                instances = [each for each in instances if not each.is_adopted]
+                being_rescheduled = [each for each in being_rescheduled if not each.instance.is_adopted]
 
             # No instance is ready. Wait for one that is starting or being rescheduled, or else place the model.
             require_enabled(self._node)  # Raise if this node no longer gets state updates, as the wait would never end.
-            starting_instances = [instance for instance in instances if not _has_failed(state, instance)]
+            starting_instances = [each for each in instances if instance_status(state, each)[0] != "failed"]
             if not instances and awaited_id and is_deleted_by_user(state, awaited_id, awaited_placement_id):
                 raise instance_deleted_error(awaited_id)  # Placing the model again would undo the deletion.
             if deadline is not None:
@@ -340,11 +344,6 @@ def _find_candidates(
     instances = [instance for instance in state.instances.values() if can_serve(instance)]
     pending = [placement for placement in state.pending_placements.values() if can_serve(placement.instance)]
     return instances, pending
-
-
-def _has_failed(state: State, instance: Instance) -> bool:
-    status, _progress = instance_status(state, instance)
-    return status == "failed"
 
 
 def _relax_to_match_new_instance(
