@@ -34,7 +34,7 @@ async def find_instances(context: ServerContext, name: str) -> list[rpc.Instance
 async def _find_managed_instances(context: ServerContext, name: str) -> list[rpc.Instance]:
     """Return a model's instances, but adopted ones only if it has no others: exo cannot resize or unload those."""
     instances = await find_instances(context, name)
-    return [item for item in instances if not item["engine"].startswith("adopted:")] or instances
+    return [item for item in instances if not item.get("engine", "").startswith("adopted:")] or instances
 
 
 @asynccontextmanager
@@ -81,10 +81,7 @@ async def open_inference(
             if keep_alive_seconds == 0:
                 await _set_keep_alive(context, await find_instances(context, body.model), rpc.UNLOAD_WHEN_IDLE_SECONDS)
             elif needs_replacement:
-                instances = await _find_managed_instances(context, body.model)
-                too_small = [item for item in instances if item["context_tokens"] < min_context_tokens]
-                if any(item["status"] == "ready" and item not in too_small for item in instances):
-                    await _set_keep_alive(context, too_small, rpc.UNLOAD_WHEN_IDLE_SECONDS)
+                await _retire_replaced_instances(context, body.model, min_context_tokens)
 
 
 async def _clamp_context(context: ServerContext, name: str, instances: list[rpc.Instance], context_tokens: int) -> int:
@@ -113,6 +110,14 @@ def _inherit_options(instances: list[rpc.Instance]) -> JsonObject:
     if not _is_retiring(largest):  # The idle timeout of a retiring instance only serves to remove it.
         options["keep_alive_seconds"] = largest["keep_alive_seconds"] or 0
     return options
+
+
+async def _retire_replaced_instances(context: ServerContext, name: str, min_tokens: int) -> None:
+    """Make the instances with a context below `min_tokens` unload when idle, provided that a larger one is ready."""
+    instances = await _find_managed_instances(context, name)
+    too_small = [item for item in instances if item["context_tokens"] < min_tokens]
+    if any(item["status"] == "ready" and item not in too_small for item in instances):
+        await _set_keep_alive(context, too_small, rpc.UNLOAD_WHEN_IDLE_SECONDS)
 
 
 async def unload_model(context: ServerContext, name: str, author: str) -> None:

@@ -129,3 +129,13 @@ def test_guest_gets_only_the_stored_format():
         make_node().place(MODEL, stored_only=True)
     for model_id in stand_in_node.load_catalog()[MODEL].model_ids:
         assert make_node(stored_ids=[model_id]).place(MODEL, stored_only=True)["item"]["model"] == model_id
+
+
+def test_guest_cannot_download_the_base_of_a_stored_adapter(monkeypatch):
+    find_card, base = stand_in_node.find_catalog_card, stand_in_node.load_catalog()[MODEL].repository
+    adapter = card_from_adapter_config("org/lora", {"peft_type": "LORA", "base_model_name_or_path": base}, 1000)
+    adapter = adapter.model_copy(update={"commit": "0" * 40})
+    monkeypatch.setattr(stand_in_node, "find_catalog_card", lambda name: adapter if "lora" in name else find_card(name))
+    with pytest.raises(NotFoundError, match=f"{base}' is neither placed nor stored"):
+        make_node(stored_ids=["org/lora"]).place("org/lora", stored_only=True)
+    assert make_node(stored_ids=["org/lora", base]).place("org/lora", stored_only=True)["item"]["model"] == "org/lora"

@@ -372,6 +372,10 @@ class PlacementResolver:
         file_problem = await warning_field(self._node, card)  # Check the files for problems such as corruption.
         notes: rpc.PlacementNotes = {"warning": file_problem["warning"]} if file_problem else {}
         request = await self._build_request(model_format, adapter, engine_or_auto, params)
+        if params.get("stored_only") and not self.saved and (adapter or request.command.draft):
+            for component in (card, adapter, request.command.draft):
+                if isinstance(component, ModelCard) and component.commit:
+                    await require_stored(self._node, component.model_id)
 
         best_engine = await plan_in_thread(self._node, _choose_variant, request)  # This resolves "auto".
         if best_engine.error:

@@ -118,7 +118,7 @@ class RequestRouter:
             requirements = _Requirements(preset.served_model, context_tokens or preset.context_tokens)
         while True:
             state = self._node.state
-            instances, being_rescheduled = _find_candidates(state, request, requirements)
+            instances, being_rescheduled = _find_candidates(state, request, requirements, auto_place is not None)
             if (route := self._route_if_ready(model, request, instances, being_rescheduled)) is not None:
                 return route
             for instance in instances:
@@ -127,10 +127,6 @@ class RequestRouter:
                     if model in {None, instance.placement_id}:
                         model = instance.served_card.model_id
                         requirements = requirements._replace(model=model)
-            if auto_place is not None and requirements.model and find_saved(state, requirements.model):
-                # An adopted replica that is down must not keep the owner's own from returning.
-                instances = [each for each in instances if not each.is_adopted]
-                being_rescheduled = [each for each in being_rescheduled if not each.instance.is_adopted]
 
             # No instance is ready. Wait for one that is starting or being rescheduled, or else place the model.
             require_enabled(self._node)  # Raise if this node no longer gets state updates, as the wait would never end.
@@ -270,23 +266,17 @@ class RequestRouter:
 
     def _no_instance_error(self, model: str | None, failed: list[Instance], request: GenerationParams) -> ExoError:
         """Return why no instance can serve a request. `failed` lists the matching instances, which all failed."""
-        if failed:
-            return self._not_ready_error(failed[0])
         state, capability = self._node.state, request.capability
+        if failed:
+            item = instance_item(state, failed[0])
+            hints = list_failure_hints(state, failed[0], is_retried=item["status"] != "failed")
+            message = f"no ready instance of {item['model']}: {item['instance_id']} {item['progress']}"
+            return BadStateError(message, *(hints or [f"exo runners restart {item['instance_id']}"]), code="not_ready")
         if (error := no_master_error(self._node)) is not None:
             return error
         if isinstance(request, ImageParams):
             return self._no_image_instance_error(model, capability)
         return _find_capability_error(state, model, capability) or _not_placed_error(state, model, capability)
-
-    def _not_ready_error(self, instance: Instance) -> BadStateError:
-        item = instance_item(self._node.state, instance)
-        hints = list_failure_hints(self._node.state, instance, is_retried=item["status"] != "failed")
-        return BadStateError(
-            f"no ready instance of {item['model']}: {item['instance_id']} {item['progress']}",
-            *(hints or [f"exo runners restart {item['instance_id']}"]),
-            code="not_ready",
-        )
 
     def _no_image_instance_error(self, model: str | None, capability: Capability) -> NotFoundError:
         state = self._node.state
@@ -331,13 +321,16 @@ class RequestRouter:
 
 
 def _find_candidates(
-    state: State, request: GenerationParams, requirements: _Requirements
+    state: State, request: GenerationParams, requirements: _Requirements, may_place: bool
 ) -> tuple[list[Instance], list[PendingPlacement]]:
     """Return the instances and the pending placements that can serve a request once they are ready."""
 
     def can_serve(instance: Instance) -> bool:
         if requirements.model is None and instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
             return False  # A model of `exo doctor --self-test` is never the default.
+        is_server_down = instance.is_adopted and not is_serving(state, instance)
+        if is_server_down and may_place and find_saved(state, requirements.model or ""):
+            return False  # The owner's own replica can return instead.
         is_capable = request.capability in instance_capabilities(state, instance)
         return is_capable and serves_model(instance, requirements.model, requirements.context_tokens)
 
