@@ -23,9 +23,10 @@ from exo_cli.commands.events import event_types
 from exo_cli.commands.help import MAN_DIRS
 from exo_cli.config.settings import iter_config_options as config_options
 from exo_cli.engine.core.errors import ExitCode
+from exo_cli.engine.core.protocol.rpc.renames import standard_kind
 from exo_cli.engine.system.node_options import CPU_DTYPES
 from exo_cli.plugins.loader import load_bundled_plugins
-from exo_cli.schemas import generate, get_command_fields
+from exo_cli.schemas import get_command_fields, list_kinds
 from exo_cli.support_table import render_architecture_table
 from exo_cli.ui.console import Format
 from exo_cli.ui.help import describe_values, find_examples, format_placeholder, parameter_choices
@@ -102,7 +103,8 @@ CompletionKind = str | tuple[str, ...] | list[str] | None
 COMPLETION_KINDS: dict[str, CompletionKind] = {
     "INSTANCE": "instance", "NODE": "node", "RUNNER": "runner", "MODEL": "model", "LOG": "file", "FILE": "file",
     "FORMAT": tuple(f"{fmt}=" if fmt is Format.VALUE else fmt.value for fmt in Format),
-    "DTYPE": CPU_DTYPES, "KIND": generate.KINDS, "KEY": "setting", "TARGET": "instance", "ID": "runner",
+    "DTYPE": CPU_DTYPES, "KIND": tuple(map(standard_kind, list_kinds())),
+    "KEY": "setting", "TARGET": "instance", "ID": "runner",
     "TASK": "task",
     "WHAT": ("ready", "running", "created", "deleted"),
     "AGENT": ("claude", "codex", "opencode", "aider"),
@@ -378,6 +380,7 @@ def render_command_pages() -> dict[str, str]:
 def render_generated_files() -> dict[str, str]:
     """Render every generated file, keyed by its path in the repository."""
     from exo_cli.reference_pages import render_reference_pages  # Unlike the table, this needs the serve extra.
+    from exo_cli.schemas import generate
 
     schemas = {f"exo_cli/schemas/{name}": text for name, text in generate.render_schema_files().items()}
     scripting_header = f'.TH EXO\\-SCRIPTING 7 {_page_date()} "exo {__version__}" "exo Manual"'

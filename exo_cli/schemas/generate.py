@@ -43,13 +43,6 @@ UNWRAPPED_KINDS: dict[str, tuple[TypeAdapter[Any], str]] = {
     "State": (state.ADAPTER, "Output of exo state."),
 }
 
-KINDS = (
-    *(item_type.__name__ for item_type in ITEM_TYPES),
-    *(f"{item_type.__name__}List" for item_type in LIST_TYPES),
-    ERROR_KIND,
-    *UNWRAPPED_KINDS,
-)
-
 
 def render_schema_files() -> dict[str, str]:
     """Return the contents of every schema file, keyed by file name."""
