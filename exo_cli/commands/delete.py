@@ -13,6 +13,7 @@ from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import confirm, views
 from exo_cli.ui.console import MACHINE_FORMATS, Format, error_to_dict, sanitize
+from exo_cli.ui.display_names import shorten_model_name
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -33,11 +34,12 @@ class Deletion:
         """The full instance ID, once the node has resolved the selector."""
         return self.item["instance_id"]
 
-    def submit(self, host: Host, client: Client, *, missing_ok: bool) -> None:
+    def submit(self, host: Host, client: Client, *, missing_ok: bool, wait: bool) -> None:
         """Send the delete command and store any failure in `error`. `missing_ok` tolerates an unknown instance."""
         try:
             self.item |= client.call(rpc.delete(instance_id=self.selector, **host.command_metadata()))["item"]
-            host.console.info(f"deleting {self.instance_id}")
+            if not (wait and host.console.on_terminal):
+                host.console.info(f"deleting {self.instance_id}")
         except NotFoundError as error:
             if missing_ok:
                 self.absent = True
@@ -98,7 +100,7 @@ def delete(
         deletions = [Deletion(selector) for selector in selectors]
         # Submit all deletions first so that they run concurrently under one deadline.
         for deletion in deletions:
-            deletion.submit(host, client, missing_ok=ignore_not_found or every)
+            deletion.submit(host, client, missing_ok=ignore_not_found or every, wait=wait)
         deadline = time.monotonic() + timeout
         for deletion in deletions:
             if wait and not deletion.absent and deletion.error is None:
@@ -113,7 +115,12 @@ def delete(
 
 def _print_deleted(host: Host, target: Deletion) -> None:
     name = sanitize(target.instance_id)
-    host.console.data(f"instance/{name}" if host.format is Format.NAME else f"deleted {name}")
+    if host.format is Format.NAME:
+        host.console.data(f"instance/{name}")
+    elif host.console.on_terminal and (model := target.item.get("model")):
+        host.console.data(f"stopped {sanitize(shorten_model_name(model))}")
+    else:
+        host.console.data(f"deleted {name}")
 
 
 def _confirm_delete_all(host: Host, client: Client, *, yes: bool) -> list[str]:

@@ -72,6 +72,15 @@ def test_stop_all_needs_the_consent_of_delete_all(exo, node):
     assert exo("stop", "--all", "--yes").out == "deleted i-a\n"
 
 
+def test_stop_names_the_model_at_a_terminal(exo, node, monkeypatch):
+    monkeypatch.setattr("exo_cli.ui.console.Console.on_terminal", True)
+    item = {"instance_id": "i-a", "model": "m"}
+    reply = reply_with({"item": item})
+    node(instances=reply_with({"items": [item], "matches": ["i-a"]}), delete=reply, wait=reply)
+    outcome = exo("stop", "m")
+    assert (outcome.out, outcome.err) == ("stopped m\n", "")
+
+
 def test_completion_install_takes_the_shell_as_an_argument(exo, isolated_home):
     assert exo("completion", "install", "zsh", "--shell", "bash").code == 2
     assert exo("completion", "install", "zsh").code == 0
