@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import (
+    ConflictError,
     EndpointOption,
     Hint,
     Host,
@@ -27,6 +28,7 @@ _CHAT_OPTIONS = (
     *chat_options.SAMPLING_OPTIONS, "system", "system_file", "logit_bias", "stop", "response_format", "json_schema",
     "tools", "think", "reasoning_effort",
 )  # fmt: skip
+_EMBEDDING_OPTIONS = ("dimensions", "prompt_name")
 
 
 @app.command()
@@ -130,14 +132,11 @@ def batch(
     host = Host.of(ctx)
     if [*files, template_file, system_file, json_schema, tools].count("-") > 1:
         raise UsageError("only one argument or option can read stdin (-)", HELP_HINT)
-    if out is not None:
-        _check_output(ctx, out, delimiter)
-    elif not preview:
-        raise UsageError("missing option --out", Hint.advice("add --out results.csv, or --preview 3 to try a few rows"))
-    if embed:
-        _reject_chat_options(ctx)
-    elif _is_on_command_line(ctx, "dimensions") or _is_on_command_line(ctx, "prompt_name"):
-        raise UsageError("--dimensions and --prompt-name require --embed", HELP_HINT)
+    _check_output(ctx, out, delimiter, preview)
+    for param in ctx.command.params:
+        if param.name in (_CHAT_OPTIONS if embed else _EMBEDDING_OPTIONS) and _is_on_command_line(ctx, param.name):
+            flags = "/".join([*param.opts, *param.secondary_opts])
+            raise UsageError(f"{flags} {'cannot be used with' if embed else 'requires'} --embed", HELP_HINT)
     if template_file is not None:
         if template is not None:
             raise UsageError("--template cannot be used with --template-file", HELP_HINT)
@@ -159,7 +158,7 @@ def batch(
         embeds=embed,
         system=chat_options.read_system_prompt(ctx),
         chat_defaults=chat_defaults,
-        embedding_defaults={name: ctx.params[name] for name in ("dimensions", "prompt_name") if ctx.params[name]},
+        embedding_defaults={name: ctx.params[name] for name in _EMBEDDING_OPTIONS if ctx.params[name]},
     )
     host.interrupt_message = "interrupted; run the same command to continue"
     note_once = cache(host.console.info)
@@ -168,11 +167,16 @@ def batch(
     job.run(reader.read(files, out), out, delimiter, preview)
 
 
-def _check_output(ctx: typer.Context, out: Path, delimiter: str | None) -> None:
+def _check_output(ctx: typer.Context, out: Path | None, delimiter: str | None, preview: int | None) -> None:
+    if out is None:
+        if preview:
+            return
+        raise UsageError("missing option --out", Hint.advice("add --out results.csv, or --preview 3 to try a few rows"))
     exists = os.path.exists(out)  # noqa: PTH110  Unlike Path.exists, this never raises.
     if str(out) == "-" or str(out.parent) in ("/dev", "/dev/fd") or (exists and not out.is_file()):
         hint = Hint.advice("use --out results.jsonl, or --preview 3 to see answers here")
-        raise UsageError("--out must be a regular file, since a job resumes from it", hint)
+        error_type = UsageError if str(out) == "-" else ConflictError
+        raise error_type("--out must be a regular file, since a job resumes from it", hint)
     if out.suffix.lower() in (".xls", ".xlsm", ".ods", ".numbers", ".parquet") and not exists:
         raise UsageError(f"--out: cannot write {out.suffix} files", Hint.advice("use .xlsx, .csv, .tsv or .jsonl"))
     if delimiter not in (None, ",", ";", "|"):
@@ -196,14 +200,6 @@ def _is_on_command_line(ctx: typer.Context, name: str) -> bool:
     """Return whether an option is on the command line, as opposed to a setting or a default."""
     source = ctx.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
-
-
-def _reject_chat_options(ctx: typer.Context) -> None:
-    """Raise UsageError if the command line has an option that does not apply to embeddings."""
-    for param in ctx.command.params:
-        if param.name in _CHAT_OPTIONS and _is_on_command_line(ctx, param.name):
-            flags = "/".join([*param.opts, *param.secondary_opts])
-            raise UsageError(f"{flags} cannot be used with --embed", HELP_HINT)
 
 
 def _find_placed_model(host: Host, *, embeds: bool) -> str:

@@ -4,6 +4,8 @@ import math
 import time
 from collections import Counter
 from contextlib import suppress
+from datetime import timedelta
+from functools import cache
 
 import trio
 
@@ -57,7 +59,7 @@ class Dispatcher:
         self._started_at = 0.0
         self._last_progress_at = time.monotonic()
         self._wait_reason = ""
-        self._warnings = set[str]()
+        self._warn_once = cache(self._console.info)
 
     def run(self, model: ServedModel, journal: Journal | None) -> None:
         """Run the pending rows of a model. Raises ExoError or OSError if the job cannot go on."""
@@ -120,9 +122,7 @@ class Dispatcher:
             parts.append(f"{self.failures.total()} failed")
         if self._n_run:
             seconds_left = round((self.busy_seconds + now - self._started_at) * n_left / self._n_run)
-            minutes, seconds = divmod(seconds_left, 60)
-            hours, minutes = divmod(minutes, 60)
-            parts.append(f"{hours}:{minutes:02}:{seconds:02} left")
+            parts.append(f"{timedelta(seconds=seconds_left)} left")
         is_stalled = now - self._last_progress_at > _STALL_SECONDS
         if self._wait_reason and is_stalled:
             parts.append(self._wait_reason)
@@ -189,9 +189,7 @@ class Dispatcher:
         await generation.receive_events()  # Raises the suppressed error, if there was one.
 
         for result in generation.results:
-            warning = result.item["usage"].get("warning")
-            if warning and warning not in self._warnings:
-                self._warnings.add(warning)
-                self._console.info(f"warning: {warning}")
+            if warning := result.item["usage"].get("warning"):
+                self._warn_once(f"warning: {warning}")
         record_id = build_record_id(key, get_token_limit(generation.request), generation.results)
         return request.format_result(record_id, body, deltas, generation.results)

@@ -27,15 +27,14 @@ CREATE TABLE copies (digest TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID;
 CREATE TABLE pending (number INTEGER PRIMARY KEY, key TEXT, sort_key TEXT);
 CREATE TABLE done (number INTEGER PRIMARY KEY, id TEXT UNIQUE);
 CREATE TABLE results (
-    id TEXT PRIMARY KEY, key TEXT, ending TEXT, tokens INTEGER, is_cut INTEGER, result BLOB,
-    is_in_output INTEGER, is_old INTEGER
+    id TEXT PRIMARY KEY, key TEXT, ending TEXT, tokens INTEGER, is_cut INTEGER, result BLOB, is_old INTEGER
 );
 CREATE INDEX keys ON results (key);
 """
 _FIND_RESULT = """
 SELECT id FROM results
 WHERE key = :key AND (ending = 'cut' AND tokens = :limit OR ending = 'min' AND (tokens <= :limit OR :limit = 0))
-ORDER BY is_in_output DESC
+ORDER BY rowid
 """
 
 
@@ -82,20 +81,19 @@ class RowIndex:
 
     def list_models(self) -> list[tuple[str, str]]:
         """Return each model with the capability that its rows need."""
-        return self._database.execute(
-            "SELECT model, capability FROM rows GROUP BY 1, 2 ORDER BY min(number)"
-        ).fetchall()
+        query = "SELECT model, capability FROM rows GROUP BY 1, 2 ORDER BY min(number)"
+        return self._database.execute(query).fetchall()
 
     def add_result(self, result: JsonObject, *, is_old: bool) -> None:
-        """Add a result from the output or, with `is_old`, from `FILE.old`. The first with an ID wins."""
+        """Add a result from the output or, with `is_old`, from `FILE.old`. The first that fits a row wins."""
         parts = RECORD_ID.fullmatch(result["id"])
         assert parts is not None, "the journal checks the IDs that it reads"
         if not parts["ending"] and not result["error"]:
             self._has_legacy_results = True
         is_cut = parts["ending"] == "cut" or result.get("finish_reason") == "length"
-        values = (*parts.group(0, "key", "ending", "limit"), is_cut, pickle.dumps(result), not is_old, is_old)
-        query = "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
-        self._database.execute(f"{query} ON CONFLICT (id) DO UPDATE SET is_old = excluded.is_old", values)
+        values = (*parts.group(0, "key", "ending", "limit"), is_cut, pickle.dumps(result), is_old)
+        query = "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET is_old = ?"
+        self._database.execute(query, [*values, is_old])
 
     def finish_row(self, number: int, result: JsonObject) -> None:
         self.add_result(result, is_old=False)
@@ -148,9 +146,6 @@ class RowIndex:
 
     def count_cut(self) -> int:
         return int(self._select("SELECT count(*) FROM done JOIN results USING (id) WHERE is_cut"))
-
-    def count_restored(self) -> int:
-        return int(self._select("SELECT count(*) FROM done JOIN results USING (id) WHERE NOT is_in_output"))
 
     def is_used(self, record_id: str) -> bool:
         return bool(self._select("SELECT 1 FROM done WHERE id = ?", [record_id]))

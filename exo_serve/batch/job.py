@@ -2,11 +2,11 @@
 
 import fcntl
 import os
+import re
 import shutil
 import sqlite3
-import time
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from itertools import chain
 from pathlib import Path
 from typing import TypeVar
@@ -23,6 +23,7 @@ from exo_cli.api import (
     format_elapsed,
     lock_target,
     quote,
+    rpc,
     write_error,
 )
 from exo_serve.batch import workbook
@@ -30,14 +31,14 @@ from exo_serve.batch.dispatcher import MAX_REPORTED_ROWS, Dispatcher
 from exo_serve.batch.index import RowIndex
 from exo_serve.batch.journal import Journal, is_jsonl_output
 from exo_serve.batch.layout import Layout
-from exo_serve.batch.replicas import ReplicaOptions, load_model, spread_replicas
+from exo_serve.batch.replicas import ReplicaOptions, identify_model, place_model, select_matches, spread_replicas
 from exo_serve.batch.requests import RequestBuilder
 from exo_serve.batch.rows import HELP_HINT, Row
 from exo_serve.batch.template import format_value
 
 _T = TypeVar("_T")
 _DELIMITER_BY_SUFFIX = {".csv": ",", ".tsv": "\t", ".xlsx": None}
-_PROGRESS_SECONDS = 0.25
+_ROWS_PER_PROGRESS_UPDATE = 1000
 _MAX_PREVIEW_CHARACTERS = 2000
 _LIMIT_HINT = Hint.advice("run it again with a higher --max-tokens, which repeats only those rows")
 
@@ -98,9 +99,9 @@ class Job:
             closing(Journal(journal_path, layout, self._index, self._console.info)) as journal,
         ):
             self._run_pending(journal)
-            if n_restored := self._index.count_restored():
-                self._console.info(f"restored {format_count(n_restored, 'result')} from {journal.old_path.name}")
             journal.finish()
+            if layout.has_escaped_formula:
+                self._console.info("cells that look like formulas got an apostrophe; an .xlsx output needs none")
             if suffix == ".xlsx":
                 workbook.check_output(path, self._index.n_rows)  # It may have been edited meanwhile.
                 cells = (layout.list_cells(*each) for each in self._track("writing", self._index.iter_results()))
@@ -130,12 +131,10 @@ class Job:
             )
 
     def _track(self, verb: str, items: Iterable[_T]) -> Iterator[_T]:
-        """Yield the items, and show their count if that takes a while."""
-        shown_at = time.monotonic()
-        for count, item in enumerate(items):
-            if time.monotonic() - shown_at > _PROGRESS_SECONDS:
+        """Yield the items, and show their count if there are many."""
+        for count, item in enumerate(items, 1):
+            if count % _ROWS_PER_PROGRESS_UPDATE == 0:
                 self._console.progress(f"{verb} rows: {count}")
-                shown_at = time.monotonic()
             yield item
         self._console.end_progress()
 
@@ -177,20 +176,34 @@ class Job:
         return list(columns)
 
     def _run_pending(self, journal: Journal | None) -> None:
-        """Run the rows without a result, one model at a time. Only a loaded model shows which weights would answer."""
+        """Run the rows without a result, one model at a time. Only a placed model shows which weights would answer."""
         index = self._index
         # A temporary node runs for as long as this connection is open.
         with self._host.connect_or_start("batch", start=self._options.start) as client:
             for name, capability in index.list_models():
                 client.reconnect()  # The node may have restarted.
-                model = load_model(self._host, client, name, capability, self._options)
+                placed = None
+                if not select_matches(client.call(rpc.instances(model=name))):
+                    placed = place_model(self._host, client, name, capability, self._options)
+                model = identify_model(self._host, client, name)
                 n_done_before = index.n_done
                 n_pending = sum(self._track("preparing", index.match_rows(model, capability)))
                 if index.n_done > n_done_before:
                     self._console.info(f"{index.n_done} of {index.n_rows} rows are already done")
-                if n_pending:
-                    with spread_replicas(self._host, client, name, is_enabled=self._options.spread):
-                        self._dispatcher.run(model, journal)
+                    if any(re.search(r"@(\+|$)", weights) for weights in model.weights):  # No digest and no commit.
+                        hint = Hint.advice("if they have, choose another --out")
+                        self._console.warning(f"cannot tell whether the weights of {name} have changed", hint)
+                if not n_pending:
+                    continue
+                instances = select_matches(client.call(rpc.instances(model=name)))
+                if not placed and all(item["status"] != "ready" for item in instances):
+                    placed = min(instances, key=lambda item: item["status"] == "failed", default=None)
+                if placed:
+                    self._host.wait_until_ready(client, placed, timeout_seconds=None)
+                with ExitStack() as cleanup:
+                    if self._options.spread:
+                        spread_replicas(self._host, client, name, cleanup)
+                    self._dispatcher.run(model, journal)
 
     def _report_problems(self) -> None:
         """Warn of doubtful results. Raises BadStateError if any row failed."""

@@ -14,7 +14,7 @@ from exo_serve.batch.workbook import Cell, parse_number
 
 RESULT_COLUMNS = ("output", "finish_reason", "error", "record_id")
 _FORMULA = re.compile(r"\s*[-+=@]|[\t\r]")
-_SIGNED_NUMBER = re.compile(r"[-+]+| *[-+] ?[$€£¥]? ?[.,]?\d[\d.,' \xa0\u202f]*([eE][-+]?\d+)?[%$€£¥]?")
+_NUMBER_OR_HANDLE = re.compile(r"@\w+|[-+]+| *[-+] ?[$€£¥]? ?[.,]?\d[\d.,' \xa0\u202f]*([eE][-+]?\d+)?[%$€£¥]?")
 
 
 class Layout:
@@ -24,19 +24,18 @@ class Layout:
         self.delimiter = delimiter
         self._columns = columns
         self._properties = properties
-        self.names = list[str]()
-        for name in columns:
-            self.names.append(_rename(name, "input_", columns) if name in RESULT_COLUMNS else name)
+        self.has_escaped_formula = False
+        self.names = [_rename(name, "input_", columns) if name in RESULT_COLUMNS else name for name in columns]
         self.names += RESULT_COLUMNS
         for name in properties:
             self.names.append(_rename(name, "output_", self.names))
         # Without the byte order mark, Excel assumes a legacy encoding.
-        self.header = "\ufeff".encode() + _format_csv(self.names, delimiter) if delimiter else b""
+        self.header = "\ufeff".encode() + self._format_csv(self.names, delimiter) if delimiter else b""
 
     def format_record(self, request: RowRequest, result: JsonObject) -> bytes:
         fields = request.row.fields
         if self.delimiter:
-            return _format_csv([*map(fields.get, self._columns), *self._list_values(result)], self.delimiter)
+            return self._format_csv([*map(fields.get, self._columns), *self._list_values(result)], self.delimiter)
         source = {"input": fields} if request.custom_id is None else {"custom_id": request.custom_id}
         record = {"id": result["id"], **source, **result}
         return f"{json.dumps(record, ensure_ascii=False)}\n".encode(errors="backslashreplace")
@@ -45,9 +44,8 @@ class Layout:
         """Return a row of a workbook."""
         row = request.row
         if row.delimiter:
-            cells = [
-                parse_number(row.fields.get(name), has_decimal_comma=row.delimiter == ";") for name in self._columns
-            ]
+            has_decimal_comma = row.delimiter == ";"
+            cells = [parse_number(row.fields.get(name), has_decimal_comma=has_decimal_comma) for name in self._columns]
         else:
             cells = [(row.cells or {}).get(name, Cell(row.fields.get(name))) for name in self._columns]
         output, *others = self._list_values(result)
@@ -61,19 +59,19 @@ class Layout:
         error = result["error"]["message"] if result["error"] else None
         return [result.get("tool_calls") or result["output"], result["finish_reason"], error, result["id"], *properties]
 
+    def _format_csv(self, values: Iterable[object], delimiter: str) -> bytes:
+        """Format one record. Text that a spreadsheet would evaluate as a formula gets a leading apostrophe."""
+        cells = list[str]()
+        for text in map(format_value, values):
+            is_formula = bool(_FORMULA.match(text)) and not _NUMBER_OR_HANDLE.fullmatch(text)
+            self.has_escaped_formula |= is_formula
+            cells.append(f"'{text}" if is_formula else text)
+        buffer = io.StringIO()
+        csv.writer(buffer, delimiter=delimiter, quoting=csv.QUOTE_ALL).writerow(cells)
+        return buffer.getvalue().replace("\0", "\ufffd").encode(errors="replace")
+
 
 def _rename(name: str, prefix: str, taken: Sequence[str]) -> str:
     while name in taken:
         name = prefix + name
     return name
-
-
-def _format_csv(values: Iterable[object], delimiter: str) -> bytes:
-    """Format one record. Text that a spreadsheet would evaluate as a formula gets a leading apostrophe."""
-    cells = list[str]()
-    for text in map(format_value, values):
-        is_formula = _FORMULA.match(text) and not _SIGNED_NUMBER.fullmatch(text)
-        cells.append(f"'{text}" if is_formula else text)
-    buffer = io.StringIO()
-    csv.writer(buffer, delimiter=delimiter, quoting=csv.QUOTE_ALL).writerow(cells)
-    return buffer.getvalue().replace("\0", "\ufffd").encode(errors="replace")

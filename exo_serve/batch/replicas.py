@@ -1,7 +1,6 @@
 """Place the model of a batch, and add temporary replicas."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, suppress
 from typing import NamedTuple, cast
 
 from exo_cli.api import Client, ExoError, Hint, Host, JsonObject, NotFoundError, UnavailableError, quote, rpc
@@ -28,20 +27,22 @@ def select_matches(reply: rpc.InstanceList) -> list[rpc.Instance]:
     return [item for item in reply["items"] if item["instance_id"] in reply.get("matches", ())]
 
 
-def load_model(host: Host, client: Client, name: str, capability: str, options: ReplicaOptions) -> ServedModel:
-    """Place a model that has no instance, or with `--no-place` raise NotFoundError, and identify its weights."""
-    if not select_matches(client.call(rpc.instances(model=name))):
-        try:
-            if not options.place:
-                raise NotFoundError(f"{name} is not placed", f"exo place {quote(name)}", code="no_instance")
-            # `again` reuses the keep-alive of the model's last instance.
-            instance = host.place(client, {"model": name, "evict": True, "again": True, "capability": capability})
-        except ExoError as error:
-            if not options.has_model:
-                hint = Hint.advice(f"the input names {name}; add -m MODEL to use another model")
-                error.hints = (hint, MODELS_HINT) if error.code == NotFoundError.code else (hint, *error.hints)
-            raise
-        host.wait_until_ready(client, instance, timeout_seconds=None)
+def place_model(host: Host, client: Client, name: str, capability: str, options: ReplicaOptions) -> rpc.Instance:
+    """Start to load a model, or with `--no-place` raise NotFoundError."""
+    try:
+        if not options.place:
+            raise NotFoundError(f"{name} is not placed", f"exo place {quote(name)}", code="no_instance")
+        # `again` reuses the keep-alive of the model's last instance.
+        return host.place(client, {"model": name, "evict": True, "again": True, "capability": capability})
+    except ExoError as error:
+        if not options.has_model:
+            hint = Hint.advice(f"the input names {name}; add -m MODEL to use another model")
+            error.hints = (hint, MODELS_HINT) if error.code == NotFoundError.code else (hint, *error.hints)
+        raise
+
+
+def identify_model(host: Host, client: Client, name: str) -> ServedModel:
+    """Return the weights and preset of a placed model, which may still be loading."""
     while True:
         try:
             reply = client.call(rpc.instances(model=name, details=True), deadline_seconds=60)
@@ -61,24 +62,11 @@ def load_model(host: Host, client: Client, name: str, capability: str, options: 
     return ServedModel(name, weights, dict(preset or {}))
 
 
-@contextmanager
-def spread_replicas(host: Host, client: Client, model: str, *, is_enabled: bool) -> Iterator[None]:
-    """Start extra replicas, without waiting for them, and unload them after the block."""
-    extra_replica_ids = list[str]()
-    try:
-        if is_enabled and (instances := select_matches(client.call(rpc.instances(model=model)))):
-            extra_replica_ids.extend(_place_extra_replicas(host, client, model, instances))
-        yield
-    finally:
-        for instance_id in extra_replica_ids:
-            # Unload the replica once it is idle. Deleting it would abort other clients' requests.
-            request = rpc.set_keep_alive(instance_id=instance_id, keep_alive_seconds=rpc.UNLOAD_WHEN_IDLE_SECONDS)
-            with suppress(ExoError):
-                host.call(request)
-
-
-def _place_extra_replicas(host: Host, client: Client, model: str, instances: list[rpc.Instance]) -> Iterator[str]:
-    """Place a replica of the first instance on each available node that has none, and yield the new instance IDs."""
+def spread_replicas(host: Host, client: Client, model: str, cleanup: ExitStack) -> None:
+    """Start a replica of the first instance on each available node that has none. `cleanup` unloads them."""
+    instances = select_matches(client.call(rpc.instances(model=model)))
+    if not instances:
+        return
     original = cast("JsonObject", instances[0])
     occupied_node_ids = {node_id for item in instances for node_id in item["nodes"]}
     params = {name: original[name] for name in _SHARED_OPTIONS if original.get(name) is not None}
@@ -92,7 +80,11 @@ def _place_extra_replicas(host: Host, client: Client, model: str, instances: lis
             continue
         node_params = cast("rpc.PlaceParams", {**params, "nodes": [node["node_id"]]})
         try:
-            replica = host.place(client, node_params)
-            yield replica["instance_id"]
+            cleanup.callback(_unload_when_idle, host, host.place(client, node_params)["instance_id"])
         except ExoError as error:
             host.console.info(f"no replica on {node['name']}: {error.message.splitlines()[0]}")
+
+
+def _unload_when_idle(host: Host, instance_id: str) -> None:
+    with suppress(ExoError):  # Deleting the replica would abort other clients' requests.
+        host.call(rpc.set_keep_alive(instance_id=instance_id, keep_alive_seconds=rpc.UNLOAD_WHEN_IDLE_SECONDS))

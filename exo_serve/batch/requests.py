@@ -170,10 +170,8 @@ class RowRequest(NamedTuple):
             case {"response": {"body": {"choices": [{"message": {"content": str(answer)}}]}} | {"body": answer}}:
                 parts.append(("answer", answer))
             case _:
-                parts += [
-                    ("reasoning", result.get("reasoning")),
-                    ("answer", result.get("tool_calls") or result["output"]),
-                ]
+                parts.append(("reasoning", result.get("reasoning")))
+                parts.append(("answer", result.get("tool_calls") or result["output"]))
         return [(label, value) for label, value in parts if value is not None]
 
     def format_result(self, key: str, body: Body, deltas: list[ChoiceDelta], ends: list[ChoiceResult]) -> JsonObject:

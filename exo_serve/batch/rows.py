@@ -13,7 +13,7 @@ from itertools import chain, dropwhile, islice
 from pathlib import Path
 from typing import Literal, NamedTuple, cast
 
-from exo_cli.api import BadDataError, Hint, JsonObject, UsageError, parse_json_line, quote, read_lines
+from exo_cli.api import BadDataError, ConflictError, Hint, JsonObject, UsageError, parse_json_line, quote, read_lines
 from exo_serve.batch.template import bind_template, format_value
 from exo_serve.batch.workbook import Cell, read_sheets
 
@@ -60,15 +60,14 @@ class Row(NamedTuple):
 
 
 class _Header(NamedTuple):
-    """A record that names the template's columns. Of several, the greatest is the header."""
+    """A record that names the template's columns."""
 
     n_used_columns: int
-    negative_line: int
+    line: int
     width: int
 
-    @property
-    def line(self) -> int:
-        return -self.negative_line
+    def rank(self) -> tuple[int, int, int]:
+        return self.n_used_columns, -self.line, self.width
 
 
 def row_error(file: str, line: int, reason: str, *hints: str) -> BadDataError:
@@ -99,11 +98,12 @@ class RowReader:
     def read(self, paths: Sequence[str], out: Path | None = None) -> Iterator[Row | BadDataError]:
         """Read files and folders. A folder's hidden files and the job's own output are left out."""
         csv.field_size_limit(MAX_CELL_CHARACTERS)
-        own_files = {os.path.realpath(out) + end for end in ("", ".old", ".jsonl", ".jsonl.old")} if out else set()
+        endings = ("", ".jsonl", ".jsonl.old") if out and out.suffix.lower() == ".xlsx" else ("", ".old")
+        own_files = {os.path.realpath(out) + ending for ending in endings if out}
         are_tables = all(Path(path).suffix.lower() in _FORMAT_BY_SUFFIX for path in paths)
         for path in paths:
             if os.path.realpath(path) in own_files:
-                raise UsageError(f"{path} is both input and output", Hint.advice("choose another --out"))
+                raise ConflictError(f"{path} is both input and output", Hint.advice("choose another --out"))
             if os.path.isdir(path):  # noqa: PTH112  Unlike Path.is_dir, this never raises.
                 for file in _list_files(path):
                     if os.path.realpath(file) not in own_files:
@@ -208,6 +208,9 @@ class RowReader:
                     case {"body": dict()} if self.template is None:
                         yield row
                     case {"messages": list()} | {"params": dict()} if not self.template and "prompt" not in row.fields:
+                        match row.fields.get("messages"):
+                            case [*_, {"role": "assistant"}]:
+                                self.note(f"warning: conversations in {file} end with an answer, which the model sees")
                         yield row
                     case dict():
                         yield self._fill(row, "{prompt}")
@@ -221,8 +224,6 @@ class RowReader:
             head: list[Record] = list(islice(records, _HEAD_LINES))
             first_head = first_head or head
             if header := self._find_header(head):
-                if head[0][0] < header.line:
-                    self.note(f"skipping the rows above {file}:{header.line}")
                 if n_sheets > 1:
                     self.note(f"reading only the sheet {name!r}; --sheet selects another")
                 yield from self._read_table(file, chain(head, records), header, None)
@@ -241,8 +242,6 @@ class RowReader:
         header, delimiter = found
         if delimiter == _NO_DELIMITER and any(re.match(r'[^"]*[,;\t|]', text) for _, text in head):
             self.note(f"reading {file} as one column")
-        if head[0][0] < header.line:
-            self.note(f"skipping the lines above {_format_position(file, header.line)}")
         lines = dropwhile(lambda line: line[0] < header.line, lines)
         if delimiter == "\t" and self.quotes is None:
             records = self._split_tsv(file, lines, header)
@@ -289,7 +288,7 @@ class RowReader:
             if header := self._find_header(records):
                 candidates.append((header, delimiter))
         if self.has_header or not candidates:
-            return max(candidates, key=lambda candidate: candidate[0], default=None)
+            return max(candidates, key=lambda candidate: candidate[0].rank(), default=None)
         # The first row is text with commas of its own, so take the delimiter that the most lines have, or the rarer.
         n_lines = {each: sum(each in text for _, text in head) for each in delimiters}
         header, delimiter = candidates[0]
@@ -303,8 +302,8 @@ class RowReader:
         """Return the header among the first records. With `--no-header`, it stands for the first record."""
         if not self.has_header and head:
             head = [(head[0][0], max((cells for _, cells in head), key=len))]
-        headers = (_Header(self._count_used_columns(self._name_columns(cells)), -n, len(cells)) for n, cells in head)
-        return max((header for header in headers if header.n_used_columns), default=None)
+        headers = (_Header(self._count_used_columns(self._name_columns(cells)), n, len(cells)) for n, cells in head)
+        return max((header for header in headers if header.n_used_columns), key=_Header.rank, default=None)
 
     @property
     def _table_template(self) -> str:
@@ -342,6 +341,8 @@ class RowReader:
     def _read_table(
         self, file: str, records: Iterator[Record], header: _Header, delimiter: str | None
     ) -> Iterator[Row | BadDataError]:
+        if header.line > 1:
+            self.note(f"skipping the rows above {_format_position(file, header.line)}")
         records = dropwhile(lambda record: record[0] < header.line, records)
         header_cells = next(records)[1] if self.has_header else [""] * header.width
         columns = self._name_columns(header_cells)
@@ -357,12 +358,7 @@ class RowReader:
                     yield row_error(file, line, reason)
                     continue
                 columns = self._name_columns([*header_cells, *[""] * (n_filled - len(header_cells))])
-            if (
-                delimiter
-                and self.quotes is None
-                and len(columns) > 1
-                and _may_be_merged(cells, delimiter, len(columns))
-            ):
+            if delimiter and self.quotes is None and columns[1:] and _may_be_merged(cells, delimiter, len(columns)):
                 self.note(f"warning: quotes in {file} join lines that look like rows; --no-quotes parts them")
             names = columns[: max(n_named, n_filled)] if self.has_header else columns  # Drop trailing delimiters.
             stored = {name: cell for name, cell in zip(names, cells, strict=False) if isinstance(cell, Cell)}

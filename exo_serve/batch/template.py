@@ -46,10 +46,10 @@ def bind_template(template: str, columns: tuple[str, ...]) -> BoundTemplate:
             bound.texts[-1] += "{"
             continue
         name = match[match.lastindex]
-        matches = [column for column in columns if column in (name, name.strip())][:1]
+        matches = [spelling for spelling in (name, name.strip()) if spelling in columns][:1]
         matches = matches or [column for column in columns if _normalize(column) == _normalize(name)]
         if len(matches) == 1:
-            bound.columns.append(name if name in columns else matches[0])
+            bound.columns.append(matches[0])
             bound.texts.append("")
         elif matches or not re.search("[\"':\n]", name):
             bound.missing.append(match[0])

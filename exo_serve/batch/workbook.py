@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
 from exo_cli.api import BadDataError, ConflictError, ExoError, Hint, NotFoundError, UsageError, open_atomic, quote
@@ -84,23 +84,32 @@ def read_sheets(
         if size > max_size:
             message = f"{file} is too large: it unpacks to {size >> 20} MiB, and its limit is {max_size >> 20} MiB"
             raise BadDataError(message, _CONVERT_HINT)
-        from openpyxl import load_workbook
-
-        warnings.filterwarnings("ignore", module="openpyxl")  # They are about features that saving would lose.
 
         def read_results(title: str) -> Iterator[tuple[int, Any]]:
             """Read a sheet again, only if it has formulas: openpyxl gives either those or their results."""
-            sheet = load_workbook(stream, read_only=True, keep_links=False, data_only=True)[title]
+            sheet = _load_workbook(stream, data_only=True)[title]
             sheet.reset_dimensions()
             yield from enumerate(sheet.rows, 1)
 
-        sheets = load_workbook(stream, read_only=True, keep_links=False).worksheets
+        sheets = _load_workbook(stream, data_only=False).worksheets
         selected = [sheet for sheet in sheets if (sheet.title == name if name else sheet.sheet_state == "visible")]
         if name and not selected:
             hint = Hint.advice(f"its sheets are: {', '.join(sheet.title for sheet in sheets)}")
             raise NotFoundError(f"{file} has no sheet {name!r}", hint)
         for sheet in selected:
             yield sheet.title, len(selected), _read_rows(file, sheet, read_results(sheet.title), note)
+
+
+def _load_workbook(stream: BinaryIO, *, data_only: bool) -> Any:
+    from openpyxl.reader.excel import ExcelReader
+
+    warnings.filterwarnings("ignore", module="openpyxl")  # They are about features that saving would lose.
+    reader = ExcelReader(stream, read_only=True, keep_links=False, data_only=data_only)
+    for part in reader.archive.infolist():
+        if part.filename.lower().endswith("styles.xml"):  # openpyxl looks for them only where Excel puts them.
+            reader.archive.NameToInfo.setdefault("xl/styles.xml", part)
+    reader.read()
+    return reader.wb
 
 
 def _read_rows(

@@ -159,6 +159,7 @@ def test_bad_rows_and_foreign_files_stop_the_job_before_it_starts(home, take_req
     assert not out.exists()
     out.write_text("my notes")
     home.exo("batch", "-", "--out", out, stdin="a").failed(11, "not an output file")
+    home.exo("batch", "-", "--out", "/dev/stdout", stdin="a").failed(11, "--out must be a regular file")
     assert (out.read_text(), take_requests()) == ("my notes", [])
 
 
@@ -166,15 +167,26 @@ def test_bad_rows_and_foreign_files_stop_the_job_before_it_starts(home, take_req
     ("options", "message"),
     [
         (("--embed", "--system", "query:"), "--system cannot be used with --embed"),
-        (("--dimensions", 8), "require --embed"),
+        (("--dimensions", 8), "--dimensions requires --embed"),
         (("--out", "-"), "--out must be a regular file"),
-        (("--out", "/dev/stdout"), "--out must be a regular file"),
         (("--delimiter", ";"), "only to a .csv output"),
         (("--sheet", "a"), "--sheet does not apply"),
     ],
 )
 def test_option_that_would_be_ignored_is_refused(home, tmp_path, options, message):
     home.exo("batch", "-", "--out", tmp_path / "out", *options, stdin="a").failed(2, message)
+
+
+@pytest.mark.accept
+def test_only_pending_rows_wait_for_the_model_and_its_failure_ends_the_job(new_home, script, tmp_path):
+    home, engine = new_home(), script("echo")
+    home.start("--no-fsync", engine=engine)
+    argv = ("batch", "-", "--out", tmp_path / "out", "-m", "echo")
+    assert "warning" not in home.exo(*argv, stdin="a").ok().err
+    home.exo("stop", "echo").ok()
+    engine.write_text("on load raise broken weights\n")
+    assert "cannot tell whether the weights of echo have changed" in home.exo(*argv, stdin="a").ok().err
+    home.exo(*argv, stdin="a\nb").failed(7, "broken weights")
 
 
 def test_job_yields_a_seat_excludes_a_second_copy_and_stops_on_ctrl_c(home, script, tmp_path):

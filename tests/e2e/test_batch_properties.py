@@ -73,6 +73,7 @@ def test_every_cell_reaches_the_prompt_and_returns_intact(home, log, tmp_path, s
                 assert cell.replace("_x005F_", "_") == text
             elif target != "jsonl" and (text.lstrip().startswith(tuple("=+-@")) or text.startswith("\t")):
                 assert cell.removeprefix("'") == text
+                assert cell == text or "got an apostrophe" in result.err
             else:
                 assert cell == text
 

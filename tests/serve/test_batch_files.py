@@ -5,11 +5,12 @@ import datetime
 import fcntl
 import resource
 from contextlib import closing, contextmanager
+from zipfile import ZipFile
 
 import openpyxl
 import pytest
 
-from exo_cli.api import BadDataError, ConflictError, Console, Host, NotFoundError, UsageError, lock_target
+from exo_cli.api import BadDataError, ConflictError, Console, Host, NotFoundError, lock_target
 from exo_serve.batch.index import RowIndex
 from exo_serve.batch.job import Job
 from exo_serve.batch.journal import Journal
@@ -83,6 +84,8 @@ def test_csv_cell_can_hold_a_long_document(tmp_path):
         ("a.csv", "a;b\nc\nd", {"has_header": False}, ["a;b", "c", "d"], "as one column"),
         ("a.csv", 'prompt\na, b,\n"c"', {}, ["a, b,", "c"], "as one column"),
         ("a.csv", "a,Q: b\n1,2", {"template": "{a}{Q: c}"}, ["1{Q: c}"], "{Q: c} is not a column"),
+        ("a.csv", "Title\nprompt\na", {}, ["a"], "skipping the rows above"),
+        ("a.jsonl", '{"messages": [{"role": "assistant", "content": "a"}]}', {}, [None], "end with an answer"),
         ("a.csv", "prompt\ncafé", {"codec": "cp1252"}, ["café"], "Windows-1252"),
         ("a.csv", "prompt\n日本", {"codec": "gbk", "encoding": "gbk"}, ["日本"], ""),
     ],
@@ -98,7 +101,7 @@ def test_each_file_of_a_folder_is_a_row_except_the_output(tmp_path):
         (tmp_path / name).write_text(text)
     rows = RowReader(print).read([str(tmp_path)], tmp_path / "out")
     assert [row.prompt or row.problem for row in rows] == ["a\nb", "not UTF-8 text: NUL character", "c"]
-    with pytest.raises(UsageError, match="both input and output"):
+    with pytest.raises(ConflictError, match="both input and output"):
         list(RowReader(print).read([str(tmp_path / "out")], tmp_path / "out"))
 
 
@@ -117,6 +120,19 @@ def test_workbook_keeps_its_cells_and_is_not_overwritten_once_edited(tmp_path):
         check_output(path, 1)
     with pytest.raises(NotFoundError, match="no sheet 'x'"):
         list(RowReader(print, sheet="x").read([str(path)]))
+
+
+def test_input_may_be_named_like_the_output_with_a_suffix(tmp_path):
+    (tmp_path / "a.jsonl").write_text('{"prompt": "b"}')
+    assert [row.prompt for row in RowReader(print).read([str(tmp_path / "a.jsonl")], tmp_path / "a")] == ["b"]
+
+
+def test_workbook_may_keep_its_styles_elsewhere(tmp_path):
+    write_workbook(tmp_path / "a.xlsx", [[Cell("prompt")], [Cell(45352, "d.m.yy")]])
+    with ZipFile(tmp_path / "a.xlsx") as source, ZipFile(tmp_path / "b.xlsx", "w") as target:
+        for name in source.namelist():
+            target.writestr(name.replace("xl/styles", "styles"), source.read(name))
+    assert [row.prompt for row in RowReader(print).read([str(tmp_path / "b.xlsx")])] == ["2024-03-01"]
 
 
 def test_only_text_that_is_clearly_a_number_becomes_one():
@@ -214,10 +230,11 @@ def test_failed_write_leaves_no_part_of_a_record(tmp_path):
 
 
 def test_csv_text_is_never_a_formula(tmp_path):
-    write_journal(tmp_path / "out", ["output"], ["=A1", " +cmd", "- item", "@SUM(1)", "\tx", "-1.5", "a;=1", "-1+1"])
+    texts = ["=A1", " +cmd", "- item", "@SUM(1)", "\tx", "-1.5", "a;=1", "-1+1", "@jo_e"]
+    write_journal(tmp_path / "out", ["output"], texts)
     with (tmp_path / "out").open(encoding="utf-8-sig", newline="") as file:
         rows = list(csv.DictReader(file))
-    expected = ["'=A1", "' +cmd", "'- item", "'@SUM(1)", "'\tx", "-1.5", "a;=1", "'-1+1"]
+    expected = ["'=A1", "' +cmd", "'- item", "'@SUM(1)", "'\tx", "-1.5", "a;=1", "'-1+1", "@jo_e"]
     assert [row["input_output"] for row in rows] == [row["output"] for row in rows] == expected
 
 

@@ -8,7 +8,7 @@ from exo_serve.batch.dispatcher import Dispatcher
 
 def test_time_left_follows_from_the_rows_of_this_run_alone():
     lines = []
-    host = SimpleNamespace(console=SimpleNamespace(progress=lines.append), async_client=lambda: None)
+    host = SimpleNamespace(console=SimpleNamespace(progress=lines.append, info=print), async_client=lambda: None)
     index = SimpleNamespace(n_rows=1000, n_done=600)
     dispatcher = Dispatcher(host, index)
     dispatcher._show_progress()
