@@ -43,7 +43,8 @@ class RestartHandlers:
         """Begin to restart this node with `options`, and return its identity from before the restart."""
         node = self._node
         if node.options.solo:  # A solo node is a temporary one that `exo chat` has started for itself.
-            raise ConflictError("an open chat is running its own node", "exo node stop && exo node start --detach")
+            hint = "exo node stop && exo node start --detach"
+            raise ConflictError("a chat, batch or server is running its own node", hint)
         for file in (node.paths.secret, node.paths.node_id):
             if node.secret is not None and not file.exists():
                 message = f"the node keeps running, because it could not rejoin without {file}"
