@@ -207,10 +207,10 @@ class RowReader:
                 match item:
                     case {"body": dict()} if self.template is None:
                         yield row
+                    case {"messages": [*_, {"role": "assistant"}]} if not self.template and "prompt" not in row.fields:
+                        self.note(f"warning: conversations in {file} end with an answer, which the model sees")
+                        yield row
                     case {"messages": list()} | {"params": dict()} if not self.template and "prompt" not in row.fields:
-                        match row.fields.get("messages"):
-                            case [*_, {"role": "assistant"}]:
-                                self.note(f"warning: conversations in {file} end with an answer, which the model sees")
                         yield row
                     case dict():
                         yield self._fill(row, "{prompt}")
