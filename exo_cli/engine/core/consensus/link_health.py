@@ -95,8 +95,7 @@ class _Peer:
         """Update the diagnosis of the probed path, and adjust how this peer is probed and reported from now on."""
         path = self.paths[probe.address]
         path.record(probe, sample, now)
-        has_no_healthy_path = self.find_fault(now) is not None
-        if has_no_healthy_path:
+        if self.find_fault(now) is not None:
             self.inbound_black_hole_until = -inf  # report this fault instead of a black hole that the peer has found
         elif path.fault:
             path.postpone(now)  # another path may work, so probe this faulty path less often
@@ -143,11 +142,12 @@ class _Peer:
     def find_fault(self, now: float) -> tuple[str, LinkFault] | None:
         """Return the address and fault of the least impaired path, or None if a path may work or none is faulty."""
         faults = self.list_faults(now)
-        if any(path.is_connectable and address not in faults for address, path in self.paths.items()):
-            return None
-        if not faults:
+        others = [path for address, path in self.paths.items() if address not in faults]
+        if not faults or any(path.is_connectable for path in others):
             return None
         best_address = min(faults, key=lambda address: _MILDEST_FIRST.index(faults[address].kind))
+        if others and faults[best_address].kind is ConditionKind.LINK_REFUSED:
+            return None  # This address may never have had a route, and the peer may just have stopped.
         return best_address, faults[best_address]
 
 

@@ -148,6 +148,17 @@ def test_dead_peer_is_not_a_firewall_and_is_forgotten():
     assert desk.health.hosts == set()
 
 
+@pytest.mark.parametrize("sign", [None, "ping"])
+def test_address_without_a_route_does_not_turn_a_death_into_a_firewall(sign):
+    desk = Desk(LAN, CABLE)
+    assert not any(desk.run(30, lambda probe: refused(probe) if probe.address == CABLE else healthy(probe)))
+    history = desk.run(30, refused, sign)
+    if sign:
+        assert history[20:] == [[REFUSED]] * 40
+    else:
+        assert not any(history)
+
+
 def test_firewall_is_cleared_when_its_node_stops():
     desk = Desk()
     assert desk.run(20, refused, "ping")[-1] == [REFUSED]
