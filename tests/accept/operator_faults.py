@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from tests.e2e.cluster import wait_until
 from tests.e2e.test_model_sharing import get_model_file, get_partial_file
@@ -123,6 +124,22 @@ def test_forgotten_drain_is_named(form_cluster):
     lap.exo(*shlex.split(remedy)[1:]).ok()
     assert chat.wait().ok().out == "hi\n"
     assert ["absent", "mini"] in [line.split() for line in lap.exo("status", "--wait", "1m").ok().out.splitlines()]
+
+
+def test_remedy_for_a_lost_node_restarts_no_other(form_cluster):
+    studio, mac = form_cluster("mac-studio", "mac")
+    studio.exo("place", "tiny", "--nodes", "mac").ok()
+    mac.stop()
+    wait_for_absence(studio, "mac")
+    [remedy] = {fault["remedy"] for fault in read_status(studio)["faults"]}
+    [incident] = read_incidents(studio)
+    for command in (remedy, incident["remedy"]):
+        studio.shell(command).failed(ExitCode.NOT_FOUND, "is not in contact", "on that machine")
+    try:
+        mac.shell(remedy).ok()
+        studio.exo("status", "--wait", "1m").ok()
+    finally:
+        mac.exo("node", "stop")
 
 
 def test_model_pinned_to_a_machine_that_left_can_be_placed_as_advised(form_cluster):

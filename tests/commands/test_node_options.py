@@ -6,7 +6,7 @@ import pytest
 
 from exo_cli.commands.node.start import start
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
-from exo_cli.engine.system.home.paths import ensure_dir, find_paths
+from exo_cli.engine.system.home.paths import ensure_dir, find_paths, load_or_create_node_id
 from exo_cli.engine.system.home.remembered_options import (
     ONE_OFF_OPTIONS,
     REMEMBERED_TYPES,
@@ -54,6 +54,12 @@ def test_every_start_option_is_remembered_or_one_off(paths):
 
 def test_new_cluster_keeps_all_but_the_loopback_address(spawn_arguments):
     assert spawn_arguments("cluster", "init") == ["--reset", *LAPTOP_ARGUMENTS]
+
+
+def test_stopped_node_starts_only_under_its_own_name_or_id(exo, spawn_arguments, paths):
+    for selector in (load_or_create_node_id(paths), "node/my lap"):
+        assert spawn_arguments("node", "restart", selector) == spawn_arguments("node", "restart")
+    assert exo("node", "restart", "node/desk").code != 0
 
 
 def test_restart_of_a_stopped_node_changes_or_resets_options(spawn_arguments):

@@ -4,6 +4,7 @@ A node saves its options for its next start: these are the remembered options. O
 to a single start and are not saved. A "typed" option is one that the user gave on the command line.
 """
 
+import platform
 import shlex
 from typing import Annotated, Any
 
@@ -19,6 +20,7 @@ from exo_cli.engine.client.service import LaunchDaemonService, find_service
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.system.home.paths import load_or_create_node_id
 from exo_cli.engine.system.home.remembered_options import (
     ONE_OFF_OPTIONS,
     REMEMBERED_TYPES,
@@ -53,6 +55,14 @@ def restart(
     cli_options = collect_typed_options(ctx)
     reset = ctx.params["reset"]  # --reset, an option of `exo node start`, discards the remembered options.
     node_selector = node and node.removeprefix("node/")
+    if node_selector and host.selected_endpoint is None and host.paths.node_id.exists():
+        if running := connect_if_running():
+            running.close()
+        elif node_selector in {
+            load_or_create_node_id(host.paths),
+            read_options(host.paths).get("name") or platform.node(),
+        }:
+            node_selector = None  # It names this machine's stopped node.
     _check_options(ctx, node_selector, cli_options, reset=reset)  # before anything is stopped
 
     # Ask the node to restart itself, or start it if it is the local node and is stopped.
@@ -79,9 +89,17 @@ def _check_options(ctx: typer.Context, node_selector: str | None, cli_options: J
     host = Host.of(ctx)
     with suggest_restart(has_other_options=bool(cli_options)):
         parse_node_options(ctx.params)  # raises if one is invalid
-    _warn_about_ignored_settings(ctx)
+    for name in ctx.params.keys() & {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS}:
+        if source := get_settings(ctx).sources.get(name):
+            flag = name.replace("_", "-")
+            host.console.info(f"warning: ignoring node.restart.{flag} from {source}; set node.start.{flag} instead")
     if node_selector is not None and (cli_options or reset):
-        _check_is_own_node(host, node_selector, cli_options, reset=reset)
+        with host.connect() as client:
+            is_own_node = client.call(rpc.node(node_id=node_selector))["item"]["node_id"] == client.hello.get("node_id")
+        if not is_own_node:
+            flags = ["--reset"] if reset else []
+            hint = shlex.join(["exo", "node", "restart", *flags, *to_arguments(cli_options)])
+            raise UsageError("a node's options can only be changed on its own machine", Hint(hint, "on that machine"))
     is_local = host.selected_endpoint is None  # Without an endpoint, commands talk to the node on this machine.
     changes_remembered_options = reset or bool(without_one_offs(cli_options))
     if is_local and changes_remembered_options:  # These checks read files on the node's machine.
@@ -107,15 +125,6 @@ def _merge_with_remembered(host: Host, cli_options: JsonObject, *, reset: bool) 
     return merge_options(remembered, cli_options)
 
 
-def _warn_about_ignored_settings(ctx: typer.Context) -> None:
-    """Warn about node options configured under `node.restart`. Only those under `node.start` take effect."""
-    host = Host.of(ctx)
-    for name in ctx.params.keys() & {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS}:
-        if source := get_settings(ctx).sources.get(name):
-            flag = name.replace("_", "-")
-            host.console.info(f"warning: ignoring node.restart.{flag} from {source}; set node.start.{flag} instead")
-
-
 def _describe_restarted(host: Host, item: rpc.Node, *, is_local: bool) -> None:
     """Report the restarted node's options and HTTP server, and warn if it runs another installation of exo."""
     from exo_cli.engine.system.software.build import running_package
@@ -139,16 +148,6 @@ def _request_restart(client: Client, selector: str | None, cli_options: JsonObje
     if not cli_options and not reset:
         return client.call(rpc.restart_node(node_id=selector), deadline_seconds=deadline_seconds)
     return client.call(rpc.reconfigure_node(options=cli_options, reset=reset), deadline_seconds=deadline_seconds)
-
-
-def _check_is_own_node(host: Host, node_selector: str, cli_options: JsonObject, *, reset: bool) -> None:
-    """Raise UsageError unless the selector names the connected node, the only one whose options may change."""
-    with host.connect() as client:
-        node_id = client.call(rpc.node(node_id=node_selector))["item"]["node_id"]
-        if node_id != client.hello.get("node_id"):
-            flags = ["--reset"] if reset else []
-            hint = shlex.join(["exo", "node", "restart", *flags, *to_arguments(cli_options)])
-            raise UsageError("a node's options can only be changed on its own machine", Hint(hint, "on that machine"))
 
 
 def _check_no_service_is_installed(host: Host, cli_options: JsonObject, *, reset: bool) -> None:

@@ -34,11 +34,12 @@ class Diagnostic(NamedTuple):
         return self._replace(cause=f"{self.cause}: {evidence}") if evidence else self
 
 
+RESTART_HOST = "exo node restart node/{host}"  # Without the name, it restarts whichever machine it is pasted on.
 # Faults without a row in `CONDITION_TYPES`. A link leads from `peer` to `host`.
 NODE_LOST = Diagnostic(
     "{host} is not responding",
     Hint(
-        "exo node restart",
+        RESTART_HOST,
         "restart the node on {host}; if it runs, try exo doctor network; "
         "if it is gone for good and all others are up, exo cluster rotate",
     ),
@@ -53,7 +54,7 @@ DATA_MISSING = Diagnostic(
 )
 NO_QUORUM = Diagnostic(
     "no quorum (unreachable voters: {hosts}); this cluster was created with --strict",
-    Hint("exo node restart", "start or reconnect those voters; if they are gone for good, exo cluster recover"),
+    Hint("exo doctor network", "start or reconnect those voters; if they are gone for good, exo cluster recover"),
 )
 LINK_LOST = Diagnostic(
     "the link from {peer} to {host} ({link}) went down",

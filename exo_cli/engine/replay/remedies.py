@@ -8,7 +8,7 @@ A fold is a replayed log, with its final `state`.
 
 from collections.abc import Iterator
 
-from exo_cli.engine.core.diagnostics import NODE_LOST, Diagnostic
+from exo_cli.engine.core.diagnostics import RESTART_HOST, Diagnostic
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint, quote, split_hint
 from exo_cli.engine.core.replay.fold import LogFold
@@ -42,7 +42,7 @@ def _iter_remedies(
     """Yield the remedies that may apply to an incident and its open outages, best first."""
     state = fold.state
     is_impaired = incident.condition is not None and incident.cleared is None
-    is_kept_away = incident.cleared is None and split_hint(incident.remedy)[0] != NODE_LOST.command
+    is_kept_away = incident.cleared is None and not incident.remedy.startswith(RESTART_HOST.format(host=""))
     for outage in outages:
         deleted = fold.incidents.deleted_instances.get(outage.latest_instance_id)
         instance = state.instances.get(outage.latest_instance_id)

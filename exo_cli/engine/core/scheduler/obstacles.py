@@ -6,9 +6,9 @@ from functools import partial
 from typing import NamedTuple
 
 from exo_cli.engine.core.desired_state import describe_pending
-from exo_cli.engine.core.diagnostics import NODE_LOST, Diagnostic
+from exo_cli.engine.core.diagnostics import NODE_LOST, RESTART_HOST, Diagnostic
 from exo_cli.engine.core.events import PendingReason
-from exo_cli.engine.core.hints import Hint, format_hint_inline, quote
+from exo_cli.engine.core.hints import Hint, fill_hint, format_hint_inline, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
@@ -56,7 +56,7 @@ def diagnose_pending(state: State, pending: PendingPlacement, absent: Mapping[st
         if not obstacles and node_id in state.nodes and state.nodes[node_id].facts.is_client:
             host = state.nodes[node_id].facts.name
             cause += f"; {host} was started with --client"
-            return Diagnostic(cause, Hint("exo node restart --no-client", f"on {host}"))
+            return Diagnostic(cause, Hint(fill_hint(f"{RESTART_HOST} --no-client", host=host), f"on {host}"))
     return Diagnostic(cause, remedy)
 
 
@@ -95,7 +95,8 @@ def _list_obstacles(state: State) -> Iterator[_Obstacle]:
         facts = state.nodes[node_id].facts
         if facts.max_memory_bytes:
             all_mib = (facts.memory_bytes + sum(gpu.memory_bytes for gpu in facts.devices if not gpu.shares_ram)) >> 20
-            remedy = Hint(f"exo node restart --max-memory {all_mib}MiB", f"on {host}, to lift its limit")
+            command = fill_hint(f"{RESTART_HOST} --max-memory {all_mib}MiB", host=host)
+            remedy = Hint(command, f"on {host}, to lift its limit")
             yield _Obstacle(f"{host} was started with --max-memory", remedy, partial(_lift_max_memory, node_id))
     for instance_id, instance in reversed(state.instances.items()):
         model_id = instance.served_card.model_id

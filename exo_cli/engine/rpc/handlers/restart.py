@@ -3,7 +3,7 @@
 import os
 
 from exo_cli.engine.core.diagnostics import DATA_MISSING
-from exo_cli.engine.core.errors import ConflictError, UnavailableError
+from exo_cli.engine.core.errors import ConflictError, NotFoundError, UnavailableError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
@@ -24,7 +24,11 @@ class RestartHandlers:
         """Begin to restart `node_id` (ID or name; default: this node) with the same options."""
         node = self._node
         query = params.get("node_id")
-        node_id = node.node_id if query is None else resolve_node(query, node_items(node))["node_id"]
+        members = node_items(node)
+        lost_names = node.discovery.known_peers.lost_names
+        if query in {*lost_names, *lost_names.values()} - {member["name"] for member in members}:
+            raise NotFoundError(f"node {query!a} is not in contact", Hint("exo node restart", "on that machine"))
+        node_id = node.node_id if query is None or query == node.node_id else resolve_node(query, members)["node_id"]
         if node_id == node.node_id:
             return await self._restart_with(node.given_options)
         seconds = rpc.RESTART_CHECK_SECONDS + PEER_TIMEOUT_SECONDS

@@ -41,7 +41,7 @@ def test_cordon_is_not_blamed_if_lifting_it_would_not_help(facts, allowed):
 def test_every_needed_step_is_given():
     diagnostic = diagnose({"a": {"max_memory_bytes": 100 * MIB}}, cordoned="a")
     assert diagnostic.command == "exo node uncordon host-a"
-    assert diagnostic.advice.endswith("exo node restart --max-memory 8192MiB")
+    assert diagnostic.advice.endswith("exo node restart node/host-a --max-memory 8192MiB")
 
 
 def test_learned_limit_is_named():
@@ -54,7 +54,7 @@ def test_deleting_a_model_is_the_last_resort():
     assert diagnose({"a": {}}, others=others).command == "exo delete big"
     assert diagnose({"a": {}, "b": {}}, others=others, cordoned="b").remedy == "exo node uncordon host-b"
     diagnostic = diagnose({"a": {}}, others=others, absent={"z": "mini"})
-    assert diagnostic.command == "exo node restart"
+    assert diagnostic.command == "exo node restart node/mini"
     assert diagnostic.advice.endswith("exo delete big")
 
 
@@ -69,4 +69,4 @@ def test_constrained_model_is_placed_again_before_it_is_deleted(constraint):
 
 def test_former_node_that_became_a_client_is_named():
     diagnostic = diagnose({"z": {"is_client": True, "backends": ()}})
-    assert (diagnostic.command, diagnostic.advice) == ("exo node restart --no-client", "on host-z")
+    assert (diagnostic.command, diagnostic.advice) == ("exo node restart node/host-z --no-client", "on host-z")
