@@ -181,7 +181,7 @@ class Replica:
                 self._handle_command(event, now, effects)
             case MessageReceived():
                 self.message_handler.handle_message(event.envelope, now, effects)
-                if self.is_member and not (effects.messages or effects.records or effects.journal):
+                if self.is_member and not any((effects.messages, effects.records, effects.journal)):
                     return effects  # Half of all inputs are heartbeats that change nothing.
             case RequestReceived():
                 self.request_handler.handle_request(event, now, effects)
