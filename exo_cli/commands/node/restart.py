@@ -56,12 +56,10 @@ def restart(
     reset = ctx.params["reset"]  # --reset, an option of `exo node start`, discards the remembered options.
     node_selector = node and node.removeprefix("node/")
     if node_selector and host.selected_endpoint is None and host.paths.node_id.exists():
+        own_name = _merge_with_remembered(host, {}, reset=reset).get("name") or platform.node()
         if running := connect_if_running():
             running.close()
-        elif node_selector in {
-            load_or_create_node_id(host.paths),
-            read_options(host.paths).get("name") or platform.node(),
-        }:
+        elif node_selector in {load_or_create_node_id(host.paths), own_name}:
             node_selector = None  # It names this machine's stopped node.
     _check_options(ctx, node_selector, cli_options, reset=reset)  # before anything is stopped
 

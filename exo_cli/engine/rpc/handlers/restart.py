@@ -24,10 +24,11 @@ class RestartHandlers:
         """Begin to restart `node_id` (ID or name; default: this node) with the same options."""
         node = self._node
         query = params.get("node_id")
+        hint = Hint.advice("run this command on that machine")
         members = node_items(node)
         lost_names = node.discovery.known_peers.lost_names
         if query in {*lost_names, *lost_names.values()} - {member["name"] for member in members}:
-            raise NotFoundError(f"node {query!a} is not in contact", Hint("exo node restart", "on that machine"))
+            raise NotFoundError(f"node {query!a} is not in contact", hint)
         node_id = node.node_id if query is None or query == node.node_id else resolve_node(query, members)["node_id"]
         if node_id == node.node_id:
             return await self._restart_with(node.given_options)
@@ -35,8 +36,7 @@ class RestartHandlers:
         try:
             return await call_peer(node, peer_address(node, node_id), rpc.restart_node(), seconds)
         except UnavailableError as error:
-            message = f"cannot reach node {node_id}: {error.message}"
-            raise UnavailableError(message, Hint("exo node restart", "on that machine")) from None
+            raise UnavailableError(f"cannot reach node {node_id}: {error.message}", hint) from None
 
     async def reconfigure(self, params: rpc.ReconfigureParams, _emit: object) -> rpc.Restarting:
         """Begin to restart this node with `options`, which are added to its current ones unless `reset` is set."""
