@@ -196,12 +196,12 @@ class State:
     is_strict: bool = False
     pending_placements: dict[str, PendingPlacement] = field(default_factory=dict[str, PendingPlacement])
     ended_placements: dict[str, DeleteReason] = field(default_factory=dict[str, DeleteReason])
-    saved_placements: dict[str, Instance] = field(default_factory=dict[str, Instance])
-    yielding: tuple[str, ...] = ()
     conditions: tuple[Condition, ...] = ()
     speeds: tuple[ObservedSpeed, ...] = ()
     tunings: tuple[Tuning, ...] = ()
     memory_limits: tuple[MemoryLimit, ...] = ()
+    saved_placements: dict[str, Instance] = field(default_factory=dict[str, Instance])
+    yielding: tuple[str, ...] = ()
     roster: dict[str, int] = field(default_factory=dict[str, int])
 
     def copy(self) -> "State":
