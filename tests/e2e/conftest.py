@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from exo_cli.completion.table import load_command_table
 from tests.e2e.cluster import Home
 
 _IDS = count()
@@ -23,6 +24,7 @@ def pytest_runtest_makereport():
 @pytest.fixture(scope="session")
 def cache(shared_tmp):
     """Cache directory shared by all nodes, so the MLX probe, BLAS setup and model conversion run only once."""
+    load_command_table()  # Otherwise the first command that fails generates it, within a test's time limit.
     return shared_tmp / "cache"
 
 

@@ -302,7 +302,8 @@ def test_restart_without_peers_does_not_explain_the_loss_of_a_node_that_joined_l
 def test_every_condition_is_an_incident_with_its_remedy(kind):
     event = raised(kind, peer_id="n-a" if kind.startswith("link_") else None, subject="i-old-1", detail="evidence")
     [incident] = replay(*SERVING, event)
-    assert (incident["kind"], incident["host"], incident["models"]) == (kind, HOSTS["n-b"], ["qwen3-4b"])
+    models = [] if kind is ConditionKind.SERVER_DOWN else ["qwen3-4b"]  # They still answer through other nodes.
+    assert (incident["kind"], incident["host"], incident["models"]) == (kind, HOSTS["n-b"], models)
     assert incident["cause"].endswith(": evidence")
     assert incident["remedy"] == diagnose_condition(event.condition).command
     assert "n-b" not in incident["cause"] + incident["advice"]

@@ -443,7 +443,7 @@ def test_the_scripted_engine_needs_no_mlx(script, tmp_path):
 @pytest.mark.parametrize(
     ("engine", "message"),
     [
-        ("nonsense", "unknown engine 'nonsense' (available: mlx, mlx-diffusion, mlx-embedding, scripted)"),
+        ("nonsense", "unknown engine 'nonsense' (available: adopted, mlx, mlx-diffusion, mlx-embedding, scripted)"),
         ("mlx:x", "takes no argument"),
         ("scripted:/no", "not found"),
     ],

@@ -75,6 +75,9 @@ def stub_probe_process(monkeypatch, tmp_path, code, deadline_seconds=20.0):
 
 
 def test_backend_probe_is_cached_per_version(monkeypatch, tmp_path):
+    packages = tmp_path / "site-packages"
+    packages.mkdir()
+    monkeypatch.syspath_prepend(packages)
     count_calls = stub_probe_process(monkeypatch, tmp_path, f"print({json.dumps(PROBE_OUTPUT)!r})")
     expected = Backends(("mlx_metal", "mlx_cpu"), ("mlx",), 5, 4e9)
     for _ in range(3):
@@ -82,7 +85,8 @@ def test_backend_probe_is_cached_per_version(monkeypatch, tmp_path):
     probe._probe_backends_cached.cache_clear()
     assert probe_backends(tmp_path / "cache") == expected
     assert count_calls() == 1
-    monkeypatch.setattr(probe, "version", lambda name: "99")
+    (packages / "mlx-99.dist-info").mkdir()
+    (packages / "mlx-99.dist-info" / "METADATA").write_text("Name: mlx\nVersion: 99\n")
     assert probe_backends(tmp_path / "cache") == expected
     assert count_calls() == 2
 
