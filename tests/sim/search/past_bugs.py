@@ -12,7 +12,7 @@ def displace_rejoining_instances(patch):
 
 
 def campaign_against_any_rival(patch):
-    patch.setattr(Election, "_would_lose_to_rival", lambda *_: False)
+    patch.setattr(Election, "would_lose_to_rival", lambda *_: False)
 
 
 def ask_only_members_for_votes(patch):

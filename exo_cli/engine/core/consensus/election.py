@@ -174,7 +174,7 @@ class Election:
         is_successor = state.successor == context.node_id and context.follower.link.has_caught_up
         if masterless_seconds <= SOLE_VOTER_TIMEOUT_SECONDS and not is_successor:
             return
-        if self._would_lose_to_rival(now.seconds):
+        if self.would_lose_to_rival(now.seconds):
             return
         if self._should_take_over(now.seconds, masterless_seconds):
             self._start_epoch(now, effects, "a majority of voters is unreachable")
@@ -191,7 +191,7 @@ class Election:
         if self._current_campaign is None or now.seconds > self._current_campaign.deadline:
             self._campaign(now, effects, pre_vote=True)
 
-    def _would_lose_to_rival(self, now: float) -> bool:
+    def would_lose_to_rival(self, now: float) -> bool:
         """Return whether this node would be deposed at once, even if every live peer of its epoch followed it."""
         peers = self._context.membership.live_peers(now)
         rivals = [

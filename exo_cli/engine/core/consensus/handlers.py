@@ -181,6 +181,8 @@ class PeerMessageHandler:
             self._election.has_masterless_peer = True
         if context.is_master or not context.can_bootstrap or rejection.details.get("seeks") is not True:
             return
+        if self._election.would_lose_to_rival(now.seconds):
+            return
         # Either node could found the cluster. One that has a log goes first, and then the lower ID.
         if (context.state.index < 0, context.node_id) < (rejection.details.get("fresh") is True, envelope.source):
             self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
