@@ -278,6 +278,9 @@ def leave(
             host.console.info("this machine is not in a cluster")
             return
         if not yes:
+            if client is not None and _is_needed_for_quorum(client):
+                hint = Hint("exo node restart --no-vote", "run this before leaving, or wake the missing voter")
+                host.console.warning("a voter is away, so leaving now can cost this strict cluster its quorum", hint)
             question = "This stops all instances on this machine. Leave the cluster?"
             confirm.require_confirmation(
                 host.console, question, subject="this machine will leave its cluster", hint="exo cluster leave --yes"
@@ -292,6 +295,16 @@ def leave(
     if archived_log is not None:
         host.console.info("event log moved to:")
         host.console.data(sanitize(str(archived_log)))
+
+
+def _is_needed_for_quorum(client: Client) -> bool:
+    """Return whether a strict cluster of several voters has a majority only with the connected node."""
+    status = client.call(rpc.status())["item"]
+    if not status.get("strict") or len(status["voters"]) == 1:
+        return False
+    voters = set(status["voters"])
+    live_voters = voters & {node["node_id"] for node in client.call(rpc.nodes())["items"] if node["state"] == "alive"}
+    return client.hello.get("node_id") in live_voters and len(live_voters) == len(voters) // 2 + 1
 
 
 def _forget_cluster_options(host: Host) -> None:
@@ -358,7 +371,8 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
             host.follow(client.stream(request))
         except ExoError:
             failed_ids.add(candidate_ids[0])  # It is not a voter, or was just lost.
-    host.console.warning("the remaining nodes have no quorum", Hint("exo status", "on one of them"))
+    hint = Hint("exo status", "on one of them; if the missing voters are gone for good, exo cluster recover")
+    host.console.warning("the remaining nodes have no quorum", hint)
 
 
 def _notify_departure(host: Host, address: str, node_id: str | None) -> bool:

@@ -214,7 +214,8 @@ def test_refused_trust_is_named_as_the_obstacle(household):
     assert not household.trusted
     assert "lets every user and program on this machine run code as you" in household.output
     assert "nvidia0 (nvidia 12 GB) is idle, because llama.cpp cannot split the model: every user" in household.output
-    assert [each.remedy for each in check_peer_gpus(household.state, ())] == ["exo node restart --trust-local-users"]
+    [result] = check_peer_gpus(household.state, ())
+    assert result.remedy == "exo node restart node/mac1 --trust-local-users"
 
 
 def test_node_that_refuses_the_trust_option_is_reported(household, monkeypatch):

@@ -62,6 +62,14 @@ def test_stopped_node_starts_only_under_its_own_name_or_id(exo, spawn_arguments,
     assert exo("node", "restart", "node/desk").code != 0
 
 
+def test_stopped_node_knows_its_configured_name(exo, spawn_arguments, paths):
+    load_or_create_node_id(paths)
+    assert exo("config", "set", "node.start.name", "desk").code == 0
+    assert exo("node", "restart", "node/desk").code != 0, "the remembered name takes precedence"
+    write_options(paths, {})
+    assert spawn_arguments("node", "restart", "node/desk") == ["--reset"]
+
+
 def test_restart_of_a_stopped_node_changes_or_resets_options(spawn_arguments):
     arguments = spawn_arguments("node", "restart", "--listen", "127.0.0.1:7301", "--max-memory", "0")
     assert arguments == ["--reset", "--client", "--listen=127.0.0.1:7301", *LAPTOP_ARGUMENTS]

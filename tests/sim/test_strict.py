@@ -112,3 +112,50 @@ def test_recovery_names_a_survivor_with_a_later_log():
     assert recover(cluster, ahead) == "committed"
     run(cluster, 5)
     assert [*behind.replica.state.cordons] == ["n0"]
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+def test_old_majority_recovers_from_the_loss_of_a_recovered_master(is_client):
+    cluster = start(4, is_strict=True)
+    master, voter, recovered = (cluster.world.nodes[name] for name in cluster.nodes[0].replica.state.voters)
+    [follower] = [node for node in cluster.nodes if node not in (master, voter, recovered)]
+    if is_client:
+        follower.replica.context.set_facts(
+            follower.replica.facts.model_copy(update={"is_client": True, "votes": False})
+        )
+    cuts = {(old.name, new.name) for old in (master, voter) for new in (recovered, follower)}
+    cluster.world.partitions = cuts | {(new, old) for old, new in cuts}
+    run(cluster, 13)
+    assert recover(cluster, recovered) == "committed"
+    run(cluster, 5)
+    recovered.kill()
+    cluster.world.partitions.clear()
+    run(cluster, 25)
+    survivors = (master, voter, follower)
+    assert [node.replica.blocking_voters(node.now().seconds) for node in survivors] == [[recovered.name]] * 3
+    if is_client:
+        assert recover(cluster, master) == "committed"
+    else:
+        assert recover(cluster, master) == f"cannot recover: {follower.name} has a later log"
+        assert recover(cluster, follower) == "committed"
+    run(cluster, 10)
+    assert [submit(cluster, node, CordonNode(node_id=node.name)) for node in survivors] == ["committed"] * 3
+    recovered.start()
+    run(cluster, 15)
+    check_logs_converged(cluster.world)
+    assert len(recovered.replica.state.cordons) == 3
+
+
+@pytest.mark.parametrize("leaver_index", [0, 1])
+def test_voter_that_gives_up_its_vote_can_leave_while_another_is_away(leaver_index):
+    cluster = start(3, is_strict=True)
+    leaver, survivor = cluster.nodes[leaver_index], cluster.nodes[1 - leaver_index]
+    cluster.nodes[2].kill()
+    run(cluster, 14)
+    leaver.kill()
+    leaver.start()
+    leaver.replica.context.set_facts(leaver.replica.facts.model_copy(update={"votes": False}))
+    run(cluster, 15)
+    leaver.kill()
+    run(cluster, 14)
+    assert submit(cluster, survivor, CordonNode(node_id=survivor.name)) == "committed"

@@ -56,7 +56,9 @@ def restart(
     reset = ctx.params["reset"]  # --reset, an option of `exo node start`, discards the remembered options.
     node_selector = node and node.removeprefix("node/")
     if node_selector and host.selected_endpoint is None and host.paths.node_id.exists():
-        own_name = _merge_with_remembered(host, {}, reset=reset).get("name") or platform.node()
+        setting = get_settings(ctx).find("node.start.name")
+        default_name = str(setting.value) if setting else platform.node()
+        own_name = _merge_with_remembered(host, {}, reset=reset).get("name") or default_name
         if running := connect_if_running():
             running.close()
         elif node_selector in {load_or_create_node_id(host.paths), own_name}:

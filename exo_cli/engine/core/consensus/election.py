@@ -324,7 +324,7 @@ class Election:
         ahead = [peer for peer in peers if (peer.term, peer.head) > (own.term, own.head)]
         best = choose_master([own, *ahead], is_strict=True)
         hint = "exo cluster recover"
-        if not self._awaits_majority(now.seconds):
+        if not self._awaits_majority(now.seconds) and not self._progress.has_missed_recovery(now.seconds):
             reason, hint = "this is not a strict cluster that has lost its majority", "exo status"
         elif now.seconds - context.last_master_contact <= LOST_SECONDS:
             reason = "this node is still looking for the other voters"

@@ -8,6 +8,7 @@ A node may vote unless its `facts.votes` is False; None is the default.
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, Now, Publish
 from exo_cli.engine.core.consensus.failure_detector import HEARTBEAT_INTERVAL_SECONDS
+from exo_cli.engine.core.consensus.terms import term_epoch
 from exo_cli.engine.core.events import VotersChanged
 from exo_cli.engine.core.protocol.messages import MAX_REPORTED_BUSY, MAX_REPORTED_UNREACHABLE, Heartbeat, PeerHeartbeat
 from exo_cli.engine.core.state import State
@@ -95,6 +96,12 @@ class ProgressTracker:
             if peer.term == context.log.term and node_id in context.state.nodes and members.is_alive(node_id, now)
         }
 
+    def has_missed_recovery(self, now: float) -> bool:
+        """Return whether a live peer is in a later epoch of a strict cluster, which voids the voters in this log."""
+        state = self._context.state
+        peers = self._context.membership.live_peers(now).values()
+        return state.is_strict and any(term_epoch(peer.term) > term_epoch(state.term) for peer in peers)
+
     def blocking_voters(self, now: float) -> list[str]:
         """Return the unreachable voters of a strict cluster that has lost its quorum, or else []."""
         context = self._context
@@ -104,9 +111,11 @@ class ProgressTracker:
         reached = {context.node_id, *context.membership.live_peers(now)}
         if context.is_master and waited_seconds > QUORUM_TIMEOUT_SECONDS:
             reached = set(self.match_indexes(now))
-        if context.state.is_majority(reached):
-            return []
-        return [voter for voter in context.state.voters if voter not in reached]
+        if not context.state.is_majority(reached):
+            return [voter for voter in context.state.voters if voter not in reached]
+        if self.has_missed_recovery(now):  # Any absent member may be a voter now.
+            return [node_id for node_id in context.state.roster if node_id not in reached]
+        return []
 
     def replicated_index(self, now: float) -> int:
         """Return the highest log index that survives the loss of any one node.

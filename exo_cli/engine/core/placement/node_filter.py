@@ -2,8 +2,9 @@
 
 from collections.abc import Collection, Sequence
 
+from exo_cli.engine.core.diagnostics import RESTART_HOST
 from exo_cli.engine.core.errors import ExitCode, Rejection
-from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.hints import Hint, fill_hint
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.core.placement.connectivity import NodeSet, format_broken_link_suffix
 from exo_cli.engine.core.placement.eligibility import cordoned_nodes, format_cordoned
@@ -41,7 +42,7 @@ _Unsuitable = tuple[Sequence[str], Rejection] | None
 def _find_clients(state: State, _command: PlaceInstance, node_ids: NodeSet) -> _Unsuitable:
     if not (clients := [node_id for node_id in node_ids if state.nodes[node_id].facts.is_client]):
         return None
-    hint = Hint("exo node restart --no-client", "on that machine")
+    hint = fill_hint(Hint(f"{RESTART_HOST} --no-client", "on {host}"), host=state.name_of(clients[0]))
     return clients, reject_infeasible(f"node {clients[0]} is a client, which holds no models", hint)
 
 
@@ -58,7 +59,8 @@ def _find_untrusting(state: State, command: PlaceInstance, node_ids: NodeSet) ->
     if not (untrusting and command.model_card.own_code):
         return None
     reason = format_remote_code_error(command.model_card.model_id)
-    return untrusting, reject_infeasible(reason, f"exo node restart {TRUST_REMOTE_CODE_FLAG}")
+    hint = fill_hint(Hint(f"{RESTART_HOST} {TRUST_REMOTE_CODE_FLAG}", "on {host}"), host=state.name_of(untrusting[0]))
+    return untrusting, reject_infeasible(reason, hint)
 
 
 def _find_without_engine(state: State, command: PlaceInstance, node_ids: NodeSet) -> _Unsuitable:

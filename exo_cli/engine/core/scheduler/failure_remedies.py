@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from exo_cli.engine.core.diagnostics import RESTART_HOST
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP, NON_FINITE_LOGITS, FailureCause
@@ -44,7 +45,7 @@ _HINTS_BY_EXIT_CODE: Final[Mapping[int | None, tuple[str, ...]]] = {
     ExitCode.INFEASIBLE: (Hint("exo models search", "find a supported model"), _LOGS),
     ExitCode.UNAVAILABLE: (Hint("exo doctor", "run this on {host}"), _RETRY),
     ExitCode.CONFLICT: ("exo node restart {node_id}",),
-    ExitCode.AUTH: (Hint(f"exo node restart {TRUST_REMOTE_CODE_FLAG}", "run this on {host}"), _RETRY),
+    ExitCode.AUTH: (Hint(f"{RESTART_HOST} {TRUST_REMOTE_CODE_FLAG}", "run this on {host}"), _RETRY),
 }
 
 

@@ -62,6 +62,15 @@ def plan_layers(state, request=None):
     return {shard.node_id: len(shard.layers) for shard in plan.shards}
 
 
+@pytest.mark.parametrize(("is_client", "flag"), [(True, "--no-client"), (False, "--trust-remote-code")])
+def test_restart_hint_names_its_node(is_client, flag):
+    state = make_state(nodes=make_nodes(20))
+    facts = state.nodes["a"].facts.model_copy(update={"name": "my lap", "is_client": is_client})
+    state.nodes["a"] = state.nodes["a"].model_copy(update={"facts": facts})
+    request = make_place_command(CARD.model_copy(update={"own_code": True}))
+    assert plan_layers(state, request).hint == f"exo node restart node/'my lap' {flag}  # on my lap"
+
+
 def test_remote_code_model_requires_trusting_node():
     state = make_state(nodes=make_nodes(20, 10))
     request = make_place_command(CARD.model_copy(update={"own_code": True}))

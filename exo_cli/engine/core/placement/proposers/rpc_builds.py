@@ -3,8 +3,9 @@
 from collections import defaultdict
 from collections.abc import Sequence
 
+from exo_cli.engine.core.diagnostics import RESTART_HOST
 from exo_cli.engine.core.errors import Rejection
-from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.hints import Hint, fill_hint
 from exo_cli.engine.core.placement.connectivity import NodeSet
 from exo_cli.engine.core.placement.engines import llamacpp_install_hint
 from exo_cli.engine.core.placement.node_filter import reject_infeasible
@@ -34,7 +35,8 @@ def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
         if not rpc.has_secret:
             return _reject_split("its tunnels need a cluster secret", "exo cluster init")
         if rpc.is_exposed:
-            hint = Hint("exo node restart --trust-local-users", f"on {name}, if you trust them all")
+            command = fill_hint(f"{RESTART_HOST} --trust-local-users", host=name)
+            hint = Hint(command, f"on {name}, if you trust them all")
             return _reject_split(f"every user of {name} could reach its RPC port and run code as you", hint)
         if rpc.build == UNKNOWN_BUILD:
             reason = f"the llama.cpp of {name} does not report its build, so it may not match the others"
