@@ -121,7 +121,7 @@ class Household:
                 self.monkeypatch.setattr(module, "sys", SimpleNamespace(platform="darwin" if is_mac else "linux"))
             if argv[0] == "stop":
                 self.restart()
-            elif argv[0] not in ("node", "ps", "runners"):
+            elif argv[0] not in ("node", "ps", "runners", "replay"):
                 result = self.exo(*argv)
                 assert result.code == code, result.err
                 self.output += " ".join(result.err.split())
@@ -215,7 +215,7 @@ def test_refused_trust_is_named_as_the_obstacle(household):
     assert "lets every user and program on this machine run code as you" in household.output
     assert "nvidia0 (nvidia 12 GB) is idle, because llama.cpp cannot split the model: every user" in household.output
     [result] = check_peer_gpus(household.state, ())
-    assert result.remedy == "exo node restart node/mac1 --trust-local-users"
+    assert result.remedy == "exo node restart node/desk --trust-local-users"
 
 
 def test_node_that_refuses_the_trust_option_is_reported(household, monkeypatch):

@@ -7,8 +7,8 @@ from pathlib import Path
 _ROOT = Path(__file__).parents[2]
 
 
-def _read_readme(section):
-    text = (_ROOT / "README.md").read_text().split("\n## ")[section]
+def _read_readme(heading):
+    text = (_ROOT / "README.md").read_text().split(heading, 1)[1].split("\n## ")[0]
     lines = re.findall(r"^exo (.*)", text, re.MULTILINE)
     return [("laptop" if "second machine" in line else "desk", shlex.split(line, comments=True)) for line in lines]
 
@@ -18,4 +18,4 @@ def _read_tutorial():
     return [(name, shlex.split(line)) for name, line in re.findall(r"^(\w+)\$ exo ([^>\n]*)", text, re.MULTILINE)]
 
 
-ONE_MACHINE, TWO_MACHINES, TUTORIAL = _read_readme(0), _read_readme(1), _read_tutorial()
+ONE_MACHINE, TWO_MACHINES, TUTORIAL = _read_readme("# "), _read_readme("## Two machines"), _read_tutorial()
