@@ -32,6 +32,8 @@ MAX_REPORTED_ROWS = 10
 MAX_OUTAGE_SECONDS = 300.0
 _ROWS_PER_REPLICA = 32
 """Twice an engine's largest batch. The rest queue in the runner, so a free slot is refilled in the same step."""
+_MIN_ROWS_PER_REPLICA = 4
+"""With an adopted server, queues start and end this short. Its speed is uncertain, and a queued row cannot move."""
 _MAX_CONCURRENT_ROWS = 192
 """Each has a socket, and macOS allows 256 open files by default."""
 _POLL_SECONDS, _RETRY_SECONDS = 1.0, 1.0
@@ -107,6 +109,9 @@ class Dispatcher:
                 last_reply_at = time.monotonic()
                 n_ready = sum(item["status"] == "ready" for item in instances)
                 max_rows = min(_MAX_CONCURRENT_ROWS, max(1, _ROWS_PER_REPLICA * n_ready))
+                if n_ready > 1 and any(item["engine"].startswith("adopted:") for item in instances):
+                    n_left = self._index.n_rows - self._index.n_done
+                    max_rows = min(max_rows, _MIN_ROWS_PER_REPLICA * n_ready + min(self._n_run, n_left // 4))
                 self._window.total_tokens = max_rows  # This is a trio.CapacityLimiter, which calls its slots "tokens".
             self._show_progress()
             if self._journal:

@@ -163,9 +163,8 @@ class RoutingTable:
             n_free_places = max_running + MAX_WAITING_TASKS - prediction.n_requests
             is_nearly_full = n_free_places <= 1  # This request would take the queue's last place, or find none.
             if follows_throughput:
-                n_waiting = max(0, prediction.n_requests - max_running)
                 n_finished = self._recent_row_replicas.count(prediction.instance_id)
-                return is_nearly_full, n_waiting / (1 + n_finished), prediction.n_requests
+                return is_nearly_full, prediction.n_requests / (1 + n_finished), prediction.n_requests
             return is_nearly_full, prediction.seconds, prediction.n_requests
 
         predictions.sort(key=rank)

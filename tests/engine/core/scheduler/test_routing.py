@@ -191,4 +191,4 @@ def test_job_queues_few_rows_on_an_adopted_server_that_finishes_few():
         for index in range(96):
             counts[name := cluster.choose(row)] += 1
             stack.enter_context(cluster.table.track_request(f"t-{index}", name, cluster.routing, NOW))
-    assert 2 <= counts["k"] <= 4
+    assert counts["k"] == 3
