@@ -445,9 +445,7 @@ def _mark_pending(
     `incarnations` identifies the process of each of the instance's nodes. If it is given, the placement counts as
     paused (`PendingPlacement.is_paused`): the model stays loaded, and can resume if those same processes return.
     """
-    names = tuple(
-        state.nodes[node_id].facts.name if node_id in state.nodes else node_id for node_id in instance.node_ids
-    )
+    names = tuple(state.name_of(node_id) for node_id in instance.node_ids)
     state.pending_placements[instance.placement_id] = PendingPlacement(
         instance=instance, node_names=names, since=at, reason=reason, incarnations=incarnations
     )

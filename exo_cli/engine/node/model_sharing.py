@@ -289,8 +289,7 @@ class SharingStore(ModelStore):
         return None
 
     def _node_name(self, node_id: str) -> str:
-        node = self._state().nodes.get(node_id)
-        return node.facts.name if node else node_id
+        return self._state().name_of(node_id)
 
     def _link_rate(self, node_id: str) -> int:
         edge = best_link(self._state(), node_id, self._node_id)

@@ -76,7 +76,7 @@ def format_notice(node: RpcContext, status: str, seconds: float, instances: Coll
     membership = node.replica.membership
     peers = {node_id for instance in instances for node_id in instance.node_ids} - {node.node_id}
     causes = [
-        f"{host_name(node, node_id)} is not responding"
+        f"{node.state.name_of(node_id)} is not responding"
         for node_id in sorted(peers)
         if node_id in node.state.nodes and membership.is_suspect(node_id, now)
     ]
@@ -89,11 +89,6 @@ def format_notice(node: RpcContext, status: str, seconds: float, instances: Coll
     )
     causes = [cause for cause in dict.fromkeys(causes) if cause not in status]
     return "; ".join([f"{status} ({seconds:.0f} s)", *causes[:MAX_CAUSES]])
-
-
-def host_name(node: RpcContext, node_id: str) -> str:
-    """Return a node's name, or its ID if it is not a member."""
-    return member.facts.name if (member := node.state.nodes.get(node_id)) else node_id
 
 
 def require_enabled(node: RpcContext) -> None:

@@ -277,8 +277,7 @@ def _download_error(state: State, progress: DownloadProgress) -> str | None:
     if progress.kind != DownloadKind.FAILED:
         return None
     if progress.cause:  # Only a local model has a cause: its files are missing, unreadable or changed.
-        node = state.nodes.get(progress.node_id)
-        return f"on {node.facts.name if node else progress.node_id}, {progress.error_message}"
+        return f"on {state.name_of(progress.node_id)}, {progress.error_message}"
     return f"download on {progress.node_id} failed: {progress.error_message}"
 
 

@@ -241,9 +241,8 @@ class MigrationPolicy:
     def _find_blocker(self, state: State, now: float, instance: Instance, suspects: Collection[str]) -> str:
         """Return why an instance cannot take the request yet, or "" if it can."""
         for node_id in instance.node_ids:
-            node = state.nodes.get(node_id)
-            if node is None or node_id in suspects:
-                return f"node {node.facts.name if node else node_id} is not responding"
+            if node_id not in state.nodes or node_id in suspects:
+                return f"node {state.name_of(node_id)} is not responding"
         status, progress = instance_status(state, instance)
         if progress.startswith("downloading"):  # A step that a restart repeats is no progress.
             self._load_step_times.setdefault(progress, now)

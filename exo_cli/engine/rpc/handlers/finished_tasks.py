@@ -32,7 +32,7 @@ class FinishedTaskHandlers:
         for task_id, (end, record) in reversed(task_ends.items()):
             if task_id in tasks:
                 model, node_ids = find_model_and_nodes(state, tasks[task_id].instance_id)
-                hosts = [state.nodes[key].facts.name if key in state.nodes else key for key in node_ids]
+                hosts = [state.name_of(key) for key in node_ids]
                 items.append(finished_task_item(tasks[task_id], end, record.at, model, hosts))
         response: rpc.ListResult[rpc.FinishedTask] = {"revision": state.index, "items": items}
         if len(items) < limit and (first_index := self._node.event_log.first_index):

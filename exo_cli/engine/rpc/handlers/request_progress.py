@@ -10,7 +10,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES
 from exo_cli.engine.rpc.context import RpcContext
-from exo_cli.engine.rpc.wait_notices import WaitNotifier, format_notice, host_name, require_enabled
+from exo_cli.engine.rpc.wait_notices import WaitNotifier, format_notice, require_enabled
 
 _UNDISPLAYED_EVENTS = frozenset({"started", "prompt", "prompt_logprobs"})
 
@@ -93,7 +93,7 @@ class RequestProgress:
 
     def _describe_task(self, instance: Instance) -> str:
         """Say what the task is doing, judging by the last frame that its runner sent."""
-        hosts = ", ".join(host_name(self._node, node_id) for node_id in instance.node_ids)
+        hosts = ", ".join(self._node.state.name_of(node_id) for node_id in instance.node_ids)
         match self._frame:
             case ProgressChunk(progress=PrefillProgress(prefilled_tokens=done, prompt_tokens=total)):
                 return f"prefilling {done}/{total} tokens on {hosts}"
