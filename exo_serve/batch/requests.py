@@ -233,7 +233,7 @@ def _build_response(key: str, body: Body, deltas: list[ChoiceDelta], ends: list[
         case ResponseRequest():
             response = ResponsesApiSerializer(key, body).build_response(deltas, ends)
             response["usage"]["input_tokens_details"]["cached_tokens"] = 0  # OpenAI's clients require the key.
-            return response | {"created_at": 0}
+            return response | {"created_at": 0, "completed_at": 0 if response["completed_at"] else None}
         case anthropic.MessagesRequest():
             response = anthropic.MessageSerializer(key, body).build_response(deltas, ends)
             response["usage"]["input_tokens"] += response["usage"].pop("cache_read_input_tokens")

@@ -18,6 +18,7 @@ from exo_serve.batch.layout import Layout
 from exo_serve.batch.requests import RequestBuilder, ServedModel
 from exo_serve.batch.rows import Row, RowReader
 from exo_serve.batch.workbook import Cell, check_output, parse_number, write_workbook
+from exo_serve.generation import ChoiceResult
 
 BUILDER = RequestBuilder("m", str, False, None, {"sampling": {}}, {})
 
@@ -271,3 +272,13 @@ def test_system_option_applies_unless_a_row_has_its_own(url, field, role, expect
     request = RequestBuilder("m", str, False, "option", {"sampling": {}}, {}).build(row)
     [params] = request.to_node_request({}).choices
     assert [turn["content"] for turn in params["messages"] if turn["role"] == "system"] == [expected]
+
+
+@pytest.mark.parametrize(("reason", "completed_at"), [("stop", 0), ("length", None)])
+def test_response_has_no_time_that_would_differ_between_runs(reason, completed_at):
+    row = Row("in", 1, {"custom_id": "a", "url": "/v1/responses", "body": {"input": "hi"}}, None)
+    request = RequestBuilder("m", str, False, None, {"sampling": {}}, {}).build(row)
+    usage = {"prompt_tokens": 1, "cached_tokens": 0, "tokens": 0, "reasoning_tokens": 0}
+    end = ChoiceResult(0, {"model": "m", "finish_reason": reason, "usage": usage})
+    body = request.format_result("key", request.parse(), [], [end])["response"]["body"]
+    assert (body["created_at"], body["completed_at"]) == (0, completed_at)
