@@ -36,7 +36,7 @@ from exo_cli.engine.system.gpu.nvidia import VISIBLE_DEVICES_ENV, has_nvidia_dri
 from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 from exo_cli.engine.system.machine.macos_memory import wired_limit_mb
 from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerProcess
-from exo_cli.engine.system.machine.resources import memory_bytes, usable_cpu_count
+from exo_cli.engine.system.machine.resources import memory_bytes, read_text, usable_cpu_count
 from exo_cli.engine.system.machine.thunderbolt import detect_rdma
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV, NodeOptions, emulates_gpu
 from exo_cli.engine.system.process_activity import run_probe
@@ -197,10 +197,8 @@ def _has_cpu_kernels(backends: Backends) -> bool:
 @lru_cache
 def _has_int8_dot_products() -> bool:
     """Return whether /proc/cpuinfo lists AVX2 or Arm's dot product, the minimum for `mlx.cpu.codegen.dot_products`."""
-    with suppress(OSError):
-        cpu_flags = Path("/proc/cpuinfo").read_text().split()
-        return "avx2" in cpu_flags or "asimddp" in cpu_flags
-    return False
+    cpu_flags = read_text(Path("/proc/cpuinfo")).split()
+    return "avx2" in cpu_flags or "asimddp" in cpu_flags
 
 
 def _default_gpu_limit_bytes(total_bytes: int) -> int:

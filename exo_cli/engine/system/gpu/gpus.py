@@ -8,8 +8,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.devices import Backend
 from exo_cli.engine.system.gpu.nvidia import list_nvidia_cards, list_visible_uuids
-from exo_cli.engine.system.machine.host import read_text
-from exo_cli.engine.system.machine.resources import ROOT, host_memory_bytes
+from exo_cli.engine.system.machine.resources import ROOT, host_memory_bytes, read_int, read_text
 from exo_cli.engine.system.node_options import emulates_gpu
 
 _PCI_DEVICES = "sys/bus/pci/devices"
@@ -89,9 +88,9 @@ def count_pci_cards(root: Path = ROOT) -> int:
 def read_free_vram_bytes(pci_address: str, root: Path = ROOT) -> int | None:
     """Return the free memory of an amdgpu card, without waking it. Other drivers do not report it in sysfs."""
     folder = root / _PCI_DEVICES / pci_address
-    total = read_text(folder / "mem_info_vram_total")
-    used = read_text(folder / "mem_info_vram_used")
-    return max(0, int(total) - int(used)) if total.isdecimal() and used.isdecimal() else None
+    total = read_int(folder / "mem_info_vram_total")
+    used = read_int(folder / "mem_info_vram_used")
+    return None if total is None or used is None else max(0, total - used)
 
 
 def is_suspended(pci_address: str, root: Path = ROOT) -> bool:
@@ -107,8 +106,8 @@ def _scan_pci_bus(root: Path) -> Iterator[Gpu]:
         vendor = _VENDORS.get(read_text(folder / "vendor"))
         if vendor is None:
             continue
-        vram_bytes = _read_size(folder / "mem_info_vram_total")
-        gtt_bytes = _read_size(folder / "mem_info_gtt_total")  # The host RAM that an AMD GPU may map.
+        vram_bytes = read_int(folder / "mem_info_vram_total") or 0
+        gtt_bytes = read_int(folder / "mem_info_gtt_total") or 0  # The host RAM that an AMD GPU may map.
         uses_gtt = _is_apu_using_gtt(folder, vram_bytes, gtt_bytes, root)
         is_intel_integrated = vendor == "Intel" and folder.name == _INTEL_INTEGRATED_ADDRESS
         shares_ram = uses_gtt or is_intel_integrated
@@ -137,7 +136,3 @@ def _is_apu_using_gtt(folder: Path, vram_bytes: int, gtt_bytes: int, root: Path)
     host_bytes, _ = host_memory_bytes(root)
     mappable_bytes = min(gtt_bytes, host_bytes)  # The GTT limit may be set above the RAM that the host has left.
     return mappable_bytes > vram_bytes
-
-
-def _read_size(file: Path) -> int:
-    return int(text) if (text := read_text(file)).isdecimal() else 0

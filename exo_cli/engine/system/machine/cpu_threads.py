@@ -8,8 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from exo_cli.engine.system.machine import macos_memory
-from exo_cli.engine.system.machine.host import read_text
-from exo_cli.engine.system.machine.resources import ROOT, allowed_cpus, cgroup_dirs, cpu_quota_count, read_int
+from exo_cli.engine.system.machine.resources import (
+    ROOT,
+    allowed_cpus,
+    cgroup_dirs,
+    cpu_quota_count,
+    read_int,
+    read_text,
+)
 
 _CPU_DIR = "sys/devices/system/cpu"
 _MAX_EFFICIENCY_CAPACITY = 0.6

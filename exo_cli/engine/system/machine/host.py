@@ -6,7 +6,7 @@ import uuid
 from pathlib import Path
 
 from exo_cli.engine.system.machine.macos_memory import boot_session_id
-from exo_cli.engine.system.machine.resources import ROOT, memory_cgroup_id
+from exo_cli.engine.system.machine.resources import ROOT, memory_cgroup_id, read_text
 
 
 def read_boot_id(root: Path = ROOT) -> str:
@@ -22,11 +22,3 @@ def read_host_id(root: Path = ROOT) -> str:
     """
     identity = f"exo host {read_boot_id(root) or (platform.node(), uuid.getnode())} {memory_cgroup_id(root)}"
     return hashlib.sha256(identity.encode()).hexdigest()[:16]
-
-
-def read_text(file: Path) -> str:
-    """Return the stripped content of a kernel attribute, or an empty string if it cannot be read."""
-    try:
-        return file.read_text(errors="replace").strip()
-    except OSError:
-        return ""

@@ -119,9 +119,8 @@ def is_frozen(pid: int, root: Path = ROOT) -> bool:
         if (root / f"proc/{pid}/cgroup").read_bytes() == (root / "proc/self/cgroup").read_bytes():
             return False  # It shares the cgroups of this process, which is running.
     for directory in cgroup_dirs(root, "freezer", pid):
-        with suppress(OSError):
-            if (directory / "freezer.state").read_text().strip() == "FROZEN":
-                return True
+        if read_text(directory / "freezer.state") == "FROZEN":
+            return True
         if read_stat_file(directory / "cgroup.events").get("frozen"):
             return True
     return False
@@ -132,11 +131,7 @@ def cgroup_dirs(root: Path, controller: str, pid: int | None = None) -> Iterator
 
     This covers the v1 hierarchy that has `controller`, and the v2 hierarchy, whose line lists no controllers.
     """
-    try:
-        lines = (root / f"proc/{pid or 'self'}/cgroup").read_text().splitlines()
-    except OSError:
-        return
-    for line in lines:
+    for line in read_text(root / f"proc/{pid or 'self'}/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         is_v2 = controllers == ""
         if not (is_v2 or controller in controllers.split(",")):
@@ -151,21 +146,25 @@ def cgroup_dirs(root: Path, controller: str, pid: int | None = None) -> Iterator
         yield mount
 
 
+def read_text(file: Path) -> str:
+    """Return the stripped content of a kernel attribute, or an empty string if it cannot be read."""
+    try:
+        return file.read_text(errors="replace").strip()
+    except OSError:
+        return ""
+
+
 def read_int(file: Path) -> int | None:
     """Return the non-negative integer in a file, or None."""
-    try:
-        text = file.read_text().strip()
-    except OSError:
-        return None
+    text = read_text(file)
     return int(text) if text.isdecimal() else None
 
 
 def read_stat_file(file: Path) -> dict[str, int]:
     """Parse lines of a name and a number. A missing file is empty."""
     values: dict[str, int] = {}
-    with suppress(OSError):
-        for line in file.read_text().splitlines():
-            name, *numbers = line.split()
-            if numbers and numbers[0].isdecimal():
-                values[name] = int(numbers[0])
+    for line in read_text(file).splitlines():
+        name, *numbers = line.split()
+        if numbers and numbers[0].isdecimal():
+            values[name] = int(numbers[0])
     return values

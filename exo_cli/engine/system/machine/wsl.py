@@ -3,8 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from exo_cli.engine.system.machine.host import read_text
-from exo_cli.engine.system.machine.resources import ROOT
+from exo_cli.engine.system.machine.resources import ROOT, read_text
 
 _VM_CREATOR_ID = "{40E0AC32-46A5-438A-A0B2-2B479E8F2E90}"
 """Identifies WSL to the Hyper-V firewall."""
