@@ -27,7 +27,7 @@ from exo_cli.config.input_files import load_json, read_text
 from exo_cli.config.modelfile import Modelfile, parse_modelfile
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.lib.units import format_bytes, format_count, parse_logit_bias
+from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.placement_options import PresetOptions, options_of
 from exo_cli.engine.core.protocol import rpc
@@ -108,10 +108,10 @@ def add(
     } | parse_option_flags(flags)  # `flags` holds the options that the decorator adds, such as --context.
     params |= {key: value for key, value in overrides.items() if value is not None}
     if logit_bias:
-        params["logit_bias"] = [_parse_logit_bias(bias) for bias in logit_bias]
-    if sampling := chat_options.build_sampling_params(
-        ctx.params
-    ):  # from `temperature`, `top_p` and the other sampling options
+        params["logit_bias"] = [
+            chat_options.parse_logit_bias_option(bias, "exo models add NAME") for bias in logit_bias
+        ]
+    if sampling := chat_options.build_sampling_params(ctx.params):  # from `temperature`, `top_p` and the like
         params["sampling"] = {**(params.get("sampling") or {}), **sampling}
 
     required_options = {"name": "NAME", "from": "--from"}
@@ -127,12 +127,6 @@ def add(
 def load_modelfile(file: str, warn: Callable[[str], None]) -> Modelfile:
     """Read a Modelfile (`-` for stdin). Raises ExoError."""
     return parse_modelfile(read_text(file, ""), file, warn, normalize_model_name)
-
-
-def _parse_logit_bias(text: str) -> tuple[int, float]:
-    if (bias := parse_logit_bias(text)) is None:
-        raise UsageError(f"--logit-bias: expected TOKEN=B, got {text!a}", "exo models add NAME --logit-bias 198=-100")
-    return bias
 
 
 def _parse_preset_document(document: object) -> JsonObject:

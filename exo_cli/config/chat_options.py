@@ -220,16 +220,17 @@ def build_request_options(ctx: typer.Context, warn: Callable[[str], None]) -> Js
     if options["tools"] is not None:
         params["tools"] = load_tools(options["tools"], warn)
     if options["logit_bias"]:
-        params["logit_bias"] = [_parse_logit_bias_option(bias) for bias in options["logit_bias"]]
+        params["logit_bias"] = [parse_logit_bias_option(bias, "exo chat") for bias in options["logit_bias"]]
     if (file := options["json_schema"]) is not None:
         schema = load_json(file, "--json-schema", """echo '{"type": "object"}' | exo chat --json-schema - PROMPT""")
         params["json_schema"] = json.dumps(schema, ensure_ascii=False)
     return params
 
 
-def _parse_logit_bias_option(text: str) -> tuple[int, float]:
+def parse_logit_bias_option(text: str, command: str) -> tuple[int, float]:
+    """Parse one `--logit-bias`. Raises UsageError, with an example for `command`."""
     if (bias := parse_logit_bias(text)) is None:
-        raise UsageError(f"--logit-bias: expected TOKEN=B, got {text!a}", "exo chat --logit-bias 198=-100")
+        raise UsageError(f"--logit-bias: expected TOKEN=B, got {text!a}", f"{command} --logit-bias 198=-100")
     return bias
 
 

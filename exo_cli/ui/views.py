@@ -175,10 +175,6 @@ def _format_predicted_speed(item: rpc.PlanOption) -> str:
     return f"{rate:g} (auto)" if item.get("is_auto") else f"{rate:g}"
 
 
-def _format_variant(item: rpc.PlanOption) -> str:
-    return format_cell(item.get("engine")).partition(":")[0]
-
-
 def _format_links(item: rpc.PlanOption | rpc.Instance) -> str:
     """Summarize a ring by its interfaces, lowest bandwidth and longest round trip: `en0,en5 940 Mbit/s 0.4 ms`."""
     links: Sequence[Item] = item.get("links") or ()
@@ -212,7 +208,7 @@ def format_layer_ranges(item: rpc.PlanOption | rpc.Model) -> str:
     return ",".join(map(_format_range, item.get("layers") or ())) or "-"
 
 
-def _format_engine(item: rpc.Runner) -> str:
+def _format_engine(item: rpc.Runner | rpc.PlanOption) -> str:
     """Return the engine name without its argument, which may be a long path."""
     return format_cell(item.get("engine")).partition(":")[0]
 
@@ -339,7 +335,7 @@ PLACEMENT_OPTION = RenamedKind(
     "strategy",
     "strategy",
     (
-        Column("ENGINE", _format_variant, terminal_only=True, hides_if_empty=True),
+        Column("ENGINE", _format_engine, terminal_only=True, hides_if_empty=True),
         Column("STRATEGY", field_formatter("strategy")),
         Column("NODES", field_formatter("n_nodes"), role=Role.OPTIONAL),
         Column("PLACEMENT", field_formatter("nodes"), elastic=True, role=Role.NODE),

@@ -179,3 +179,9 @@ def _explain_backend_error(error: Exception) -> str:
             return f"mlx needs glibc 2.35 or newer (this system has {library or 'another libc'} {version})".rstrip()
         return f"no mlx backend is available ({type(error).__name__}: {error}): {backend_install_command()}"
     return f"mlx is unavailable ({type(error).__name__}: {error})"
+
+
+def release_heap() -> None:
+    """Return freed memory to the system. glibc keeps freed blocks of up to 32 MiB on its heap."""
+    if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        malloc_trim(ctypes.c_size_t(0))

@@ -164,8 +164,7 @@ class BenchmarkSession:
         self._can_disable_drafts = instance.engine == "mlx"  # Other engines cannot switch drafts off for a request.
         self._output_tokens = workload.output_tokens or min(DEFAULT_OUTPUT_TOKENS, instance.context_tokens // 2)
         self.was_shared = False
-        nodes = node.state.nodes
-        self._node_names = [nodes[key].facts.name if key in nodes else key for key in instance.node_ids]
+        self._node_names = [node.state.name_of(node_id) for node_id in instance.node_ids]
 
     async def _calibrate_prefill_test(self) -> _Test:
         """Return a prefill test of about the requested length. Raise UsageError if the prompt or output is too long."""

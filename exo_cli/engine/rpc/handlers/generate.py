@@ -55,6 +55,7 @@ from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.request_progress import RequestProgress
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
 from exo_cli.engine.rpc.names import find_preset, resolve_request_target
+from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.store.catalogue import list_model_ids
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.random_ids import random_id
@@ -224,7 +225,7 @@ class _Generation:
     async def _count_tokens(self, route: Route, request: ChatParams) -> float:
         """Ask a runner for a prompt's token count. Return infinity if it overflows, and 0 after any other error."""
         request = request.model_copy(update={"count_only": True, "report_prompt": None, "prompt_logprobs": None})
-        progress = RequestProgress(self._node, _discard_event)
+        progress = RequestProgress(self._node, discard_event)
         generation = _Generation(
             self._node, self._router, request, params={"client": self._client}, preset=None, progress=progress
         )
@@ -431,10 +432,6 @@ def _was_evicted(state: State, model: str) -> bool:
 
 def _new_task_id() -> str:
     return random_id(prefix="t")
-
-
-async def _discard_event(_event: rpc.GenerationEvent) -> None:
-    pass
 
 
 def _select_fields(model: type[GenerationParams], params: Mapping[str, object]) -> dict[str, object]:

@@ -5,8 +5,6 @@ leaves of layers that run on other ranks are *placeholders*: they store no real 
 the model may derive masks and RoPE offsets from them.
 """
 
-import ctypes
-import sys
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -27,6 +25,7 @@ from exo_cli.engine.inference.mlx.caches.kv_cache import (
     keeps_all_positions,
 )
 from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache
+from exo_cli.engine.inference.mlx.device import release_heap
 from exo_cli.engine.inference.mlx.disk_cache.layers import Layers, find_files, load_layers, save_layers
 
 if TYPE_CHECKING:
@@ -144,9 +143,7 @@ class RankCache:
     def _release_memory(self) -> None:
         self._unreleased_bytes = 0
         mx.clear_cache()
-        # glibc keeps freed blocks of up to 32 MiB on its heap.
-        if sys.platform == "linux" and (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
-            malloc_trim(0)
+        release_heap()
 
     # Disk tier
 

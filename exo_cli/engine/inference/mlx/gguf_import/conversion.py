@@ -1,6 +1,5 @@
 """Convert a GGUF file to an mlx-lm model directory, as `plan_conversion` prescribes."""
 
-import ctypes
 import json
 import os
 import shutil
@@ -14,6 +13,7 @@ from exo_cli.engine.core.models.gguf_metadata import UnsupportedGgufError
 from exo_cli.engine.core.models.gguf_mlx import Weight, plan_conversion
 from exo_cli.engine.core.models.weight_files import is_needed_by, layers_by_file
 from exo_cli.engine.inference import EngineError, Progress
+from exo_cli.engine.inference.mlx.device import release_heap
 from exo_cli.engine.inference.mlx.disk_cache.keys import inherit_legacy_identity
 from exo_cli.engine.inference.mlx.gguf_import.tokenizer import VOCABULARY_KEYS, Vocabulary
 from exo_cli.engine.inference.model_files import load_model_json, read_gguf_headers
@@ -42,7 +42,7 @@ def convert_gguf_cached(
     goes with layer 0. With `native`, the directory lacks the weights that `NativeWeights` reads from `source`.
     """
     folder = _update_cache(cache_folder, _Converter(source, on_progress, native=native), layers)
-    _release_heap()
+    release_heap()  # The runner has not reserved the tokenizer's memory.
     return folder
 
 
@@ -100,12 +100,6 @@ def convert_gguf(source: Path, target: Path, on_progress: Progress = lambda *_: 
     if not source.is_file():
         raise EngineError(f"{source} is not a file", "bad_model")
     return create_once(target, convert)
-
-
-def _release_heap() -> None:
-    """Return freed memory to the system. glibc would keep the tokenizer's, which the runner has not reserved."""
-    if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
-        malloc_trim(ctypes.c_size_t(0))
 
 
 def _group_by_file(weights: Iterable[Weight]) -> dict[str, list[Weight]]:

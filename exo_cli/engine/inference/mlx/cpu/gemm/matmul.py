@@ -50,6 +50,7 @@ from exo_cli.engine.inference.mlx.cpu.kernels import (
     compile_matmul,
     select_tile_size,
 )
+from exo_cli.engine.inference.mlx.cpu.runtime.operation import numpy_view
 from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import SCRATCH_FLOATS, build_tasks, pool
 
 MAX_JIT_POSITIONS = 16
@@ -82,7 +83,7 @@ class WeightMatrix:
         tensors = {name: mx.contiguous(module[name]) for name in _TENSOR_NAMES if name in module}
         mx.eval(tensors)
         module.update(tensors)
-        self._arrays = [_numpy_view(array).reshape(-1, array.shape[-1]) for array in tensors.values()]
+        self._arrays = [numpy_view(array).reshape(-1, array.shape[-1]) for array in tensors.values()]
         self.bases: Array = np.zeros(len(_TENSOR_NAMES), np.int64)
         self.strides: Array = np.zeros(len(_TENSOR_NAMES), np.int64)
         for index, array in enumerate(self._arrays):
@@ -377,8 +378,3 @@ def _weight_format(module: Any) -> WeightFormat:
     is_quantized = "scales" in module
     dtype = str((module.scales if is_quantized else module.weight).dtype).removeprefix("mlx.core.")
     return WeightFormat(dtype, module.bits, module.group_size, module.mode) if is_quantized else WeightFormat(dtype)
-
-
-def _numpy_view(array: mx.array) -> Array:
-    """Return a zero-copy NumPy view. NumPy has no bfloat16, so that type is viewed as uint16."""
-    return np.asarray(array.view(mx.uint16) if array.dtype == mx.bfloat16 else array)
