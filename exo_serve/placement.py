@@ -14,6 +14,7 @@ from exo_serve.client_identity import identify_client
 from exo_serve.context import ServerContext
 from exo_serve.generation import CLIENT_NAME, Generation
 from exo_serve.http import Exchange
+from exo_serve.instances import is_adopted, select_matches
 from exo_serve.validation import drop_none, warn_ignored
 
 _INHERITED_OPTIONS = ("strategy", "kv_bits", "draft", "transport")
@@ -26,15 +27,13 @@ async def find_instances(context: ServerContext, name: str) -> list[rpc.Instance
     if exact_matches := [item for item in instances if name in (item["model"], *item.get("presets", ()))]:
         return exact_matches
     bare_name = name.removeprefix("model/")  # The CLI's `-o name` format prints a model as `model/NAME`.
-    # The reply still lists all instances in `items`. Its `matches` has the IDs of those that serve the model.
-    reply = await context.node.call(rpc.instances(model=bare_name))
-    return [item for item in reply["items"] if item.get("instance_id") in reply.get("matches", ())]
+    return select_matches(await context.node.call(rpc.instances(model=bare_name)))
 
 
 async def _find_managed_instances(context: ServerContext, name: str) -> list[rpc.Instance]:
     """Return a model's instances, but adopted ones only if it has no others: exo cannot resize or unload those."""
     instances = await find_instances(context, name)
-    return [item for item in instances if not item.get("engine", "").startswith("adopted:")] or instances
+    return [item for item in instances if not is_adopted(item)] or instances
 
 
 @asynccontextmanager

@@ -21,7 +21,7 @@ from exo_cli.api import (
     read_lines,
     rpc,
 )
-from exo_serve.batch.rows import HELP_HINT, InputFormat, RowReader
+from exo_serve.batch.rows import HELP_HINT, MODELS_HINT, InputFormat, RowReader
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 _CHAT_OPTIONS = (
@@ -216,8 +216,7 @@ def _find_placed_model(host: Host, *, embeds: bool) -> str:
     capability = "embedding" if embeds else "completion"
     models = sorted({item["model"] for item in instances if capability in item.get("capabilities", ())})
     if not models:
-        hint: str = Hint("exo models fit", "lists the models that fit")
-        raise UsageError("no suitable model is loaded, so -m MODEL is required", hint)
+        raise UsageError("no suitable model is loaded, so -m MODEL is required", MODELS_HINT)
     if len(models) > 1:
         hint = f"exo batch --model {quote(models[0])} FILE --out FILE"
         raise UsageError(f"multiple models are placed: {', '.join(models)}", hint, code="several_models")

@@ -24,9 +24,9 @@ from exo_cli.api import (
 from exo_serve.apis.embeddings import EmbeddingRequest
 from exo_serve.batch.index import RowIndex, build_record_id
 from exo_serve.batch.journal import Journal
-from exo_serve.batch.replicas import select_matches
 from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit
 from exo_serve.generation import ChoiceDelta, Generation
+from exo_serve.instances import is_adopted, select_matches
 
 MAX_REPORTED_ROWS = 10
 MAX_OUTAGE_SECONDS = 300.0
@@ -109,7 +109,7 @@ class Dispatcher:
                 last_reply_at = time.monotonic()
                 n_ready = sum(item["status"] == "ready" for item in instances)
                 max_rows = min(_MAX_CONCURRENT_ROWS, max(1, _ROWS_PER_REPLICA * n_ready))
-                if n_ready > 1 and any(item["engine"].startswith("adopted:") for item in instances):
+                if n_ready > 1 and any(map(is_adopted, instances)):
                     n_left = self._index.n_rows - self._index.n_done
                     max_rows = min(max_rows, _MIN_ROWS_PER_REPLICA * n_ready + min(self._n_run, n_left // 4))
                 self._window.total_tokens = max_rows  # This is a trio.CapacityLimiter, which calls its slots "tokens".

@@ -31,10 +31,11 @@ from exo_serve.batch.dispatcher import MAX_REPORTED_ROWS, Dispatcher
 from exo_serve.batch.index import RowIndex
 from exo_serve.batch.journal import Journal, is_jsonl_output
 from exo_serve.batch.layout import Layout
-from exo_serve.batch.replicas import ReplicaOptions, identify_model, place_model, select_matches, spread_replicas
+from exo_serve.batch.replicas import ReplicaOptions, identify_model, place_model, spread_replicas
 from exo_serve.batch.requests import RequestBuilder
 from exo_serve.batch.rows import HELP_HINT, Row
 from exo_serve.batch.template import format_value
+from exo_serve.instances import select_matches
 
 _T = TypeVar("_T")
 _DELIMITER_BY_SUFFIX = {".csv": ",", ".tsv": "\t", ".xlsx": None}

@@ -5,8 +5,9 @@ from typing import NamedTuple, cast
 
 from exo_cli.api import Client, ExoError, Hint, Host, JsonObject, NotFoundError, UnavailableError, quote, rpc
 from exo_serve.batch.requests import ServedModel
+from exo_serve.batch.rows import MODELS_HINT
+from exo_serve.instances import select_matches
 
-MODELS_HINT = Hint("exo models fit", "lists the models that fit")
 _KEEP_ALIVE_SECONDS = 120
 """Removes the added replicas if the command is killed."""
 _SHARED_OPTIONS = ("engine", "context_tokens", "kv_bits", "draft")
@@ -20,11 +21,6 @@ class ReplicaOptions(NamedTuple):
     place: bool
     spread: bool
     has_model: bool
-
-
-def select_matches(reply: rpc.InstanceList) -> list[rpc.Instance]:
-    """Return the instances of the model that was asked for."""
-    return [item for item in reply["items"] if item["instance_id"] in reply.get("matches", ())]
 
 
 def place_model(host: Host, client: Client, name: str, capability: str, options: ReplicaOptions) -> rpc.Instance:

@@ -18,6 +18,7 @@ from exo_serve.batch.template import bind_template, format_value
 from exo_serve.batch.workbook import Cell, read_sheets
 
 HELP_HINT = "exo batch --help"
+MODELS_HINT = Hint("exo models fit", "lists the models that fit")
 MAX_CELL_CHARACTERS = 16 << 20
 """No request holds more. The default of `csv` is shorter than many contexts."""
 UNNAMED_PREFIX = "(column "

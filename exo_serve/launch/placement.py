@@ -20,6 +20,7 @@ from exo_cli.api import (
     quote,
     rpc,
 )
+from exo_serve.instances import is_adopted, select_matches
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.settings import Agent
 
@@ -130,8 +131,7 @@ def _format_command_with_limit(request: ModelRequest, limit: rpc.ContextLimit) -
 def find_instances(client: Client, request: ModelRequest) -> tuple[str, list[rpc.Instance]]:
     """Return the model to use, by default the only placed one, and its instances."""
     if model := request.model:
-        reply = client.call(rpc.instances(model=model))
-        return model, [item for item in reply["items"] if item["instance_id"] in reply.get("matches", ())]
+        return model, select_matches(client.call(rpc.instances(model=model)))
     instances = [item for item in client.call(rpc.instances())["items"] if _can_chat(item)]
     names = sorted({item["model"] for item in instances})
     if not names:
@@ -150,7 +150,7 @@ def prepare_instance(
     Raises ExoError if the model does not suit the agent or cannot be placed.
     """
     instance = request.select_instance(instances)
-    if instances and all(item.get("engine", "").startswith("adopted:") for item in instances):  # exo cannot resize it.
+    if instances and all(map(is_adopted, instances)):  # exo cannot resize it.
         if instance is None:
             min_tokens = max(request.context_tokens or 0, request.agent.min_context_tokens)
             problem = "takes no --kv-bits" if request.kv_bits else f"has under {min_tokens} tokens of context"
