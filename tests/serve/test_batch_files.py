@@ -282,3 +282,14 @@ def test_response_has_no_time_that_would_differ_between_runs(reason, completed_a
     end = ChoiceResult(0, {"model": "m", "finish_reason": reason, "usage": usage})
     body = request.format_result("key", request.parse(), [], [end])["response"]["body"]
     assert (body["created_at"], body["completed_at"]) == (0, completed_at)
+
+
+@pytest.mark.parametrize("cached_tokens", [0, 4])
+def test_anthropic_usage_counts_the_whole_prompt_whatever_was_cached(cached_tokens):
+    params = {"messages": [{"role": "user", "content": "hi"}]}
+    request = BUILDER.build(Row("in", 1, {"custom_id": "a", "params": params}))
+    usage = {"prompt_tokens": 9, "cached_tokens": cached_tokens, "tokens": 0}
+    end = ChoiceResult(0, {"model": "m", "finish_reason": "stop", "usage": usage})
+    body = request.format_result("key", request.parse(), [], [end])["response"]["body"]
+    assert body["usage"]["input_tokens"] == 9
+    assert not body["usage"].get("cache_read_input_tokens")
