@@ -23,6 +23,7 @@ from exo_cli.engine.system.software.openblas_wheel import PACKAGE, SYMBOL_PREFIX
 
 _LOG = logging.getLogger(__name__)
 _PATCHELF_TIMEOUT_SECONDS = 60
+_MFD_CLOEXEC = 1
 _RENAMED_SYMBOLS = (
     *(f"cblas_{kind}{routine}" for kind in "sdcz" for routine in ("gemm", "gemv", "axpy", "scal", "copy")),
     *(f"cblas_{kind}{routine}" for kind in "sd" for routine in ("dot", "ger", "nrm2")),
@@ -76,12 +77,12 @@ def _copy_to_memory(library: Path) -> Path:
     """Copy a library into a memfd, and return a path to it that children can load while this process lives.
 
     This is for a library whose own path LD_PRELOAD cannot use, such as a path with a space or on a noexec mount.
-    Only Linux has memfds, so elsewhere `library` is returned as it is.
     """
-    if sys.platform != "linux":
-        return library
     content = library.read_bytes()
-    descriptor = os.memfd_create(library.name)
+    # A Python that is built for an old glibc, such as conda's, has no `os.memfd_create`.
+    descriptor = ctypes.CDLL(None, use_errno=True).memfd_create(os.fsencode(library.name), _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     with open(descriptor, "wb", closefd=False) as copy:
         copy.write(content)
     return Path(f"/proc/{os.getpid()}/fd/{descriptor}")

@@ -65,7 +65,8 @@ def test_mlx_uses_preloaded_library(cache):
 
 
 @pytest.mark.parametrize("name", sample(["My Models", "a:b", "$LIB"], "My Models"))
-def test_library_is_preloaded_from_any_path(cache, tmp_path, name):
+def test_library_is_preloaded_from_any_path(cache, tmp_path, monkeypatch, name):
+    monkeypatch.delattr("os.memfd_create", raising=False)
     (tmp_path / name).symlink_to(cache)
     assert run_python(MATMUL_SCRIPT, env=blas.blas_environment(tmp_path / name, 2)) == "True 1"
 
