@@ -23,6 +23,8 @@ pytestmark = pytest.mark.long
         ("found-2-strict", "*"),
         ("idle-2-default", "sleep:n1 full_disk:n0"),
         ("idle-3-strict", "crash:n0 cut:n1:n2"),
+        ("idle-3-default", "sleep:n0 no_inbound:n1"),
+        ("idle-3-default", "no_inbound:n0 crash:n0"),
         ("split-3-default", "restart:n0"),
     ],
 )

@@ -75,6 +75,7 @@ class Election:
     has_masterless_peer: bool = False
     _highest_voter_term: int = -1  # a campaign can only win a term above this
     _current_campaign: _Campaign | None = None
+    _awaits_voters_until: float = float("-inf")
     _last_tick: Now | None = None
     _rival_followers: set[str] = field(default_factory=set[str])  # followers that this master saw in a higher epoch
 
@@ -296,6 +297,8 @@ class Election:
         else:
             effects.journal.append(JournalEntry("elected", {"term": campaign.term, "voters": len(campaign.votes)}))
             self._transitions.become_master(campaign.term, now, effects)
+            if len(campaign.votes) > 1:
+                self._awaits_voters_until = now.seconds + SUSPECT_SECONDS
             if self._context.state.successor:
                 self._progress.next_heartbeat_at = now.seconds  # the former master is waiting for this heartbeat
 
@@ -390,6 +393,8 @@ class Election:
         term = context.log.term
         if not context.term_started or other.term == term:
             return
+        if other.term < term and now.seconds < self._awaits_voters_until:
+            return  # Its voters do not count as followers yet. If it stepped down, they would elect it again.
         own = Claim(context.node_id, term, len(self._progress.match_indexes(now.seconds)), context.master_since_term)
         if not self._prevails(own, [Claim(source, other.term, other.follower_count, other.since)]):
             if term_epoch(other.term) == term_epoch(term):

@@ -330,7 +330,7 @@ class Follower:
         if not self.link.accepts_records:
             return
         if not self.check_log_match(heartbeat.term, last_term, effects):
-            return  # the sender is a deposed master, or must first confirm that its log matches the local log
+            return
         is_missing_records = self.reorder_buffer.first_missing_index(heartbeat.head) is not None
         if is_missing_records:
             self.request_tail(last_term, effects)
@@ -341,16 +341,16 @@ class Follower:
         """Return whether records from the master of `term` can be appended to the log, which ends in `last_term`.
 
         Until the log is known to be a prefix of that master's, return False and request a tail to verify it.
+        The link's term can fall: a master may vanish before this node has stored any record of its term.
         """
-        if term > self.link.term:
+        if term != self.link.term:
             self._reset_for_term(term)
         if self.link.phase in {"seeking", "joining"}:
             return False
         if not self.link.log_matches:
             self.link.phase = "catching"
             self.request_tail(last_term, effects)
-            return False
-        return term == self.link.term  # an older term means a deposed master
+        return self.link.log_matches
 
     def drop_submission(self, command_id: str) -> None:
         """Stop forwarding a command whose client request timed out."""
