@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -278,9 +279,6 @@ def leave(
             host.console.info("this machine is not in a cluster")
             return
         if not yes:
-            if client is not None and _is_needed_for_quorum(client):
-                hint = Hint("exo node restart --no-vote", "run this before leaving, or wake the missing voter")
-                host.console.warning("a voter is away, so leaving now can cost this strict cluster its quorum", hint)
             question = "This stops all instances on this machine. Leave the cluster?"
             confirm.require_confirmation(
                 host.console, question, subject="this machine will leave its cluster", hint="exo cluster leave --yes"
@@ -295,16 +293,6 @@ def leave(
     if archived_log is not None:
         host.console.info("event log moved to:")
         host.console.data(sanitize(str(archived_log)))
-
-
-def _is_needed_for_quorum(client: Client) -> bool:
-    """Return whether a strict cluster of several voters has a majority only with the connected node."""
-    status = client.call(rpc.status())["item"]
-    if not status.get("strict") or len(status["voters"]) == 1:
-        return False
-    voters = set(status["voters"])
-    live_voters = voters & {node["node_id"] for node in client.call(rpc.nodes())["items"] if node["state"] == "alive"}
-    return client.hello.get("node_id") in live_voters and len(live_voters) == len(voters) // 2 + 1
 
 
 def _forget_cluster_options(host: Host) -> None:
@@ -360,6 +348,8 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
             if 2 * n_remaining_voters > len(voters):
                 return  # The peers have a quorum of their own.
             host.console.progress("waiting for the remaining nodes to form a quorum")
+            with suppress(UsageError):  # The node may still run an older release.
+                client.call(rpc.stop_voting())
             time.sleep(0.1)
             continue
 

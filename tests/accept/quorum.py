@@ -74,6 +74,18 @@ def test_strict_cluster_survives_any_one_machine_and_recovers_from_losing_two(st
     wait_until(lambda: count_voters(mini) == 1, "the voter's retirement")
 
 
+@pytest.mark.parametrize("is_master", [True, False])
+def test_leaving_while_a_voter_is_away_keeps_the_quorum(start_cluster, is_master):
+    desk, lap, mini = start_cluster("--strict")
+    if not is_master:
+        mini.exo("cluster", "promote", "mini").ok()
+    lap.kill()
+    assert "warning" not in desk.exo("cluster", "leave", "--yes").ok().err
+    mini.exo("place", "alone", "--nodes", "mini").ok()
+    restart(lap)
+    wait_until(lambda: list_ready(lap) == {"kept", "alone"}, "the laptop to rejoin")
+
+
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
     command = ["git", "archive", RELEASE_COMMIT, "exo_cli", "exo_serve"]

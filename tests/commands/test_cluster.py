@@ -1,7 +1,6 @@
 """Tests for `exo cluster` validation and output that need no real node."""
 
 import socket
-from types import SimpleNamespace
 
 import pytest
 
@@ -72,23 +71,6 @@ def test_init_strict_rejects_existing_non_strict_cluster(exo, args, is_strict, c
 def test_leave_without_a_cluster_is_a_no_op(exo):
     outcome = exo("cluster", "leave")
     assert (outcome.code, outcome.err) == (0, "this machine is not in a cluster\n")
-
-
-@pytest.mark.parametrize(
-    ("is_strict", "live_ids", "warns"),
-    [(True, "ab", True), (True, "abc", False), (True, "a", False), (False, "ab", False)],
-)
-def test_leave_warns_of_a_lost_quorum_before_it_asks(exo, monkeypatch, is_strict, live_ids, warns):
-    replies = iter(
-        [
-            {"item": {"strict": is_strict, "voters": ["a", "b", "c"]}},
-            {"items": [{"node_id": node_id, "state": "alive"} for node_id in live_ids]},
-        ]
-    )
-    client = SimpleNamespace(hello={"node_id": "a"}, call=lambda _request: next(replies))
-    monkeypatch.setattr("exo_cli.commands.cluster.connect_if_running", lambda: client)
-    outcome = exo("cluster", "leave")
-    assert (outcome.code, "hint: exo node restart --no-vote" in outcome.err) == (2, warns)
 
 
 def test_join_rejects_world_readable_secret_file(exo, tmp_path):

@@ -4,6 +4,7 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 import trio
@@ -54,6 +55,9 @@ class FactsProbe:
     @property
     def has_dynamic_address(self) -> bool:
         return has_dynamic_address(self._options, self._secret())
+
+    def stop_voting(self) -> None:
+        self._options = replace(self._options, votes=False)
 
     async def probe(self, address: str, runners: Sequence[RunnerProcess] = ()) -> NodeFacts:
         """Return the current facts of the node at `address`. Raises OSError."""

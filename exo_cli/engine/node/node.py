@@ -404,6 +404,10 @@ class Node:
         relevant = self.replica.context.conditions.without_clients(local_only, self.state)
         return [*known, *(name_hosts(condition, self.state) for condition in relevant)]
 
+    async def stop_voting(self) -> None:
+        self._facts_probe.stop_voting()
+        await self._facts_reporter.report()
+
     def request_stop(self) -> None:
         """Start a graceful shutdown; `run_node` returns when it completes."""
         self.restarter.next_options = None

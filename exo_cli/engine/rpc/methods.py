@@ -89,6 +89,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.cluster, membership.cluster),
         **bind(rpc.invite, membership.invite),
         **bind(rpc.dismiss, membership.dismiss),
+        **bind(rpc.stop_voting, membership.stop_voting),
         **bind(rpc.stop, membership.stop),
         **bind(rpc.restart_node, restarts.restart),
         **bind(rpc.reconfigure_node, restarts.reconfigure),

@@ -206,6 +206,11 @@ class MembershipHandlers:
         await self._commands.submit(ReportNodeLost(node_id=item["node_id"], reason=reason), params)
         return {"revision": self._node.state.index, "item": item}
 
+    async def stop_voting(self, _params: rpc.Empty, _emit: object) -> rpc.Empty:
+        """Give up this node's vote until it restarts, so that it can leave without costing the others their quorum."""
+        await self._node.stop_voting()
+        return {}
+
     async def stop(self, _params: rpc.Empty, _emit: object) -> rpc.Stopping:
         """Start a graceful shutdown of this node and return its `pid`."""
         self._node.request_stop()
