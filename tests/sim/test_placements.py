@@ -7,7 +7,7 @@ import pytest
 from exo_cli.engine.core.consensus import handlers
 from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.events import By, InstanceCreated
-from exo_cli.engine.core.protocol.commands import DeleteInstance, MergePlacements, Submission
+from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, MergePlacements, Submission, UncordonNode
 from exo_cli.engine.core.scheduler import partition_merge, planner, rescheduler
 from exo_cli.engine.store.adapters import card_from_adapter_config
 from tests.sim.invariants import check_all
@@ -89,6 +89,17 @@ def test_changes_on_either_side_of_a_partition_survive(side):
     cluster.submit(DeleteInstance(instance_id=deleted), via=side)
     placed = cluster.place(via=side, context_tokens=256)
     assert [instance.placement_id for instance in cluster.settle()] == [placed]
+
+
+@pytest.mark.parametrize("side", [0, 1])
+def test_cordons_on_either_side_of_a_partition_survive(side):
+    cluster, own, other = Cluster(2), f"n{side}", f"n{1 - side}"
+    cluster.submit(CordonNode(node_id=other))
+    cluster.isolate("n1")
+    cluster.submit(UncordonNode(node_id=other), via=side)
+    cluster.submit(CordonNode(node_id=own), via=side)
+    cluster.settle()
+    assert [*cluster.nodes[0].replica.state.cordons] == [own]
 
 
 @pytest.mark.parametrize("n_nodes", [2, 3])

@@ -81,7 +81,7 @@ EVENTS = st.one_of(
     st.builds(NodeGatheredInfo, node_id=NODE, facts=FACTS),
     st.builds(NodeTimedOut, node_id=NODE),
     st.builds(NodeCordoned, node_id=NODE, ends_after_seconds=st.sampled_from([None, 30.0])),
-    st.builds(NodeUncordoned, node_id=NODE),
+    st.builds(NodeUncordoned, node_id=NODE, generation=st.sampled_from([0, 2])),
     st.builds(TopologyEdgeCreated, edge=EDGE),
     st.builds(TopologyEdgeDeleted, edge=EDGE),
     st.builds(TermStarted, master=NODE, cluster_id=st.just("c-1")),

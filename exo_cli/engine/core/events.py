@@ -274,11 +274,13 @@ class NodeCordoned(FrozenModel):
     """A node was cordoned: it receives no new instances, and existing ones migrate to other nodes.
 
     `ends_after_seconds` is the drain deadline, after which remaining instances are evicted; null means no deadline.
+    `generation` goes into the state's `cordon_generations`.
     """
 
     type: Literal["NodeCordoned"] = "NodeCordoned"
     node_id: Identifier
     ends_after_seconds: float | None = Field(default=None, ge=0, allow_inf_nan=False)
+    generation: int = omitted_if_unset(0)
 
 
 class NodeUncordoned(FrozenModel):
@@ -287,6 +289,7 @@ class NodeUncordoned(FrozenModel):
     type: Literal["NodeUncordoned"] = "NodeUncordoned"
     node_id: Identifier
     resets_limits: bool = omitted_if_unset(False)
+    generation: int = omitted_if_unset(0)
 
 
 class ConditionRaised(FrozenModel):

@@ -575,10 +575,14 @@ def _on_node_timed_out(state: State, event: NodeTimedOut, index: int, at: dateti
 
 def _on_node_cordoned(state: State, event: NodeCordoned, index: int, at: datetime | None) -> None:
     state.cordons[event.node_id] = Cordon(since=at, ends_after_seconds=event.ends_after_seconds)
+    if event.generation:
+        state.cordon_generations[event.node_id] = event.generation
 
 
 def _on_node_uncordoned(state: State, event: NodeUncordoned, index: int, at: datetime | None) -> None:
     state.cordons.pop(event.node_id, None)
+    if event.generation:
+        state.cordon_generations[event.node_id] = event.generation
     if event.resets_limits:
         state.memory_limits = tuple(limit for limit in state.memory_limits if limit.node_id != event.node_id)
 

@@ -168,6 +168,9 @@ class State:
     `cordons` is keyed by node ID and includes offline nodes. `successor` is the target of a pending leadership
     transfer. `is_strict` means that the cluster requires a quorum to make progress.
 
+    `cordon_generations` counts how often each node was cordoned or uncordoned, so it is odd for a cordoned node. After
+    a partition, the higher count prevails (a causal-length set).
+
     `pending_placements` and `ended_placements` are keyed by placement ID; see `core.desired_state`. `conditions`,
     `speeds` and `memory_limits` may name nodes that are no longer members.
 
@@ -203,6 +206,7 @@ class State:
     saved_placements: dict[str, Instance] = field(default_factory=dict[str, Instance])
     yielding: tuple[str, ...] = ()
     roster: dict[str, int] = field(default_factory=dict[str, int])
+    cordon_generations: dict[str, int] = field(default_factory=dict[str, int])
 
     def copy(self) -> "State":
         """Return an independent copy of the state that shares only immutable values."""
@@ -243,6 +247,10 @@ class State:
     def has_joined(self, node_id: str) -> bool:
         """Return whether a node is a member, or was lost and may return."""
         return node_id in self.nodes or node_id in self.roster or node_id in self.voters
+
+    def cordon_generation(self, node_id: str) -> int:
+        """Return a node's entry in `cordon_generations`. An older log has none, even for a cordoned node."""
+        return self.cordon_generations.get(node_id, int(node_id in self.cordons))
 
     def is_majority(self, node_ids: Iterable[str]) -> bool:
         """Return whether these nodes include more than half of the voters."""
@@ -364,6 +372,7 @@ _DUMPED_IF_SET = frozenset(
         "tunings",
         "memory_limits",
         "roster",
+        "cordon_generations",
     }
 )
 

@@ -93,7 +93,13 @@ class Names:
     def resolve_path(self, path: str, downloads: Mapping[str, Collection[str]]) -> str:
         """Replace the names in a state path, such as `nodes.HOST.facts` or `downloads.HOST.MODEL`, with IDs."""
         section, _, after_section = path.removeprefix(".").partition(".")
-        if section not in {"nodes", "downloads", "cordons"}:  # These are keyed by node ID.
+        if section not in {
+            "nodes",
+            "downloads",
+            "cordons",
+            "cordon_generations",
+            "roster",
+        }:  # These are keyed by node ID.
             return path
         node_id, after_node = self._resolve_leading_name(after_section, "node", self.hosts)
         model_ids = downloads.get(node_id, ()) if section == "downloads" else ()

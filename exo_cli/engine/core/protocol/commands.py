@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.events import By, DownloadProgress, PlacementRestored
+from exo_cli.engine.core.events import By, DownloadProgress, NodeCordoned, NodeUncordoned, PlacementRestored
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance, RequestedStrategy, ResolvedOptions, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
@@ -137,7 +137,7 @@ class ReconcilePlacement(FrozenModel):
 
 
 class MergePlacements(FrozenModel):
-    """Apply the placement changes of a partition's losing side. Both sides placed the models of `duplicates`.
+    """Apply the placements and cordons of a partition's losing side. Both sides placed the models of `duplicates`.
 
     The instances in `serving` take the place of the winning side's.
     """
@@ -147,6 +147,7 @@ class MergePlacements(FrozenModel):
     restored: tuple[Instance, ...] = ()
     duplicates: tuple[Identifier, ...] = ()
     serving: tuple[PlacementRestored, ...] = omitted_if_unset(())
+    cordons: tuple[NodeCordoned | NodeUncordoned, ...] = omitted_if_unset(())
 
 
 class RestartInstance(FrozenModel):

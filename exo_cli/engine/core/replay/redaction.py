@@ -39,7 +39,7 @@ _MAP_KEY_FIELDS: Final = {
     "nodes": "node_id", "instances": "instance_id", "past_instances": "instance_id", "failures": "instance_id",
     "runners": "runner_id", "tasks": "task_id", "downloads": "node_id", "outcomes": "command_id",
     "used_at": "instance_id", "endings": "instance_id", "cordons": "node_id", "saved_placements": "model_id",
-    "pending_placements": "placement_id", "ended_placements": "placement_id",
+    "pending_placements": "placement_id", "ended_placements": "placement_id", "cordon_generations": "node_id",
 }  # fmt: skip
 # Constants that exo itself writes to free-form string fields.
 _KNOWN_LITERALS: Final = (

@@ -38,13 +38,15 @@ def decide_cordon(state: State, command: CordonNode) -> Decision:
     deadline = command.ends_after_seconds
     if cordon is not None and deadline in (None, cordon.ends_after_seconds):
         return ()  # The node is already cordoned, and the command gives no deadline or the same one.
-    return (NodeCordoned(node_id=command.node_id, ends_after_seconds=deadline),)
+    generation = state.cordon_generation(command.node_id) + (cordon is None)
+    return (NodeCordoned(node_id=command.node_id, ends_after_seconds=deadline, generation=generation),)
 
 
 def decide_uncordon(state: State, command: UncordonNode) -> Decision:
     """Uncordon a node and stop its drain. The command may also clear the memory limits learned from its failures."""
     resets_limits = command.resets_limits and any(limit.node_id == command.node_id for limit in state.memory_limits)
-    uncordon_event = NodeUncordoned(node_id=command.node_id, resets_limits=resets_limits)
+    generation = state.cordon_generation(command.node_id) + (command.node_id in state.cordons)
+    uncordon_event = NodeUncordoned(node_id=command.node_id, resets_limits=resets_limits, generation=generation)
     if command.node_id in state.cordons:
         return (*_delete_unneeded_replacements(state, command.node_id), uncordon_event)
     if resets_limits:

@@ -1,4 +1,4 @@
-"""Carry placements, their deletions and serving instances from the losing side of a partition to the winning side.
+"""Carry placements, deletions, serving instances and cordons from the losing side of a partition to the winning side.
 
 A node installs the master's snapshot only once `diff_placements` finds nothing missing from it. Until then its own log
 still has the changes, so a crash cannot lose them. Throughout, `local` is the losing side's state, and `snapshot` the
@@ -10,7 +10,15 @@ If both sides newly placed the same model, the losing side's placement is a dupl
 """
 
 from exo_cli.engine.core.desired_state import desired_instances, placement_instances, unloaded_instances
-from exo_cli.engine.core.events import DeleteReason, Event, PendingReason, PlacementDeleted, PlacementRestored
+from exo_cli.engine.core.events import (
+    DeleteReason,
+    Event,
+    NodeCordoned,
+    NodeUncordoned,
+    PendingReason,
+    PlacementDeleted,
+    PlacementRestored,
+)
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol.commands import MergePlacements
@@ -22,7 +30,7 @@ from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, State, is_serving
 def diff_placements(local: State, snapshot: State, *, is_running: bool = False) -> MergePlacements | None:
     """Return the command that merges the user changes in `local` into the snapshot's side, or None if it has them all.
 
-    Evictions and expiry are not carried over: the other side may have been using the model.
+    Evictions, expiry and a drain's deadline are not carried over: the other side may have been using the model.
 
     Args:
         is_running: Whether the instances in `local` are still running. Only then can they keep serving after the merge.
@@ -33,7 +41,12 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
     # Of several losing sides, only the first keeps its instance, or they would displace each other's forever.
     serving = [instance for instance in serving if not _is_rejoining(snapshot, instance.placement_id)]
     to_reschedule = [each for each in missing_instances if each not in serving and _allows_rescheduling(each)]
-    if not (deleted_ids or to_reschedule or duplicate_ids or serving):
+    cordons = list[NodeCordoned | NodeUncordoned]()
+    for node_id, generation in local.cordon_generations.items():
+        if generation > snapshot.cordon_generation(node_id) and not snapshot.is_strict:
+            event_type = NodeCordoned if node_id in local.cordons else NodeUncordoned
+            cordons.append(event_type(node_id=node_id, generation=generation))
+    if not (deleted_ids or to_reschedule or duplicate_ids or serving or cordons):
         return None
     return MergePlacements(
         deleted=tuple(deleted_ids),
@@ -41,6 +54,7 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
         duplicates=tuple(duplicate_ids),
         # The incarnations let the master detect whether an instance's nodes have restarted since.
         serving=tuple(PlacementRestored(instance=each, incarnations=local.incarnations_of(each)) for each in serving),
+        cordons=tuple(cordons),
     )
 
 
@@ -163,7 +177,7 @@ def _is_instance_admissible(state: State, instance: Instance) -> bool:
 
 def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
     """Return the events that apply a losing side's changes to the winning side's `state`, unless already applied."""
-    events = list[Event]()
+    events: list[Event] = [each for each in command.cordons if each.generation > state.cordon_generation(each.node_id)]
     unloaded_ids = {instance.placement_id for instance in unloaded_instances(state)}
     for placement_id in command.deleted:
         if placement_id not in state.ended_placements or placement_id in unloaded_ids:

@@ -100,15 +100,18 @@ class DrainHandlers:
             await self._node.wait_changed(1.0)
 
     def _resolve_node_id(self, params: rpc.NodeParams) -> str:
-        """Resolve the `node_id` parameter. A cordoned node that is offline matches only by ID."""
+        """Resolve the `node_id` parameter among the members and the cordoned nodes that are offline."""
         items = node_items(self._node)
         offline_ids = self._node.state.cordons.keys() - {item["node_id"] for item in items}
-        items += [{"node_id": node_id, "name": node_id} for node_id in sorted(offline_ids)]
+        items += map(self._offline_item, sorted(offline_ids))
         query = params.get("node_id") or ""
         return resolve_node(query, items)["node_id"]
 
+    def _offline_item(self, node_id: str) -> rpc.Node:
+        return {"node_id": node_id, "name": self._node.discovery.known_peers.lost_names.get(node_id, node_id)}
+
     def _node_response(self, node_id: str, result: "CommandResult") -> rpc.ItemResult[rpc.Node]:
-        offline: rpc.Node = {"node_id": node_id, "name": node_id}
+        offline = self._offline_item(node_id)
         node_item = next((item for item in node_items(self._node) if item["node_id"] == node_id), offline)
         return {"revision": self._node.state.index, "item": {**node_item, "changed": result.changed}}
 

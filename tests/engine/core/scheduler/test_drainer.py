@@ -62,11 +62,11 @@ def test_cordon_is_idempotent_and_survives_node_timeout():
     state = apply_command(make_state(), CordonNode(node_id="a"))
     assert decide(state, CordonNode(node_id="a"), "c") == ()
     assert decide(state, CordonNode(node_id="a", ends_after_seconds=5), "c") == (
-        NodeCordoned(node_id="a", ends_after_seconds=5),
+        NodeCordoned(node_id="a", ends_after_seconds=5, generation=1),
     )
     state = apply_to_copy(state, make_record(NodeTimedOut(node_id="a"), state.index + 1))
     assert list(state.cordons) == ["a"]
-    assert decide(state, UncordonNode(node_id="a"), "c") == (NodeUncordoned(node_id="a"),)
+    assert decide(state, UncordonNode(node_id="a"), "c") == (NodeUncordoned(node_id="a", generation=2),)
     assert decide(make_state(), UncordonNode(node_id="a"), "c") == ()
     for command in (CordonNode(node_id="x"), UncordonNode(node_id="x")):
         rejection = decide(make_state(), command, "c")
@@ -74,13 +74,13 @@ def test_cordon_is_idempotent_and_survives_node_timeout():
         assert rejection.exit_code == ExitCode.NOT_FOUND
 
 
-def test_uncordon_restores_state_hash():
+def test_uncordon_in_an_older_log_restores_state_hash():
     state = make_state(instances=[ORIGINAL])
     original_hash = state.hash()
-    cordoned = apply_command(state, CordonNode(node_id="a"))
+    cordoned = apply_to_copy(state, make_record(NodeCordoned(node_id="a"), state.index + 1))
     cordoned.index = state.index
     assert cordoned.hash() != original_hash
-    uncordoned = apply_command(cordoned, UncordonNode(node_id="a"))
+    uncordoned = apply_to_copy(cordoned, make_record(NodeUncordoned(node_id="a"), state.index + 1))
     uncordoned.index = state.index
     assert uncordoned.hash() == original_hash
 
