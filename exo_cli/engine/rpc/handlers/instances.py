@@ -282,15 +282,18 @@ class InstanceHandlers:
         result = await self._node.submit(Submission.model_validate({**fields, "command": command}))
         if result.status == "refused" and result.refusal is not None:
             raise rejection_to_error(result.refusal)
-        if result.status == "unknown":  # No master answered. If there is none at all, say that instead.
-            if (error := no_master_error(self._node)) is not None:
-                raise error
+        if result.status == "unknown":
             master_address = master_link_item(self._node).get("master_address") or "address unknown"
+            silence = f"no response from the master ({master_address})"
+            error = no_master_error(self._node) or UnavailableError(silence, "exo node list", code="unknown")
+            if not self._node.replica.cluster_id:  # No master can have received the command.
+                raise error
+            cause, newline, attempts = error.message.partition("\n")
             raise UnavailableError(
-                f"no response from the master ({master_address}): the command may still be applied",
-                "exo node list",
-                code="unknown",
-                details={"command_id": command_id},
+                f"{cause}: the command may still be applied{newline}{attempts}",
+                *error.hints,
+                code=error.code,
+                details={**error.details, "command_id": command_id},
             )
         return result
 
