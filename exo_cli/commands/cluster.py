@@ -334,7 +334,7 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
     """Make a peer the master, and wait until the peers have a quorum without the departing node `node_id`.
 
     Without that, the cluster would stall for 10 seconds, or forever in strict mode. Give up at the timeout,
-    or if no peer can be promoted.
+    or if no peer can be promoted. In that case, raise ConflictError if the cluster cannot go on without this node.
     """
     deadline = time.monotonic() + HANDOVER_TIMEOUT_SECONDS
     failed_ids = set[str]()
@@ -355,6 +355,12 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
 
         candidate_ids = [node["node_id"] for node in live_peers if node["node_id"] not in failed_ids]
         if not candidate_ids:
+            status = client.call(rpc.status())["item"]
+            if live_peers and status.get("strict") and status["voters"] == [node_id]:
+                raise ConflictError(
+                    "this is the only voter of a strict cluster, and no other machine can take its place",
+                    Hint("exo node restart --vote", "on another machine, then leave again"),
+                )
             return
         try:
             request = rpc.promote(node_id=candidate_ids[0], timeout_seconds=5.0, **host.command_metadata())
