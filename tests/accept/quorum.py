@@ -1,5 +1,6 @@
 """Real nodes that lose voters, recover from a lost majority, and upgrade from 0.5.0."""
 
+import shutil
 import signal
 import subprocess
 from pathlib import Path
@@ -84,6 +85,31 @@ def test_leaving_while_a_voter_is_away_keeps_the_quorum(start_cluster, is_master
     mini.exo("place", "alone", "--nodes", "mini").ok()
     restart(lap)
     wait_until(lambda: list_ready(lap) == {"kept", "alone"}, "the laptop to rejoin")
+
+
+def test_only_voter_does_not_leave_until_another_machine_may_vote(start_cluster):
+    desk, lap, mini = start_cluster("--strict")
+    for home in (lap, mini):
+        home.exo("node", "restart", "--no-vote").ok()
+    wait_until(lambda: count_voters(desk) == 1, "one voter")
+    desk.exo("cluster", "leave", "--yes").failed(11, "the only voter", "exo node restart --vote")
+    lap.exo("node", "restart", "--vote").ok()
+    desk.exo("cluster", "leave", "--yes").ok()
+    mini.exo("place", "after", "--nodes", "mini").ok()
+
+
+def test_voter_without_its_log_rejoins_instead_of_founding_a_cluster(start_cluster):
+    desk, lap, mini = homes = start_cluster("--strict")
+    for home in homes:
+        home.kill()
+    shutil.rmtree(lap.paths.log)
+    restart(lap)
+    lap.exo("place", "refused").failed(5, "has not found a master")
+    lap.exo("status", "--check").failed(8, "event log is missing")
+    lap.stop()
+    for home in (lap, desk, mini):
+        restart(home)
+    wait_until(lambda: len(lap.nodes()) == 3 and list_ready(lap) == {"kept"}, "the laptop to rejoin")
 
 
 @pytest.fixture(scope="module")

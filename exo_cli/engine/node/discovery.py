@@ -322,6 +322,8 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
     expected any more, and which status reports therefore omit.
     """
     state = replica.state
+    if not state.cluster_id:
+        return previous  # A node that has lost its log needs them to rejoin.
     if previous.cluster_id != state.cluster_id:
         previous = KnownPeers()  # Forget the peers of another cluster.
     members = replica.membership.peer_addresses(state, replica.node_id)  # Addresses by node ID.

@@ -39,6 +39,7 @@ from exo_cli.engine.net.bandwidth import BandwidthServer
 from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.node.bootstrap import (
     build_log_footer,
+    choose_seeds,
     create_replica,
     open_log,
     open_transport,
@@ -184,10 +185,11 @@ class Node:
         try:
             address = self.transport.address
             facts = await self._facts_probe.probe(address)
-            self.replica = create_replica(self.node_id, address, facts, state, self.options.peers, self.paths)
+            seeds = choose_seeds(self.options, state, self.paths)
+            self.replica = create_replica(self.node_id, address, facts, state, seeds, self.paths)
             recorder = None
             if self.options.record is not None:
-                recorder = stack.enter_context(closing(Recorder(self.options.record, self.replica, self.options.peers)))
+                recorder = stack.enter_context(closing(Recorder(self.options.record, self.replica, seeds)))
             await self._serve(log, journal, recorder)
         finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 2.0):
