@@ -244,7 +244,10 @@ FAULTS = {
         lambda d: limit(d.runner, psutil.RLIMIT_NOFILE, 3), "resource_limit", engines=LLAMACPP
     ),
     "server-has-no-file-descriptors": Fault(
-        lambda d: limit(d.server, psutil.RLIMIT_NOFILE, 3), "stall", engines=("llama-server",)
+        # A blocked `accept` already has its descriptor, so one more chat may succeed.
+        lambda d: combine(limit(d.server, psutil.RLIMIT_NOFILE, 3), once(d.ask)),
+        "stall",
+        engines=("llama-server",),
     ),
     "one-oom-kill": Fault(lambda d: run_out_of_memory(d, is_lasting=False), "host_memory"),
     "oom-kills": Fault(lambda d: run_out_of_memory(d, is_lasting=True), "host_memory", "out of memory"),
