@@ -13,8 +13,7 @@ def fallback_items(state: State, instance: Instance, shard: Shard) -> list[rpc.F
     runner = state.runners.get(shard.runner_id)
     if runner is None:
         return []
-    node = state.nodes.get(shard.node_id)
-    host = node.facts.name if node else shard.node_id
+    host = state.name_of(shard.node_id)
     items = list[rpc.Fallback]()
     model = instance.served_card.model_id
     for fallback in get_fallbacks(runner.status):

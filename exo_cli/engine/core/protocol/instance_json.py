@@ -236,8 +236,7 @@ def _find_instance_error(state: State, instance: Instance) -> str | None:
 
 
 def _describe_failed_plan(state: State, failed: FailedPlan) -> str:
-    node = state.nodes.get(failed.node_id)
-    host = node.facts.name if node else failed.node_id
+    host = state.name_of(failed.node_id)
     memory = {FailureCause.HOST_MEMORY: "RAM", FailureCause.DEVICE_MEMORY: "GPU memory"}.get(failed.cause)
     return f"it ran out of {memory} on {host}" if memory else f"it kept failing on {host}"
 
