@@ -156,9 +156,13 @@ SCENARIOS = {
         [*reboot("n-a", 2), *reboot("n-a", 3), *POWER_CUT],
         [("node_lost", "n-a", RECOVERED), ("node_lost", "n-a", RECOVERED), ("cluster_down", None, RECOVERED)],
     ),
-    "power cut after which a node stays off": (
+    "restart while the others are silent": (
         [*STOP, join("n-a", 2), 10, *LOSS, lost("n-c")],
-        [("cluster_down", None, ONGOING)],
+        [("node_restarted", "n-a", ONGOING)],
+    ),
+    "restart of all but a silent node": (
+        POWER_CUT[:-1],
+        [("node_restarted", "n-a", RECOVERED)],
     ),
     "power cut that a laptop survives": (
         [*reboot("n-b", 2), *reboot("n-b", 3), *LOSS, lost("n-c")],

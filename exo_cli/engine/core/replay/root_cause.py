@@ -89,11 +89,12 @@ def _merge_coinciding_faults(faults: Sequence[Incident]) -> Iterator[Incident]:
 
 
 def _combine_group(group: Sequence[Incident]) -> Incident:
-    """Combine a group's faults under their root cause, or under "cluster_down" if every member went down."""
+    """Combine a group's faults under their root cause, or under "cluster_down" if every member crashed."""
     root = _select_root(group)
     incident = combine(root, (fault for fault in group if fault is not root))
     expected_ids = root.member_ids  # The nodes that should have been running when the root's node went down.
-    if len(expected_ids) > 1 and incident.downed_ids.issuperset(expected_ids):
+    crashed_ids = {fault.node_id for fault in group if fault.has_crashed}
+    if len(expected_ids) > 1 and crashed_ids.issuperset(expected_ids):
         cause = "every node went down at once without a clean stop, as in a power cut"
         # This fault belongs to no single node, and is over at once: the nodes' own faults give the duration.
         cluster_down = Incident(

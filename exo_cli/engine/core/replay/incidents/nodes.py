@@ -85,6 +85,7 @@ def _explain_absence(history: FaultHistory, absence: Incident, signal: Signal, o
     """Correct the cause of a node's absence by how it came back: restarted, at a new address, or unchanged."""
     n_starts = signal.incarnation - old.incarnation
     is_unexplained = absence.kind == "node_lost" and absence.reason != "impaired"
+    absence.has_crashed = is_unexplained and n_starts != 0 and not signal.had_clean_stop
     witness = history.hosts.get(absence.witness_id)
     was_witness_away = witness and witness.joined and absence.detected.is_within(DETECTION_SECONDS, witness.joined)
     n_logged_stops = int(absence.kind == "node_stopped")
@@ -109,8 +110,10 @@ def _explain_absence(history: FaultHistory, absence: Incident, signal: Signal, o
 
 def _report_restart(history: FaultHistory, signal: Signal, old: HostInfo, now: Position) -> None:
     """Add an instantaneous incident for a member that restarted before the master noticed its absence."""
-    cause = _RESTART_MESSAGES[_has_rebooted(old, signal), old.is_stopping or signal.had_clean_stop]
+    is_clean = old.is_stopping or signal.had_clean_stop
+    cause = _RESTART_MESSAGES[_has_rebooted(old, signal), is_clean]
     restart = Incident("node_restarted", "host", now, signal.node_id, cause, cleared=now, witness_id=signal.peer_id)
+    restart.has_crashed = not is_clean
     restart.member_ids = history.list_expected()
     if restart.member_ids == [signal.node_id]:
         restart.reason = "alone"  # This marks a one-node cluster, whose restarts do not count as a recurring fault.
