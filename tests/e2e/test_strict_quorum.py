@@ -19,6 +19,7 @@ def test_strict_cluster_rejects_writes_until_quorum_returns(new_home, script):
     rejected.failed(5, "--strict", "no quorum (unreachable voters:")
     assert second.exo("chat", "hello", "--no-place").ok().out == "hello\n", "chats need no master"
     wait_until(lambda: "no quorum (unreachable voters:" in second.exo("status").ok().out, "the reason")
+    wait_until(lambda: "no quorum (unreachable voters: first)" in second.exo("replay").ok().out, "the incident")
     first.start(name="first")
     wait_until(lambda: second.exo("place", "other", "--new").code == 0, "writes to resume")
     assert second.call("status")["item"]["strict"] is True

@@ -54,7 +54,11 @@ DATA_MISSING = Diagnostic(
 )
 NO_QUORUM = Diagnostic(
     "no quorum (unreachable voters: {hosts}); this cluster was created with --strict",
-    Hint("exo doctor network", "start or reconnect those voters; if they are gone for good, exo cluster recover"),
+    Hint("exo doctor network", "start or reconnect {hosts}; if gone for good, exo cluster recover"),
+)
+NO_MASTER = Diagnostic(
+    "the master {host} is unreachable, and a --client node cannot take over",
+    Hint("exo doctor network", "start or reconnect {host}; or, on the client, exo node restart --no-client"),
 )
 LINK_LOST = Diagnostic(
     "the link from {peer} to {host} ({link}) went down",

@@ -21,7 +21,7 @@ async def watch_contact(event_loop: EventLoop, known_peers: KnownPeerTracker, bo
     """
     replica = event_loop.replica
     rejected_since = event_loop.network.secret_rejected_since
-    journaled_voters: list[str] = []
+    journaled: dict[str, object] = {}
     while True:
         await trio.sleep(CHECK_SECONDS)
         now = trio.current_time()
@@ -37,6 +37,11 @@ async def watch_contact(event_loop: EventLoop, known_peers: KnownPeerTracker, bo
         board.report("secret", *conditions[:1])
 
         voters = replica.blocking_voters(now)
-        if voters != journaled_voters:
-            event_loop.diagnostics.journal.record(MISSING_VOTERS_ENTRY, voters=voters)
-            journaled_voters = voters
+        state = replica.state
+        has_lost_master = state.master not in {"", replica.context.node_id} and not replica.follower.hears_master(now)
+        if has_lost_master and replica.facts.is_client and not state.is_strict:  # Any other node would take over.
+            voters = [state.master]
+        entry: dict[str, object] = {"voters": voters, "index": state.index if voters else None}
+        if entry != journaled:
+            event_loop.diagnostics.journal.record(MISSING_VOTERS_ENTRY, **entry)
+            journaled = entry

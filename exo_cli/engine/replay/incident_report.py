@@ -6,21 +6,27 @@ when the outages had too. It `is_retired` if its machine left the cluster perman
 diagnostic file. A fold is a replayed log; `fold.is_done` means that it stopped at a requested index or time.
 """
 
+import re
 import shlex
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from datetime import UTC, datetime
 from itertools import chain
+from pathlib import Path
 from typing import Literal, NamedTuple
 
+from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.diagnostics import NO_MASTER
 from exo_cli.engine.core.hints import quote, split_hint
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.quorum import diagnose_no_quorum
 from exo_cli.engine.core.replay import reports
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import (
     ABSENCE_KINDS,
+    HOST_KINDS,
     MAX_REQUESTS,
     RUNNER_KINDS,
     Incident,
@@ -28,7 +34,7 @@ from exo_cli.engine.core.replay.incidents import (
     Position,
 )
 from exo_cli.engine.core.replay.recurrence import Pattern, measure_pattern, merge_recurrences
-from exo_cli.engine.core.replay.root_cause import group_by_root_cause
+from exo_cli.engine.core.replay.root_cause import combine, group_by_root_cause
 from exo_cli.engine.core.replay.signals import summarize_error
 from exo_cli.engine.replay.abandoned import replay_abandoned_logs
 from exo_cli.engine.replay.journal import iter_unlogged_signals, read_journal_entries
@@ -43,6 +49,8 @@ MAX_REJECTIONS = 20
 _RECORDS_BEFORE = 5
 _RECORDS_AFTER = 10
 _NO_RECORD = Position(-1, None)
+_KINDS_THAT_NEED_A_MASTER = HOST_KINDS - {"version_mismatch"} | {"cluster_down", "placement_pending"}
+_ROLLED_BACK_INSTANCE = re.compile(r"created (i-\w+)[,)]")
 REPLAY_COMMAND = "exo replay LOG"
 """The start of a suggested replay command. The CLI substitutes the path that it was given."""
 
@@ -73,27 +81,79 @@ def describe_incidents(
 ) -> list[reports.Incident]:
     """Return the incidents of a replayed log, of its journal and of abandoned records, oldest first."""
     names = Names.of_fold(fold)
-    tracker = fold.incidents
-    if not fold.is_done and fold.last_at and (signals := list(iter_unlogged_signals(path, fold.last_at))):
-        tracker = deepcopy(tracker)
-        for signal, at in signals:
-            tracker.observe(signal, fold.state.index, at)
-    incidents = group_by_root_cause(tracker.incidents, tracker.deleted_instances | tracker.instances)
     # A recurring fault is counted and dated within the period.
-    incidents = merge_recurrences(filter(period.overlaps, incidents))
+    incidents = merge_recurrences(filter(period.overlaps, _collect_incidents(fold, path)))
     items = [_describe_incident(incident, fold, names) for incident in incidents]
+    # Without a master, a lost node cannot be retired and a model cannot be placed, so that remedy comes first.
+    if blocker := next((item for item in items if item["kind"] in {"no_quorum", "no_master"}), None):
+        for item in items:
+            if item["status"] == "ongoing" and item["kind"] in _KINDS_THAT_NEED_A_MASTER:
+                item.update({"remedy": blocker["remedy"], "advice": blocker["advice"]})
+    abandoned = dict(chain.from_iterable(map(replay_abandoned_logs, (path, *peer_logs))))
     # The others have no index in this log, so each goes before the first item with a later time.
-    others = [*_describe_rejections(fold, path, names, period), *_describe_abandoned(fold, (path, *peer_logs), period)]
+    others = [
+        *_describe_rejections(fold, path, names, period),
+        *_describe_abandoned(fold, abandoned, period),
+        *_describe_dropped_placements(fold, (path, *peer_logs), abandoned, period),
+    ]
     for other in others:
         later_positions = (position for position, item in enumerate(items) if (item["at"] or "") > (other["at"] or ""))
         items.insert(next(later_positions, len(items)), {**other, "since_index": None, "until_index": None})
     return items
 
 
-def _describe_abandoned(fold: LogFold, paths: Sequence[str], period: Period) -> Iterator[reports.Incident]:
+def _collect_incidents(fold: LogFold, path: str) -> list[Incident]:
+    """Group the faults of a log by cause, with those that its node has journaled since for lack of a master."""
+    state = fold.state
+    signals = list(iter_unlogged_signals(path, fold.last_at, state.index)) if fold.last_at and not fold.is_done else []
+    tracker = deepcopy(fold.incidents) if signals else fold.incidents
+    for signal, at in signals:
+        tracker.observe(signal, state.index, at)
+    incidents = group_by_root_cause(tracker.incidents, tracker.deleted_instances | tracker.instances)
+    missing_since = {signal.node_id: at for signal, at in signals if signal.kind == "node_lost"}
+    is_locked_out = any(fault.root_cause == "other" for fault in tracker.iter_uncleared("condition"))
+    if not missing_since or is_locked_out:  # Its peers then have a master, and a second one would split the cluster.
+        return incidents
+    start = Position(state.index, min(missing_since.values()), tracker.setback_seconds)
+    if state.is_strict:
+        cause, remedy = diagnose_no_quorum(state, {node_id: node_id for node_id in missing_since})
+    else:
+        cause, remedy = NO_MASTER.fill(host=state.master)
+    blocker = Incident("no_quorum" if state.is_strict else "no_master", "host", start, "", cause, remedy=remedy)
+    blocker.note = "no model can be placed, moved or deleted"
+    losses = [incident for incident in incidents if incident.reason == "unlogged"]
+    return [*(incident for incident in incidents if incident not in losses), combine(blocker, losses)]
+
+
+def _describe_dropped_placements(
+    fold: LogFold, paths: Sequence[str], abandoned: Mapping[Path, LogFold], period: Period
+) -> Iterator[reports.Incident]:
+    """Yield an incident for each placement that a merge dropped. Only the losing side's journal records that."""
+    dropped_at = dict[str, str]()
+    for entry in chain.from_iterable(read_journal_entries(path, "undone") for path in paths):
+        for instance_id in _ROLLED_BACK_INSTANCE.findall(str(entry.get("why"))):
+            dropped_at[instance_id] = str(entry.get("at"))
+    for instance_id, at in list(dropped_at.items())[-MAX_REJECTIONS:]:
+        if instance_id in fold.state.instances or not _is_in_period(at, period, fold):
+            continue
+        model_id = ""
+        query = f"{REPLAY_COMMAND} --show instances"
+        for log, side in abandoned.items():
+            if instance := (side.incidents.deleted_instances | side.incidents.instances).get(instance_id):
+                model_id = instance.model_id
+                query = f"exo replay {quote(log)} --explain {instance_id}"
+        cause = f"{model_id or instance_id} was placed on the losing side of a partition, and the merge dropped it"
+        incident = Incident("placement_dropped", "partition", _NO_RECORD, "", cause, _NO_RECORD, model_id=model_id)
+        is_placed = any(each.model_card.model_id == model_id for each in desired_instances(fold.state))
+        incident.note = "the model has another placement" if is_placed else "place it again if it is still needed"
+        item = _describe_incident(incident, fold, Names.of_fold(fold))
+        yield {**item, "at": at, "instance_ids": [instance_id], "next": query}
+
+
+def _describe_abandoned(fold: LogFold, abandoned: Mapping[Path, LogFold], period: Period) -> Iterator[reports.Incident]:
     """Yield the incidents that only the losing side of a merge has logged."""
     known_times = {None, *(at for fault in fold.incidents.incidents for at in (fault.start.at, fault.detected.at))}
-    for log, side in chain.from_iterable(map(replay_abandoned_logs, paths)):
+    for log, side in abandoned.items():
         if side.state.cluster_id != fold.state.cluster_id:
             continue
         tracker = side.incidents

@@ -53,17 +53,17 @@ def read_journal_entries(path: str, *kinds: str) -> Iterator[JsonObject]:
                         yield entry
 
 
-def iter_unlogged_signals(path: str, log_end: datetime) -> Iterator[tuple[Signal, datetime]]:
+def iter_unlogged_signals(path: str, log_end: datetime, last_index: int) -> Iterator[tuple[Signal, datetime]]:
     """Yield the conditions and lost voters that a log's node has journaled since `log_end`, and has not seen end."""
     latest = {entry["kind"]: entry for entry in read_journal_entries(path, LINK_CONDITIONS_ENTRY, MISSING_VOTERS_ENTRY)}
     for entry in sorted(latest.values(), key=lambda entry: str(entry.get("at"))):
         for value in entry.values():
             with suppress(ValueError):
                 at = datetime.fromisoformat(str(entry.get("at")))
-                if at.timestamp() <= log_end.timestamp():
+                if at.timestamp() <= log_end.timestamp() and entry.get("index") != last_index:  # Clocks may differ.
                     break
                 if isinstance(value, list):
-                    yield from ((Signal("node_lost", str(voter), detail="no quorum"), at) for voter in value)
+                    yield from ((Signal("node_lost", str(voter), detail="unlogged"), at) for voter in value)
                 elif isinstance(value, dict):
                     condition = Condition.model_validate({**value, "since": at})
                     yield Signal("condition_raised", condition.node_id, conditions=(condition.model_dump_json(),)), at

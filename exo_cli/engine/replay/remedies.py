@@ -26,6 +26,8 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
     may_recur = is_recurring and not incident.is_retired
     if not (is_ongoing or may_recur):
         return None
+    if incident.kind in {"no_quorum", "no_master"}:
+        return incident.remedy
     outages = [outage for outage in incident.outages if outage.end is None]
     if remedy := next(filter(None, _iter_remedies(incident, outages, fold, names, is_recurring=is_recurring)), None):
         return remedy

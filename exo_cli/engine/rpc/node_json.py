@@ -9,8 +9,8 @@ import trio
 
 from exo_cli import __version__
 from exo_cli.engine.core.desired_state import desired_instances
-from exo_cli.engine.core.diagnostics import NO_QUORUM, NODE_LOST, Diagnostic
-from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
+from exo_cli.engine.core.diagnostics import NODE_LOST, Diagnostic
+from exo_cli.engine.core.errors import ExoError, UnavailableError
 from exo_cli.engine.core.events import DownloadKind
 from exo_cli.engine.core.health import CONDITION_TYPES, LINK_KINDS, Condition, ConditionKind, diagnose_condition
 from exo_cli.engine.core.hints import split_hint
@@ -22,7 +22,7 @@ from exo_cli.engine.core.protocol.instance_json import instance_items, needed_do
 from exo_cli.engine.core.protocol.link_json import link_problem_items
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases
-from exo_cli.engine.core.scheduler.decider import reject_no_quorum
+from exo_cli.engine.core.quorum import diagnose_no_quorum
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
 from exo_cli.engine.core.scheduler.failure_remedies import find_failure, list_failure_hints
 from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
@@ -68,8 +68,9 @@ def no_quorum_error(node: RpcContext) -> ExoError | None:
     if not missing_voters:
         return None
     lost_names = node.discovery.known_peers.missed_names
-    names = [lost_names.get(voter) or node.state.name_of(voter) for voter in missing_voters]
-    return rejection_to_error(reject_no_quorum(names))
+    names = {voter: lost_names.get(voter) or node.state.name_of(voter) for voter in missing_voters}
+    cause, remedy = diagnose_no_quorum(node.state, names)
+    return UnavailableError(cause, remedy)
 
 
 def no_master_error(node: RpcContext) -> ExoError | None:
@@ -247,7 +248,8 @@ def _local_faults(node: RpcContext, link: rpc.MasterLink) -> Iterator[rpc.Fault]
     """Yield the first reason why this node cannot take part in the cluster, then any problem with discovery."""
     if (quorum_error := no_quorum_error(node)) is not None:
         fault = _fault_item(node.node_id, f"cannot commit changes: {quorum_error.message}")
-        yield {**fault, "remedy": NO_QUORUM.command, "advice": NO_QUORUM.advice}
+        command, advice = split_hint(quorum_error.hints[0])
+        yield {**fault, "remedy": command, "advice": advice}
     elif node.replica.context.is_disabled(node.node_id, trio.current_time()):
         pass  # The health condition that disables this node is already reported as a fault.
     elif not node.state.cluster_id and node.discovery.known_peers.lost_names:
@@ -304,6 +306,8 @@ def diagnose_placement(node: RpcContext, pending: PendingPlacement) -> Diagnosti
     for condition in node.list_conditions():
         if condition.node_id in away_ids or condition.kind is ConditionKind.LOCKED_OUT:
             return diagnostic._replace(remedy=diagnose_condition(condition).remedy)
+    if quorum_error := no_quorum_error(node):  # No other remedy can be committed.
+        return diagnostic._replace(remedy=quorum_error.hints[0])
     return diagnostic
 
 

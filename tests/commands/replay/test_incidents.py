@@ -508,4 +508,4 @@ def test_journal_is_found_without_exo_home(exo, tmp_path, monkeypatch):
     with closing(Journal(paths.journal, clock=lambda: datetime(2026, 1, 1, 0, 0, 8, tzinfo=UTC))) as journal:
         journal.record(MISSING_VOTERS_ENTRY, voters=["n-a", "n-b"])
     _, incident = read_incidents(exo, str(paths.log))
-    assert (incident["host"], incident["status"]) == ("studio", "ongoing")
+    assert (incident["kind"], incident["status"]) == ("no_master", "ongoing")

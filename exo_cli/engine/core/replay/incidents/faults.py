@@ -24,6 +24,8 @@ TIMEOUT_SECONDS = 1.5 * LOST_SECONDS
 
 IncidentKind = Literal[
     "cluster_down",
+    "no_quorum",
+    "no_master",
     "node_lost",
     "node_left",
     "node_stopped",
@@ -38,6 +40,7 @@ IncidentKind = Literal[
     "placement_failed",
     "placement_pending",
     "placement_rejected",
+    "placement_dropped",
     "download_failed",
     "request_migrated",
     "log_gap",

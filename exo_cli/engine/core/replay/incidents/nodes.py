@@ -8,7 +8,7 @@ An absence is an incident that lasts until a node is back. A loss is the absence
 master deletes a lost node's instances just before it logs the loss, so `history.lost_instance_ids` saves their IDs.
 """
 
-from exo_cli.engine.core.diagnostics import NO_QUORUM, NODE_LOST
+from exo_cli.engine.core.diagnostics import NODE_LOST
 from exo_cli.engine.core.hints import Hint, fill_hint
 from exo_cli.engine.core.replay.incidents.conditions import confirm_recovery
 from exo_cli.engine.core.replay.incidents.faults import (
@@ -31,7 +31,7 @@ _LEFT_CLUSTER_MESSAGE = "it left the cluster"
 _LOSS_MESSAGES = {
     "silent": "its heartbeats stopped",
     "impaired": "the master removed it until it works again",
-    "no quorum": "it stopped responding, and without a quorum nothing has been logged since",
+    "unlogged": "it stopped responding, and no master could log that",
 }
 # By whether the machine rebooted, and whether the node had logged its stop.
 _RESTART_MESSAGES = {
@@ -189,7 +189,7 @@ def _build_gone_node_incident(history: FaultHistory, signal: Signal, now: Positi
         is_master_new = history.master_since is not None and now.is_within(DETECTION_SECONDS, history.master_since)
         if reason == "silent" and not is_master_new:  # The default leaves time for an election.
             incident.latency_seconds = TIMEOUT_SECONDS
-    remedy_template = {"impaired": _IMPAIRED_REMEDY, "no quorum": NO_QUORUM.remedy}.get(reason, NODE_LOST.remedy)
+    remedy_template = _IMPAIRED_REMEDY if reason == "impaired" else NODE_LOST.remedy
     incident.remedy = fill_hint(remedy_template, host=node_id)
     return incident
 
