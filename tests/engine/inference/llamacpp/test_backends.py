@@ -109,7 +109,7 @@ def test_each_device_gets_its_planned_layers_despite_the_environment(tmp_path):
         runner.wait_for_status("RunnerLoaded", 300)
     log = (tmp_path / "log").read_text(errors="replace")
     planned = ["CPU", *["Vulkan1"] * 5, *["Vulkan0"] * 7]
-    assert re.findall(r"assigned to device (\w+)", log) == [*planned, *["Vulkan1"] * 3], "then the draft model"
+    assert re.findall(r"\d assigned to device (\w+)", log) == [*planned, *["Vulkan1"] * 3], "then the draft model"
     assert re.findall(r"llama_kv_cache: layer +\d+: dev = (\w+)", log)[:12] == planned[:12]
     assert Counter(re.findall(r"blk\.(\d+)\.\S+ .* overridden to", log)) == {"1": 3, "10": 3}
     assert re.findall(r"CLIP using (\w+) backend", log) == ["Vulkan1"]
