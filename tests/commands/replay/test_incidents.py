@@ -184,6 +184,21 @@ SCENARIOS = {
         "mini became master",
     ),
     "migration": ([*SERVING, RESUME], "request migrated: studio (qwen3-4b)", "1 migrated"),
+    "migration after two new plans": (
+        [
+            *FAILOVER[: FAILOVER.index(RESET)],
+            CRASH,
+            place("i-2"),
+            events.InstanceDeleted(instance_id="i-old", reason="moved"),
+            report("i-2-1", "Failed", error_message="out of memory"),
+            place("i-new"),
+            events.InstanceDeleted(instance_id="i-2", reason="moved"),
+            *ready("i-new"),
+            RESUME,
+        ],
+        "placement failed",
+        "1 request interrupted, 1 migrated",
+    ),
     "migration to a replica": (
         [*SERVING, RESUME, *LOSS],
         "node lost: laptop.local (qwen3-4b)  [ongoing]",

@@ -149,8 +149,12 @@ def _record_interrupted_requests(history: FaultHistory, signal: Signal, now: Pos
 def on_task_migrated(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Count a resumed request in the incident that interrupted it, or in a new incident if there is none."""
     task_id = signal.task_ids[0]  # This kind of signal names exactly one request.
-    incident = _find_recent_incident(history, signal.instance_id, now)
-    if incident is None:
+    for incident in reversed(history.incidents):
+        is_recent = incident.end is None or now.is_within(CORRELATION_SECONDS, incident.end)
+        has_outage = any(signal.instance_id in outage.instance_ids for outage in incident.outages)
+        if task_id in incident.task_ids or (is_recent and has_outage):
+            break
+    else:
         incident = Incident("request_migrated", root_cause="other", start=now, node_id="", cause=signal.detail)
         incident.cleared = now  # The request has resumed, so the fault is already over.
         history.add_incident(incident)
@@ -165,15 +169,6 @@ def on_task_migrated(history: FaultHistory, signal: Signal, now: Position) -> No
     incident.add_requests([task_id])
     incident.n_migrated += 1
     incident.pause_seconds = max(incident.pause_seconds, signal.pause_seconds)
-
-
-def _find_recent_incident(history: FaultHistory, instance_id: str, now: Position) -> Incident | None:
-    """Return the latest incident with an outage of an instance, among those that are open or have just ended."""
-    for incident in reversed(history.incidents):
-        is_recent = incident.end is None or now.is_within(CORRELATION_SECONDS, incident.end)
-        if is_recent and any(instance_id in outage.instance_ids for outage in incident.outages):
-            return incident
-    return None
 
 
 def on_instance_deleted(history: FaultHistory, signal: Signal, now: Position) -> None:
