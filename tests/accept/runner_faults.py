@@ -731,7 +731,6 @@ def hang_driver(home: Household) -> Iterator[None]:
 def terminate_when_ready(home: Household) -> AbstractContextManager:
     def terminate() -> None:
         if home.is_serving_on_desk():
-            time.sleep(1)
             home.desk.server.terminate()
             time.sleep(1)
 
@@ -934,7 +933,7 @@ def observe_household(home: Household, fault: HomeFault) -> tuple[str, float]:
         asked_at, answer = time.monotonic(), home.ask()
         print(f"{time.monotonic() - started_at:.0f} s: {answer[:300]!r}")
         is_quick = time.monotonic() - asked_at < fault.max_slowdown * home.usual_seconds
-        is_right = "Paris" in answer if home.question == QUESTION else not answer.startswith("error: ")
+        is_right = "France is Paris" in answer if home.question == QUESTION else not answer.startswith("error: ")
         if is_right and is_quick and (home.setup.is_pinned or home.has_moved()):
             right_at.append(time.monotonic() - started_at)
         else:
@@ -993,7 +992,8 @@ def test_home_fault(get_household, engine, name, record_metric, request):
         incidents = list_incidents_since(home, start)
     home.is_sound = True
     home.is_damaged |= not home.is_serving_on_desk()
-    assert len(incidents) <= 1
+    # A kill may also continue the crash loop of the earlier tests.
+    assert sum(datetime.fromisoformat(incident["at"]) >= start for incident in incidents) <= 1
     assert re.search(fault.incident, "".join(incident["cause"] for incident in incidents))
 
 
