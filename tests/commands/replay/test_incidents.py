@@ -196,7 +196,7 @@ SCENARIOS = {
             *ready("i-new"),
             RESUME,
         ],
-        "placement failed",
+        "placement failed, 2 times: laptop.local (qwen3-4b)  [recovered each time]",
         "1 request interrupted, 1 migrated",
     ),
     "migration to a replica": (
