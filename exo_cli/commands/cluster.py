@@ -30,6 +30,7 @@ from exo_cli.engine.client.daemon import (
     start_detached_node,
     stop_node,
     warn_if_logout_isolates,
+    warn_if_not_strict,
 )
 from exo_cli.engine.client.endpoint import local_endpoint
 from exo_cli.engine.client.service import LaunchDaemonService, find_service
@@ -65,6 +66,8 @@ def start_local_node(host: Host, options: JsonObject) -> rpc.Node:
     node = start_detached_node(host.paths.output(), "--reset", *to_arguments(options))
     host.console.info(f"node {node['node_id']} ({node['name']}) listening on {node['listen']}, pid {node['pid']}")
     warn_if_logout_isolates(host.paths, host.console.info)
+    if options.get("strict"):
+        warn_if_not_strict(host.console.info)
     if service := find_service(host.paths):
         host.console.info("warning: the node runs outside its service, which keeps its own options")
         flag = " --system" if isinstance(service, LaunchDaemonService) else ""

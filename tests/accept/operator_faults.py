@@ -97,15 +97,88 @@ def test_locked_out_node_says_so(form_cluster, names):
     with frozen(lap):
         time.sleep(13)
         desk.exo("cluster", "rotate", "--yes").ok()
-    wait_for_fault(lap, "lap is locked out: desk")
+    wait_for_fault(lap, "lap is locked out if it missed")
     assert "restart" not in lap.exo("status", "--check").failed(7, "exo cluster leave", "exo cluster join").err
     time.sleep(12)  # A master logs the loss of its peer meanwhile.
-    assert summarize(lap) == [("locked_out", "lap")]
+    assert summarize(lap) == [("secret_mismatch", "desk")]
     desk.exo("status", "--wait", "1m").ok()
     leave_and_rejoin(lap, desk)
     lap.kill()
     wait_for_absence(desk, "lap")
     assert "locked_out" not in str(desk.events("ConditionRaised"))
+
+
+def list_ongoing(home):
+    return [(item["kind"], item["host"]) for item in read_incidents(home) if item["status"] == "ongoing"]
+
+
+def test_node_that_rotated_blames_a_restored_backup(form_cluster, tmp_path):
+    desk, lap = form_cluster("desk", "lap")
+    shutil.copytree(lap.paths.data, tmp_path / "backup")
+    desk.exo("cluster", "rotate").ok()
+    lap.stop()
+    desk.stop()
+    shutil.rmtree(lap.paths.data)
+    shutil.copytree(tmp_path / "backup", lap.paths.data)
+    desk.boot("--beacon")
+    lap.boot("--beacon")
+    assert wait_for_fault(desk, "lap is locked out:")["advice"].endswith("exo cluster join on lap")
+    poll(lambda: list_ongoing(desk) == [("locked_out", "lap")], "one incident")
+    leave_and_rejoin(lap, desk)
+    poll(lambda: not list_ongoing(desk), "its end")
+
+
+def test_peer_in_another_cluster_stays_forgotten_after_a_power_cut(form_cluster):
+    desk, lap = form_cluster("desk", "lap")
+    lap.kill()
+    lap.exo("cluster", "leave", "--yes").ok()
+    write_secret(lap.paths.secret, generate_secret())
+    lap.boot()
+    assert "exo cluster rotate on desk" in wait_for_fault(desk, "lap has another cluster secret")["advice"]
+    saved_peers = (desk.paths.data / "peers").read_bytes()
+    desk.exo("cluster", "rotate", "--yes").ok()
+    poll(lambda: not list_ongoing(desk), "the end of the incident")
+    desk.kill()
+    (desk.paths.data / "peers").write_bytes(saved_peers)
+    desk.boot()
+    desk.exo("status", "--wait", "1m").ok()
+    assert read_status(desk)["absent_hosts"] == []
+
+
+@pytest.mark.parametrize("options", [(), ("--strict",)], ids=["default", "strict"])
+def test_missing_secret_is_named_on_both_sides(form_cluster, options):
+    desk, lap = form_cluster("desk", "lap", options=options)
+    desk.stop()
+    desk.paths.secret.unlink()
+    desk.boot()
+    [remedy] = {wait_for_fault(home, "desk is locked out: its cluster secret")["remedy"] for home in (desk, lap)}
+    shutil.copy(lap.paths.secret, desk.paths.secret)
+    desk.shell(remedy).ok()
+    for home in (desk, lap):
+        wait_for_absence(home)
+        poll(lambda home=home: read_status(home)["health"] == "ok" and not list_ongoing(home), "the recovery")
+
+
+def test_client_without_a_master_does_not_rotate(form_cluster):
+    desk, lap = form_cluster("desk", "lap")
+    lap.exo("node", "restart", "--client").ok()
+    desk.kill()
+    wait_for_fault(lap, "desk is not responding")
+    assert "rotate" not in lap.exo("status", "--check").failed(8, "--no-client").err
+    lap.exo("cluster", "rotate", "--yes").failed(5, "--no-client")
+    assert lap.paths.secret.read_bytes() == desk.paths.secret.read_bytes()
+    lap.exo("node", "restart", "--no-client").ok()
+    lap.exo("status", "--wait", "1m").ok()
+
+
+def test_ignored_strict_option_is_reported(form_cluster):
+    _, lap = form_cluster("desk", "lap")
+    lap.stop()
+    for command in ("node start --detach --no-beacon", "cluster init"):
+        try:
+            assert "--strict is ignored" in lap.exo(*command.split(), "--strict", "--listen", lap.address).ok().err
+        finally:
+            lap.exo("node", "stop")
 
 
 def test_forgotten_drain_is_named(form_cluster):

@@ -55,6 +55,7 @@ from exo_cli.engine.client.daemon import (
     start_detached_node,
     stop_node,
     warn_if_logout_isolates,
+    warn_if_not_strict,
 )
 from exo_cli.engine.client.endpoint import local_endpoint
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -172,6 +173,8 @@ def start_detached(host: Host, options: NodeOptions, arguments: list[str]) -> No
     warn_if_logout_isolates(host.paths, host.console.info)
     for address, reason in node["peer_errors"].items():
         host.console.info(f"warning: peer {address}: {reason} (will retry)")
+    if options.strict:
+        warn_if_not_strict(host.console.info)
     if node.get("chaos"):
         host.console.info(f"warning: --chaos {node['chaos']} is on: this node drops or delays messages")
     is_text_output = host.allows_summary  # The user asked neither for a format such as JSON nor for --fields.

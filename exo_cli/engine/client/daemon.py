@@ -170,6 +170,14 @@ def start_detached_node(log: Path, *arguments: str) -> rpc.Node:
     return {**status, "output": str(log)}
 
 
+def warn_if_not_strict(report: Callable[[str], None]) -> None:
+    """Warn if the local node, which was just started with `--strict`, is in a cluster that it cannot make strict."""
+    with Client(local_endpoint()) as client:
+        status = client.call(rpc.status())["item"]
+    if status["nodes"] > 1 and not status["strict"]:
+        report("warning: --strict is ignored, because this cluster was created without it")
+
+
 def warn_if_logout_isolates(paths: Paths, report: Callable[[str], None]) -> None:
     """Warn if a detached node may drop out of its cluster once nobody is logged in.
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from pydantic import Field
 
-from exo_cli.engine.core.diagnostics import DATA_MISSING, LINK_SEVERED, Diagnostic
+from exo_cli.engine.core.diagnostics import DATA_MISSING, LINK_SEVERED, RESTART_HOST, Diagnostic
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance
@@ -36,6 +36,8 @@ class ConditionKind(StrEnum):
     PACKAGE_CHANGED = "package_changed"
     VERSION_MISMATCH = "version_mismatch"
     LOCKED_OUT = "locked_out"
+    SECRET_MISSING = "secret_missing"
+    SECRET_MISMATCH = "secret_mismatch"
     SERVER_DOWN = "server_down"
     # A link from `peer_id` to `node_id`
     LINK_REFUSED = "link_refused"
@@ -49,13 +51,14 @@ class ConditionKind(StrEnum):
 
 
 LINK_KINDS: Final = frozenset(kind for kind in ConditionKind if kind.startswith("link_"))
+SECRET_KINDS: Final = frozenset({ConditionKind.LOCKED_OUT, ConditionKind.SECRET_MISSING, ConditionKind.SECRET_MISMATCH})
 
 
 class Condition(FrozenModel):
     """An impairment of `node_id`, as seen by `observer_id`.
 
     Attributes:
-        peer_id: The node at the other end of an impaired link.
+        peer_id: The node at the other end of an impaired link, or the one whose secret `node_id` lacks.
         subject: What is affected, if a node can have several conditions of this kind: a runner ID or an address.
             For an unwritable log, it is set only if the directory is gone.
         detail: The evidence, such as an error message or a measurement. It may change while the condition lasts.
@@ -159,11 +162,28 @@ CONDITION_TYPES: Final[Mapping[ConditionKind, ConditionType]] = {
     ConditionKind.LOCKED_OUT: ConditionType(
         Impact.NONE,
         Diagnostic(
-            "{host} is locked out: {peer} has another cluster secret, as after exo cluster rotate",
+            "{host} is locked out: it has the secret from before exo cluster rotate",
+            Hint(
+                "exo cluster invite", "get a code on {peer}, then run exo cluster leave and exo cluster join on {host}"
+            ),
+        ),
+    ),
+    ConditionKind.SECRET_MISSING: ConditionType(
+        Impact.NONE,
+        Diagnostic(
+            "{host} is locked out: its cluster secret is missing",
+            Hint(RESTART_HOST, "on {host}, after copying the file secret (mode 600) from the data directory of {peer}"),
+        ),
+    ),
+    ConditionKind.SECRET_MISMATCH: ConditionType(
+        Impact.NONE,
+        Diagnostic(
+            "{host} has another cluster secret, so {peer} is locked out if it missed an exo cluster rotate",
             Hint(
                 "exo cluster invite",
-                "get a code on {peer}, then run exo cluster leave and exo cluster join on {host}; "
-                "but if {peer} has moved to another cluster, exo cluster rotate on {host} forgets it",
+                "if one of them missed a rotation or was restored from a backup, get a code on the other, then run "
+                "exo cluster leave and exo cluster join on the outdated one; "
+                "if {host} has moved to another cluster and all others are up, exo cluster rotate on {peer} forgets it",
             ),
         ),
     ),

@@ -31,6 +31,8 @@ from exo_cli.engine.net.contract import (
     DATA_WORKERS,
     DIAL_TIMEOUT_SECONDS,
     FAILED_RESPONSE,
+    OWN_SECRET_MISSING,
+    PEER_SECRET_MISSING,
     SECRET_MISMATCH,
     Handler,
     TopicMessage,
@@ -224,9 +226,9 @@ class PeerConnection:
             with contextlib.suppress(OSError):
                 has_secret = await trio.to_thread.run_sync(probe, abandon_on_cancel=True)
                 if self._secret is not None:
-                    return f"{SECRET_MISMATCH}: the peer has none" if has_secret is False else SECRET_MISMATCH
+                    return PEER_SECRET_MISSING if has_secret is False else SECRET_MISMATCH
                 if has_secret:
-                    return "peer requires a cluster secret, but this node has none"
+                    return OWN_SECRET_MISSING
         return "peer unreachable"
 
     def _check_open(self) -> None:

@@ -1,12 +1,14 @@
-"""Detection of a node that cannot take part in its cluster: its secret is rejected, or it has no quorum."""
+"""Detection of members that cannot work together: their secrets differ, or they have no quorum."""
 
 import trio
 
-from exo_cli.engine.core.health import ConditionKind
+from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.log.journal import MISSING_VOTERS_ENTRY
+from exo_cli.engine.net.contract import OWN_SECRET_MISSING, SECRET_MISMATCH
+from exo_cli.engine.net.interfaces import is_loopback_address
 from exo_cli.engine.node.conditions import ConditionBoard
-from exo_cli.engine.node.discovery import KnownPeerTracker
+from exo_cli.engine.node.discovery import Discovery
 from exo_cli.engine.node.event_loop import EventLoop
 
 CHECK_SECONDS = 1.0
@@ -14,28 +16,48 @@ ROTATION_SECONDS = 4.0
 """A node that missed only the second phase of a rotation takes up to this long to switch by itself."""
 
 
-async def watch_contact(event_loop: EventLoop, known_peers: KnownPeerTracker, board: ConditionBoard) -> None:
-    """Report LOCKED_OUT, and journal the voters that a quorum lacks, because no master can log their loss.
-
-    The nodes that rotate the secret forget the peers that they exclude, so only those peers report the mismatch.
-    """
+async def watch_secrets(
+    event_loop: EventLoop, discovery: Discovery, board: ConditionBoard, *, has_secret: bool
+) -> None:
+    """Report the known peers that do not share this node's secret, with one condition of each kind."""
     replica = event_loop.replica
-    rejected_since = event_loop.network.secret_rejected_since
+    errors = event_loop.network.secret_errors
+    failing_since = dict[str, float]()  # by address
+    while True:
+        await trio.sleep(CHECK_SECONDS)
+        now = trio.current_time()
+        peers = discovery.known_peers.peers
+        silent = {address: key for key, address in peers.addresses.items() if not replica.membership.is_alive(key, now)}
+        # Old evidence must not count against a peer that joins at that address and later stops.
+        discovery.outdated_addresses.intersection_update(silent)
+        for address in errors.keys() - silent.keys():
+            del errors[address]
+        if not has_secret:  # Only a node that once had a secret knows another machine, which may be off now.
+            errors.update({address: OWN_SECRET_MISSING for address in silent if not is_loopback_address(address)})
+        failing_since = {address: failing_since.get(address, now) for address in errors}
+        conditions = dict[ConditionKind, Condition]()
+        for address, error in errors.items():
+            if now - failing_since[address] <= ROTATION_SECONDS:
+                continue
+            kind = ConditionKind.SECRET_MISSING
+            if error == SECRET_MISMATCH:  # Having rotated proves nothing, because the peer may have rotated since.
+                is_outdated = address in discovery.outdated_addresses
+                kind = ConditionKind.LOCKED_OUT if is_outdated else ConditionKind.SECRET_MISMATCH
+            node_id, peer_id = silent[address], replica.node_id
+            if error == OWN_SECRET_MISSING:
+                node_id, peer_id = peer_id, node_id
+            names = {"host": peers.names.get(node_id, ""), "peer_host": peers.names.get(peer_id, "")}
+            conditions.setdefault(kind, copy_with(board.build(kind, node_id=node_id, peer_id=peer_id), names))
+        board.report("secret", *conditions.values())
+
+
+async def watch_quorum(event_loop: EventLoop) -> None:
+    """Journal the voters that a quorum lacks, because no master can log their loss."""
+    replica = event_loop.replica
     journaled: dict[str, object] = {}
     while True:
         await trio.sleep(CHECK_SECONDS)
         now = trio.current_time()
-        peers = known_peers.peers
-        silent = {address: key for key, address in peers.addresses.items() if not replica.membership.is_alive(key, now)}
-        conditions = []
-        for address, since in list(rejected_since.items()):
-            if (node_id := silent.get(address)) is None:
-                del rejected_since[address]  # It must not count against a peer that joins there and later stops.
-            elif now - since > ROTATION_SECONDS:
-                condition = board.build(ConditionKind.LOCKED_OUT, peer_id=node_id)
-                conditions.append(copy_with(condition, {"peer_host": peers.names.get(node_id, "")}))
-        board.report("secret", *conditions[:1])
-
         voters = replica.blocking_voters(now)
         state = replica.state
         has_lost_master = state.master not in {"", replica.context.node_id} and not replica.follower.hears_master(now)

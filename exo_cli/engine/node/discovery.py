@@ -5,6 +5,7 @@ Discovery only supplies addresses. The replica identifies each peer by handshake
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from random import uniform
 from typing import NamedTuple
@@ -14,12 +15,12 @@ import trio
 from exo_cli.engine.client.port_probe import diagnose_address
 from exo_cli.engine.core.consensus.effects import PeersDiscovered, PeersRestored
 from exo_cli.engine.core.consensus.replica import Replica
-from exo_cli.engine.core.errors import BadDataError, ExoError, NotFoundError
-from exo_cli.engine.core.events import NodeTimedOut
+from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.beacon import MAX_CLOCK_SKEW_SECONDS, derive_beacon_key, encode_beacon, read_beacon
 from exo_cli.engine.core.protocol.messages import InvalidMessageError
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.state import State
 from exo_cli.engine.net.addresses import is_local_ip, split_address
 from exo_cli.engine.net.contract import SECRET_MISMATCH
 from exo_cli.engine.net.interfaces import Interface, is_loopback_address, list_interfaces
@@ -61,7 +62,9 @@ class MulticastDiscovery:
         self.interface_errors = dict[str, str]()
         self.has_secret = False
         self.on_beacon: Callable[[str], None] = lambda _address: None
+        self.outdated_addresses = set[str]()
         self._key = b""
+        self._previous_key: Secret | None = None
         self._interval_seconds = MIN_BEACON_SECONDS
         self._boot_id = self._former_boot_id = random_id("b")
         self._peers: dict[str, _Sighting] = {}  # by address
@@ -96,6 +99,8 @@ class MulticastDiscovery:
 
     def rekey(self, secret: Secret) -> None:
         self._key = derive_beacon_key(secret)
+        with suppress(ExoError):
+            self._previous_key = read_secret(self._paths.previous_beacon_key)
 
     def restart(self) -> None:
         """Announce promptly and under a new boot ID, which makes the peers reply."""
@@ -162,6 +167,11 @@ class MulticastDiscovery:
         except ValueError as error:
             reason = error.reason if isinstance(error, InvalidMessageError) else "beacon_malformed"
             event_loop.diagnostics.count_dropped(reason)
+            if self._previous_key is not None:
+                with suppress(ValueError):
+                    text, sent_at = read_beacon(self._previous_key.key, datagram)
+                    if abs(sent_at - event_loop.now().at.timestamp()) <= MAX_CLOCK_SKEW_SECONDS:
+                        self.outdated_addresses.add(text.partition(" ")[2])
             return
         is_own = boot_id in {self._boot_id, self._former_boot_id} or address in event_loop.replica.facts.all_addresses
         if is_own:
@@ -224,24 +234,21 @@ class KnownPeerTracker:
         self._file = peers_file(paths)
         self._event_loop = event_loop
         self.peers = KnownPeers()
-        self._scanned_index = event_loop.replica.state.index
 
     async def run(self) -> None:
         """Pass the saved addresses to the replica, then save the known peers whenever they change."""
         try:
             on_disk = read_peers(self._file)
-            self.peers = on_disk
         except BadDataError as error:
             _LOG.warning("%s; recreating the file", error)
             on_disk = KnownPeers()
-        if on_disk.addresses and on_disk.cluster_id == self._event_loop.replica.state.cluster_id:
-            await self._event_loop.enqueue(PeersRestored(tuple(on_disk.addresses.values())))
-        await self._save_periodically(on_disk)
-
-    async def _save_periodically(self, on_disk: KnownPeers) -> None:
+        state = self._event_loop.replica.state
+        self.peers = _exclude_departed(on_disk, state)
+        if self.addresses and on_disk.cluster_id == state.cluster_id:
+            await self._event_loop.enqueue(PeersRestored(self.addresses))
         last_error = ""
         while True:
-            await self._refresh()
+            self._refresh()
             peers = self.peers  # Other tasks may replace the attribute during the write.
             if peers != on_disk:
                 try:
@@ -257,7 +264,7 @@ class KnownPeerTracker:
 
     async def lost_peers(self) -> dict[str, str]:
         """Return the names of lost peers that may rejoin, by node ID."""
-        await self._refresh()
+        self._refresh()
         return self.lost_names
 
     @property
@@ -277,7 +284,7 @@ class KnownPeerTracker:
 
     async def retired_addresses(self) -> tuple[str, ...]:
         """Return the last addresses of the nodes that left for good, and those that members have given up."""
-        await self._refresh()
+        self._refresh()
         return self.peers.retired
 
     def forget_lost(self) -> None:
@@ -287,31 +294,13 @@ class KnownPeerTracker:
     def _lost_ids(self) -> set[str]:
         return self.peers.addresses.keys() - self._event_loop.replica.state.nodes.keys()
 
-    async def _refresh(self) -> None:
-        """Merge the current members into the known peers, and retire those that the log shows to have left."""
+    def _refresh(self) -> None:
         self.peers = merge_known_peers(self._event_loop.replica, self.peers)
-        scan_start = self._scanned_index
-        self._scanned_index = self._event_loop.replica.state.index
-        if not self._lost_ids():  # Every known peer is still a member, so the log need not be read.
-            return
-        try:
-            self.peers = exclude_peers(self.peers, await self._departed_since(scan_start))
-        except BadDataError:  # The log monitor reports the failed disk. Scan these records again next time.
-            self._scanned_index = min(scan_start, self._scanned_index)  # A concurrent call may have rewound further.
 
-    async def _departed_since(self, index: int) -> set[str]:
-        """Return the IDs of nodes that left permanently after `index`, as far as the log retains them."""
-        departed = set[str]()
-        try:
-            while records := await self._event_loop.read_records(index + 1):
-                for record in records:
-                    event = record.event
-                    if isinstance(event, NodeTimedOut) and event.reason in {"left", "retired"}:
-                        departed.add(event.node_id)
-                index = records[-1].index
-        except NotFoundError:  # The log no longer has these records.
-            pass
-        return departed
+
+def _exclude_departed(peers: KnownPeers, state: State) -> KnownPeers:
+    """Retire the peers that have left the roster. An older log has none until a master has joined."""
+    return exclude_peers(peers, set(peers.rostered) - state.roster.keys()) if state.roster else peers
 
 
 def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
@@ -326,6 +315,7 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
         return previous  # A node that has lost its log needs them to rejoin.
     if previous.cluster_id != state.cluster_id:
         previous = KnownPeers()  # Forget the peers of another cluster.
+    previous = _exclude_departed(previous, state)
     members = replica.membership.peer_addresses(state, replica.node_id)  # Addresses by node ID.
     master_first = sorted(members, key=lambda node_id: (node_id != state.master, node_id))
     absent_peers, retired = _classify_unused_addresses(previous, members, own_address=replica.address)
@@ -340,6 +330,7 @@ def merge_known_peers(replica: Replica, previous: KnownPeers) -> KnownPeers:
         addresses=addresses,
         names={node_id: names.get(node_id, node_id) for node_id in addresses},
         clients=tuple(node_id for node_id in addresses if node_id in clients),
+        rostered=tuple(node_id for node_id in addresses if node_id in state.roster),
         retired=tuple(retired[-MAX_KNOWN_PEERS:]),
     )
 
@@ -376,13 +367,14 @@ def exclude_peers(peers: KnownPeers, node_ids: set[str]) -> KnownPeers:
         addresses=addresses,
         names=names,
         clients=clients,
+        rostered=tuple(node_id for node_id in peers.rostered if node_id not in node_ids),
         retired=retired[-MAX_KNOWN_PEERS:],
     )
 
 
 ISOLATION_GRACE_SECONDS, ISOLATION_CHECK_SECONDS = 10.0, 60.0
 MAX_PROBED_ADDRESSES = 16
-REJOIN_HINT = "if the cluster secret was rotated, rejoin: exo cluster leave, then exo cluster join"
+REJOIN_HINT = "if the secret was rotated without this machine, rejoin: exo cluster leave, then exo cluster join"
 NETWORK_HINT = "diagnose with exo doctor network, or add a peer with exo node restart --peer HOST:7101"
 
 
@@ -394,6 +386,7 @@ class Discovery:
         self._replica = event_loop.replica
         self._event_loop = event_loop
         self._multicast = MulticastDiscovery(options, paths, event_loop)
+        self.outdated_addresses = self._multicast.outdated_addresses  # in beacons with the key of the previous secret
         self.known_peers = KnownPeerTracker(paths, event_loop)
         self._isolation_report: str | None = None
 

@@ -63,7 +63,6 @@ WARNINGS = {
     "peer failed": "peer {address}: {why} (retrying)",
     "hello refused": "rejected the node at {address}: {why}",
     "address changed": "this node's address is now {address} ({why})",
-    "not strict": "the cluster continues without a quorum: {why}",
     "took over": "this node is now the master: {why}",
     "undone": "the cluster continued without this node; rolled back the changes it {why}",
     "diverged": "state diverged from the master's, resynchronizing: {why}",

@@ -1,5 +1,6 @@
 """The node process: connects the pure core to the disk, network, runners and clients. It makes no decisions."""
 
+import logging
 import platform
 import shutil
 from collections.abc import Callable
@@ -50,7 +51,7 @@ from exo_cli.engine.node.bootstrap import (
     share_malloc_arena,
 )
 from exo_cli.engine.node.conditions import ConditionBoard, run_monitor
-from exo_cli.engine.node.contact_monitor import watch_contact
+from exo_cli.engine.node.contact_monitor import watch_quorum, watch_secrets
 from exo_cli.engine.node.discovery import Discovery
 from exo_cli.engine.node.dispatcher import RequestDispatcher
 from exo_cli.engine.node.downloads import DownloadManager
@@ -185,6 +186,8 @@ class Node:
         try:
             address = self.transport.address
             facts = await self._facts_probe.probe(address)
+            if self.options.strict and len(state.nodes) > 1 and not state.is_strict:
+                logging.getLogger(__name__).warning("--strict is ignored, because this cluster was created without it")
             seeds = choose_seeds(self.options, state, self.paths)
             self.replica = create_replica(self.node_id, address, facts, state, seeds, self.paths)
             recorder = None
@@ -297,7 +300,8 @@ class Node:
         board = self.condition_board
         for monitor in (
             ProcessMonitor(self.replica, board, read_home_id(self.paths), lambda: self.runner_pids).run,
-            partial(watch_contact, self.event_loop, self.discovery.known_peers, board),
+            partial(watch_secrets, self.event_loop, self.discovery, board, has_secret=self.secret is not None),
+            partial(watch_quorum, self.event_loop),
             partial(watch_package, self._package, board),
             partial(watch_peer_versions, board, lambda: self.refused_protocols, self._list_member_names),
         ):

@@ -9,10 +9,17 @@ import trio
 
 from exo_cli import __version__
 from exo_cli.engine.core.desired_state import desired_instances
-from exo_cli.engine.core.diagnostics import NODE_LOST, Diagnostic
+from exo_cli.engine.core.diagnostics import NO_MASTER, NODE_LOST, Diagnostic
 from exo_cli.engine.core.errors import ExoError, UnavailableError
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.health import CONDITION_TYPES, LINK_KINDS, Condition, ConditionKind, diagnose_condition
+from exo_cli.engine.core.health import (
+    CONDITION_TYPES,
+    LINK_KINDS,
+    SECRET_KINDS,
+    Condition,
+    ConditionKind,
+    diagnose_condition,
+)
 from exo_cli.engine.core.hints import split_hint
 from exo_cli.engine.core.links import find_blocked_hop
 from exo_cli.engine.core.placement.device_budgets import device_items
@@ -228,7 +235,7 @@ def _diagnosed_item(kind: str, node_id: str, host: str, diagnostic: Diagnostic) 
 
 
 def _node_faults(node: RpcContext, members: list[rpc.Node]) -> Iterator[rpc.Fault]:
-    """Yield the conditions, and then any loss of contact, unless this node's being locked out explains that."""
+    """Yield the conditions, and then any loss of contact, unless a missing or different secret explains that."""
     conditions = node.list_conditions()
     for condition in conditions:
         is_own_server = condition.kind is ConditionKind.SERVER_DOWN and condition.node_id == node.node_id
@@ -238,7 +245,7 @@ def _node_faults(node: RpcContext, members: list[rpc.Node]) -> Iterator[rpc.Faul
         item = _diagnosed_item(condition.kind.value, condition.node_id, host, diagnose_condition(condition))
         item["fatal"] = CONDITION_TYPES[condition.kind].needs_action
         yield {**item, "peer_id": condition.peer_id} if condition.peer_id else item
-    if not any(each.kind is ConditionKind.LOCKED_OUT and each.node_id == node.node_id for each in conditions):
+    if not any(each.kind in SECRET_KINDS and each.observer_id == node.node_id for each in conditions):
         for fault in _local_faults(node, master_link_item(node)):
             yield {**fault, "host": node.name}
         yield from _lost_member_faults(node, members, conditions)
@@ -273,6 +280,9 @@ def _lost_member_faults(node: RpcContext, members: list[rpc.Node], conditions: l
         return  # That fault names the voters, and has the only advice that works.
     link_conditions = (condition for condition in conditions if condition.kind in LINK_KINDS)
     impaired_links = {(condition.peer_id, condition.node_id) for condition in link_conditions}
+    template = NODE_LOST
+    if node.replica.facts.is_client and all(member["client"] or member["state"] == "suspect" for member in members):
+        template = NODE_LOST._replace(remedy=NO_MASTER.remedy)
     for member in members:
         if member["client"]:
             continue
@@ -283,7 +293,7 @@ def _lost_member_faults(node: RpcContext, members: list[rpc.Node], conditions: l
         # A node that boots alone and becomes master has never heard from its peers, so they are not marked "suspect".
         is_missed_by_master = node.replica.is_master and not is_alive
         if member["state"] == "suspect" or is_missed_by_master:
-            yield _diagnosed_item("node_lost", member_id, member["name"], NODE_LOST.fill(host=member["name"]))
+            yield _diagnosed_item("node_lost", member_id, member["name"], template.fill(host=member["name"]))
 
 
 def _server_faults(node: RpcContext) -> Iterator[rpc.Fault]:
@@ -304,7 +314,8 @@ def diagnose_placement(node: RpcContext, pending: PendingPlacement) -> Diagnosti
     diagnostic = diagnose_pending(node.state, pending, node.discovery.known_peers.missed_names)
     away_ids = {*pending.instance.node_ids} - node.state.nodes.keys()
     for condition in node.list_conditions():
-        if condition.node_id in away_ids or condition.kind is ConditionKind.LOCKED_OUT:
+        may_be_locked_out = condition.kind is ConditionKind.SECRET_MISMATCH or condition.node_id == node.node_id
+        if condition.node_id in away_ids or (condition.kind in SECRET_KINDS and may_be_locked_out):
             return diagnostic._replace(remedy=diagnose_condition(condition).remedy)
     if quorum_error := no_quorum_error(node):  # No other remedy can be committed.
         return diagnostic._replace(remedy=quorum_error.hints[0])

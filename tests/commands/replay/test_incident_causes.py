@@ -270,6 +270,14 @@ SCENARIOS = {
         [elected("n-b"), *PAUSE, lost("n-a"), lost("n-c"), 5, raised("locked_out", "n-b", "n-a", observer_id="n-b")],
         [("locked_out", "n-b", ONGOING)],
     ),
+    "an outdated peer does not explain the loss of another": (
+        [*LOSS, 5, raised("locked_out", "n-b", "n-a", observer_id="n-a"), 60, lost("n-c")],
+        [("locked_out", "n-b", ONGOING), ("node_lost", "n-c", ONGOING)],
+    ),
+    "a peer with another secret is retired": (
+        [lost("n-c"), 5, raised("secret_mismatch", "n-c", "n-a", observer_id="n-a"), 9, lost("n-c", reason="retired")],
+        [("secret_mismatch", "n-c", ENDED)],
+    ),
     "two kills": (
         [*LOSS, 12, lost("n-c")],
         [("node_lost", "n-b", ONGOING), ("node_lost", "n-c", ONGOING)],

@@ -1,33 +1,37 @@
-"""The tracking of lost peers while the log cannot be read."""
+"""The tracking of peers that were lost, moved or left for good."""
 
 from types import SimpleNamespace
 
-from exo_cli.engine.core.errors import BadDataError
-from exo_cli.engine.core.events import NodeTimedOut
+import pytest
+import trio
+
 from exo_cli.engine.node.discovery import KnownPeerTracker, merge_known_peers
-from exo_cli.engine.system.home.known_peers import KnownPeers
-from tests.support.builders import make_record, make_state
+from exo_cli.engine.system.home.known_peers import KnownPeers, write_peers
+from tests.support.builders import make_state
 
 
-async def test_departure_is_found_once_the_log_is_readable_again(tmp_path):
-    state, records = make_state(nodes="ab"), None
-
-    async def read_records(first_index):
-        if records is None:
-            raise BadDataError("cannot read the event log")
-        return [record for record in records if record.index >= first_index]
-
+@pytest.mark.parametrize(
+    ("saved_roster", "roster", "lost"),
+    [("ab", "ab", ["b"]), ("ab", "a", []), ("", "", ["b"]), ("", "a", ["b"]), ("ab", "", ["b"])],
+    ids=["lost", "retired", "older log", "lost before the upgrade", "older log restored"],
+)
+async def test_restart_forgets_only_a_peer_that_left_the_roster(tmp_path, nursery, saved_roster, roster, lost):
+    state, restored = make_state(nodes="ab"), []
+    state.cluster_id, state.roster = "c", dict.fromkeys(saved_roster, 0)
     membership = SimpleNamespace(peer_addresses=lambda *_: dict.fromkeys(state.nodes.keys() - {"a"}, "127.0.0.1:2"))
     replica = SimpleNamespace(state=state, membership=membership, node_id="a", address="127.0.0.1:1")
-    tracker = KnownPeerTracker(
-        SimpleNamespace(data=tmp_path), SimpleNamespace(replica=replica, read_records=read_records)
-    )
-    assert not await tracker.lost_peers()
+    write_peers(tmp_path / "peers", merge_known_peers(replica, KnownPeers()))
     del state.nodes["b"]
-    state.index += 1
-    assert [*await tracker.lost_peers()] == ["b"]
-    records = [make_record(NodeTimedOut(node_id="b", reason="retired"), state.index)]
-    assert not await tracker.lost_peers()
+    state.roster = dict.fromkeys(roster, 0)
+
+    async def enqueue(update):
+        restored.extend(update.addresses)
+
+    tracker = KnownPeerTracker(SimpleNamespace(data=tmp_path), SimpleNamespace(replica=replica, enqueue=enqueue))
+    nursery.start_soon(tracker.run)
+    await trio.testing.wait_all_tasks_blocked()
+    assert [*await tracker.lost_peers()] == lost
+    assert len(restored) == len(lost)
 
 
 def test_former_address_of_a_member_is_retired_until_it_is_used_again():

@@ -12,7 +12,15 @@ from typing import Final
 
 from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
 from exo_cli.engine.core.failure_causes import FailureCause
-from exo_cli.engine.core.health import CONDITION_TYPES, Condition, ConditionKind, Impact, diagnose_condition, impact_of
+from exo_cli.engine.core.health import (
+    CONDITION_TYPES,
+    SECRET_KINDS,
+    Condition,
+    ConditionKind,
+    Impact,
+    diagnose_condition,
+    impact_of,
+)
 from exo_cli.engine.core.replay.incidents import HOST_KINDS, RUNNER_KINDS, Incident, InstanceInfo, Position
 from exo_cli.engine.core.replay.incidents.conditions import bears_on
 from exo_cli.engine.core.replay.incidents.faults import CONDITION_DETECTION_SECONDS, DETECTION_SECONDS
@@ -133,8 +141,8 @@ def explains(cause: Incident, symptom: Incident, instances: Instances) -> bool:
     if not _overlaps_in_time(cause, symptom):
         return False
     if symptom.condition is None:
-        if cause.condition.kind is ConditionKind.LOCKED_OUT:
-            return symptom.kind in {"node_lost", "master_changed", "connection_lost", *_LINK_KINDS}
+        if cause.condition.kind in SECRET_KINDS:
+            return _secret_explains(cause, symptom)
         is_reversed = _loss_explains_condition(loss=symptom, effect=cause)
         return not is_reversed and _explains_fault(cause, symptom, instances)
     if _is_duplicate_report(report=symptom, original=cause):
@@ -144,6 +152,16 @@ def explains(cause: Incident, symptom: Incident, instances: Instances) -> bool:
         return False
     is_in_causal_order = rank_condition(cause.condition) < rank_condition(symptom.condition)
     return is_in_causal_order and _impairs_same_component(cause, symptom, instances)
+
+
+def _secret_explains(cause: Incident, fault: Incident) -> bool:
+    """Return whether a missing or different secret accounts for `fault`, which is not itself a condition."""
+    condition = _get_condition(cause)
+    if fault.kind == "node_stopped":
+        return fault.node_id == cause.node_id and _is_related_restart(cause, fault)
+    if fault.kind == "node_lost" and fault.node_id != cause.node_id:  # An observer that is locked out loses every peer.
+        return condition.kind is ConditionKind.SECRET_MISMATCH or condition.observer_id == cause.node_id
+    return fault.kind in {"node_lost", "master_changed", "connection_lost", *_LINK_KINDS}
 
 
 def _is_version_mismatch(fault: Incident) -> bool:

@@ -13,9 +13,11 @@ import trio
 
 from exo_cli import __version__
 from exo_cli.engine.client.port_probe import PORT_HEALTHY, probe_node_ports
+from exo_cli.engine.core.diagnostics import NO_MASTER
 from exo_cli.engine.core.errors import ConflictError, ExoError, UnavailableError
 from exo_cli.engine.core.events import By
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.beacon import derive_beacon_key
 from exo_cli.engine.core.protocol.commands import ReportNodeLost, Submission
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
 from exo_cli.engine.rpc.context import RpcContext
@@ -64,8 +66,7 @@ class SecretRotationHandlers:
         node = self._node
         secret = generate_secret()
         alive, unreachable = await self._split_peers_by_liveness()
-        blocking_peers = [] if params.get("yes") else unreachable
-        self._check_preconditions(alive, blocking_peers)
+        self._check_preconditions(alive, unreachable, may_exclude=bool(params.get("yes")))
         await self._prepare_all(alive, secret)
 
         commit = rpc.commit_secret(fingerprint=secret.fingerprint)
@@ -130,7 +131,7 @@ class SecretRotationHandlers:
         unreachable += [{"node_id": node_id, "name": name} for node_id, name in lost.items()]
         return alive, unreachable
 
-    def _check_preconditions(self, alive: list[rpc.Node], unreachable: list[rpc.Node]) -> None:
+    def _check_preconditions(self, alive: list[rpc.Node], unreachable: list[rpc.Node], *, may_exclude: bool) -> None:
         """Raise ConflictError or UnavailableError if a rotation cannot start safely."""
         if self._node.secret is None:
             raise ConflictError("this node has no cluster secret", "exo node stop && exo cluster init")
@@ -138,12 +139,15 @@ class SecretRotationHandlers:
             raise UnavailableError("this node has not joined its cluster yet", "exo node show")
         if error := no_quorum_error(self._node):
             raise error  # A rotation would lock out the voters that the cluster is waiting for.
+        if unreachable and self._node.replica.facts.is_client and all(peer["client"] for peer in alive):
+            remedy = NO_MASTER.fill(host=", ".join(peer["name"] for peer in unreachable)).remedy
+            raise UnavailableError("the secret was not rotated, because only --client nodes would remain", remedy)
         if mismatched := [peer for peer in alive if peer["version"] != __version__]:
             versions = ", ".join(f"{_format_node(peer)} runs {peer['version']}" for peer in mismatched)
             raise ConflictError(
                 f"all nodes must run the same version: this node runs {__version__}, {versions}", "exo node list"
             )
-        if unreachable:
+        if unreachable and not may_exclude:
             names = ", ".join(map(_format_node, unreachable))
             raise ConflictError(
                 f"unreachable nodes would be locked out and must leave and rejoin: {names}",
@@ -257,6 +261,9 @@ class SecretRotationHandlers:
         except OSError as error:
             _LOG.error("cannot write the new cluster secret: %s", error)
             return
+        if node.secret is not None:
+            with suppress(ExoError):  # Without it, a later mismatch is reported without saying which side is outdated.
+                write_secret(node.paths.previous_beacon_key, Secret(derive_beacon_key(node.secret)))
         self._lease_started_at = float("-inf")  # This makes the coordinator's lease expire.
         node.rekey(secret)
         _LOG.info("rotated the cluster secret (fingerprint %s)", secret.fingerprint)

@@ -27,8 +27,8 @@ def archive_cluster_files(paths: Paths, name: str) -> Path | None:
             source = paths.data / filename
             if source.exists():
                 shutil.move(source, ensure_dir(archive_dir) / filename)
-        paths.next_secret.unlink(missing_ok=True)
-        paths.secret.unlink(missing_ok=True)
+        for file in (paths.previous_beacon_key, paths.next_secret, paths.secret):
+            file.unlink(missing_ok=True)
     except OSError as error:
         raise path_error(archive_dir, error, "cannot move the log to") from None
     return archive_dir / "log" if (archive_dir / "log").exists() else None

@@ -23,12 +23,14 @@ class KnownPeers(FrozenModel):
     """The addresses and names of a cluster's nodes, by node ID, with the master first. `clients` are IDs.
 
     `retired` holds the addresses of nodes that moved or left for good, which `--peer` or a stale beacon may still name.
+    `rostered` holds the IDs that were seen in the state's roster, which lacks the peers lost before log format 7.
     """
 
     cluster_id: str = Field(default="", max_length=128)
     addresses: dict[str, str] = Field(default_factory=dict, max_length=MAX_KNOWN_PEERS)
     names: dict[str, str] = Field(default_factory=dict, max_length=MAX_KNOWN_PEERS)
     clients: tuple[str, ...] = Field(default=(), max_length=MAX_KNOWN_PEERS, exclude_if=lambda value: not value)
+    rostered: tuple[str, ...] = Field(default=(), max_length=MAX_KNOWN_PEERS, exclude_if=lambda value: not value)
     retired: tuple[str, ...] = Field(default=(), max_length=MAX_KNOWN_PEERS, exclude_if=lambda value: not value)
 
 

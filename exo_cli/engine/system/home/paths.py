@@ -181,6 +181,11 @@ class Paths:
         return self.data / "secret.next"
 
     @property
+    def previous_beacon_key(self) -> Path:
+        """The beacon key from before the last rotation. It admits nobody, but identifies an outdated peer."""
+        return self.data / "beacon-key.previous"
+
+    @property
     def lock(self) -> Path:
         return self.data / "lock"
 

@@ -77,7 +77,7 @@ def make_rotation(nursery):
             state=make_state(nodes=nodes),
             peers=peers,
             request_peer=peers.request,
-            replica=SimpleNamespace(membership=membership),
+            replica=SimpleNamespace(membership=membership, facts=nodes["a"]),
             lost=lost,
             discovery=SimpleNamespace(known_peers=SimpleNamespace(lost_peers=lost.lost, forget_lost=lost.forget_lost)),
             rekey=lambda secret: setattr(node, "secret", secret),
@@ -143,6 +143,23 @@ async def test_commit_phase_completes_despite_client_cancellation(make_rotation,
     with trio.move_on_after(0.1):
         await rotation.rotate({}, fail_on_event)
     assert node.secret == read_secret(node.paths.secret) != old_secret
+    assert read_secret(node.paths.previous_beacon_key) not in {None, old_secret, node.secret}
+
+
+@pytest.mark.parametrize("yes", [False, True])
+async def test_client_cannot_exclude_every_full_member(make_rotation, autojump_clock, yes):
+    rotation, node = make_rotation(b=OK)
+    node.replica.facts, old_secret = SimpleNamespace(is_client=True), node.secret
+    node.replica.membership.remove("b")
+    with pytest.raises(UnavailableError, match="only --client nodes"):
+        await rotation.rotate({"yes": yes}, fail_on_event)
+    assert node.secret == old_secret
+
+
+async def test_client_can_rotate_together_with_a_full_member(make_rotation):
+    rotation, node = make_rotation(b=OK)
+    node.replica.facts, node.lost.names = SimpleNamespace(is_client=True), {"n-z": "laptop"}
+    assert (await rotation.rotate({"yes": True}, fail_on_event))["item"]["excluded"] == ["laptop (n-z)"]
 
 
 async def test_peer_without_heartbeat_counts_as_unreachable(make_rotation, autojump_clock):

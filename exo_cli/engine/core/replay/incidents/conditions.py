@@ -30,6 +30,8 @@ _ROOT_CAUSES: Final[Mapping[ConditionKind, RootCause]] = {
     ConditionKind.PACKAGE_CHANGED: "version",
     ConditionKind.VERSION_MISMATCH: "version",
     ConditionKind.LOCKED_OUT: "other",
+    ConditionKind.SECRET_MISSING: "other",
+    ConditionKind.SECRET_MISMATCH: "other",
     ConditionKind.LINK_REFUSED: "firewall",
 }
 
