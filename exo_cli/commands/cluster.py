@@ -191,7 +191,15 @@ def _offer_gpu_setup(host: Host) -> None:
 
 
 def _create_cluster(host: Host, options: JsonObject) -> None:
+    from exo_cli.engine.net.interfaces import is_loopback_address
+
     file = host.paths.secret
+    if not all(map(is_loopback_address, _read_peer_addresses(host))):  # Reaching another machine took a secret.
+        raise ConflictError(
+            "this machine belongs to a cluster, but its secret is missing",
+            Hint("exo node start -d", f"after copying another member's secret to {file}, with mode 600"),
+            Hint("exo cluster leave", "to create a new cluster instead"),
+        )
     try:
         write_secret(file, generate_secret())
         start_local_node(host, options)
@@ -199,6 +207,15 @@ def _create_cluster(host: Host, options: JsonObject) -> None:
         file.unlink(missing_ok=True)
         raise
     host.console.info(f"cluster secret written to {file}")
+
+
+def _read_peer_addresses(host: Host) -> list[str]:
+    from exo_cli.engine.system.home.known_peers import peers_file, read_peers
+
+    try:
+        return list(read_peers(peers_file(host.paths)).addresses.values())
+    except ExoError:  # The node reports a damaged file, and recreates it.
+        return []
 
 
 def _check_listen_option(listen: str | None) -> None:
@@ -278,7 +295,12 @@ def leave(
     with lock_membership(host, "leave"):
         paths = host.paths
         client = connect_if_running()
-        if client is None and not paths.secret.exists() and not paths.log.exists():
+        if client is None and _read_peer_addresses(host):
+            host.console.warning(
+                "the node is not running, so the other machines will still expect this one, and any vote that it has",
+                Hint("exo node start -d", "before leaving; afterwards, exo cluster rotate on one of them forgets it"),
+            )
+        elif client is None and not paths.secret.exists() and not paths.log.exists():
             host.console.info("this machine is not in a cluster")
             return
         if not yes:
