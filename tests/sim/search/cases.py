@@ -78,7 +78,7 @@ class Case(NamedTuple):
 
 
 _DEPTHS_BY_SIZE = {
-    2: {idle: 2, download: 2, found: 1, promote: 1, place: 1, split: 1, partition: 1, conflict: 1},
+    2: {idle: 2, download: 2, found: 2, promote: 2, place: 2, split: 2, partition: 2, conflict: 2},
     3: {idle: 2, found: 1, promote: 1, split: 1, partition: 1},
 }
 _CASES = [

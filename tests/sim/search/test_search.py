@@ -17,19 +17,19 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize(
-    ("name", "faults"),
+    ("name", "depth", "faults"),
     [
-        ("promote-2-default", "*"),
-        ("found-2-strict", "*"),
-        ("idle-2-default", "sleep:n1 full_disk:n0"),
-        ("idle-3-strict", "crash:n0 cut:n1:n2"),
-        ("idle-3-default", "sleep:n0 no_inbound:n1"),
-        ("idle-3-default", "no_inbound:n0 crash:n0"),
-        ("split-3-default", "restart:n0"),
+        ("promote-2-default", 1, "*"),
+        ("found-2-strict", 1, "*"),
+        ("idle-2-default", 2, "sleep:n1 full_disk:n0"),
+        ("idle-3-strict", 2, "crash:n0 cut:n1:n2"),
+        ("idle-3-default", 2, "sleep:n0 no_inbound:n1"),
+        ("idle-3-default", 2, "no_inbound:n0 crash:n0"),
+        ("split-3-default", 1, "restart:n0"),
     ],
 )
-def test_sample_has_no_counterexample(name, faults):
-    search = Search(CASES[name], CASES[name].depth, faults.split())
+def test_sample_has_no_counterexample(name, depth, faults):
+    search = Search(CASES[name], depth, faults.split())
     assert [str(counterexample) for counterexample in search.find_counterexamples()] == []
     assert 0 < search.n_pruned < search.n_runs
 
