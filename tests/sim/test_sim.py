@@ -29,6 +29,12 @@ def test_invariants_hold_when_models_compete_for_memory(seed):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", [9201966, 9202152], ids=["no node can log its takeover", "rival sends only Hello"])
+def test_cluster_settles_after_lasting_faults(seed):
+    run(seed, admin_operations=True, links=True, impairments=True, hardware=True)
+
+
+@pytest.mark.long
 def test_same_seed_produces_same_trace():
     assert run(7).format_trace(20000) == run(7).format_trace(20000)
 

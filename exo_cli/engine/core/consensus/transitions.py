@@ -80,6 +80,7 @@ class RoleTransitions:
         context = self._context
         effects.journal.append(JournalEntry("stepped down", {"address": address, "term": context.log.term}))
         context.log.step_down()  # From here on, `context.is_master` is False.
+        context.log.term = context.state.term  # No voter would follow it into an epoch that it could not log.
         context.record_master_contact(now.seconds)  # Restart the election timer, to avoid campaigning at once.
         peers = context.membership.peer_addresses(context.state, context.node_id)
         context.follower.step_down(peers.values(), next_index=context.state.index + 1)  # Start seeking a master.
