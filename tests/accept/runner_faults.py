@@ -680,11 +680,19 @@ def hide(desk: IsolatedDesk, folder: Path, pattern: str) -> Iterator[None]:
         desk.run_inside("umount", "--lazy", folder)
 
 
+def require_missing_library(program: Path) -> None:
+    """A static build has no library of its own to remove."""
+    patchelf, copy = Path(sys.executable).with_name("patchelf"), program.with_name("patched")
+    subprocess.run([patchelf, "--add-needed", "libllama.so.999", "--output", copy, program], check=True)
+    copy.replace(program)
+
+
 def break_engine(home: Household) -> AbstractContextManager:
+    if home.engine == "llama-server":
+        return combine(damage(home.desk, home.desk.link.resolve(), require_missing_library), kill(home.desk))
     folder, pattern = {
         "mlx": (Path(find_spec("mlx").submodule_search_locations[0], "lib"), "libmlx.so"),
         "llamacpp": (LLAMACPP_DIR / "xllamacpp", "xllamacpp.*.so"),
-        "llama-server": (home.desk.root / "v1" / "lib", "libllama.so*"),
     }[home.engine]
     return combine(hide(home.desk, folder, pattern), kill(home.desk))
 
