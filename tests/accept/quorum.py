@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
+from exo_cli.engine.system.home.known_peers import peers_file, read_peers
 from tests.e2e.cluster import wait_until
 
 pytestmark = pytest.mark.release_only
@@ -100,6 +101,7 @@ def test_only_voter_does_not_leave_until_another_machine_may_vote(start_cluster)
 
 def test_voter_without_its_log_rejoins_instead_of_founding_a_cluster(start_cluster):
     desk, lap, mini = homes = start_cluster("--strict")
+    wait_until(lambda: read_peers(peers_file(lap.paths)).addresses, "saved peers")
     for home in homes:
         home.kill()
     shutil.rmtree(lap.paths.log)
@@ -110,6 +112,20 @@ def test_voter_without_its_log_rejoins_instead_of_founding_a_cluster(start_clust
     for home in (lap, desk, mini):
         restart(home)
     wait_until(lambda: len(lap.nodes()) == 3 and list_ready(lap) == {"kept"}, "the laptop to rejoin")
+
+
+def test_majority_without_logs_waits_for_the_recovery_of_the_last_voter(start_cluster):
+    desk, lap, mini = homes = start_cluster("--strict")
+    wait_until(lambda: all(len(read_peers(peers_file(each.paths)).addresses) == 2 for each in homes), "saved peers")
+    for home in homes:
+        home.kill()
+    for home in (lap, mini):
+        shutil.rmtree(home.paths.log)
+        restart(home)
+    lap.exo("place", "refused").failed(5, "has not found a master")
+    restart(desk)
+    wait_until(lambda: desk.exo("cluster", "recover", "--yes").code == 0, "the recovery")
+    wait_until(lambda: len(lap.nodes()) == 3 and list_ready(lap) == {"kept"}, "both to rejoin")
 
 
 @pytest.fixture(scope="module")

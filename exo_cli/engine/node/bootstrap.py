@@ -209,7 +209,7 @@ def next_incarnation(file: Path, logged_incarnation: int) -> int:
 
 def choose_seeds(options: NodeOptions, state: State, paths: Paths) -> Sequence[str]:
     """Return where to look for a cluster. A member that has lost its log rejoins its peers instead of founding one."""
-    if options.peers or options.solo or options.strict or state.cluster_id:
+    if options.peers or options.solo or state.cluster_id:
         return options.peers
     try:
         addresses = tuple(read_peers(peers_file(paths)).addresses.values())

@@ -244,7 +244,7 @@ class KnownPeerTracker:
             on_disk = KnownPeers()
         state = self._event_loop.replica.state
         self.peers = _exclude_departed(on_disk, state)
-        if self.addresses and on_disk.cluster_id == state.cluster_id:
+        if self.addresses and state.cluster_id in {on_disk.cluster_id, ""}:
             await self._event_loop.enqueue(PeersRestored(self.addresses))
         last_error = ""
         while True:
@@ -429,7 +429,7 @@ class Discovery:
         if missing_peers and (problem := self._address_problem):
             return f"is offline: {problem}"
         n_remaining = sum(not node.facts.is_client for node in self._replica.state.nodes.values())
-        if len(missing_peers) > n_remaining:
+        if len(missing_peers) > n_remaining and self._replica.state.cluster_id:
             return f"is cut off from most of its cluster: cannot reach {', '.join(missing_peers)}"
         return ""
 

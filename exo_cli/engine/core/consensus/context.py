@@ -39,6 +39,7 @@ class ReplicaContext:
     ) -> None:
         """Start from the state recovered from the log. See `Replica` for the arguments."""
         self.node_id = node_id
+        self.has_saved_peers = False
         self.incarnation = incarnation
         self.version = version
         self.address = address
@@ -81,12 +82,12 @@ class ReplicaContext:
     def can_bootstrap(self) -> bool:
         """Whether this node may make itself master without an election, because it knows of no other member.
 
-        This includes a new node, whose state has no members and no master yet.
+        This includes a new node, whose state has no members and no master yet, but not one that has lost its log.
         """
         has_other_master = bool(self.state.master) and self.state.master != self.node_id
         linked_cluster_id = self.follower.link.cluster_id  # empty until this node has found a master to follow
         is_joining_other_cluster = bool(linked_cluster_id) and linked_cluster_id != self.state.cluster_id
-        if has_other_master or is_joining_other_cluster:
+        if has_other_master or is_joining_other_cluster or (self.has_saved_peers and not self.state.cluster_id):
             return False
         return self.state.is_sole_member(self.node_id)
 

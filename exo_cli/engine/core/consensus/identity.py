@@ -202,8 +202,9 @@ class ClusterMerger:
         if isinstance(update, PeersDiscovered):
             self._discovery_enabled = True
             self._context.follower.set_discovered(update.addresses)
-        elif update.addresses:
-            cluster_id = self._context.state.cluster_id
+            return
+        self._context.has_saved_peers = bool(update.addresses)
+        if update.addresses and (cluster_id := self._context.state.cluster_id):
             self._last_cluster_with_other_members = cluster_id
             was_seed_a_member = any(seed in update.addresses for seed in self.seeds)
             self._cluster_last_seen_at_seed = cluster_id if was_seed_a_member else None
