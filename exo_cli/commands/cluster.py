@@ -295,11 +295,15 @@ def leave(
     with lock_membership(host, "leave"):
         paths = host.paths
         client = connect_if_running()
-        if client is None and _read_peer_addresses(host):
-            host.console.warning(
-                "the node is not running, so the other machines will still expect this one, and any vote that it has",
-                Hint("exo node start -d", "before leaving; afterwards, exo cluster rotate on one of them forgets it"),
-            )
+        if _read_peer_addresses(host):
+            if client is None or client.call(rpc.status())["item"]["node_states"].get("alive", 0) < 2:
+                host.console.warning(
+                    "no other machine can be told now, so they will still expect this one, and any vote that it has",
+                    Hint("exo node start -d", "here and on one of them, before leaving"),
+                    Hint(
+                        "exo cluster rotate", "or there afterwards; if they have no quorum, first exo cluster recover"
+                    ),
+                )
         elif client is None and not paths.secret.exists() and not paths.log.exists():
             host.console.info("this machine is not in a cluster")
             return
@@ -373,6 +377,7 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
             if 2 * n_remaining_voters > len(voters):
                 return  # The peers have a quorum of their own.
             host.console.progress("waiting for the remaining nodes to form a quorum")
+            host.interrupt_message = "interrupted; this node does not vote until exo node restart"
             with suppress(UsageError):  # The node may still run an older release.
                 client.call(rpc.stop_voting())
             time.sleep(0.1)

@@ -174,7 +174,7 @@ def warn_if_not_strict(report: Callable[[str], None]) -> None:
     """Warn if the local node, which was just started with `--strict`, is in a cluster that it cannot make strict."""
     with Client(local_endpoint()) as client:
         status = client.call(rpc.status())["item"]
-    if status["nodes"] > 1 and not status["strict"]:
+    if (status["nodes"] > 1 or status["phase"] != "master") and not status["strict"]:
         report("warning: --strict is ignored, because this cluster was created without it")
 
 

@@ -44,7 +44,8 @@ def _iter_remedies(
     """Yield the remedies that may apply to an incident and its open outages, best first."""
     state = fold.state
     is_impaired = incident.condition is not None and incident.cleared is None
-    is_kept_away = incident.cleared is None and not incident.remedy.startswith(RESTART_HOST.format(host=""))
+    needs_only_restart = incident.remedy.startswith(RESTART_HOST.format(host="")) and incident.kind != "secret_missing"
+    is_kept_away = incident.cleared is None and not needs_only_restart
     for outage in outages:
         deleted = fold.incidents.deleted_instances.get(outage.latest_instance_id)
         instance = state.instances.get(outage.latest_instance_id)
