@@ -123,6 +123,13 @@ class LastingFaults:
             name, kind = self.faults.pop()
             set_impairment(self.world.nodes[name], kind, False)
 
+    def flap(self, faults: Sequence[Fault], n_times: int) -> None:
+        for _ in range(n_times):
+            self.inject(faults)
+            self.run(self.world.rng.randint(1, 12))
+            self.end_faults()
+            self.run(self.world.rng.randint(1, 12))
+
     def recover(self) -> None:
         """End the faults, and check that all conditions clear and every placement serves again."""
         self.end_faults()
@@ -159,9 +166,5 @@ def run_lasting_faults(world: World) -> None:
     faults = [(rng.choice(names), rng.choice(kinds)) for _ in range(rng.choice([1, 1, 2]))]
     if world.chance(0.1):
         faults = [(name, faults[0][1]) for name in names]
-    for _ in range(rng.choice([0, 0, 0, 3])):
-        cluster.inject(faults)
-        cluster.run(rng.randint(1, 12))
-        cluster.end_faults()
-        cluster.run(rng.randint(1, 12))
+    cluster.flap(faults, rng.choice([0, 0, 0, 3]))
     cluster.endure(faults)

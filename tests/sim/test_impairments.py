@@ -249,3 +249,20 @@ def test_scenario_passes_and_detects_its_bug(monkeypatch, scenario):
     MUTATIONS[scenario](monkeypatch)
     with pytest.raises(AssertionError):
         scenario()
+
+
+@pytest.mark.parametrize(
+    ("seed", "is_strict", "faults"),
+    [
+        pytest.param(456, None, [("n0", "small_mtu"), ("n1", "no_inbound")], id="master expels its majority"),
+        pytest.param(659, True, [("n0", "failing_appends"), ("n1", "no_inbound")], id="idle disk seems to work"),
+        pytest.param(695, True, [("n0", "hung_disk"), ("n0", "packet_loss")], id="peer known only from a snapshot"),
+    ],
+)
+def test_three_nodes_settle_under_two_faults(seed, is_strict, faults):
+    world = make_world(seed, 3)
+    for node in world.nodes.values():
+        node.facts = node.facts.model_copy(update={"founds_strict": is_strict})
+    cluster = LastingFaults(world)
+    cluster.flap(faults, world.rng.choice([0, 3]))
+    cluster.endure(faults)

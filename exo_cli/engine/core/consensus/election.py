@@ -76,6 +76,7 @@ class Election:
     _highest_voter_term: int = -1  # a campaign can only win a term above this
     _current_campaign: _Campaign | None = None
     _awaits_voters_until: float = float("-inf")
+    _defers_to_peers_until: float = float("-inf")
     _last_tick: Now | None = None
     _rival_followers: set[str] = field(default_factory=set[str])  # followers that this master saw in a higher epoch
     _deposing_terms: dict[str, int] = field(default_factory=dict[str, int])  # by rival
@@ -135,10 +136,11 @@ class Election:
         self._last_tick = now
         waited_seconds = now.seconds - context.last_master_contact
         if self._is_unfit_to_lead(now.seconds):
+            self._defers_to_peers_until = now.seconds + 2 * CAMPAIGN_TIMEOUT_SECONDS  # The fault may only seem to end.
             if context.is_master:
                 self._transitions.step_down(_UNKNOWN_MASTER_ADDRESS, now, effects)
         elif not context.is_master:
-            if self._is_eligible(now.seconds, waited_seconds):
+            if now.seconds > self._defers_to_peers_until and self._is_eligible(now.seconds, waited_seconds):
                 self._seek_leadership(now, waited_seconds, effects)
         elif has_slept(last_tick, now) and len(context.state.nodes) > 1:
             self._transitions.step_down_after_suspend(now, effects)
@@ -146,8 +148,11 @@ class Election:
             context.record_master_contact(now.seconds)
         elif waited_seconds > QUORUM_TIMEOUT_SECONDS and self._awaits_majority(now.seconds):
             self._transitions.step_down(_UNKNOWN_MASTER_ADDRESS, now, effects)
-        elif waited_seconds > LOST_SECONDS and not context.state.is_strict:
-            self._start_epoch(now, effects, "quorum was lost")
+        elif not context.state.is_strict:
+            voters = set(context.state.voters)
+            expelled = {each for each in voters - context.state.nodes.keys() if context.is_disabled(each, now.seconds)}
+            if waited_seconds > (LOST_SECONDS if context.state.is_majority(voters - expelled) else SUSPECT_SECONDS):
+                self._start_epoch(now, effects, "quorum was lost")
 
     def _is_unfit_to_lead(self, now: float) -> bool:
         """Return whether this node cannot write or send its log, and another member could become master instead."""

@@ -246,6 +246,8 @@ class PeerMessageHandler:
         effects.reset_log = context.build_header({"index": old_state.index, "term": old_state.term})
         # `repair` lets the local log keep the records that it shares with the master's. Two clusters share no records.
         effects.log_repair = snapshot.repair if old_state.cluster_id == new_state.cluster_id else None
+        members = context.membership.peer_addresses(new_state, context.node_id)  # Some joined after the `Welcome`.
+        effects.messages += [Subscribe(address, "gossip") for address in members.values()]
         context.follower.link.log_matches = True
         context.follower.request_tail(snapshot.term, effects)
 
