@@ -79,7 +79,7 @@ class Election:
     _defers_to_peers_until: float = float("-inf")
     _last_tick: Now | None = None
     _rival_followers: set[str] = field(default_factory=set[str])  # followers that this master saw in a higher epoch
-    _deposing_terms: dict[str, int] = field(default_factory=dict[str, int])  # by rival
+    _deposed_epoch: int = -1
 
     def reset_vote(self, effects: Effects) -> None:
         """Clear the vote and any campaign on joining another cluster."""
@@ -406,9 +406,9 @@ class Election:
             if term_epoch(other.term) == term_epoch(term):
                 self._highest_voter_term = max(self._highest_voter_term, other.term)
             elif isinstance(other, Hello) and not context.state.is_strict:
-                if self._deposing_terms.get(source) == other.term:
-                    return  # This node could not follow that rival last time, so it waits for its heartbeats.
-                self._deposing_terms[source] = other.term
+                if self._deposed_epoch == term_epoch(term):
+                    return  # This node could not follow a rival last time, so it waits for one's heartbeats.
+                self._deposed_epoch = term_epoch(term)
             self._transitions.step_down(other.address, now, effects)
         elif other.term > term:
             effects.journal.append(JournalEntry("goes on", {"why": f"takes precedence over node {source}"}))
