@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from exo_cli.engine.core.diagnostics import RESTART_HOST, Diagnostic
 from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.hints import Hint, quote, split_hint
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import ABSENCE_KINDS, RUNNER_KINDS, Incident, Outage
@@ -38,14 +39,20 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
     return Hint(f"exo models pull {quote(incident.model_id)}", f"{step} on {incident.node_id}")
 
 
+def _is_kept_away(incident: Incident) -> bool:
+    """Return whether the incident's node needs more than a restart to return."""
+    if incident.cleared is not None:
+        return False
+    lacks_secret = incident.condition is not None and incident.condition.kind is ConditionKind.SECRET_MISSING
+    return lacks_secret or not incident.remedy.startswith(RESTART_HOST.format(host=""))
+
+
 def _iter_remedies(
     incident: Incident, outages: list[Outage], fold: LogFold, names: Names, *, is_recurring: bool
 ) -> Iterator[str | None]:
     """Yield the remedies that may apply to an incident and its open outages, best first."""
     state = fold.state
     is_impaired = incident.condition is not None and incident.cleared is None
-    needs_only_restart = incident.remedy.startswith(RESTART_HOST.format(host="")) and incident.kind != "secret_missing"
-    is_kept_away = incident.cleared is None and not needs_only_restart
     for outage in outages:
         deleted = fold.incidents.deleted_instances.get(outage.latest_instance_id)
         instance = state.instances.get(outage.latest_instance_id)
@@ -54,7 +61,7 @@ def _iter_remedies(
             yield f"exo place {quote(deleted.path or shorten_model_name(outage.model_id))}"
         elif instance and (not is_impaired or has_given_up(outage, fold)):  # Else it waits for the impairment to end.
             yield from list_failure_hints(state, instance, is_retried=True)
-        elif pending and not is_kept_away:
+        elif pending and not _is_kept_away(incident):
             yield diagnose_placement(fold, pending).remedy
     # Skip prevention if a model is no longer retried, since it would stay down anyway.
     if is_recurring and not any(outage.status == "down" and has_given_up(outage, fold) for outage in outages):

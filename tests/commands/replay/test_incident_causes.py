@@ -486,3 +486,8 @@ def test_clean_stop_that_the_master_missed_is_no_power_cut(absence):
     restart, stop = replay(*CLUSTER[:-1], 600, join("n-a", 2), *absence, back)
     assert (restart["kind"], stop["kind"]) == ("node_restarted", "node_stopped")
     assert "history is missing" in stop["cause"]
+
+
+def test_model_that_waits_for_a_node_without_its_secret_gets_that_remedy():
+    [incident] = replay(*SERVING, 100, *LOSS, 5, raised("secret_missing", "n-b", "n-a", observer_id="n-a"))
+    assert "copying the file secret" in incident["advice"]
