@@ -174,7 +174,8 @@ def warn_if_not_strict(report: Callable[[str], None]) -> None:
     """Warn if the local node, which was just started with `--strict`, is in a cluster that it cannot make strict."""
     with Client(local_endpoint()) as client:
         status = client.call(rpc.status())["item"]
-    if (status["nodes"] > 1 or status["phase"] != "master") and not status["strict"]:
+    has_peers = status["nodes"] > 1 or status["phase"] != "master"
+    if has_peers and status["cluster_id"] and not status["strict"]:
         report("warning: --strict is ignored, because this cluster was created without it")
 
 
