@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.home.known_peers import peers_file, read_peers
 from tests.e2e.cluster import wait_until
@@ -86,6 +87,15 @@ def test_leaving_while_a_voter_is_away_keeps_the_quorum(start_cluster, is_master
     mini.exo("place", "alone", "--nodes", "mini").ok()
     restart(lap)
     wait_until(lambda: list_ready(lap) == {"kept", "alone"}, "the laptop to rejoin")
+
+
+def test_command_that_loses_its_quorum_midway_is_not_called_refused(start_cluster):
+    desk, *followers = start_cluster("--strict")
+    [instance] = desk.call("instances")["items"]
+    for home in followers:
+        home.node.process.kill()
+    with pytest.raises(UnavailableError, match=r"no quorum.*may still be applied"):
+        desk.call("delete", instance_id=instance["instance_id"], deadline_seconds=30)
 
 
 def test_only_voter_does_not_leave_until_another_machine_may_vote(start_cluster):

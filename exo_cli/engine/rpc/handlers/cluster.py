@@ -111,8 +111,8 @@ class DrainHandlers:
         return {"node_id": node_id, "name": self._node.discovery.known_peers.lost_names.get(node_id, node_id)}
 
     def _node_response(self, node_id: str, result: "CommandResult") -> rpc.ItemResult[rpc.Node]:
-        offline = self._offline_item(node_id)
-        node_item = next((item for item in node_items(self._node) if item["node_id"] == node_id), offline)
+        members = {item["node_id"]: item for item in node_items(self._node)}
+        node_item = members.get(node_id) or self._offline_item(node_id)
         return {"revision": self._node.state.index, "item": {**node_item, "changed": result.changed}}
 
 
