@@ -305,7 +305,9 @@ def test_replay_names_the_voters_that_a_strict_cluster_lacks(form_cluster):
 
     def list_blamed():
         time.sleep(3)
-        return {item["host"] for item in read_incidents(mini) if item["status"] == "ongoing"}
+        ongoing = [item for item in read_incidents(mini) if item["status"] == "ongoing"]
+        text = " ".join(item["cause"] if item["kind"] == "no_quorum" else item["host"] for item in ongoing)
+        return {name for name in ("desk", "lap", "mini") if name in text}
 
     with frozen(lap):
         time.sleep(15)
