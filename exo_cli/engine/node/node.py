@@ -412,7 +412,8 @@ class Node:
 
     async def stop_voting(self) -> None:
         self._facts_probe.stop_voting()
-        await self._facts_reporter.report()
+        if self.replica.facts.votes is not False:
+            await self._facts_reporter.report()
 
     def request_stop(self) -> None:
         """Start a graceful shutdown; `run_node` returns when it completes."""
