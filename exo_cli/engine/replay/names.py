@@ -93,13 +93,8 @@ class Names:
     def resolve_path(self, path: str, downloads: Mapping[str, Collection[str]]) -> str:
         """Replace the names in a state path, such as `nodes.HOST.facts` or `downloads.HOST.MODEL`, with IDs."""
         section, _, after_section = path.removeprefix(".").partition(".")
-        if section not in {
-            "nodes",
-            "downloads",
-            "cordons",
-            "cordon_generations",
-            "roster",
-        }:  # These are keyed by node ID.
+        keyed_by_node_id = {"nodes", "downloads", "cordons", "cordon_generations", "roster"}
+        if section not in keyed_by_node_id:
             return path
         node_id, after_node = self._resolve_leading_name(after_section, "node", self.hosts)
         model_ids = downloads.get(node_id, ()) if section == "downloads" else ()
