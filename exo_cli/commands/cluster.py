@@ -192,9 +192,10 @@ def _offer_gpu_setup(host: Host) -> None:
 
 def _create_cluster(host: Host, options: JsonObject) -> None:
     from exo_cli.engine.net.interfaces import is_loopback_address
+    from exo_cli.engine.system.home.known_peers import read_peer_addresses
 
     file = host.paths.secret
-    if not all(map(is_loopback_address, _read_peer_addresses(host))):  # Reaching another machine took a secret.
+    if not all(map(is_loopback_address, read_peer_addresses(host.paths))):  # Reaching another machine took a secret.
         raise ConflictError(
             "this machine belongs to a cluster, but its secret is missing",
             Hint("exo node start -d", f"after copying another member's secret to {file}, with mode 600"),
@@ -207,15 +208,6 @@ def _create_cluster(host: Host, options: JsonObject) -> None:
         file.unlink(missing_ok=True)
         raise
     host.console.info(f"cluster secret written to {file}")
-
-
-def _read_peer_addresses(host: Host) -> list[str]:
-    from exo_cli.engine.system.home.known_peers import peers_file, read_peers
-
-    try:
-        return list(read_peers(peers_file(host.paths)).addresses.values())
-    except ExoError:  # The node reports a damaged file, and recreates it.
-        return []
 
 
 def _check_listen_option(listen: str | None) -> None:
@@ -291,11 +283,13 @@ def leave(
     Stops the node and its instances, deletes the cluster secret and archives the event log. Model files and the node's
     identity are kept.
     """
+    from exo_cli.engine.system.home.known_peers import read_peer_addresses
+
     host = Host.of(ctx)
     with lock_membership(host, "leave"):
         paths = host.paths
         client = connect_if_running()
-        if _read_peer_addresses(host):
+        if read_peer_addresses(paths):
             if client is None or client.call(rpc.status())["item"]["node_states"].get("alive", 0) < 2:
                 host.console.warning(
                     "no other machine can be told now, so they will still expect this one, and any vote that it has",

@@ -33,7 +33,7 @@ from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.supervisor import RUNNER_ARGV
 from exo_cli.engine.system.filesystem.files import atomic_write
-from exo_cli.engine.system.home.known_peers import peers_file, read_peers
+from exo_cli.engine.system.home.known_peers import read_peer_addresses
 from exo_cli.engine.system.home.paths import SOCKETS_VARIABLE, Paths
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 from exo_cli.engine.system.node_options import MAX_MEMORY_ENV, TRUST_LOCAL_USERS_ENV, NodeOptions, parse_device_option
@@ -211,10 +211,7 @@ def choose_seeds(options: NodeOptions, state: State, paths: Paths) -> Sequence[s
     """Return where to look for a cluster. A member that has lost its log rejoins its peers instead of founding one."""
     if options.peers or options.solo or state.cluster_id:
         return options.peers
-    try:
-        addresses = tuple(read_peers(peers_file(paths)).addresses.values())
-    except BadDataError:  # `KnownPeerTracker` reports it.
-        return ()
+    addresses = read_peer_addresses(paths)
     if addresses:
         _LOG.warning("the event log is missing: waiting to copy it from a peer; if all are gone, run exo cluster leave")
     return addresses

@@ -51,6 +51,14 @@ def read_peers(file: Path) -> KnownPeers:
         raise BadDataError(f"cannot read {file}: {error.strerror}", f"ls -l {quote(file)}") from None
 
 
+def read_peer_addresses(paths: Paths) -> tuple[str, ...]:
+    """Return the saved addresses, or none if the file is damaged. A starting node reports that, and recreates it."""
+    try:
+        return tuple(read_peers(peers_file(paths)).addresses.values())
+    except BadDataError:
+        return ()
+
+
 def write_peers(file: Path, peers: KnownPeers) -> None:
     """Atomically replace the known-peers file. Raises OSError."""
     atomic_write(file, peers.model_dump_json().encode() + b"\n", fsync=True)
