@@ -69,6 +69,8 @@ def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None
             item["node_id"] = node_id and host.console.names.substitute(node_id)
             item["error"] = error and host.console.names.substitute(error)
     host.show_list(views.RUNNER, reply, "no runners")
+    if note := reply.get("note"):
+        host.console.warning(note, "exo status")
     if host.format not in MACHINE_FORMATS:
         _print_fallbacks(host, [fallback for item in reply["items"] for fallback in item.get("fallbacks", ())])
 

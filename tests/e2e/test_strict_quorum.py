@@ -20,9 +20,11 @@ def test_strict_cluster_rejects_writes_until_quorum_returns(new_home, script):
     assert second.exo("chat", "hello", "--no-place").ok().out == "hello\n", "chats need no master"
     wait_until(lambda: "no quorum (unreachable voters:" in second.exo("status").ok().out, "the reason")
     wait_until(lambda: "no quorum (unreachable voters: first)" in second.exo("replay").ok().out, "the incident")
+    assert "runner states may be out of date" in second.exo("runners").ok().err
     first.start(name="first")
     wait_until(lambda: second.exo("place", "other", "--new").code == 0, "writes to resume")
     assert second.call("status")["item"]["strict"] is True
+    assert "out of date" not in second.exo("runners").ok().err
     assert len({record["term"] >> 16 for record in second.records()}) == 1, "the epoch is unchanged"
     second.exo("node", "start", "--strict", "--peer", first.address).failed(
         2, "--strict creates a cluster and cannot be used with --peer"

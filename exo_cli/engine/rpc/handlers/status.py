@@ -26,7 +26,13 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.model_info import describe_residency
 from exo_cli.engine.rpc.names import resolve_model_name, resolve_node, resolve_request_target, serves_model
-from exo_cli.engine.rpc.node_json import cluster_status_item, diagnose_placement, local_node_item, node_items
+from exo_cli.engine.rpc.node_json import (
+    cluster_status_item,
+    diagnose_placement,
+    local_node_item,
+    no_quorum_error,
+    node_items,
+)
 from exo_cli.engine.rpc.peers import gather_items
 from exo_cli.engine.rpc.weights import identify_weights
 from exo_cli.engine.runner.supervisor import log_path
@@ -159,7 +165,11 @@ class StatusHandlers:
         def has_exited(item: rpc.Runner) -> bool:
             return item.get("process") == "paused" and item["node_id"] in answering_node_ids and "pid" not in item
 
-        return {"revision": revision, "items": [item for item in items if not has_exited(item)]}
+        items = [item for item in items if not has_exited(item)]
+        result: rpc.ListResult[rpc.Runner] = {"revision": revision, "items": items}
+        if error := no_quorum_error(self._node):
+            result["note"] = f"runner states may be out of date: {error.message}"
+        return result
 
     def _add_local_processes(self, items: list[rpc.Runner]) -> None:
         """Add the `memory` and `pid` of this node's runner processes to their `items`."""

@@ -46,7 +46,7 @@ class ItemResult(Revision, Generic[_ItemT]):
 
 
 class ListResult(Revision, Generic[_ItemT]):
-    """A list of resources. `silent` names the nodes that did not respond, and `note` says why a list is incomplete."""
+    """A list of resources. `silent` names the nodes that did not respond, and `note` says what a list may miss."""
 
     items: list[_ItemT]
     silent: NotRequired[list[str]]
