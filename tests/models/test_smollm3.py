@@ -42,7 +42,8 @@ def test_answers_without_reasoning(chat):
 
 
 def test_reasoning_is_separate_from_the_answer(chat, record_property):
-    answer = chat("--system", "Think in one sentence, then give only the number.", "What is 2 + 3?")
+    """Without its default system prompt, the converted model may leave its reasoning empty."""
+    answer = chat("What is 2 + 3? Give only the number.")
     record_property("reasoning", f"{answer['usage']['tokens']} tokens")
     assert "5" in answer["text"]
     assert answer["finish_reason"] == "stop"
