@@ -24,7 +24,7 @@ from exo_cli.api import (
 from exo_serve.apis.embeddings import EmbeddingRequest
 from exo_serve.batch.index import RowIndex, build_record_id
 from exo_serve.batch.journal import Journal
-from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit
+from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit, select_pinned
 from exo_serve.generation import ChoiceDelta, Generation
 from exo_serve.instances import is_adopted, select_matches
 
@@ -98,9 +98,12 @@ class Dispatcher:
                 instance_ids = {item["instance_id"] for item in instances}
                 if not instance_ids <= checked_ids:
                     reply = await self._node.call(rpc.instances(model=model.target, details=True))
-                    if not set(reply.get("weights", ())) <= set(model.weights):
+                    new_weights = set(reply.get("weights", ())) - set(model.weights)
+                    if select_pinned(new_weights) and select_pinned(model.weights):
                         hint = Hint.advice("run the same command to answer all rows with the new ones")
                         raise ConflictError(f"the weights of {model.name} changed during the job", hint)
+                    if new_weights:
+                        self._warn_once(f"cannot tell whether a new replica of {model.name} has the same weights")
                     checked_ids = instance_ids
             except UnavailableError:  # Give the node time to restart before failing the job.
                 if time.monotonic() - last_reply_at > MAX_OUTAGE_SECONDS:

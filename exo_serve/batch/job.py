@@ -2,7 +2,6 @@
 
 import fcntl
 import os
-import re
 import shutil
 import sqlite3
 from collections.abc import Iterable, Iterator
@@ -32,7 +31,7 @@ from exo_serve.batch.index import RowIndex
 from exo_serve.batch.journal import Journal, is_jsonl_output
 from exo_serve.batch.layout import Layout
 from exo_serve.batch.replicas import ReplicaOptions, identify_model, place_model, spread_replicas
-from exo_serve.batch.requests import RequestBuilder
+from exo_serve.batch.requests import RequestBuilder, select_pinned
 from exo_serve.batch.rows import HELP_HINT, Row
 from exo_serve.batch.template import format_value
 from exo_serve.instances import select_matches
@@ -191,7 +190,7 @@ class Job:
                 n_pending = sum(self._track("preparing", index.match_rows(model, capability)))
                 if index.n_done > n_done_before:
                     self._console.info(f"{index.n_done} of {index.n_rows} rows are already done")
-                    if any(re.search(r"@(\+|$)", weights) for weights in model.weights):  # No digest and no commit.
+                    if not select_pinned(model.weights):
                         hint = Hint.advice("if they have, choose another --out")
                         self._console.warning(f"cannot tell whether the weights of {name} have changed", hint)
                 if not n_pending:

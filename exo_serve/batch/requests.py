@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from typing import ClassVar, NamedTuple, cast
@@ -58,6 +58,11 @@ _CONVERSATION_KEYS = (
     "max_completion_tokens", *chat_options.SAMPLING_OPTIONS,
 )  # fmt: skip
 """The keys of a row of `messages` that belong to its request. The others are the user's data."""
+
+
+def select_pinned(weights: Iterable[str]) -> list[str]:
+    """Return the weights that a digest or commit identifies. The others have only a name, and may equal any of them."""
+    return [each for each in weights if not re.search(r"@(\+|$)", each)]
 
 
 class ServedModel(NamedTuple):
@@ -148,7 +153,9 @@ class RowRequest(NamedTuple):
                 params.pop(name, None)
             choices.append(sorted(params.items()))
         response_options = [self.body.get(name) for name in ("echo", "include", "thinking")]
-        return json.dumps([weights, self.url, self.custom_id is None, choices, response_options])
+        return json.dumps(
+            [select_pinned(weights) or weights, self.url, self.custom_id is None, choices, response_options]
+        )
 
     def identify_as_legacy(self) -> str:
         """Return what exo 0.5.0 hashed. It dropped the columns without a name."""

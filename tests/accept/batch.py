@@ -127,6 +127,25 @@ def test_other_weights_repeat_the_rows_and_another_name_does_not(new_home, tmp_p
     assert "already done" in run(model.rename(tmp_path / "renamed")).ok().err
 
 
+def test_replica_of_a_model_placed_before_the_cluster_grew_is_not_other_weights(new_home, tmp_path):
+    """A lone node does not hash what it places, so the second node knows the first replica only by name."""
+    first, second, model = new_home(), new_home(), write_tiny_model(tmp_path / "tiny", "llama")
+    first.start()
+    unhashed_id = first.exo("place", model, "-o", "json").ok().item["instance_id"]
+    second.start(name="second", peer=first)
+    command = ("batch", "-", "-m", "tiny", "--max-tokens", 4, "--logit-bias", "97=100")
+    job = second.spawn(*command, "--out", tmp_path / "long", stdin="\n".join(map(str, range(30_000))))
+    wait_until(lambda: count_lines(tmp_path / "long"), "some rows")
+    first.exo("place", model, "--new", "--nodes", "second", seconds=600).ok()
+    assert job.process.poll() is None, job.wait()
+    wait_until(lambda: "cannot tell whether a new replica" in job.err, "the notice")
+    job.process.kill()
+
+    second.exo(*command, "--out", tmp_path / "out", stdin="a").failed(0, "cannot tell whether the replicas")
+    first.delete(unhashed_id)
+    second.exo(*command, "--out", tmp_path / "out", stdin="a").failed(0, "already done")
+
+
 def test_rerank_request(new_home, tmp_path):
     row = json.dumps({"custom_id": "a", "url": "/v1/rerank", "body": {"query": "a", "documents": ["b", "c"]}})
     options = ("--out", tmp_path / "out", "-m", DATA / "modernbert-reranker")
