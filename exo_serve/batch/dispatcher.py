@@ -103,7 +103,9 @@ class Dispatcher:
                         hint = Hint.advice("run the same command to answer all rows with the new ones")
                         raise ConflictError(f"the weights of {model.name} changed during the job", hint)
                     if new_weights:
-                        self._warn_once(f"cannot tell whether a new replica of {model.name} has the same weights")
+                        self._warn_once(
+                            f"warning: cannot tell whether a new replica of {model.name} has the same weights"
+                        )
                     checked_ids = instance_ids
             except UnavailableError:  # Give the node time to restart before failing the job.
                 if time.monotonic() - last_reply_at > MAX_OUTAGE_SECONDS:

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from exo_cli.api import JsonObject
-from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit
+from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit, select_pinned
 from exo_serve.batch.rows import row_error
 from exo_serve.generation import ChoiceResult
 
@@ -106,13 +106,14 @@ class RowIndex:
     def match_rows(self, model: ServedModel, capability: str) -> Iterator[bool]:
         """Give each of a model's rows an earlier result, or else make it pending. Yield whether it is pending."""
         self._database.execute("DELETE FROM pending")
+        weights = select_pinned(model.weights) or model.weights
         query = "SELECT number, request FROM rows WHERE model = ? AND capability = ? ORDER BY number"
         for number, data in self._database.execute(query, [model.name, capability]):
             request: RowRequest = pickle.loads(data)
             identity, limit = "", 0
             if not request.row.problem:
                 node_request = request.to_node_request(model.preset)
-                identity, limit = request.identify(node_request, model.weights), get_token_limit(node_request)
+                identity, limit = request.identify(node_request, weights), get_token_limit(node_request)
             key = self._take_key(identity)
             record_id = self._select(_FIND_RESULT, {"key": key, "limit": limit})
             if self._has_legacy_results:

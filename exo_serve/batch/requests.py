@@ -153,9 +153,7 @@ class RowRequest(NamedTuple):
                 params.pop(name, None)
             choices.append(sorted(params.items()))
         response_options = [self.body.get(name) for name in ("echo", "include", "thinking")]
-        return json.dumps(
-            [select_pinned(weights) or weights, self.url, self.custom_id is None, choices, response_options]
-        )
+        return json.dumps([weights, self.url, self.custom_id is None, choices, response_options])
 
     def identify_as_legacy(self) -> str:
         """Return what exo 0.5.0 hashed. It dropped the columns without a name."""

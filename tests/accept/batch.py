@@ -138,7 +138,7 @@ def test_replica_of_a_model_placed_before_the_cluster_grew_is_not_other_weights(
     wait_until(lambda: count_lines(tmp_path / "long"), "some rows")
     first.exo("place", model, "--new", "--nodes", "second", seconds=600).ok()
     assert job.process.poll() is None, job.wait()
-    wait_until(lambda: "cannot tell whether a new replica" in job.err, "the notice")
+    wait_until(lambda: "warning: cannot tell whether a new replica" in job.err, "the notice")
     job.process.kill()
 
     second.exo(*command, "--out", tmp_path / "out", stdin="a").failed(0, "cannot tell whether the replicas")
