@@ -1,7 +1,8 @@
 """aider and opencode fix a one-line bug with real SmolLM3-3B, at the default settings of `exo launch`.
 
 Sampling is random, so exo gets several attempts. If all fail, `llama-server` serves the same file as a reference.
-If that fails too, the model is at fault and the test is skipped.
+If that fails too, the model is at fault and the test is skipped. The reference is a native build, because
+opencode stops waiting before conda-forge's has prefilled its prompt.
 """
 
 import shlex
@@ -18,7 +19,7 @@ from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp_env import require_llama_server_env
 from tests.support.coding_agents import create_agent_machine, format_unattended_arguments
 
-NEEDS = ("root", "agents")
+NEEDS = ("root", "agents", "llama-rpc")
 
 PROMPT = "add(2, 3) in calc.py returns -1, but should return 5. Fix the bug."
 SECONDS, N_ATTEMPTS = 3 * 3600, 3
