@@ -150,7 +150,9 @@ def test_restart_and_kill_are_two_incidents_until_the_machines_are_retired(machi
 
     mini.exo("cluster", "rotate", "--yes", seconds=TIMEOUT_SECONDS).ok()
     lap.exo("cluster", "leave", "--yes", seconds=TIMEOUT_SECONDS).ok()
-    assert [item["status"] for item in read_incidents(mini)] == ["ended", "ended"]
+    stop, loss, *transfers = read_incidents(mini)  # If lap won the election, it hands over before it leaves.
+    assert (stop["status"], loss["status"], loss["host"]) == ("ended", "ended", "desk")
+    assert [item["kind"] for item in transfers] in ([], ["master_changed"])
     mini.exo("replay", "--check", seconds=TIMEOUT_SECONDS).ok()
     mini.exo("doctor", "network", seconds=TIMEOUT_SECONDS).ok()
     assert mini.exo("events", "--after", "1h").ok().out == mini.exo("events").ok().out

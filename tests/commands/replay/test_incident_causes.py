@@ -284,6 +284,27 @@ SCENARIOS = {
     ),
     "idle node leaves": ([stopping("n-c"), lost("n-c", "left")], []),
     "retired": ([lost("n-c"), 600, lost("n-c", "retired")], [("node_lost", "n-c", ENDED)]),
+    "retired before its loss is logged": ([lost("n-c", "retired")], [("node_lost", "n-c", ENDED)]),
+    "master retired before its loss is logged": (
+        [events.InstanceDeleted(instance_id="i-old"), elected("n-b"), 8, lost("n-a", "retired")],
+        [("node_lost", "n-a", ENDED)],
+    ),
+    "retired with a model before its loss is logged": (
+        [*PAUSE, lost(reason="retired")],
+        [("node_lost", "n-b", ENDED), ("placement_pending", None, ONGOING)],
+    ),
+    "a past stop does not explain a transfer": (
+        [
+            stopping("n-c"),
+            lost("n-c", "stopped"),
+            5,
+            join("n-c", 2),
+            5,
+            events.SuccessorNamed(node_id="n-c"),
+            elected("n-c"),
+        ],
+        [("node_stopped", "n-c", ENDED), ("master_changed", "n-a", ENDED)],
+    ),
     "retired with a condition": (
         [disk := raised("log_unwritable", "n-c"), lost("n-c", "impaired"), cleared(disk), 9, lost("n-c", "retired")],
         [("log_unwritable", "n-c", ENDED)],

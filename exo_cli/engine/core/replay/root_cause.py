@@ -156,9 +156,12 @@ def _is_same_membership_event(earlier: Incident, later: Incident) -> bool:
         is_bystander = host_fault.node_id not in {election.node_id, election.peer_id}
         if host_fault.kind in HOST_KINDS and election.kind == "master_changed" and is_bystander:
             return False
+    is_rolling_upgrade = "version_mismatch" in {earlier.kind, later.kind}  # Upgrading each node in turn takes a while.
+    is_transfer = later.kind == "master_changed" and later.is_deliberate
+    if is_transfer and not is_rolling_upgrade and not _ends_after(earlier.cleared, later.start):
+        return False  # Unlike an election, a transfer waits for no timeout, so a past fault does not explain it.
     if later.start.is_within(DETECTION_SECONDS, earlier.start):
         return True
-    is_rolling_upgrade = "version_mismatch" in {earlier.kind, later.kind}  # Upgrading each node in turn takes a while.
     if not (later.kind in _NODE_LOSS_AFTEREFFECTS or is_rolling_upgrade):
         return False
     if earlier.cleared is not None:  # The later fault must begin during the earlier fault, or soon after its end.

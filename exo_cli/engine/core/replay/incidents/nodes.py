@@ -155,9 +155,12 @@ def _describe_address_change(old: HostInfo | None, signal: Signal) -> str | None
 
 def on_node_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Open an incident for a node that is gone, with an outage for each instance on it."""
+    host = history.hosts.get(signal.node_id)
+    if signal.detail == "retired" and host is not None and host.is_expected:
+        # Only an unreachable node is retired, which can happen before a new master has timed it out.
+        on_node_lost(history, signal._replace(detail="silent"), now)
     if signal.detail in _LEFT_FOR_GOOD_REASONS:
         _clear_incidents_of_departed_node(history, signal.node_id, now)
-    host = history.hosts.get(signal.node_id)
     if host is not None and not host.is_member:  # An earlier signal has already reported that this node is gone.
         history.lost_instance_ids.clear()  # These are this node's instances, so no later incident may claim them.
         return
