@@ -25,7 +25,7 @@ from tests.oracle.test_gguf import rewrite
 NEEDS = ("llama-source",)
 
 CHAT = ("chat", "--no-start", "--no-place", "--temperature", 0)
-END_OF_TEXT = 0
+STOP_TOKEN_IDS = (0, 3)  # <|endoftext|> and <|observation|>
 SEPARATOR = "\n__ggml_vocab_test__\n"
 MIB = 1 << 20
 REAL_VOCABULARIES = (
@@ -76,7 +76,7 @@ def exo(tmp_path_factory):
 )
 def test_two_nodes_match_transformers(tmp_path, exo, name, strategy):
     file, expected = gguf_cases.write_gguf(tmp_path, name), gguf_cases.load_expected(name)["top_logprobs"]
-    expected = list(takewhile(lambda step: step[0][0] != END_OF_TEXT, expected))
+    expected = list(takewhile(lambda step: step[0][0] not in STOP_TOKEN_IDS, expected))
     n_nodes = 2 if converted_card(*read_gguf(file, "m")).splittable else 1
     instance = exo("place", file, "--min-nodes", n_nodes, "--strategy", strategy, "--context", 128, "--timeout", "10m")
     try:
