@@ -119,14 +119,15 @@ def test_log_truncation_and_corruption_are_detected_at_every_offset(new_home, sc
     for _ in range(3):
         home.exo("chat", "hello").ok()
     home.delete(instance)
-    node_info = home.show()
+    node = home.call("node")
     assert home.stop().code == 0
     [segment] = home.paths.log.glob("*.log")
     data = segment.read_bytes()
     lines = data.splitlines(keepends=True)
     full = replay(str(segment))
     assert full["exit_code"] == 0
-    assert full["item"]["state_hash"] == node_info["state_hash"]
+    before_stop = replay(str(segment), at=node["revision"])
+    assert before_stop["item"]["state_hash"] == node["item"]["state_hash"]
     last = full["item"]["last_index"]
     # A clean shutdown appends a footer. Only record lines start with an index.
     record_lines = [position for position, line in enumerate(lines) if b'"index":' in line[:9]]
