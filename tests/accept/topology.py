@@ -27,7 +27,7 @@ NEEDS = ("root",)
 
 pytestmark = [pytest.mark.ordered, pytest.mark.model]
 
-IDLE_SECONDS = 30.0
+IDLE_SECONDS = 140.0  # 20 rounds of probes, so that a single thorough one does not decide the average
 PUBLISH_PORT = 7102
 PACKET_HEADER_BYTES = 66
 DIAL_RANK = """
