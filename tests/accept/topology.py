@@ -33,15 +33,16 @@ PACKET_HEADER_BYTES = 66
 DIAL_RANK = """
 import sys, pynng
 from exo_cli.engine.core.protocol.secret import parse_secret
-from exo_cli.engine.net.nng_patches import psk_tls_config
+from exo_cli.engine.net.nng_patches import close_socket, psk_tls_config
 
 key = parse_secret(text) if (text := input()) else None
+socket = pynng.Pair0(tls_config=psk_tls_config(key, is_server=False))
 try:
-    socket = pynng.Pair0(tls_config=psk_tls_config(key, is_server=False))
     socket.dial(f"{'tls+tcp' if key else 'tcp'}://{sys.argv[1]}", block=True)
     print("accepted")
 except pynng.NNGException:
     print("rejected")
+close_socket(socket)
 """
 
 
@@ -76,9 +77,7 @@ def can_dial_rank(machine: Machine, address: str, key: Secret | None) -> bool:
     """Return whether a process on `machine` completes a rank's handshake with `key`, or in plain text."""
     argv = ("ip", "netns", "exec", machine.namespace, sys.executable, "-c", DIAL_RANK, address)
     line = f"{key.text if key else ''}\n"
-    return (
-        subprocess.run(argv, input=line, capture_output=True, text=True, timeout=60, check=True).stdout == "accepted\n"
-    )
+    return subprocess.check_output(argv, input=line, text=True, timeout=60) == "accepted\n"
 
 
 def wait_for_ring(lan, hosts) -> float:
