@@ -6,6 +6,7 @@ SmolLM2's vocabulary.
 """
 
 import json
+import math
 import re
 import subprocess
 from contextlib import closing, contextmanager, suppress
@@ -107,8 +108,9 @@ def count_prefilled(home, instance_id, request):
     return usage["prompt_tokens"] - usage.get("cached_tokens", 0)
 
 
-def count_plain_prefilled(model, prompts, results={}):  # noqa: B006  # The engines' prompts are usually the same.
-    if (key := (model, str(prompts))) in results:
+def count_plain_prefilled(model, prompts, cutoff_tokens, results={}):  # noqa: B006
+    """Return the tokens that plain `llama-server` prefills, up to the request that passes the cutoff."""
+    if (key := (model, str(prompts), cutoff_tokens)) in results:  # The engines' prompts are usually the same.
         return results[key]
     program = require_llama_server_env()["EXO_LLAMA_SERVER"]
     with closing(SocketFolder()) as folder:
@@ -123,8 +125,13 @@ def count_plain_prefilled(model, prompts, results={}):  # noqa: B006  # The engi
 
         try:
             wait_until(is_ready, "llama-server")
-            requests = ({"prompt": prompt, "n_predict": 1, "logit_bias": [["a", 100]]} for prompt in prompts)
-            results[key] = sum(client.call("/completion", request)["timings"]["prompt_n"] for request in requests)
+            n_prefilled = 0
+            for prompt in prompts:
+                request = {"prompt": prompt, "n_predict": 1, "logit_bias": [["a", 100]]}
+                n_prefilled += client.call("/completion", request)["timings"]["prompt_n"]
+                if n_prefilled > cutoff_tokens:
+                    break
+            results[key] = n_prefilled
         finally:
             server.kill()
             server.wait()
@@ -144,8 +151,11 @@ def test_agents_prefill_only_what_no_earlier_request_shared(tmp_path, request, r
     label = f"{request.node.callspec.id}, {len(prompts)} requests, {sum(unshared)} unshared tokens"
     record_metric(label, f"{sum(prefilled) / sum(unshared):.3f}", f"<= {MAX_PREFILL_RATIO}")
     assert sum(prefilled) <= MAX_PREFILL_RATIO * sum(unshared)
-    plain = count_plain_prefilled(model, prompts)
-    record_metric(f"{request.node.callspec.id}, plain llama-server", f"{plain / sum(unshared):.3f}")
+    # With real weights, the whole replay can outlast the timeout. Past exo's limit, the comparison is decided.
+    cutoff_tokens = MAX_PREFILL_RATIO * sum(unshared) if model == gguf_file() else math.inf
+    plain = count_plain_prefilled(model, prompts, cutoff_tokens)
+    qualifier = "at least " if plain > cutoff_tokens else ""
+    record_metric(f"{request.node.callspec.id}, plain llama-server", f"{qualifier}{plain / sum(unshared):.3f}")
     assert sum(prefilled) <= plain
 
 
