@@ -11,10 +11,11 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import NamedTuple
 
 from bench.measure import Measurement
 from bench.speed import create_cpu_quota, supports_cpu_quota
-from exo_cli.engine.core.placement.instance_speed import predict_rates
+from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.state import load
 from tests.e2e.cluster import Home, Item, wait_until
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
@@ -25,8 +26,16 @@ MAX_ERROR_PERCENT, N_REQUESTS, N_CHECKS = 20.0, 10, 5
 _WORDS = ["river", "stone", "market", "winter", "letter", "garden", "engine", "yellow", "seven", "doctor"]
 
 
-def send_request(home: Home, instance_id: str) -> tuple[float, float]:
-    """Return the prefill and decode rates of a request with a new prompt."""
+class Sample(NamedTuple):
+    """One request's tokens per second, and the mean length of the context during its prefill."""
+
+    prefill_rate: float
+    decode_rate: float
+    context_tokens: int
+
+
+def send_request(home: Home, instance_id: str) -> Sample:
+    """Time a request with a new prompt."""
     messages = [
         {"role": "user", "content": f"Write a story with these words: {' '.join(random.choices(_WORDS, k=130))}"}
     ]
@@ -42,7 +51,11 @@ def send_request(home: Home, instance_id: str) -> tuple[float, float]:
     usage = reply["item"]["usage"]
     prefill_seconds = usage["first_token_seconds"]
     n_prefilled = usage["prompt_tokens"] - usage["cached_tokens"]
-    return n_prefilled / prefill_seconds, (usage["tokens"] - 1) / (usage["seconds"] - prefill_seconds)
+    return Sample(
+        prefill_rate=n_prefilled / prefill_seconds,
+        decode_rate=(usage["tokens"] - 1) / (usage["seconds"] - prefill_seconds),
+        context_tokens=usage["cached_tokens"] + n_prefilled // 2,
+    )
 
 
 def plan(home: Home, model: Path, engine: str, *options: str) -> Item:
@@ -56,16 +69,16 @@ def compare_rates(home: Home, model: Path, engine: str, node: str) -> Iterator[M
         send_request(home, instance_id)
     wait_until(lambda: not home.call("state")["item"]["tasks"], "the last request to be logged")
     state = load(home.call("state")["item"])
-    rates = predict_rates(state, state.instances[instance_id])
+    instance = state.instances[instance_id]
+    speed_model = create_speed_model(state, instance)
     shown = plan(home, model, engine, "--nodes", node)
-    assert (shown["speed_source"], rates.prefill_source) == ("observed", "observed")
-    prefill, decode = map(
-        statistics.median, zip(*(send_request(home, instance_id) for _ in range(N_CHECKS)), strict=True)
-    )
+    assert (shown["speed_source"], speed_model.find_prefill_source(instance.shards)) == ("observed", "observed")
+    samples = [send_request(home, instance_id) for _ in range(N_CHECKS)]
+    prefill, decode, context_tokens = map(statistics.median_low, zip(*samples, strict=True))
     for phase, predicted, rate, bar in (
         ("decode at first", before, decode, None),
         ("decode", shown["tokens_per_second"], decode, MAX_ERROR_PERCENT),
-        ("prefill", rates.prefill_tokens_per_second, prefill, MAX_ERROR_PERCENT),
+        ("prefill", 1 / speed_model.prefill_seconds(instance.shards, context_tokens), prefill, MAX_ERROR_PERCENT),
     ):
         name = f"{label}, {phase}: {predicted:.3g} for {rate:.3g}"
         yield Measurement(name, 100 * abs(predicted / rate - 1), bar, at_least=False, unit="% off")
@@ -76,14 +89,14 @@ def disturb(home: Home, model: Path, engine: str, fast_group: Path) -> Iterator[
     [instance_id] = [
         each["instance_id"] for each in home.call("instances")["items"] if each["nodes"] == [home.show()["node_id"]]
     ]
-    rate = send_request(home, instance_id)[1]
+    rate = send_request(home, instance_id).decode_rate
     before = plan(home, model, engine)
     with ExitStack() as stack:
         for _ in range(3):
             neighbor = stack.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"]))
             stack.callback(neighbor.kill)
             fast_group.write_text(str(neighbor.pid))
-        slow_rate = send_request(home, instance_id)[1]
+        slow_rate = send_request(home, instance_id).decode_rate
     home.clear()
     after = plan(home, model, engine)
     assert after["nodes"] == [home.show()["node_id"]]
