@@ -34,6 +34,10 @@ def require_root():
         raise UnavailableError("needs root on Linux")
 
 
+def require_api_specifications():
+    raise UnavailableError("set EXO_TEST_API_SPECS to the folder that tests/accept/api_specifications.py describes")
+
+
 def install_debian_packages(package_by_program):
     missing = sorted({package for program, package in package_by_program.items() if not shutil.which(program)})
     if not missing:
@@ -124,6 +128,7 @@ INSTALLERS = {
     "torch": (install_torch, "TORCH_PYTHON"),
     "lm-eval": (install_lm_eval, "LM_EVAL"),
     "ollama": (install_ollama, "OLLAMA"),
+    "api-specifications": (require_api_specifications, "EXO_TEST_API_SPECS"),
 }
 """The installer of each prerequisite, and the environment variable that tells the tests the path that it returns."""
 

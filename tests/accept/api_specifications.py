@@ -15,6 +15,8 @@ import pytest
 
 from tests.e2e.cluster import wait_until
 
+NEEDS = ("api-specifications",)
+
 FOLDER = os.environ.get("EXO_TEST_API_SPECS")
 pytestmark = [pytest.mark.release_only, pytest.mark.skipif(not FOLDER, reason="EXO_TEST_API_SPECS is not set")]
 SCHEMA = {"type": "object", "properties": {"ok": {"type": "boolean"}}, "required": ["ok"]}
