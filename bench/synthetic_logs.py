@@ -29,6 +29,7 @@ from exo_cli.engine.core.events import (
     TaskStatusUpdated,
     TermStarted,
 )
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol.log_format import (
     SegmentFooter,
@@ -189,7 +190,9 @@ class SyntheticCluster:
 
     def crash(self) -> Iterator[Event]:
         if (instance_id := self._claim_idle_instance()) is not None:
-            failed = RunnerFailed(error_message="killed by signal 9", phase="RunnerReady", signal=9)
+            failed = RunnerFailed(
+                error_message="killed by signal 9", phase="RunnerReady", signal=9, cause=FailureCause.SIGNAL
+            )
             yield RunnerStatusUpdated(
                 runner_id=f"{instance_id}-0", runner_status=failed, **self._attempt_kwargs(instance_id)
             )

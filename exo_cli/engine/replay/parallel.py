@@ -18,6 +18,8 @@ from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import IO, Any
 
+from pydantic import TypeAdapter
+
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentHeader
 from exo_cli.engine.core.replay.fold import LogFold
@@ -102,19 +104,18 @@ def _run_workers(partitions: Sequence[Sequence[str]], on_signal: SignalSink) -> 
 
 def _read_worker_output(output: IO[bytes], on_signal: SignalSink) -> dict[str, Any]:
     """Read a worker's JSON lines: pass each signal (an array) to `on_signal`, and return the final result object."""
+    signal_adapter = TypeAdapter(Signal)
     output.seek(0)
     while True:
         value = json.loads(output.readline())
         if not isinstance(value, list):
             return dict(value)
-        index, at, *fields = value
-        # JSON has turned the signal's tuples into lists.
-        signal = Signal._make(tuple(field) if type(field) is list else field for field in fields)
-        on_signal(signal, index, datetime.fromisoformat(at) if at else None)
+        signal, index, at = value
+        on_signal(signal_adapter.validate_python(signal), index, datetime.fromisoformat(at) if at else None)
 
 
 def _write_signal(signal: Signal, index: int, at: datetime | None) -> None:
-    sys.stdout.write(json.dumps([index, at and at.isoformat(), *signal]) + "\n")
+    sys.stdout.write(json.dumps([signal, index, at and at.isoformat()]) + "\n")
 
 
 def _relay_progress(progress_read_fd: int) -> None:
