@@ -6,8 +6,10 @@ import subprocess
 import sys
 import time
 
+import pytest
 import zstandard
 
+from bench.replay import LONG_LOG_EVENTS, measure_memory_scaling
 from bench.synthetic_logs import generate_events, write_segments
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.events import InstanceDeleted, RunnerStatusUpdated
@@ -22,6 +24,12 @@ from tests.sim.scenario import run
 SHRINK_EVENTS = 300_000
 FUZZ_CASES, SEEDS, CHATS = 3000, range(100, 130), 200
 MEMORY_LIMIT_BYTES = 700 << 20
+
+
+@pytest.mark.release_only
+def test_memory_does_not_grow_with_the_log(tmp_path, assert_thresholds):
+    write_segments(tmp_path / "long", generate_events(LONG_LOG_EVENTS))
+    assert_thresholds(list(measure_memory_scaling(tmp_path)))
 
 
 def test_long_log_shrinks_to_few_events(tmp_path, record_metric):
