@@ -1,6 +1,7 @@
 """Benchmark model downloads: from a hub (against a plain HTTP read) and between nodes.
 
 The hub, downloader and nodes are separate processes on one machine, so only transfer overhead is measured.
+The model is SmolLM2-135M, kept in MODEL_CACHE.
 """
 
 import statistics
@@ -16,18 +17,10 @@ from bench.measure import Measurement, median_ratio, relative_spread
 from exo_cli.engine.core.models.weight_files import FileSelection
 from exo_cli.engine.store.manifest import Manifest
 from tests.e2e.cluster import Home, wait_until
-from tests.support.fake_hub import (
-    COMMIT,
-    REQUIRED_FILES,
-    WEIGHTS,
-    WEIGHTS_FILE,
-    FakeHub,
-    git_blob_id,
-    serve_hub,
-    sha256,
-)
+from tests.models.model_cache import ModelCache
+from tests.support.fake_hub import COMMIT, REQUIRED_FILES, WEIGHTS_FILE, FakeHub, git_blob_id, serve_hub, sha256
 
-ROUNDS, MEGABYTES = 3, 256
+ROUNDS = 3
 PLAIN_DOWNLOAD_SCRIPT = """
 import http.client, os, sys
 connection = http.client.HTTPConnection(sys.argv[1])
@@ -99,7 +92,8 @@ def time_peer_download(files: dict[str, bytes], directory: Path) -> tuple[float,
 
 def run() -> list[Measurement]:
     """Measure download throughput with files that fit in the page cache."""
-    files = {**REQUIRED_FILES, WEIGHTS_FILE: WEIGHTS * MEGABYTES}
+    checkpoint = ModelCache().checkpoint("135m")
+    files = {name: (checkpoint / name).read_bytes() for name in REQUIRED_FILES}
     megabytes = len(files[WEIGHTS_FILE]) / 1e6
     with tempfile.TemporaryDirectory() as temp_dir:
         baseline, exo = time_hub_download(files, Path(temp_dir))
