@@ -2,6 +2,7 @@
 
 import os
 import random
+import signal
 from contextlib import ExitStack
 from functools import partial
 
@@ -105,10 +106,14 @@ def test_response_resumes_after_a_rank_is_killed_within_a_window(tmp_path, case)
     (name, n_ranks, *setup), empty = case, PartialResponse(request_id="r-1", seed=5)
     folder, params = write_tiny_model(tmp_path / "m", name, eos_token_id=0), chat("two", 50, json_schema=LETTERS)
     with ExitStack() as stack:
-        group = start_group(stack, folder, n_ranks, *setup, FATAL_WINDOW="6", EXO_RING_SECONDS="30")
+        group = start_group(stack, folder, n_ranks, *setup, FATAL_WINDOW="6")
         expected, _ = generate(group, "plain", params)
         group.submit_params("killed", params.model_copy(update={"checkpoint": empty}))
-        steps = [report for report in group.children[0].read_to_eof() if isinstance(report, Step)]
+        leader, follower = group.children[:2]
+        leader.wait_for_tokens(1)
+        assert follower.wait() == -signal.SIGKILL
+        leader.close()  # A pipeline would wait for the connection to return, until its supervisor stops it.
+        steps = [report for report in leader.read_to_eof() if isinstance(report, Step)]
         tokens = tuple(token for step in steps for text in step.texts for token in text.generated)
         assert 0 < len(tokens) < expected[2]
 
