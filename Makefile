@@ -5,8 +5,9 @@
 #   GPU_PATH=1                   run the GPU code path on the CPU, in any target: make test GPU_PATH=1
 #   PROMPT="..."                 the prompt for "make chat"
 #   SUITE=replay                 which tests/accept/*.py, or other stage of the release check, "make accept" runs
-#   STAGES="sweeps sim"          which stages "make release-check" runs (default: all)
-#   KEEP=1                       let "make release-check" keep what has passed, although the source has changed
+#   STAGES="gate sweeps"         which levels or stages "make release-check" and "make test-changed" run (default: all)
+#   LIST=1                       make those two print what they would run, and how long it takes
+#   FRESH=1                      make them repeat what has already passed
 #   SLICE=KEY                    the key by which "make test-slice" chooses its tests (default: the commit hash)
 #   TYPES="llama qwen3"          which architectures "make oracle" regenerates (default: all that have cases)
 #   CPUS="dotprod i8mm neon"     which CPUs "make test-arm" emulates (default: the first two)
@@ -16,8 +17,8 @@
 #   SAMPLE=1                     limit "make test-models" to the cases that CI runs
 #   MODEL_CACHE=DIR              where "make test-models" keeps its downloads and GGUF files (default: build/test-models)
 #   EXO=/path/to/exo             the executable that "make test-models" tests (default: .venv/bin/exo)
-#   BASE=main                    the commit that "make size" compares with (default: where this branch left main),
-#                                or "make plans" (default: HEAD)
+#   BASE=main                    the commit that "make test-changed" and "make size" compare with (default: where this
+#                                branch left main), or "make plans" (default: HEAD)
 #   ARGS="--model 'qwen3*'"      the filters of "make plans"; ARGS=--help lists them
 
 PROMPT ?= What is the capital of France? Answer in one sentence.
@@ -38,7 +39,7 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp llama-server ready chat test test-models test-long test-slice test-arm check release-check size plans lock bench accept oracle docs site sim search soak clean
+.PHONY: help env llamacpp llama-server ready chat test test-changed test-models test-long test-slice test-arm check release-check size plans lock bench accept oracle docs site sim search soak clean
 
 help:
 	@echo "make env      create .venv from the lock file"
@@ -46,12 +47,13 @@ help:
 	@echo "make llama-server  install llama.cpp's programs and lavapipe for the tests, with micromamba"
 	@echo "make chat     prompt a small model: make chat PROMPT=\"...\""
 	@echo "make test     run the quick tests"
+	@echo "make test-changed  run every test that the current change can affect; LIST=1 only lists the stages"
 	@echo "make test-long  run the long and system tests"
 	@echo "make test-slice  run the few slow tests that CI chooses for this commit"
 	@echo "make test-models  compare real models with llama.cpp and mlx-lm: make test-models MODELS=135m"
 	@echo "make test-arm  run the kernel tests and a real model on emulated aarch64 CPUs"
 	@echo "make check    run all CI checks without installing system packages"
-	@echo "make release-check  run or resume every test that CI samples or skips: make release-check STAGES=sim"
+	@echo "make release-check  run the stages that are out of date: make release-check STAGES=gate"
 	@echo "make size     print the change in source lines per package: make size BASE=main"
 	@echo "make plans    show how placement plans differ from those of a commit: make plans BASE=main"
 	@echo "make accept   run an acceptance suite: make accept SUITE=replay"
@@ -113,8 +115,13 @@ test-arm: ready
 check:
 	@.ci/run --without-packages
 
+RELEASE_CHECK = .venv/bin/python -m tools.release_check $(STAGES) $(if $(LIST),--list) $(if $(FRESH),--fresh)
+
 release-check: llamacpp llama-server
-	@.venv/bin/python -m tools.release_check $(if $(KEEP),--keep) $(STAGES)
+	@$(RELEASE_CHECK)
+
+test-changed: llamacpp llama-server
+	@$(RELEASE_CHECK) --changed $(BASE)
 
 size: ready
 	@.venv/bin/python tools/size.py $(BASE)

@@ -1,13 +1,16 @@
 """Every test belongs to a gate: CI or the release check."""
 
 import re
-from itertools import product
+from contextlib import chdir
+from itertools import chain, product
 from pathlib import Path
 
 import pytest
 
 from tools.prerequisites import INSTALLERS
-from tools.release_check import STAGES, SUITES_DIR, PytestStage
+from tools.release_check.inputs import AREAS, SourceTree
+from tools.release_check.stage import PytestStage
+from tools.release_check.stages import LEVELS, STAGES, SUITES_DIR
 from tools.slow_slice import N_SUITES, N_SWEEP_CASES, select_slice
 
 ROOT = Path(__file__).parent.parent
@@ -20,15 +23,10 @@ def read_recipe(target):
     return re.search(rf"^{target}:.*\n((\t.*\n)+)", MAKEFILE, re.MULTILINE)[1]
 
 
-def list_paths(arguments, *, ignored=False):
-    """Return the paths that pytest's arguments select, or those that they ignore."""
-    pairs = zip(["", *arguments], arguments, strict=False)
-    return {ROOT / path for flag, path in pairs if "tests/" in path and (flag == "--ignore") == ignored}
-
-
 def find_ungated_files(root):
     """Return the files with tests that pytest neither finds by itself nor is given by a gate."""
-    named = list_paths(read_recipe("test-arm").split()).union(*(list_paths(stage.arguments) for stage in PYTEST_STAGES))
+    paths = [*read_recipe("test-arm").split(), *(path for stage in PYTEST_STAGES for path in stage.paths)]
+    named = {ROOT / path for path in paths}
     ungated = []
     for file in (file for folder in ("tests", "bench", "tools", "examples") for file in (root / folder).rglob("*.py")):
         is_discovered = file.is_relative_to(root / "tests") and file.name.startswith("test_")
@@ -55,32 +53,86 @@ def test_every_suite_has_tests():
     assert without_tests == ["conftest.py"]
 
 
+def read_markers(stage):
+    return stage.options[stage.options.index("-m") + 1]
+
+
 def test_every_combination_of_markers_belongs_to_one_gate():
-    sweeps = STAGES["sweeps"].arguments
-    expressions = [sweeps[sweeps.index("-m") + 1]]
-    for target in ("test", "test-long"):
-        assert f"--no-print-directory {target}\n" in (ROOT / ".ci" / "run").read_text()
+    expressions = [read_markers(STAGES["sweeps"])]
+    for target, stage in (("test", "quick"), ("test-long", "long")):
+        assert re.search(rf"--no-print-directory {target}\b(?!-)", (ROOT / ".ci" / "run").read_text())
         expressions.append(re.search(r'-m "(.*)"', read_recipe(target))[1])
+        assert expressions[-1] == read_markers(STAGES[stage])
     for values in product((False, True), repeat=3):
         markers = dict(zip(("system", "long", "accept"), values, strict=True))
         assert sum(eval(expression, {}, markers) for expression in expressions) == 1, markers
 
 
-def test_paths_that_the_sweeps_ignore_have_their_own_stage(pytestconfig):
-    defaults = " ".join(pytestconfig.getini("addopts")).replace("=", " ").split()
-    ignored = list_paths([*defaults, *STAGES["sweeps"].arguments], ignored=True)
-    assert ignored <= {path for stage in PYTEST_STAGES for path in list_paths(stage.arguments)}
+@pytest.fixture(scope="module")
+def tree():
+    with chdir(ROOT):
+        return SourceTree(STAGES)
 
 
-def test_stages_name_existing_paths_and_prerequisites():
-    for stage in PYTEST_STAGES:
-        assert all(path.exists() for path in list_paths(stage.arguments)), stage
+def test_paths_that_the_sweeps_ignore_have_their_own_stage(tree):
+    modules = PytestStage(("tests",)).list_parts(tree.files)
+    sweeps = [STAGES[name] for name in ("cluster-sweeps", "sweeps", "rpc-sweeps", "models")]
+    assert sorted(module for stage in sweeps for module in stage.list_parts(tree.files)) == sorted(modules)
+
+
+def test_stages_name_existing_paths_and_prerequisites(tree):
+    for stage in STAGES.values():
+        parts = stage.list_parts(tree.files)
+        assert parts, stage
+        assert all(parts.values()), stage
         assert set(stage.needs) <= INSTALLERS.keys(), stage
+        assert all(LEVELS.index(STAGES[name].level) < LEVELS.index(stage.level) for name in stage.after), stage
+        assert stage.areas <= AREAS.keys(), stage
+    for prefix in chain(*AREAS.values()):
+        assert any(file.startswith(prefix) for file in tree.files), prefix
 
 
-def test_contributors_table_names_every_stage():
-    section = (ROOT / "CONTRIBUTING.md").read_text().partition("## What to run")[2].partition("\n## ")[0]
-    assert {"sim", *re.findall(r"`([a-z_-]+)`", section)} == STAGES.keys()
+@pytest.mark.parametrize(
+    ("area", "use"),
+    [
+        ("replay", r'"replay"|"--self-test"|"--report"|"--record"'),
+        ("serve", r'"(--)?serve"|"launch"|"batch", |exo_serve'),
+        ("batch", r'"batch", '),
+        ("launch", r'"launch"'),
+        ("adopted", r'"adopt"'),
+        ("mlx", r'"mlx"|"smollm2"'),
+        ("llamacpp", r'"llamacpp"|require_llama(cpp|_server)_env'),
+    ],
+)
+def test_suite_depends_on_the_areas_that_it_uses(area, use):
+    users = [file.stem for file in SUITES_DIR.glob("*.py") if re.search(use, file.read_text())]
+    assert [name for name in users if area not in STAGES[name].areas] == []
+
+
+@pytest.mark.long
+def test_changes_reach_the_stages_that_have_found_faults_in_them(tree):
+    stage_by_file = {
+        "core/consensus/election.py": "search",
+        "core/models/gguf_layout.py": "sweeps",
+        "core/replay/incidents/faults.py": "adopted",
+        "core/replay/incidents/nodes.py": "incidents",
+        "inference/mlx/cpu/graph/scalar_functions.py": "arm",
+        "inference/mlx/gguf_import/conversion.py": "full_size",
+        "inference/mlx/loading/loader.py": "sweeps",
+        "replay/parallel.py": "bench",
+        "runner/child.py": "operating_system",
+    }
+    for file, stage in stage_by_file.items():
+        for name in (stage, "quick", "long"):
+            assert tree.find_affected_parts(STAGES[name], {f"exo_cli/engine/{file}"}), (file, name)
+
+
+@pytest.mark.long
+def test_sentence_in_the_manual_repeats_only_the_tests_that_read_it(tree):
+    parts = {name: tree.find_affected_parts(stage, {"docs/guides/scripting.md"}) for name, stage in STAGES.items()}
+    assert {"tests/test_docs.py", "tests/test_manual.py", "tests/e2e/test_scripting.py"} <= parts["long"]
+    assert len(parts["long"]) < 20
+    assert {name for name in parts if parts[name]} <= {"quick", "long", "cluster-sweeps", "sweeps", "gpu-path"}
 
 
 def test_slices_repeat_for_a_key_and_reach_every_test():

@@ -141,3 +141,15 @@ def install(name):
         return {}
     path = installer()
     return {variable: str(path)} if variable else {}
+
+
+def describe_programs(names):
+    """Return what identifies the builds that this file does not pin: conda-forge's, and those that a variable names."""
+    builds = [file.name for file in BUILD_DIR.glob("llama.cpp/conda-meta/llama.cpp-*")]
+    if "ollama" in names:
+        builds += [file.name for file in BUILD_DIR.glob("ollama/conda-meta/ollama-*")]
+    variables = {"LLAMACPP_PREFIX", *(INSTALLERS[name][1] for name in names)} - {None}
+    for path in (Path(os.environ[variable]) for variable in variables if os.environ.get(variable)):
+        files = filter(Path.is_file, (path, *path.glob("*"), *path.glob("bin/*")))
+        builds += [f"{file} {file.stat().st_size} {file.stat().st_mtime_ns}" for file in files]
+    return sorted(builds)
