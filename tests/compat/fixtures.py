@@ -11,9 +11,9 @@ import pytest
 
 from tests.support import fork_server
 
-RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5 = [
+RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6 = [
     Path(__file__).parents[1] / "data" / "compat" / commit
-    for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce")
+    for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d")
 ]
 RELEASE = V0_1
 PROGRAMS = RELEASE / "programs"

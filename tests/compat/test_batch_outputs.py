@@ -1,15 +1,20 @@
-"""`exo batch` continues the outputs of 0.5.0, whose model answered "released", and repeats none of their rows."""
+"""`exo batch` continues released outputs, whose model answered "released", and repeats none of their rows."""
 
 import shutil
 from contextlib import closing
 
 import pytest
 
-from tests.compat.fixtures import V0_5, read_fixture
+from tests.compat.fixtures import V0_5, V0_6, read_fixture
 from tests.e2e.cluster import Home
+from tests.support.tables import read_table
 
 pytestmark = pytest.mark.long
-JOBS = read_fixture("batch/jobs.json", V0_5)
+JOBS = [
+    pytest.param(release / "batch", name, arguments, id=f"{release.name}-{name}")
+    for release in (V0_5, V0_6)
+    for name, arguments in read_fixture("batch/jobs.json", release).items()
+]
 
 
 @pytest.fixture(scope="module")
@@ -22,11 +27,19 @@ def home(tmp_path_factory):
         yield home
 
 
-@pytest.mark.parametrize("name", JOBS)
+def read_cells(path):
+    """Return a table's rows as if the release had answered them all, without `record_id`, whose form may change."""
+    return [["released" if cell == "current" else cell for cell in row[:-1]] for row in read_table(path)]
+
+
+@pytest.mark.parametrize(("jobs_dir", "name", "arguments"), JOBS)
 @pytest.mark.parametrize(("folder", "n_missing"), [("finished", 0), ("killed", 2)])
-def test_only_missing_rows_run(home, tmp_path, name, folder, n_missing):
-    out = shutil.copytree(V0_5 / "batch" / folder, tmp_path / folder) / name
-    released, (source, *options) = out.read_bytes().splitlines(), JOBS[name]
-    home.exo("batch", V0_5 / "batch" / source, *options, "-m", "org/tiny", "--out", out).ok()
-    assert set(released) <= set(out.read_bytes().splitlines())
-    assert out.read_bytes().count(b'"current"') == n_missing
+def test_only_missing_rows_run(home, tmp_path, jobs_dir, name, arguments, folder, n_missing):
+    out = shutil.copytree(jobs_dir / folder, tmp_path / folder) / name
+    journal = out.with_name(f"{name}.jsonl") if out.suffix == ".xlsx" else out
+    released, (source, *options) = journal.read_bytes().splitlines(), arguments
+    home.exo("batch", jobs_dir / source, *options, "-m", "org/tiny", "--out", out).ok()
+    assert set(released) <= set(journal.read_bytes().splitlines())
+    assert journal.read_bytes().count(b'"current"') == n_missing
+    if out.suffix != ".jsonl":
+        assert read_cells(out) == read_cells(jobs_dir / "finished" / name)

@@ -130,6 +130,10 @@ def key_paths(value, path, depth):
             yield from key_paths(child, f"{path}.{key}", depth - 1)
 
 
+def test_bug_report_keys(home):
+    assert_superset("report", key_paths(json.loads(home.exo("doctor", "--report", "-").out), "report", 2))
+
+
 def test_rpc_methods(home):
     """Call every method. This must stay the last test of the module, because the last call stops the node."""
     greeting, unknown_method = rpc_frames(home, "no_such_method", {})

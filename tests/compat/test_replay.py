@@ -16,6 +16,7 @@ from tests.compat.fixtures import (
     PROGRAMS,
     RELEASE,
     RELEASES,
+    V0_6,
     assert_superset,
     json_entries,
     plugin_environment,
@@ -46,6 +47,21 @@ def test_later_log_formats_keep_their_state_hash(release):
     item = run_exo_json("replay", release / "home", "--strict")["item"]
     expected = read_fixture("state-hashes.json", release)["home"]
     assert {key: item[key] for key in expected} == expected
+
+
+def test_turn_keeps_its_state_hash():
+    expected = read_fixture("state-hashes.json", V0_6)["turn"]
+    item = run_exo_json("replay", V0_6 / "home", "--strict", "--at", str(expected["last_index"]))["item"]
+    assert item["state"]["yielding"]
+    assert {key: item[key] for key in expected} == expected
+
+
+def test_bug_report_keeps_its_state_hash_and_incident():
+    item = run_exo_json("replay", V0_6 / "report.json", "--strict")["item"]
+    expected = read_fixture("state-hashes.json", V0_6)["report.json"]
+    assert {key: item[key] for key in expected} == expected
+    [incident], [released] = item["incidents"], read_fixture("report.json", V0_6)["incidents"]
+    assert (incident["kind"], incident["runner_id"]) == (released["kind"], released["runner_id"])
 
 
 def test_export_is_unchanged(tmp_path):

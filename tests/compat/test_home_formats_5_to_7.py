@@ -1,4 +1,4 @@
-"""A node starts from a home of 0.4.0 or 0.5.0 with its remembered options, and keeps what that release stored."""
+"""A node starts from a home of 0.4.0 to 0.6.0 with its remembered options, and keeps what that release stored."""
 
 import json
 import shutil
@@ -13,6 +13,7 @@ from tests.compat.fixtures import (
     V0_3,
     V0_4,
     V0_5,
+    V0_6,
     assert_same_logprobs,
     read_fixture,
     run_chat_session,
@@ -20,8 +21,10 @@ from tests.compat.fixtures import (
     top_logprobs,
 )
 from tests.e2e.cluster import Home, wait_until
+from tests.support.fake_chat_server import serve_chat
 
 ONLY_0_5 = pytest.mark.parametrize("release", [V0_5], ids=lambda path: path.name, indirect=True)
+ONLY_0_6 = pytest.mark.parametrize("release", [V0_6], ids=lambda path: path.name, indirect=True)
 
 
 def released_events(release, event_type):
@@ -37,18 +40,40 @@ def released_shards(release, instance_id):
     return instances[instance_id]["shards"]
 
 
-@pytest.fixture(scope="module", params=[V0_5, V0_4], ids=lambda path: path.name)
+@pytest.fixture(scope="module", params=[V0_6, V0_5, V0_4], ids=lambda path: path.name)
 def release(request):
     return request.param
 
 
 @pytest.fixture(scope="module")
-def home(tmp_path_factory, release):
+def adopted_server():
+    with serve_chat() as server:
+        yield server
+
+
+def relocate_0_6(home, server_url):
+    """Point a copy of the home at this run's port, key file and adopted server, and add its second model."""
+    shutil.copytree(V0_5 / "home" / "models" / "org--long", home.path / "models" / "org--long")
+    key_file = shutil.copyfile(V0_6 / "keys", home.path / "keys")
+    key_file.chmod(0o600)
+    [server_file] = (home.path / "data" / "servers").iterdir()
+    changes = {
+        home.path / "data" / "options.json": {"listen": home.address, "api_key_file": str(key_file)},
+        server_file: {"url": server_url},
+    }
+    for file, values in changes.items():
+        file.write_text(json.dumps(json.loads(file.read_text()) | values))
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory, release, adopted_server):
     root = tmp_path_factory.mktemp("compat")
     shutil.copytree(release / "home", root / "home")
     shutil.copytree(V0_3 / "home" / "models" / "org--wide", root / "home" / "models" / "org--wide")
     with closing(Home(root / "home", root / "scratch")) as restored:
         restored.environment |= {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
+        if release == V0_6:
+            relocate_0_6(restored, adopted_server.url)
         # `Home.start` passes --listen, and any option would replace the remembered ones.
         restored.node = restored.spawn("node", "start", EXO_NODE_START_LISTEN=restored.address)
         wait_until(lambda: (restored.show() or {}).get("master_address"), "a master")
@@ -81,6 +106,7 @@ def test_log_ends_with_speeds_and_a_memory_limit():
     [
         (V0_4, {"--device=Vulkan0=6MB", "--device=Vulkan1=5MB", "--trust-local-users", "--no-vote"}),
         (V0_5, {"--serve=0", "--api-key-file=/tmp/exo-050/keys"}),
+        (V0_6, {"--max-memory=61MB", "--name=beta"}),
     ],
 )
 def test_remembered_options_of_the_peer(peer_release, expected):
@@ -92,7 +118,7 @@ def test_remembered_options_of_the_peer(peer_release, expected):
 def test_node_starts_with_its_remembered_options(home, release):
     node = home.show()
     assert (node["node_id"], node["name"]) == (read_fixture("home.json", release)["node_id"], "alpha")
-    own_option = {V0_4: "--threads=1", V0_5: "--serve=0"}[release]
+    own_option = {V0_4: "--threads=1", V0_5: "--serve=0", V0_6: "--serve=0"}[release]
     assert {"--no-beacon", "--interface=lo", "--no-share", own_option} <= set(node["options"].split())
 
 
@@ -127,12 +153,12 @@ def test_last_chat_continues(home, release, tmp_path):
 
 
 @pytest.mark.long
-@ONLY_0_5
-def test_last_question_continues_with_its_settings(home):
+@pytest.mark.parametrize("release", [V0_6, V0_5], ids=lambda path: path.name, indirect=True)
+def test_last_question_continues_with_its_settings(home, release):
     file = home.path / "state" / "last-question.json"
-    shutil.copyfile(V0_5 / "home" / "state" / file.name, file)
+    shutil.copyfile(release / "home" / "state" / file.name, file)
     home.exo("chat", "--continue", "--history", "And south?").ok()
-    saved, released = json.loads(file.read_text()), read_fixture("home/state/last-question.json", V0_5)
+    saved, released = json.loads(file.read_text()), read_fixture("home/state/last-question.json", release)
     assert (saved["messages"][:-2], saved["settings"]) == (released["messages"], released["settings"])
 
 
@@ -154,3 +180,43 @@ def test_remembered_server_shows_the_tagged_preset(home):
         modelfile = json.load(connection.getresponse())["modelfile"]
     expected = {"PARAMETER seed 7", "PARAMETER stop END", "MESSAGE assistant pong"}
     assert expected <= set(modelfile.replace('"', "").splitlines())
+
+
+@pytest.mark.long
+@ONLY_0_6
+def test_saved_placements_keep_their_options(home):
+    instances = home.call("instances")
+    assert {item["model"] for item in instances["unloaded"]} == {"one", "org/long"}
+    assert [item["model"] for item in instances["items"] if item.get("pin")] == ["org/wide"]
+    plan = home.call("place", model="org/long", again=True, dry_run=True)["item"]
+    assert (plan["context_tokens"], plan["keep_alive_seconds"]) == (384, 5)
+
+
+@pytest.mark.long
+@ONLY_0_6
+def test_adopted_server_gets_its_stored_key(home, adopted_server):
+    home.wait_for(read_fixture("home.json", V0_6)["adopted_id"], "ready")
+    assert home.exo("chat", "-m", "pc/adopted", "Hi").ok().out == "from afar\n"
+    assert adopted_server.keys["/v1/chat/completions"] == "Bearer not-a-secret-server"
+
+
+@pytest.mark.long
+@ONLY_0_6
+def test_owner_and_guest_keep_their_rights(home):
+    url = wait_until(lambda: home.show()["server"].get("url"), "the HTTP server")
+    for key, statuses in read_fixture("key-statuses.json", V0_6).items():
+        for path, status in statuses.items():
+            with closing(HTTPConnection(url.removeprefix("http://"), timeout=60)) as connection:
+                connection.request("GET", path, headers={"x-api-key": key})
+                assert connection.getresponse().status == status, (key, path)
+
+
+@pytest.mark.long
+@ONLY_0_6
+def test_batch_recognizes_the_weights_of_its_results(home, tmp_path):
+    released = V0_6 / "batch" / "weights.jsonl"
+    out = shutil.copyfile(released, tmp_path / released.name)
+    options = "-m", "org/wide", "--max-tokens", 2, "--temperature", 0
+    result = home.exo("batch", V0_6 / "batch" / "questions.txt", *options, "--out", out).ok()
+    assert "4 of 4 rows are already done" in result.err
+    assert out.read_bytes() == released.read_bytes()
