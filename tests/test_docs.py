@@ -120,3 +120,19 @@ def test_options_that_stand_alone_exist():
     code = [(page.name, line) for page in MANUAL for line in list_code(page.read_text())]
     options = [(name, match[0]) for name, line in code if (match := re.match(r"--[a-z][\w-]*", line))]
     assert [(name, option) for name, option in options if option not in known] == []
+
+
+def test_first_run_job_installs_as_the_readme_says():
+    _, first_block = FENCED_BLOCK.findall((ROOT / "README.md").read_text())[0]
+    installation = [line for line in first_block.splitlines() if not line.startswith("exo ")]
+    job = (ROOT / ".github/workflows/test.yml").read_text().split("\n  first-run:\n")[1]
+    assert re.findall(r"id: install\n.*\n *run: (.*) 2>&1 \| tee ", job) == installation
+    assert not re.search(r"\b(EXO|XDG)_\w+", job)
+
+
+def test_commands_of_the_workflow_and_issue_templates_exist():
+    files = [ROOT / ".github/workflows/test.yml", *ROOT.glob(".github/ISSUE_TEMPLATE/*.md")]
+    text = "\n".join(file.read_text() for file in files).replace("run: ", "")
+    commands = COMMAND.findall(text)
+    assert commands
+    assert [word for command in commands for word in find_unknown_words(command)] == []

@@ -53,3 +53,51 @@ jobs:
         env:
           MODELS: ${{ inputs.models || '135m' }}
         run: make test-models MODELS="$MODELS"
+
+  # A new user's first steps: the README's installation, with no test harness, settings or EXO_* variables.
+  first-run:
+    runs-on: macos-15
+    timeout-minutes: 90
+    defaults:
+      run:
+        shell: bash # sets pipefail
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Install uv
+        run: |
+          mkdir evidence
+          brew install uv
+          uv tool dir --bin >> "$GITHUB_PATH"
+      - name: Install exo
+        id: install
+        timeout-minutes: 15
+        run: uv tool install '.[all]' 2>&1 | tee evidence/install.txt
+
+      - name: Check the machine
+        timeout-minutes: 5
+        run: exo doctor 2>&1 | tee evidence/doctor.txt
+      - name: Self-test
+        if: steps.install.outcome == 'success' && !cancelled()
+        timeout-minutes: 20
+        run: exo doctor --self-test 2>&1 | tee evidence/self-test.txt
+      - name: Ask the recommended model
+        if: steps.install.outcome == 'success' && !cancelled()
+        timeout-minutes: 30
+        run: |
+          exec 2> >(tee evidence/chat-stderr.txt >&2)
+          exo models fit --recommended -o json | tee evidence/recommended.json
+          model=$(jq -er 'first(.items[] | select(.purpose == "chat" and .with_node_like == null)).name' evidence/recommended.json)
+          exo chat -m "$model" --stats "What is the capital of France? Answer in one sentence." | tee evidence/answer.txt
+          grep -q Paris evidence/answer.txt
+
+      - name: Write the report
+        if: steps.install.outcome == 'success' && always()
+        timeout-minutes: 5
+        run: exo doctor --report evidence/report.json
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: first-run-macos-${{ github.run_attempt }}
+          path: evidence
