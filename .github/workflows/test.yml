@@ -78,6 +78,10 @@ jobs:
       - name: Check the machine
         timeout-minutes: 5
         run: exo doctor 2>&1 | tee evidence/doctor.txt
+      - name: Start a node, so that the report has its hardware and event log
+        if: steps.install.outcome == 'success' && !cancelled()
+        timeout-minutes: 5
+        run: exo node start --detach 2>&1 | tee evidence/node.txt
       - name: Self-test
         if: steps.install.outcome == 'success' && !cancelled()
         timeout-minutes: 20
