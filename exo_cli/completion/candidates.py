@@ -1,11 +1,12 @@
 """Shell completion (`exo __complete SHELL ...`). Avoids typer, pydantic and trio to start fast.
 
 Commands and options come from the generated command table. Node, model, instance and runner names come from the local
-node, or from a cache if it does not respond within 80 ms. Completion never prints errors, starts a node or uses the
-network. Names are untrusted, so those with unsafe characters are dropped, and our own shell scripts never
-evaluate them.
+node. If it does not respond within 80 ms, its last response is used, or if no name in that matches, it gets a second.
+Completion never prints errors, starts a node or uses the network. Names are untrusted, so those with unsafe characters
+are dropped, and our own shell scripts never evaluate them.
 """
 
+import os
 import sys
 
 from exo_cli.completion.table import load_command_table, write_cache
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
 _SAFE_CHARS = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-:/@+=,%.")
 TIMEOUT_SECONDS = 0.08
+CACHE_MISS_TIMEOUT_SECONDS = 1.0
 MAX_CANDIDATES = 200
 _PLACEABLE_KINDS = ("model", "completion-model", "embedding-model", "image-model")
 """Kinds of values that may name a model in the catalog. `X-model` requires a model with the capability X."""
@@ -45,8 +47,6 @@ def run_completion(argv: list[str], plugins: "Callable[[], Candidates]" = list) 
         sys.stdout.write(_format_candidates(shell, current, breaks, matches, prefix))
         sys.stdout.flush()
     except OSError:
-        import os
-
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # discard buffered output
         return 1
     return 0
@@ -242,43 +242,47 @@ def _complete_value(kind: ValueKind, current: str) -> Candidates | None:
     if kind == "setting":
         return [(key, "") for key in load_command_table()["settings"]]
     if kind == "nodes":  # one item of a comma-separated list of nodes
-        return _complete_resource("node")
+        return _complete_resource("node", current)
     if kind == "layers":  # one item of `--layers NODE=N,...`
-        return [(f"{name}=", description) for name, description in _complete_resource("node")]
+        return [(f"{name}=", description) for name, description in _complete_resource("node", current)]
     if kind in {"", "number", "time"}:  # Free-form values.
         return []
-    return _complete_resource(kind)
+    return _complete_resource(kind, current)
 
 
 def _complete_name_or_path(kind: str, current: str) -> Candidates | None:
-    """Return the names that start with `current`, or None to complete a path if it looks like one or none match."""
+    """Return the names that start with `current`, or None to complete a path if it looks like one."""
     if current.startswith((".", "/", "~")):
         return None
     if kind == "draft":  # Speculative decoding takes a method or a draft model.
-        names = [("lookup", ""), ("mtp", ""), ("none", ""), *_complete_resource("model")]
+        names = [("lookup", ""), ("mtp", ""), ("none", ""), *_complete_resource("model", current)]
     else:
-        names = _complete_resource(kind)
+        names = _complete_resource(kind, current)
     matches = _filter_by_prefix(names, current)
     if not matches and kind in _PLACEABLE_KINDS:
         matches = _filter_by_prefix(_list_catalog(kind), current)
-    may_be_relative_path = current and not matches
-    return None if may_be_relative_path else matches
+    # OWNER/NAME and a relative path look alike, so only an existing directory makes it a path.
+    is_relative_path = not matches and os.path.isdir(current.rpartition("/")[0])  # noqa: PTH112 - pathlib is slow
+    return None if is_relative_path else matches
 
 
-def _complete_resource(kind: str) -> Candidates:
+def _complete_resource(kind: str, current: str) -> Candidates:
     """Return resource names from the local node, else from its cached response or, for stored models, from disk."""
     from exo_cli.engine.system.home.paths import find_paths
 
     paths = find_paths()
     cache = f"{paths.cache}/complete-{kind}"
-    lines = _query_node(str(paths.control_socket), kind)
+    cached_lines = _read_cache(cache)
+    is_cache_hit = any(line and line.startswith(current) for line in cached_lines)
+    timeout_seconds = TIMEOUT_SECONDS if is_cache_hit else CACHE_MISS_TIMEOUT_SECONDS
+    lines = _query_node(str(paths.control_socket), kind, timeout_seconds)
     if lines is not None:
         text = "\n".join(line.replace("\n", " ") for line in lines[:MAX_CANDIDATES])
         write_cache(cache, text.encode(errors="replace"))
     elif kind == "stored" and not paths.control_socket.exists():
         lines = _list_stored_models()
     else:
-        lines = _read_cache(cache)
+        lines = cached_lines
     matches: Candidates = []
     for line in lines[:MAX_CANDIDATES]:
         value, _, description = line.partition("\t")
@@ -288,14 +292,14 @@ def _complete_resource(kind: str) -> Candidates:
     return matches
 
 
-def _query_node(path: str, kind: str) -> list[str] | None:
+def _query_node(path: str, kind: str, timeout_seconds: float) -> list[str] | None:
     """Ask the node at the socket `path` for `value<TAB>description` lines. Return None on any failure or timeout."""
     import json
     import socket
     import time
 
     # Startup time counts against the timeout, but the node always gets at least half.
-    timeout_seconds = TIMEOUT_SECONDS - min(time.process_time(), TIMEOUT_SECONDS / 2)
+    timeout_seconds -= min(time.process_time(), timeout_seconds / 2)
     deadline = time.monotonic() + timeout_seconds
     connection = socket.socket(socket.AF_UNIX)
     try:

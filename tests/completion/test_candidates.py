@@ -1,7 +1,7 @@
 """Tab completion: static candidates, names fetched from the node, and the shell scripts."""
 
 import subprocess
-import time
+import threading
 from pathlib import Path
 
 import pytest
@@ -30,7 +30,8 @@ UNSAFE_CANDIDATES = [
 @pytest.fixture(autouse=True)
 def _extend_timeout(monkeypatch):
     """On a loaded machine, the fake node can exceed the interactive completion timeout."""
-    monkeypatch.setattr(complete, "TIMEOUT_SECONDS", 2.0)
+    monkeypatch.setattr(complete, "TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(complete, "CACHE_MISS_TIMEOUT_SECONDS", 60.0)
 
 
 def _get_candidates(*argv: str) -> list[str] | None:
@@ -48,7 +49,6 @@ def _get_candidates(*argv: str) -> list[str] | None:
         (["place", "--engine", "l"], ["llamacpp"]),
         (["place", "--draft", "loo"], ["lookup"]),
         (["place", "../dir/Q8"], None),
-        (["chat", "-m", "dir/Q8"], None),
         (["models", "convert", "--bits", ""], ["4", "8"]),
         (["place", "--strategy=t"], ["--strategy=tensor"]),
         (["runners", "-o", "js"], ["json", "jsonl"]),
@@ -83,6 +83,15 @@ def test_static_candidates_come_from_command_table(argv, expected):
 @pytest.mark.parametrize("argv", [["replay", ""], ["replay", "x"], ["replay", "--check", "x"]])
 def test_file_completion_is_delegated_to_shell(argv):
     assert _get_candidates(*argv) is None
+
+
+@pytest.mark.parametrize("command", [["chat", "-m"], ["place"], ["delete"], ["runners", "logs"]])
+def test_name_completes_as_a_file_only_inside_a_directory(command, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "dir").mkdir()
+    assert _get_candidates(*command, "dir/Q8") is None
+    assert _get_candidates(*command, "di") == []
+    assert _get_candidates(*command, "owner/Q8") == []
 
 
 def test_short_options_are_offered_only_after_single_dash():
@@ -161,11 +170,28 @@ def test_cached_names_are_used_when_node_is_down(node):
     assert _get_candidates("delete", "") == ["i-a"]
 
 
-def test_completion_times_out_on_hung_node(node):
+def test_completion_times_out_on_hung_node(node, monkeypatch):
+    monkeypatch.setattr(complete, "CACHE_MISS_TIMEOUT_SECONDS", 0.01)
     node().hello = None
-    start = time.monotonic()
     assert _get_candidates("delete", "") == []
-    assert time.monotonic() - start < complete.TIMEOUT_SECONDS + 0.5
+    assert _get_candidates("place", "gemma3:") == []
+
+
+def test_slow_node_is_awaited_only_if_no_cached_name_matches(node, monkeypatch):
+    fake = node(complete=reply_with({"lines": ["gemma3:270m"]}))
+    assert _get_candidates("place", "gemma3:") == ["gemma3:270m"]
+    monkeypatch.setattr(complete, "TIMEOUT_SECONDS", 0.01)
+    may_answer = threading.Event()
+
+    def answer_late(_params):
+        may_answer.wait()
+        return {"lines": ["gemma3:1b", "phi4:14b"]}
+        yield {}
+
+    fake.methods["complete"] = answer_late
+    assert _get_candidates("place", "gemma3:") == ["gemma3:270m"]
+    threading.Timer(0.05, may_answer.set).start()
+    assert _get_candidates("place", "phi4:") == ["phi4:14b"]
 
 
 @pytest.mark.parametrize("lines", [["x" * 300] * 500, "no list", None, [1, None, {}]])
@@ -244,6 +270,7 @@ def test_bash_completes_commands_and_option_values(line, expected, program_path)
 
 def test_bash_completes_names_with_colons_and_slashes(node, program_path):
     node(complete=reply_with({"lines": ["gemma3:270m\tx", "mlx-community/Qwen3\ty"]}))
+    _get_candidates("place", "")  # Fills the cache, so that bash gets the same names whether or not the node is late.
     assert _complete_in_bash("exo place gemma3:", program_path) == ["270m |"]
     assert _complete_in_bash("exo place mlx-community/Q", program_path) == ["mlx-community/Qwen3 |"]
 
@@ -265,6 +292,7 @@ def test_bash_without_compopt_completes_files(program_path, tmp_path, monkeypatc
 def test_bash_does_not_execute_candidates(node, program_path, tmp_path):
     canary = tmp_path / "ran"
     node(complete=reply_with({"lines": [line.format(canary) for line in UNSAFE_CANDIDATES]}))
+    _get_candidates("delete", "")  # Fills the cache, so that the names arrive even if the node is late.
     assert _complete_in_bash("exo delete ", program_path) == []
     assert not canary.exists()
 
