@@ -5,7 +5,6 @@ MLX is not imported until `connect` or `load`, because a runner may first wait h
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -36,7 +35,8 @@ if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.parallel.channels import Channel, TlsChannel
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, LeaderRank, Ring
 
-_CPU_WARMUP_CHUNK_TOKENS = 2
+_CPU_WARMUP_TOKENS = 4
+"""As many as the first check of the CPU programs takes, so that both use one program."""
 
 
 class MlxEngine:
@@ -169,14 +169,14 @@ class MlxEngine:
 
         loaded = self._loaded
         model_runner = loaded.model_runner
-        warmup_config = loaded.scheduler_config
+        prompt_tokens = None
         if self._ring is None and not device.on_gpu():
             # A single CPU rank only needs to exercise the code path. Chunk size matters on a GPU, where it selects the
             # kernels to compile, and in a group, where it sets the message size.
-            warmup_config = replace(warmup_config, chunk_tokens=_CPU_WARMUP_CHUNK_TOKENS)
+            prompt_tokens = _CPU_WARMUP_TOKENS
         self._tasks_received += 1  # The other ranks count the warm-up as a task.
         try:
-            run_warmup(model_runner, loaded.tokenizer, warmup_config, cancelled)
+            run_warmup(model_runner, loaded.tokenizer, loaded.scheduler_config, cancelled, prompt_tokens)
         finally:
             model_runner.finish_tasks(self._tasks_received)  # Lets the other ranks return from `follow`.
         if cancelled():

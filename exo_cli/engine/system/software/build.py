@@ -56,8 +56,10 @@ class Package:
 
     def _hash_sources(self, paths: list[str]) -> str | None:
         digest = hashlib.sha256()
-        for path in map(Path, paths):
-            digest.update(b"%s\0%s\0" % (os.fsencode(path.relative_to(self._root)), path.read_bytes()))
+        root_prefix = f"{self._root}/"
+        for path in paths:
+            with open(path, "rb", buffering=0) as file:  # noqa: PTH123 - pathlib would take longer than the hash
+                digest.update(b"%s\0%s\0" % (os.fsencode(path.removeprefix(root_prefix)), file.read()))
         return digest.hexdigest()[:_BUILD_CHARS] if paths else None
 
 

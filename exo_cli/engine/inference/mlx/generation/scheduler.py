@@ -578,9 +578,13 @@ class Scheduler:
 
 
 def run_warmup(
-    model_runner: ModelRunner, tokenizer: ModelTokenizer, config: SchedulerConfig, cancelled: Cancelled
+    model_runner: ModelRunner,
+    tokenizer: ModelTokenizer,
+    config: SchedulerConfig,
+    cancelled: Cancelled,
+    prompt_tokens: int | None = None,
 ) -> None:
-    """Prefill one chunk plus one token, if the context allows, and decode two tokens.
+    """Prefill `prompt_tokens`, by default one chunk plus one token, if the context allows, and decode two tokens.
 
     Raises:
         EngineError: The forward pass failed.
@@ -591,7 +595,7 @@ def run_warmup(
         tokens = tokenizer.apply_chat_template((hello,)) or tokens
     chunk_tokens = min(config.chunk_tokens, INTERLEAVED_CHUNK_TOKENS)
     max_prompt_tokens = config.context_tokens - 1  # Leave room for output.
-    length = max(1, min(chunk_tokens + 1, max_prompt_tokens))
+    length = max(1, min(prompt_tokens or chunk_tokens + 1, max_prompt_tokens))
     prompt = tuple(islice(cycle(tokens), length))
     scheduler = Scheduler(model_runner, tokenizer.without_eos(), replace(config, uses_disk=False))
     sampling = Sampling(max_tokens=_WARMUP_TOKENS, seed=0)

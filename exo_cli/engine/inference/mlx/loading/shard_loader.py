@@ -50,6 +50,7 @@ from exo_cli.engine.inference.mlx.spec_decode.speculation import SpeculationConf
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer, load_tokenizer
+from exo_cli.engine.system.filesystem.file_identity import identify_file
 from exo_cli.engine.system.machine.cpu_threads import rank_thread_count
 from exo_cli.engine.system.software.model_libraries import runs_on_mlx_vlm
 
@@ -232,7 +233,7 @@ class ShardLoader:
     # The roles of a loaded shard
 
     def create_follower(self, ring: "Ring") -> "FollowerRank":
-        follower = self._strategy.Follower(self._create_stage(self._model, self._stage_spec), ring)
+        follower = self._strategy.Follower(self._create_stage(), ring)
         follower.rank_cache.files = self._open_cache_files()
         return follower
 
@@ -302,8 +303,8 @@ class ShardLoader:
         is_eager = self._has_matmul_kernels  # The CPU kernels compute at once, whereas MLX's operations are lazy.
         if not self._folder.is_native and self._ring is None:  # An unknown architecture runs as a black box.
             generic = GenericModel(self._model, import_model_module("cache").make_prompt_cache)
-            return LocalModelRunner(self._capture(generic, self._model), eager=is_eager), None
-        stage = self._create_stage(self._model, self._stage_spec)
+            return LocalModelRunner(self._capture(generic, self._model, self._path), eager=is_eager), None
+        stage = self._create_stage()
         if mtp is not None:
             mtp.hidden_states.attach(stage)
         if self._ring is None:
@@ -348,7 +349,7 @@ class ShardLoader:
             loader.compute_in_weight_dtype(model)
         self.model_bytes += loader.model_bytes(model)
         self._install_kernels_and_adapter(model, adapter=None)
-        return DraftModel(self._create_stage(model, stage_spec), card, target, draft.context_tokens)
+        return DraftModel(self._capture(Stage(model, stage_spec), model, path), card, target, draft.context_tokens)
 
     def _load_mtp_drafter(self) -> MtpDrafter | None:
         """Load the checkpoint's multi-token prediction head as a drafter, or return None if none was requested."""
@@ -364,16 +365,24 @@ class ShardLoader:
             install_matmul_kernels(head, self._kernel_thread_count(), int8=self.precision.fast_kernels)
         return MtpDrafter(head, self._model, self._config.instance.context_tokens)
 
-    def _create_stage(self, model: object, stage_spec: StageSpec) -> Stage:
-        return self._capture(Stage(model, stage_spec), model)
+    def _create_stage(self) -> Stage:
+        return self._capture(Stage(self._model, self._stage_spec), self._model, self._path)
 
-    def _capture(self, adapter: _Adapter, model: object) -> _Adapter:
+    def _capture(self, adapter: _Adapter, model: object, path: Path) -> _Adapter:
         """Return `adapter`, after making it record its forward passes as native programs if fast CPU kernels run."""
         if self.precision.fast_kernels and self.precision.float32_activations:
             from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
 
-            ModelReplayer(adapter, model, self._all_reduce).install()
+            ModelReplayer(adapter, model, self._all_reduce, self._fingerprint_weights(path)).install()
         return adapter
+
+    def _fingerprint_weights(self, path: Path) -> str:
+        """Hash the files of the model at `path`, the library versions, and which part this rank computes, and how."""
+        config = self._config
+        mode = repr((self._compute_mode, self._stage_spec, config.shard.rank, config.instance.shares))
+        if path.is_file():  # `fingerprint_model` lists a directory, and finds nothing in a GGUF file.
+            mode += repr([identify_file(part) for part in read_gguf_headers(path)])
+        return fingerprint_model(path, mode, config.resources.adapter_path)
 
     def _shard_weights(self, model: object) -> None:
         """Slice the lazy weights for this rank, along with those of any LoRA adapter."""

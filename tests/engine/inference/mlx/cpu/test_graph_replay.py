@@ -78,14 +78,14 @@ def float_attention(monkeypatch):
         monkeypatch.setattr(attention, name, compiler)
 
 
-def capture(model, stage_spec=None, *, int8=False):
+def capture(model, stage_spec=None, *, int8=False, fingerprint=None):
     mx.eval(model.parameters())
     absorb_latent_attention(model, has_kernels=True)
     install_layer_kernels(model)
     use_float16_caches(model)
     install_matmul_kernels(model, 1, int8=int8)
     adapter = Stage(model, stage_spec) if stage_spec else GenericModel(model, CACHE.make_prompt_cache)
-    adapter.replayer = ModelReplayer(adapter, model)
+    adapter.replayer = ModelReplayer(adapter, model, fingerprint=fingerprint)
     adapter.replayer.install()
     return adapter
 

@@ -68,8 +68,7 @@ def _load_or_compile_kernel(n_pointers: int, n_integers: int, emit_body: Callabl
         "kernel": 1 + n_pointers + n_integers,  # The extra argument is the scratch buffer.
         "trampoline": 2,  # The argument array and the scratch buffer.
     }
-    alias_key = identify_generator(n_pointers, n_integers, emit_body)
-    alias = ObjectCacheEntry(alias_key, *_describe_target()) if alias_key else None
+    alias = find_build_entry(n_pointers, n_integers, emit_body)
     cached_code = alias.follow() if alias else None
     if cached_code is not None:
         return _link(cached_code, arg_counts)
@@ -81,6 +80,12 @@ def _load_or_compile_kernel(n_pointers: int, n_integers: int, emit_body: Callabl
     if alias and is_build_installed():
         alias.point_to(ObjectCacheEntry(source, *_describe_target()))
     return functions
+
+
+def find_build_entry(*values: object) -> ObjectCacheEntry | None:
+    """Return the cache entry for `values` under exo's build and this CPU, or None if the build is unknown."""
+    key = identify_generator(*values)
+    return ObjectCacheEntry(key, *_describe_target()) if key else None
 
 
 def _generate_source(n_pointers: int, n_integers: int, emit_body: Callable[[Any], None]) -> str:

@@ -2,12 +2,14 @@
 
 To *capture* a call is to trace it and compile the trace into a native *program*. To *replay* is to run that program.
 A call that cannot be captured runs the model's own Python code. So does every call of a method whose programs disagree
-with that code in a first check. A small model takes longer to capture than to prefill a short prompt, so its prompts
-are padded on the left to lengths that share programs. `README.md` describes the compiler's passes.
+with that code in a first check, whose pass is cached on disk. A small model takes longer to capture than to prefill a
+short prompt, so its prompts are padded on the left to lengths that share programs. `README.md` describes the
+compiler's passes.
 """
 
 import dataclasses
 import gc
+import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -23,7 +25,8 @@ from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.fallbacks import log_note, report_fallback
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, is_recurrent, iter_leaf_caches
 from exo_cli.engine.inference.mlx.caches.quantized_cache import get_plain_cache
-from exo_cli.engine.inference.mlx.cpu.codegen.jit import converts_float16
+from exo_cli.engine.inference.mlx.cpu.codegen.generator_keys import is_build_installed
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import converts_float16, find_build_entry
 from exo_cli.engine.inference.mlx.cpu.graph.dump import dump_program
 from exo_cli.engine.inference.mlx.cpu.graph.last_position import push_down_slice
 from exo_cli.engine.inference.mlx.cpu.graph.program import Arena, GraphProgram
@@ -69,9 +72,13 @@ class ModelReplayer:
     takes the caches and a list of `arrays`: first the tokens or hidden states, and then any image inputs.
     """
 
-    def __init__(self, adapter: Any, model: Any, all_reduce: SocketAllReduce | None = None) -> None:
+    def __init__(
+        self, adapter: Any, model: Any, all_reduce: SocketAllReduce | None = None, fingerprint: str | None = None
+    ) -> None:
+        """`fingerprint` identifies the weights and how they are loaded. Without it, no passed check is cached."""
         self._adapter = adapter
         self._model = model
+        self._fingerprint = fingerprint
         self._sum_across_ranks = partial(all_sum, all_reduce=all_reduce)
         self._arena = Arena()
         self._is_running_model = False
@@ -177,7 +184,7 @@ class ModelReplayer:
             return self._matches_model[method]
         # Check three calls in a row. Prefill is followed by two decode steps, and any other method just repeats.
         next_method = self._decode_methods.get(method, method)
-        is_match = self._check_against_model([method, next_method, next_method], example, has_caches=has_caches)
+        is_match = self._check_unless_cached([method, next_method, next_method], example, has_caches=has_caches)
         self._matches_model[method] = is_match
         if is_match:  # The check has also covered `next_method`.
             self._matches_model.setdefault(next_method, True)
@@ -282,6 +289,38 @@ class ModelReplayer:
             return False
         return program.memory is not self._arena.memory and program.memory.size > _MAX_STALE_ARENA_BYTES
 
+    def _check_unless_cached(self, methods: Sequence[Forward], example: mx.array, *, has_caches: bool) -> bool:
+        """Run `_check_against_model`, unless it has passed for this build, CPU and fingerprint, on the same graphs.
+
+        The check runs the model's own code, which may build attributes or evaluate constants that a trace needs. So a
+        pass is not cached in the first case, and does not match the graphs of the next load in the second.
+        """
+        entry = find_build_entry(self._fingerprint, self._method_names[methods[0]]) if self._fingerprint else None
+        hash_graphs = partial(self._hash_graphs, methods, example, has_caches=has_caches)
+        checked_graphs = entry.load() if entry else None
+        if checked_graphs is not None and checked_graphs == hash_graphs():
+            return True
+        attributes = _list_attributes(self._model)
+        if not self._check_against_model(methods, example, has_caches=has_caches):
+            return False
+        has_built_attributes = not _are_identical(attributes, _list_attributes(self._model))
+        if entry and not has_built_attributes and is_build_installed() and (graphs := hash_graphs()):
+            entry.save(graphs)
+        return True
+
+    def _hash_graphs(self, methods: Sequence[Forward], example: mx.array, *, has_caches: bool) -> bytes | None:
+        """Hash the operations and shapes that the check's first two calls trace to. Return None if a trace fails."""
+        digest = hashlib.sha256()
+        for method, x in zip(methods[:2], _create_inputs(example, seed=0), strict=False):
+            try:
+                with self._running_model(all_reduce_fn=self._skip_all_reduce):
+                    graph = trace(method, [x], self._create_plain_caches() if has_caches else [])
+            except Exception:  # The check or a later capture reports the reason.
+                return None
+            for node in graph.nodes:
+                digest.update(repr((node.name, [shape for _name, shape, _dtype in node.outputs])).encode())
+        return digest.digest()
+
     def _check_against_model(self, methods: Sequence[Forward], example: mx.array, *, has_caches: bool) -> bool:
         """Return whether programs can replace the model's own code when `methods` run in turn. Report why if not.
 
@@ -337,7 +376,7 @@ class ModelReplayer:
     def _check_attributes_unchanged(self, before: _CheckedStep, after: _CheckedStep) -> bool:
         """Return whether the model's attributes are the same objects after two consecutive steps. Report it if not."""
         # An attribute that a forward pass replaces is state which a program would not update.
-        if list(map(id, after.model_attributes)) != list(map(id, before.model_attributes)):
+        if not _are_identical(before.model_attributes, after.model_attributes):
             self._report(CaptureError("the model keeps state outside its caches"))
             return False
         return True
@@ -401,6 +440,10 @@ def _create_inputs(example: mx.array, seed: int) -> Iterator[mx.array]:
         shape = (1, length, *example.shape[2:])
         values = random.normal(size=shape) if example.ndim > 2 else random.integers(16, size=shape)
         yield mx.array(values, example.dtype)
+
+
+def _are_identical(left: list[Any], right: list[Any]) -> bool:
+    return list(map(id, left)) == list(map(id, right))
 
 
 def _list_attributes(model: Any) -> list[Any]:
