@@ -44,6 +44,20 @@ def test_chat_starts_and_stops_temporary_node(home):
     assert not home.paths.log.exists() or home.log_bytes() == 0, "a temporary node logs in memory"
 
 
+def test_later_chat_runs_on_a_runner_that_started_with_its_node_and_exits_with_it(home):
+    home.exo("chat", "hello", "--max-tokens", 1).ok()
+    wait_for_cleanup(home)
+    chat = home.spawn("chat", "hello")
+    wait_until(lambda: filter_by_argument(find_home_processes(home), "--preload=scripted"), "the spare runner")
+    [spare] = filter_by_argument(find_home_processes(home), "--preload=scripted")
+    chat.wait_for_output("w1 ")
+    assert spare.is_running()
+    assert len(find_home_processes(home)) == 3
+    spare.parent().kill()
+    chat.wait(5).failed(5)
+    wait_until(lambda: not find_home_processes(home), "all processes to exit", EXIT_TIMEOUT_SECONDS)
+
+
 def test_concurrent_chats_share_temporary_node(home):
     first = home.spawn("chat", "hello")
     second = home.spawn("chat", "hello")

@@ -65,6 +65,7 @@ from exo_cli.engine.system.home.remembered_options import (
     without_one_offs,
     write_options,
 )
+from exo_cli.engine.system.imports import pause_gc_for_imports
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.ui import views
 
@@ -131,7 +132,11 @@ def start(
             reset_flag = ["--reset"] if reset else []
             start_detached(host, options, [*reset_flag, *to_arguments(cli_options)])
             return
-        from exo_cli.engine.node.node import run_node
+        with pause_gc_for_imports():
+            from exo_cli.engine.runner.launch import start_spare_runner
+
+            spare = start_spare_runner(options, host.paths)  # Its imports run beside those of the node.
+            from exo_cli.engine.node.node import run_node
 
         if check:  # Only validate the options, for a running node that is about to restart with them.
             check_devices(options)
@@ -144,7 +149,7 @@ def start(
             _print_ready(host, info, with_log_dir=True)
 
         host.interrupt_message = "stopped"
-        run_node(options, on_ready, options_to_remember)
+        run_node(options, on_ready, options_to_remember, spare)
 
 
 def _remember_options(host: Host, options: JsonObject) -> None:

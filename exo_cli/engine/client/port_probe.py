@@ -1,4 +1,7 @@
-"""Probe the ports of a node at HOST:PORT. This module imports pynng and pydantic, so callers import it lazily."""
+"""Probe the ports of a node at HOST:PORT. This module imports pydantic, so commands import it lazily.
+
+Only the probes that send requests import pynng, which a solo node never needs.
+"""
 
 import os
 import socket
@@ -18,7 +21,6 @@ from exo_cli.engine.net.addresses import (
     is_local_ip,
     split_address,
 )
-from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
 from exo_cli.engine.net.local_network import describe_network_error
 from exo_cli.engine.net.path_probe import probe_path
 
@@ -113,6 +115,8 @@ def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:
     A node opens a ring port only on demand, so ask it to open one for a bandwidth test.
     If the node declines or the request fails, the result keeps its initial status, "off".
     """
+    from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
+
     host, _ = split_address(address)
     result: PortProbe = {
         "peer": address,
@@ -181,6 +185,8 @@ def _probe_tcp(host: str, base_port: int, port_offset: int) -> tuple[str, str | 
 
 def _probe_protocol(address: str, port_offset: int, secret: Secret | None) -> tuple[str, str | None, float | None]:
     """Send a harmless request to a node's control or data port, and return (status, detail, round-trip seconds)."""
+    from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
+
     message, response_type = _PROBE_REQUESTS[port_offset]
     request = _encode(message)
     is_data_port = port_offset == DATA_PORT_OFFSET

@@ -313,6 +313,14 @@ def _is_installed(name: str) -> bool:
     return name == "llamacpp" and bool(locate_program())
 
 
+def import_engine(name: str) -> None:
+    """Import a built-in engine, and what its module's `import_libraries` says a load needs. Ignore other engines."""
+    if name in ENGINES:
+        module = import_module(ENGINES[name][0])
+        if hasattr(module, "import_libraries"):
+            module.import_libraries()
+
+
 def create_engine(setting: EngineConfig) -> Engine:
     """Create the engine that the configuration `setting` asks for.
 

@@ -2,7 +2,6 @@
 
 import sys
 
-from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.rdma import JACCL_BACKEND
 from exo_cli.engine.inference import EngineError, available_engines
 from exo_cli.engine.inference.mlx.device import (
@@ -27,6 +26,8 @@ def probe_capabilities() -> dict[str, object]:
     except EngineError:
         if "llamacpp" not in engines:
             raise
+        from exo_cli.engine.core.placement.engines import engine_profile
+
         # MLX is unusable, so keep only the engines that need none of its backends.
         backend_names = []
         engines = [name for name in engines if not engine_profile(name).backends]

@@ -30,14 +30,11 @@ from exo_cli.engine.net.addresses import find_free_base_port, join_address, pars
 from exo_cli.engine.net.addresses import parse_address_option as parse_address_option
 from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
-from exo_cli.engine.runner.blas import blas_environment
-from exo_cli.engine.runner.supervisor import RUNNER_ARGV
+from exo_cli.engine.runner.launch import RUNNER_ARGV
 from exo_cli.engine.system.filesystem.files import atomic_write
 from exo_cli.engine.system.home.known_peers import read_peer_addresses
-from exo_cli.engine.system.home.paths import SOCKETS_VARIABLE, Paths
-from exo_cli.engine.system.machine.resources import usable_cpu_count
-from exo_cli.engine.system.node_options import MAX_MEMORY_ENV, TRUST_LOCAL_USERS_ENV, NodeOptions, parse_device_option
-from exo_cli.engine.system.runner_processes import HOME_ID_ENV, read_home_id
+from exo_cli.engine.system.home.paths import Paths
+from exo_cli.engine.system.node_options import NodeOptions
 
 SOLO_ADDRESS = "127.0.0.1:1"
 _VOTE_FILE = "vote"
@@ -246,26 +243,11 @@ def persist_vote(paths: Paths, vote: Vote) -> None:
     atomic_write(paths.data / _VOTE_FILE, vote.model_dump_json().encode() + b"\n", fsync=True)
 
 
-def runner_environment(options: NodeOptions, paths: Paths) -> dict[str, str]:
-    """Return the variables to add to a runner's environment. Setting up OpenBLAS in the cache may block."""
-    has_memory_limit = options.max_memory_bytes or any(limit for _gpu, limit in parse_device_option(options.devices))
-    return {
-        **blas_environment(paths.blas, usable_cpu_count()),
-        "EXO_RUNNER_CACHE": str(paths.converted),
-        SOCKETS_VARIABLE: str(paths.runner_sockets),
-        **paths.kernel_cache_environment(),
-        MAX_MEMORY_ENV: "1" if has_memory_limit else "",
-        TRUST_LOCAL_USERS_ENV: "1" if options.trust_local_users else "",
-        HOME_ID_ENV: read_home_id(paths) or "",
-    }
-
-
 def runner_command(options: NodeOptions, paths: Paths) -> tuple[str, ...]:
     """Return the argv for runners, and as a side effect delete the on-disk prefix cache if that cache is disabled.
 
     The cache is deleted because it holds the user's conversations. A solo node is temporary, so it deletes nothing.
     """
-    prefix_cache_dir = paths.cache / "prefixes"
     if not options.prefix_cache_bytes and not options.solo:
-        shutil.rmtree(prefix_cache_dir, ignore_errors=True)
-    return (*RUNNER_ARGV, *options.runner_argv(prefix_cache_dir))
+        shutil.rmtree(paths.prefixes, ignore_errors=True)
+    return (*RUNNER_ARGV, *options.runner_argv(paths.prefixes))

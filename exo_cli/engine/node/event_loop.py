@@ -8,6 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from time import time_ns
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -56,7 +57,9 @@ from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request, verify_repair
 from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.node.peer_network import PeerNetwork
-from exo_cli.engine.node.recorder import Recorder
+
+if TYPE_CHECKING:
+    from exo_cli.engine.node.recorder import Recorder
 
 # Journal entry kinds that are also logged as warnings. `{address}` and `{why}` are fields of the entry.
 WARNINGS = {
@@ -153,7 +156,7 @@ class EventLoop:
         persist_vote: Callable[[Vote], None],
         *,
         writes_to_disk: bool,
-        recorder: Recorder | None = None,
+        recorder: "Recorder | None" = None,
     ) -> None:
         """Connect the replica to its I/O.
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -47,7 +48,6 @@ from exo_cli.engine.node.bootstrap import (
     parse_address_option,
     persist_vote,
     runner_command,
-    runner_environment,
     share_malloc_arena,
 )
 from exo_cli.engine.node.conditions import ConditionBoard, run_monitor
@@ -64,8 +64,7 @@ from exo_cli.engine.node.link_prober import LinkProber
 from exo_cli.engine.node.log_monitor import LogMonitor
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.network_monitor import NetworkMonitor
-from exo_cli.engine.node.process_monitor import ProcessMonitor, kill_orphaned_runners
-from exo_cli.engine.node.recorder import Recorder
+from exo_cli.engine.node.process_monitor import CHECK_SECONDS, ProcessMonitor, kill_orphaned_runners
 from exo_cli.engine.node.restart import Restarter
 from exo_cli.engine.node.shutdown import ShutdownTrigger, shut_down
 from exo_cli.engine.node.stall_monitor import StallMonitor
@@ -73,6 +72,7 @@ from exo_cli.engine.node.version_monitor import watch_package, watch_peer_versio
 from exo_cli.engine.rpc.methods import build_method_table
 from exo_cli.engine.rpc.node_json import hello_item, local_node_item
 from exo_cli.engine.rpc.server import ControlServer, RpcRelay
+from exo_cli.engine.runner.launch import SpareRunner, runner_environment
 from exo_cli.engine.runner.protocol import Memory
 from exo_cli.engine.runner.speed_probe import subtract_reservations
 from exo_cli.engine.runner.supervisor import ProcessHost
@@ -81,15 +81,22 @@ from exo_cli.engine.system.filesystem.log_files import NodeLogFile
 from exo_cli.engine.system.home.cluster_files import read_secret
 from exo_cli.engine.system.home.paths import HomeLock, Paths, ensure_private_dir, find_paths, load_or_create_node_id
 from exo_cli.engine.system.machine.cpu_threads import default_thread_count
+from exo_cli.engine.system.machine.memory_monitor import RunnerProcess
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.runner_processes import read_home_id
 from exo_cli.engine.system.software.build import running_package
+
+if TYPE_CHECKING:
+    from exo_cli.engine.node.recorder import Recorder
 
 TICK_SECONDS = 0.25
 
 
 def run_node(
-    options: NodeOptions, on_ready: Callable[[rpc.Node], None] | None = None, given_options: JsonObject | None = None
+    options: NodeOptions,
+    on_ready: Callable[[rpc.Node], None] | None = None,
+    given_options: JsonObject | None = None,
+    spare: SpareRunner | None = None,
 ) -> None:
     """Lock the home directory and run a node until it is stopped. If a restart was requested, exec the new node.
 
@@ -104,7 +111,7 @@ def run_node(
     paths = find_paths()
     with ExitStack() as stack:
         stack.enter_context(HomeLock(paths))
-        node = Node(options, paths, on_ready, given_options)
+        node = Node(options, paths, on_ready, given_options, spare)
         trio.run(node.main, stack)
     if node.fatal_error is not None:
         raise node.fatal_error
@@ -133,11 +140,13 @@ class Node:
         paths: Paths,
         on_ready: Callable[[rpc.Node], None] | None,
         given_options: JsonObject | None = None,
+        spare: SpareRunner | None = None,
     ) -> None:
         """Create the parts that need no event loop. `given_options` has only the options that the user has set."""
         self.options = options
         self.paths = paths
         self._on_ready = on_ready
+        self._spare = spare
         self.given_options = given_options or {}
         self.restarter = Restarter()
         self._package = running_package()
@@ -174,7 +183,8 @@ class Node:
     async def main(self, stack: ExitStack) -> None:
         """Open the log and transport, serve until a stop is requested, then shut down in order."""
         self.output = stack.enter_context(closing(NodeLogFile(self.paths.output(solo=self.options.solo))))
-        await kill_orphaned_runners(read_home_id(self.paths))
+        spare_pid = self._spare.pid if self._spare else None
+        await kill_orphaned_runners(read_home_id(self.paths), spare_pid)
         shutil.rmtree(self.paths.runner_sockets, ignore_errors=True)  # Stale sockets survive a power cut.
         log_dir = None if self.options.solo else self.paths.log
         log, state = open_log(log_dir, self.node_id, fsync=self.options.fsync)
@@ -185,13 +195,16 @@ class Node:
         self.transport = await open_transport(self.options, self.secret)
         try:
             address = self.transport.address
-            facts = await self._facts_probe.probe(address)
+            runners = [RunnerProcess(spare_pid, device_bytes={})] if spare_pid else []  # Its RAM is the first model's.
+            facts = await self._facts_probe.probe(address, runners)
             if self.options.strict and len(state.nodes) > 1 and not state.is_strict:
                 logging.getLogger(__name__).warning("--strict is ignored, because this cluster was created without it")
             seeds = choose_seeds(self.options, state, self.paths)
             self.replica = create_replica(self.node_id, address, facts, state, seeds, self.paths)
             recorder = None
             if self.options.record is not None:
+                from exo_cli.engine.node.recorder import Recorder
+
                 recorder = stack.enter_context(closing(Recorder(self.options.record, self.replica, seeds)))
             await self._serve(log, journal, recorder)
         finally:
@@ -201,7 +214,7 @@ class Node:
     def _close_log(self, log: DiskLog | MemoryLog) -> None:
         log.close(build_log_footer(self.replica.state, log) if self._stop.requested.is_set() else None)
 
-    async def _serve(self, log: DiskLog | MemoryLog, journal: Journal, recorder: Recorder | None) -> None:
+    async def _serve(self, log: DiskLog | MemoryLog, journal: Journal, recorder: "Recorder | None") -> None:
         """Start the event loop and all services, and shut them down once a stop is requested."""
         environment = partial(runner_environment, self.options, self.paths)
         await trio.to_thread.run_sync(environment)  # Set up OpenBLAS now, so that the first runner need not wait.
@@ -219,7 +232,9 @@ class Node:
                 writes_to_disk=isinstance(log, DiskLog),
                 recorder=recorder,
             )
-            host = ProcessHost(self.runner_log_dir, environment=environment, command=command, package=self._package)
+            host = ProcessHost(
+                self.runner_log_dir, environment=environment, command=command, package=self._package, spare=self._spare
+            )
             self._create_data_plane(host)
             dispatcher = self._create_services()
             await self._start_services(dispatcher)
@@ -298,6 +313,8 @@ class Node:
     def _start_process_monitors(self) -> None:
         nursery = self._nursery
         board = self.condition_board
+        if self._spare is not None:  # The process monitor would take it for a stray at its second check.
+            nursery.start_soon(self._spare.expire, CHECK_SECONDS)
         for monitor in (
             ProcessMonitor(self.replica, board, read_home_id(self.paths), lambda: self.runner_pids).run,
             partial(watch_secrets, self.event_loop, self.discovery, board, has_secret=self.secret is not None),

@@ -1,12 +1,12 @@
 """The runner process: holds one shard, executes the node's commands and exits with the node.
 
-    python -m exo_cli.engine.runner.child [--cache DIR] [--trust-remote-code] [--prefixes DIR BYTES]
+    python -m exo_cli.engine.runner.child [--cache DIR] [--trust-remote-code] [--prefixes DIR BYTES] [--preload ENGINE]
                                                                read commands on stdin, report on stdout
     python -m exo_cli.engine.runner.child --probe              print the available backends
     python -m exo_cli.engine.runner.child --convert SRC DST    convert a GGUF file to an mlx-lm directory
     python -m exo_cli.engine.runner.child --pack SRC DST BITS  quantize a model
 
-The engine is imported when Assign names it. Each task gets exactly one Done, and a task error fails only that task.
+The engine is imported when Assign or --preload names it. Each task gets exactly one Done, and its error fails only it.
 Any other error, including the loss of a rank or a failed health check, is reported as RunnerFailed with the current
 status. The process then exits with 1, or with one of `PERMANENT_EXIT_CODES`.
 
@@ -20,7 +20,11 @@ import os
 import signal
 import sys
 import traceback
+from contextlib import suppress
 from pathlib import Path
+
+if __name__ == "__main__":
+    gc.disable()  # Until the end of the imports, as in `pause_gc_for_imports`.
 
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.core.protocol.secret import parse_secret
@@ -51,6 +55,7 @@ from exo_cli.engine.inference import (
     RunnerOptions,
     ServerEngine,
     create_engine,
+    import_engine,
 )
 from exo_cli.engine.inference.fallbacks import list_fallbacks
 from exo_cli.engine.runner import oneshot
@@ -83,9 +88,10 @@ from exo_cli.engine.runner.worker import (
     format_exception,
     select_exit_code,
 )
+from exo_cli.engine.system.imports import pause_gc_for_imports
 from exo_cli.engine.system.machine.numa import interleave_memory
 from exo_cli.engine.system.machine.pressure import raise_oom_score
-from exo_cli.engine.system.node_options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG
+from exo_cli.engine.system.node_options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG, PRELOAD_FLAG
 
 CACHE_VARIABLE = "EXO_RUNNER_CACHE"
 
@@ -254,6 +260,9 @@ class RunnerLoop:
                 reported_layers = loaded
                 self._report_status(RunnerLoading(layers_loaded=loaded, total_layers=total))
 
+        is_first_load = not self._model_bytes  # Later, it would also exempt the last group's garbage from collection.
+        if is_first_load:
+            _preload_engine(self._engine_config.instance.engine)
         result = self._engine.load(Path(command.model_path), report_load_progress, self._inbox.is_stopping)
         self._model_bytes = result.model_bytes
         # A node of an older release does not know the field `device_bytes`. Only newer nodes ask for fallback reports.
@@ -373,7 +382,13 @@ class RunnerLoop:
         )
 
 
-def _run_runner(options: RunnerOptions) -> int:
+def _preload_engine(name: str) -> None:
+    """Import what an engine needs to load a model. The load itself reports any error, with its remedy."""
+    with suppress(Exception), pause_gc_for_imports():
+        import_engine(name)
+
+
+def _run_runner(options: RunnerOptions, preloaded_engine: str | None) -> int:
     # Ctrl-C reaches the whole process group, but only the node decides when a runner stops.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -388,6 +403,8 @@ def _run_runner(options: RunnerOptions) -> int:
     inbox = Inbox(command_fd, writer.send)
     loop = RunnerLoop(inbox, writer, options)
     inbox.start()
+    if preloaded_engine:
+        _preload_engine(preloaded_engine)
     return loop.run()
 
 
@@ -412,6 +429,7 @@ def main(arguments: list[str]) -> int:
         PREFIX_CACHE_FLAG, nargs=2, metavar=("DIR", "BYTES"), help="persist the prefix cache in DIR, up to BYTES"
     )
     parser.add_argument(CPU_DTYPE_FLAG, choices=CPU_DTYPES, help="weight dtype on a CPU")
+    parser.add_argument(PRELOAD_FLAG, metavar="ENGINE", help="import an engine before the first command")
     args = parser.parse_args(arguments)
     prefix_dir, prefix_bytes = args.prefixes or (None, 0)
     options = RunnerOptions(
@@ -422,10 +440,12 @@ def main(arguments: list[str]) -> int:
         cpu_dtype=args.cpu_dtype,
     )
     raise_oom_score()
-    return _run_runner(options)
+    return _run_runner(options, args.preload)
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     # Skip interpreter shutdown: library threads may still be running, and nothing needs cleanup.
     code = main(sys.argv[1:])
     sys.stdout.flush()

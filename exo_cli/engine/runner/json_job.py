@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from exo_cli.engine.runner.supervisor import RUNNER_ARGV
+from exo_cli.engine.runner.launch import RUNNER_ARGV
 
 
 async def run_json_job(arguments: Sequence[str], environment: Mapping[str, str], timeout_seconds: float) -> Any:

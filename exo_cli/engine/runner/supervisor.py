@@ -29,6 +29,7 @@ from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.runners import OUTPUT_HEADING_PREFIX, OutputSection, RunnerFailed, RunnerShutdown, RunnerStatus
+from exo_cli.engine.runner.launch import RUNNER_ARGV, Launch, SpareRunner, build_environment, open_runner
 from exo_cli.engine.runner.postmortem import EXTERNAL_SIGNALS, Postmortem, find_stated_cause
 from exo_cli.engine.runner.protocol import (
     MAX_REPORT_BYTES,
@@ -46,8 +47,7 @@ from exo_cli.engine.runner.protocol import (
 )
 from exo_cli.engine.runner.watchdog import Liveness, StallTimeouts, Watchdog
 from exo_cli.engine.system.filesystem.log_files import RotatingFile
-from exo_cli.engine.system.runner_processes import RUNNER_ID_ENV
-from exo_cli.engine.system.software.build import BUILD_VARIABLE, Package
+from exo_cli.engine.system.software.build import Package
 from exo_cli.engine.system.software.installation import backend_install_command
 
 if TYPE_CHECKING:
@@ -167,9 +167,6 @@ def _sanitize_line(line: bytes) -> str:
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
 
 
-# -P keeps the working directory off the child's import path.
-RUNNER_ARGV = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
-_THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 _MAX_MESSAGE_CHARACTERS = 4000
 WATCHDOG_INTERVAL_SECONDS = 0.5
 
@@ -195,15 +192,18 @@ class ProcessHost:
         shutdown_timeouts: ShutdownTimeouts | None = None,
         stall_timeouts: StallTimeouts | None = None,
         package: Package | None = None,
+        spare: SpareRunner | None = None,
     ) -> None:
         """Runners write `<runner id>.log` into `log_dir`, and get `environment()` on top of this process's variables.
 
         `environment()` is called in a thread before each runner starts. The call recreates the cached files that the
         variables point to, in case those files were deleted. `package` is the installed exo package. Once its files
-        change on disk, no more runners start, because they would run different code than this process.
+        change on disk, no more runners start, because they would run different code than this process. `spare` may
+        supply the first runner.
         """
         self._log_dir = log_dir
         self._package = package
+        self._spare = spare
         self._environment = environment
         self._command = tuple(command)
         self._shutdown_timeouts = shutdown_timeouts or ShutdownTimeouts()
@@ -239,20 +239,12 @@ class ProcessHost:
         await on_report(StatusReport(status=final_status))
 
     async def _spawn(self, assign: Assign) -> trio.Process:
-        # BLAS threads busy-wait, so the assigned count overrides the environment.
-        thread_counts = dict.fromkeys(_THREAD_VARIABLES, str(assign.threads))
-        build = self._package.build if self._package else None
-        identity = {RUNNER_ID_ENV: assign.runner_id, BUILD_VARIABLE: build or ""}
-        environment = await trio.to_thread.run_sync(self._environment, abandon_on_cancel=True)
-        return await trio.lowlevel.open_process(
-            self._command,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            close_fds=True,
-            start_new_session=True,
-            env={**os.environ, **environment, **thread_counts, **identity},
-        )
+        variables = await trio.to_thread.run_sync(self._environment, abandon_on_cancel=True)
+        environment = build_environment(variables, assign.threads, self._package.build if self._package else None)
+        engine, _, _argument = assign.instance.engine.partition(":")
+        if self._spare and (process := await self._spare.take(Launch(engine, self._command, environment))):
+            return process
+        return await open_runner(self._command, environment, assign.runner_id)
 
 
 def log_path(log_dir: Path, runner_id: str) -> Path:

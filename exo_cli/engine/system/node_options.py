@@ -12,6 +12,8 @@ from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 
 PREFIX_CACHE_FLAG = "--prefixes"
 """Runner flag that takes the prefix cache directory and its size limit in bytes."""
+PRELOAD_FLAG = "--preload"
+"""Runner flag that names an engine to import before the first command."""
 CPU_DTYPE_FLAG, CPU_DTYPES = "--cpu-dtype", ("stored", "float32")
 """The node and runner flag that selects the CPU weight dtype, and its allowed values."""
 MAX_MEMORY_ENV = "EXO_RUNNER_MEMORY_IS_CAPPED"

@@ -32,12 +32,12 @@ def test_node_status_is_available_while_the_replica_starts(monkeypatch):
         items.append(local_node_item(node))
         await start(event_loop)
 
-    async def probe_facts(_probe, _address):
+    async def probe_facts(_probe, _address, _runners=()):
         return make_node_facts("a")
 
     monkeypatch.setattr(EventLoop, "start", query_then_start)
     monkeypatch.setattr(FactsProbe, "probe", probe_facts)
-    monkeypatch.setattr("exo_cli.engine.node.bootstrap.blas_environment", lambda *_: {})
+    monkeypatch.setattr("exo_cli.engine.runner.launch.blas_environment", lambda *_: {})
     with ExitStack() as stack:
         trio.run(node.main, stack)
     assert [item["node_id"] for item in items] == [node.node_id]
@@ -46,7 +46,7 @@ def test_node_status_is_available_while_the_replica_starts(monkeypatch):
 @pytest.mark.long
 def test_node_with_a_runner_and_an_open_stream_stops_without_waiting_for_a_timeout(tmp_path, monkeypatch):
     """The node's clock stands still during the stop, so that even a short timeout would exceed the limit."""
-    monkeypatch.setattr("exo_cli.engine.node.bootstrap.blas_environment", lambda *_: {})
+    monkeypatch.setattr("exo_cli.engine.runner.launch.blas_environment", lambda *_: {})
     monkeypatch.setattr(
         "exo_cli.engine.node.facts.probe_node", lambda name, addresses, **_: make_node_facts(name, addresses=addresses)
     )

@@ -5,6 +5,7 @@ MLX is not imported until `connect` or `load`, because a runner may first wait h
 
 import math
 from collections.abc import Iterator, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -24,6 +25,7 @@ from exo_cli.engine.inference import (
 )
 from exo_cli.engine.inference.health_check import MINIMAL_CHAT, is_suspect, run_request
 from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.cpu.gemm.huge_pages import wait_for_huge_pages
 from exo_cli.engine.inference.mlx.mode_checks import check_device, check_kv_range
 from exo_cli.engine.inference.text.structured_output import GrammarQueue
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
@@ -37,6 +39,15 @@ if TYPE_CHECKING:
 
 _CPU_WARMUP_TOKENS = 4
 """As many as the first check of the CPU programs takes, so that both use one program."""
+
+
+def import_libraries() -> None:
+    """Import what loading any model needs. This must not compute, as MLX's threads inherit the shard's NUMA policy."""
+    modules = ["cpu.ops", "loading.shard_loader", "generation.batching_check"]
+    if device.has_cpu_kernels():
+        modules += ["cpu.graph.replay", "cpu.layers.layer_kernels", "cpu.layers.recurrence"]
+    for module in modules:
+        import_module(f"{__package__}.{module}")
 
 
 class MlxEngine:
@@ -163,6 +174,7 @@ class MlxEngine:
         """Prefill one chunk and decode a few tokens on all ranks. Rank 0 then creates the scheduler."""
         if self._config.shard.rank > 0:
             self.follow()  # Executes rank 0's commands until rank 0 calls `finish_tasks`.
+            wait_for_huge_pages()
             return
         from exo_cli.engine.inference.mlx.generation.batching_check import can_batch
         from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler, run_warmup
@@ -181,6 +193,7 @@ class MlxEngine:
             model_runner.finish_tasks(self._tasks_received)  # Lets the other ranks return from `follow`.
         if cancelled():
             raise OperationCancelledError("warm-up")
+        wait_for_huge_pages()
         if can_batch(model_runner, loaded.supports_batching):
             self.max_concurrent_requests = MLX_SEATS  # A seat is a slot in the batch, for one running request.
             self.spare_seats = 1  # One extra request may run if its client has no other request running.

@@ -22,7 +22,7 @@ from exo_cli.engine.rpc.catalog_names import require_stored
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.names import find_saved, resolve_model_name, serves_model
 from exo_cli.engine.rpc.peers import call_peer, peer_address
-from exo_cli.engine.runner.supervisor import RUNNER_ARGV
+from exo_cli.engine.runner.launch import RUNNER_ARGV
 from exo_cli.engine.system.hardware import PROBE_TIMEOUT_SECONDS
 
 

@@ -5,11 +5,14 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from exo_cli.engine.core.devices import Backend
 from exo_cli.engine.system.gpu.nvidia import list_nvidia_cards, list_visible_uuids
 from exo_cli.engine.system.machine.resources import ROOT, host_memory_bytes, read_int, read_text
 from exo_cli.engine.system.node_options import emulates_gpu
+
+if TYPE_CHECKING:  # A solo node imports this module before pydantic.
+    from exo_cli.engine.core.devices import Backend
 
 _PCI_DEVICES = "sys/bus/pci/devices"
 _VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
@@ -31,7 +34,7 @@ class Gpu:
     device_id: str
     vendor: str
     name: str
-    backend: Backend
+    backend: "Backend"
     memory_bytes: int = 0
     free_bytes: int = 0
     shares_ram: bool = False

@@ -222,6 +222,10 @@ class Paths:
         return {KERNEL_CACHE_VARIABLE: str(override if override.is_absolute() else self.cache / "kernels")}
 
     @property
+    def prefixes(self) -> Path:
+        return self.cache / "prefixes"
+
+    @property
     def blas(self) -> Path:
         return self.cache / "blas"
 

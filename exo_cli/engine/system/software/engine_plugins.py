@@ -9,7 +9,6 @@ from collections.abc import Collection
 from importlib.metadata import EntryPoint, entry_points
 
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
-from exo_cli.engine.core.placement.engines import AUTO, ENGINES
 
 ENGINE_ENTRY_POINT_GROUP = "exo.engines.v1"
 _ENGINE_NAME_PATTERN = re.compile(r"[a-z][a-z0-9_-]{0,31}")
@@ -29,6 +28,8 @@ def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
 
     A plugin declares one with an entry point of its own name in the group `exo.engines.v1.<capability>`.
     """
+    from exo_cli.engine.core.placement.engines import ENGINES  # Runners import this module, but not the placement.
+
     plugins = set(engines) - ENGINES.keys()
     if not plugins:
         return ()
@@ -41,6 +42,8 @@ def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
 
 def validate_engine(engine: str) -> str | None:
     """Return an error message if the spec `engine` (`name[:argument]`) is unknown on this machine, else None."""
+    from exo_cli.engine.core.placement.engines import AUTO, ENGINES
+
     name, _, argument = engine.partition(":")
     is_test_engine = name == "scripted" and argument != ""
     if is_test_engine or engine in (AUTO, "llamacpp", "mlx"):

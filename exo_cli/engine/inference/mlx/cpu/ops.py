@@ -47,7 +47,7 @@ def install_cpu_ops() -> None:
     # long until the first large one.
     if openblas_preloaded():
         square = mx.ones((_BLAS_WARMUP_SIZE, _BLAS_WARMUP_SIZE))
-        mx.eval(square @ square)
+        mx.async_eval(square @ square)  # It runs while the caller reads the tokenizer.
 
 
 def sigmoid(x: mx.array, **options: Any) -> mx.array:

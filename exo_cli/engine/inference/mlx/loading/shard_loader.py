@@ -415,7 +415,9 @@ class ShardLoader:
         install_layer_kernels(model)
         if precision.fast_kernels:
             use_float16_caches(model)
-        has_matmul_kernels = install_matmul_kernels(model, self._kernel_thread_count(), int8=precision.fast_kernels)
+        has_matmul_kernels = install_matmul_kernels(  # The warm-up, which leaves cores idle, awaits the huge pages.
+            model, self._kernel_thread_count(), int8=precision.fast_kernels, awaits_huge_pages=False
+        )
         if adapter is not None:
             adapter.attach(model)
         compute_mode += ", by kernels"

@@ -2,7 +2,6 @@
 
 import re
 
-from exo_cli.engine.core.replay.redaction import Redactor
 from exo_cli.engine.core.state import State
 
 _LABEL_CHARACTERS = 8
@@ -15,6 +14,8 @@ def label_node(node_id: str) -> str:
 
 def redact_message(message: str, *states: State) -> str:
     """Return an error message on one line, without paths, addresses or secrets, and with labels for node names."""
+    from exo_cli.engine.core.replay.redaction import Redactor  # Its patterns would slow down the start of every node.
+
     redactor = Redactor()
     for state in states:
         for node_id, node in state.nodes.items():

@@ -1,6 +1,7 @@
 """Move loaded weights into transparent huge pages. Streaming them through 4 KiB pages is up to a third slower."""
 
 import ctypes
+import threading
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -10,6 +11,20 @@ _SETTINGS = Path("/sys/kernel/mm/transparent_hugepage")
 _MADV_HUGEPAGE, _MADV_COLLAPSE = 14, 25
 _MAX_GAP_BYTES = 64 << 10
 """Allocations this close together are separated by the allocator's headers and padding."""
+_background_moves: list[threading.Thread] = []
+
+
+def use_huge_pages_in_background(extents: Iterable[range]) -> None:
+    """Run `use_huge_pages` in a thread. It copies every page, during which the memory stays usable."""
+    thread = threading.Thread(target=use_huge_pages, args=[list(extents)], daemon=True)
+    thread.start()
+    _background_moves.append(thread)
+
+
+def wait_for_huge_pages() -> None:
+    """Wait for `use_huge_pages_in_background`, which would take a core from the first requests."""
+    while _background_moves:
+        _background_moves.pop().join()
 
 
 def use_huge_pages(extents: Iterable[range]) -> None:

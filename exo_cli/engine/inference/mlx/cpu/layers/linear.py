@@ -16,7 +16,7 @@ import numpy as np
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array
 from exo_cli.engine.inference.mlx.cpu.gemm import grouped_matmul
-from exo_cli.engine.inference.mlx.cpu.gemm.huge_pages import use_huge_pages
+from exo_cli.engine.inference.mlx.cpu.gemm.huge_pages import use_huge_pages_in_background, wait_for_huge_pages
 from exo_cli.engine.inference.mlx.cpu.gemm.matmul import WeightMatrix, matmul, precompile_kernels, supports_module
 from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import pool
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
@@ -24,7 +24,9 @@ from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
 
 
-def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precompile: bool = True) -> bool:
+def install_matmul_kernels(
+    model: Any, cores: int, *, int8: bool = False, precompile: bool = True, awaits_huge_pages: bool = True
+) -> bool:
     """Switch the model's supported modules to the CPU kernels on `cores` threads. Return whether any were switched.
 
     `int8` has two effects:
@@ -32,6 +34,8 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
     - Large matrices are interleaved in place, for faster kernels that round the activations. Activations are rounded to
       int8 for quantized weights, and to bfloat16 for bfloat16 weights if the CPU can multiply bfloat16.
     - BLAS is not used. Its rounding would make a position's result depend on the number of positions in the batch.
+
+    Without `awaits_huge_pages`, the weights may still be moving to huge pages until `wait_for_huge_pages` returns.
     """
     # Deduplicate, because some models reference a module twice.
     modules = {id(module): module for _, module in model.named_modules()}.values()
@@ -40,7 +44,6 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
     matrices = [getattr(module, "ggml_matrix", None) or WeightMatrix(module) for module in supported]
     fuser = _MatmulFuser()
     pool.set_thread_count(cores)
-    use_huge_pages(extent for matrix in matrices for extent in matrix.extents)
     weight_addresses = [matrix.bases[0] for matrix in matrices]  # `bases` locates the weight, scales and biases.
     n_modules_by_address = Counter(weight_addresses)
     for module, matrix, weight_address in zip(supported, matrices, weight_addresses, strict=True):
@@ -49,6 +52,9 @@ def install_matmul_kernels(model: Any, cores: int, *, int8: bool = False, precom
             matrix.interleave(module)
         module.cpu_matmul = ModuleMatmul(matrix, fuser)
         _override_methods(module)
+    use_huge_pages_in_background(extent for matrix in matrices for extent in matrix.extents)
+    if awaits_huge_pages:
+        wait_for_huge_pages()
     if precompile and cores > 1:  # Compile in the background, ahead of the first request.
         threading.Thread(target=precompile_kernels, args=[matrices], daemon=True).start()
     return bool(supported)

@@ -269,7 +269,8 @@ def build_tasks(kernel: TaskFunction, *args: int | Array) -> Array:
 
     An integer argument is shared by all tasks; an array has one value per task.
     """
-    tasks = np.zeros((max(map(np.size, args)), 1 + MAX_TASK_ARGS), np.int64)
+    n_tasks = max(getattr(values, "size", 1) for values in args)  # `np.size` is slow for an integer.
+    tasks = np.zeros((n_tasks, 1 + MAX_TASK_ARGS), np.int64)
     for column, values in enumerate((kernel.trampoline_address, *args)):
         tasks[:, column] = values
     return tasks
