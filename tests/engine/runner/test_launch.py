@@ -110,8 +110,9 @@ def test_lasting_node_or_one_with_chosen_devices_has_no_spare(home, options):
         ),
         ("exo_cli.engine.node.node", "pynng exo_cli.engine.core.replay"),
         ("exo_cli.engine.runner.child, exo_cli.engine.inference.backend_probe", "exo_cli.engine.core.events"),
+        ("exo_cli.engine.inference.mlx.loading.shard_loader", "exo_cli.engine.core.events transformers"),
     ],
-    ids=["before-the-spare", "node", "runner-and-probe"],
+    ids=["before-the-spare", "node", "runner-and-probe", "mlx-engine"],
 )
 def test_start_leaves_modules_unimported(modules, unwanted):
     code = f"import sys, {modules}; print(*sys.modules)"

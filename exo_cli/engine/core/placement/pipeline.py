@@ -9,11 +9,17 @@ from exo_cli.engine.core.placement.node_filter import filter_nodes
 from exo_cli.engine.core.placement.plan import PlacementProblem, Plan, Scope
 from exo_cli.engine.core.placement.proposers import create_proposer
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT, CONTEXT_STEP
+from exo_cli.engine.core.placement.refusal import require_fit
 from exo_cli.engine.core.placement.score import Candidate, choose_best
 from exo_cli.engine.core.placement.search import Search
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES
+
+
+def plan_placement(state: State, command: PlaceInstance) -> Plan | Rejection:
+    """Return the plan for a placement command, or a rejection that explains why the model does not fit."""
+    return require_fit(choose_plan(state, command), command)
 
 
 def choose_plan(state: State, command: PlaceInstance, scope: Scope = Scope()) -> Plan | Rejection:  # noqa: B008

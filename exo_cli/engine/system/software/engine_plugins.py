@@ -28,7 +28,7 @@ def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
 
     A plugin declares one with an entry point of its own name in the group `exo.engines.v1.<capability>`.
     """
-    from exo_cli.engine.core.placement.engines import ENGINES  # Runners import this module, but not the placement.
+    from exo_cli.engine.core.placement.engines import ENGINES  # A solo node imports this module before pydantic.
 
     plugins = set(engines) - ENGINES.keys()
     if not plugins:

@@ -292,7 +292,7 @@ def _plan_matmul_tasks(matrices: Sequence[WeightMatrix], x_addresses: list[int],
     """Return tasks that each multiply some of one matrix's rows by some positions. The output is at address 0."""
     columns = matrices[0].columns
     out_width = sum(matrix.rows for matrix in matrices)  # The matrices' results lie side by side in the output.
-    position_bounds = _split_positions(matrices, positions, threads)
+    position_bounds = tuple(_split_positions(matrices, positions, threads).tolist())
     threads_per_range = math.ceil(threads / (len(position_bounds) - 1))
     tasks = []
     out_column = 0
@@ -300,7 +300,7 @@ def _plan_matmul_tasks(matrices: Sequence[WeightMatrix], x_addresses: list[int],
         n_later_rows = out_width - out_column - matrix.rows
         row_bounds = _split_rows(matrix, positions, columns, threads_per_range, n_later_rows)
         # These ranges, and the addresses below, are arrays with one element per task.
-        first_rows, row_counts, first_positions, lengths = _list_task_ranges(row_bounds, position_bounds)
+        first_rows, row_counts, first_positions, lengths = _list_task_ranges(tuple(row_bounds), position_bounds)
         weights, scales, biases = matrix.locate_rows(first_rows)
         x = x_address + first_positions * matrix.input_format.size_bytes(columns)
         out = FLOAT_BYTES * (first_positions * out_width + out_column + first_rows)
@@ -310,12 +310,18 @@ def _plan_matmul_tasks(matrices: Sequence[WeightMatrix], x_addresses: list[int],
     return np.concatenate(tasks)
 
 
-def _list_task_ranges(row_bounds: list[int], batch_bounds: Array) -> tuple[Array, Array, Array, Array]:
+@lru_cache(maxsize=64)  # A model repeats a few shapes in every layer.
+def _list_task_ranges(row_bounds: tuple[int, ...], batch_bounds: tuple[int, ...]) -> tuple[Array, Array, Array, Array]:
     """Return each task's first row, row count, first position and position count, as four arrays."""
     n_blocks, n_batches = len(row_bounds) - 1, len(batch_bounds) - 1
     # There is one task for each combination of a block of rows and a batch of positions.
     block, batch = np.divmod(np.arange(n_blocks * n_batches), n_batches)
-    return np.array(row_bounds)[block], np.diff(row_bounds)[block], batch_bounds[batch], np.diff(batch_bounds)[batch]
+    return (
+        np.array(row_bounds)[block],
+        np.diff(row_bounds)[block],
+        np.array(batch_bounds)[batch],
+        np.diff(batch_bounds)[batch],
+    )
 
 
 def _split_rows(matrix: WeightMatrix, positions: int, columns: int, threads: int, n_later_rows: int) -> list[int]:

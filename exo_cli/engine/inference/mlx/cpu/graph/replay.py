@@ -259,19 +259,15 @@ class ModelReplayer:
         self, forward: Forward, arrays: Sequence[Any], caches: PromptCache, all_reduce_fn: Callable[..., mx.array]
     ) -> GraphProgram | None:
         """Trace a call and build its program. Report the reason and return None if that fails."""
-        was_collecting = gc.isenabled()
-        gc.disable()  # A capture creates enough objects for several collections, and almost no cycles.
         try:
-            with self._running_model(all_reduce_fn):  # `all_reduce_fn` replaces MLX's all-reduce during the trace.
-                graph = trace(forward, arrays, caches)
-            program = GraphProgram(push_down_slice(graph), self._arena)
+            with _pause_gc():
+                with self._running_model(all_reduce_fn):  # `all_reduce_fn` replaces MLX's all-reduce during the trace.
+                    graph = trace(forward, arrays, caches)
+                program = GraphProgram(push_down_slice(graph), self._arena)
         except Exception as error:  # Models fail in any way on arrays without values.
             # A failure with images concerns only that request, so do not show it as a fallback in the runner's status.
             self._report(error, is_fallback=not _has_images(arrays))
             program = None
-        finally:
-            if was_collecting:
-                gc.enable()
         if program is not None and self._options.dump_dir is not None:
             dump_program(program, self._method_names[forward], self._options.dump_dir)
         self._evict_programs()
@@ -313,7 +309,7 @@ class ModelReplayer:
         digest = hashlib.sha256()
         for method, x in zip(methods[:2], _create_inputs(example, seed=0), strict=False):
             try:
-                with self._running_model(all_reduce_fn=self._skip_all_reduce):
+                with _pause_gc(), self._running_model(all_reduce_fn=self._skip_all_reduce):
                     graph = trace(method, [x], self._create_plain_caches() if has_caches else [])
             except Exception:  # The check or a later capture reports the reason.
                 return None
@@ -393,6 +389,18 @@ class ModelReplayer:
             log_note("a forward pass runs without graph capture", reason)
         if is_fallback:
             report_fallback(FallbackKind.GRAPH_CAPTURE, reason)
+
+
+@contextmanager
+def _pause_gc() -> Iterator[None]:
+    """Disable garbage collection. A trace creates enough objects for several collections, and almost no cycles."""
+    was_collecting = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_collecting:
+            gc.enable()
 
 
 def _has_images(arrays: Sequence[Any]) -> bool:
