@@ -1,0 +1,228 @@
+"""The time to a first answer: with no node running against release 0.6.0, and on a GGUF file against Ollama.
+
+A cold run starts with an empty cache directory, and for the GGUF file also without it in the page cache. A warm run
+follows it. Downloads are not timed. Every answer is cut to the same few tokens.
+"""
+
+import argparse
+import io
+import json
+import os
+import shutil
+import statistics
+import subprocess
+import sys
+import tarfile
+import tempfile
+import time
+import urllib.request
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil
+
+from bench.measure import Measurement, median_ratio, relative_spread
+from bench.servers import EXO
+from tests.e2e.cluster import wait_until
+from tests.models.model_cache import ModelCache
+from tests.support.foreign_servers import OLLAMA_TEMPLATE
+from tests.support.ports import free_port
+from tools import prerequisites
+
+BASELINE_COMMIT = "b7df1a4d39413317f728231f1962316e63738750"  # 0.6.0
+ROUNDS, TOKENS, TIMEOUT_SECONDS = 3, 8, 900
+PROMPT = "What is the capital of France?"
+REPOSITORY = Path(__file__).parents[1]
+Timings = dict[tuple[str, str], list[float]]
+"""The seconds of each round, by side and by "cold" or "warm"."""
+
+
+class Installation:
+    """An `exo` executable with its own home."""
+
+    def __init__(self, program: Path, home: Path, **variables: str) -> None:
+        self._program = program
+        self._home = home
+        ignored = ("EXO_", "PYTHONDONTWRITEBYTECODE")  # An installer writes bytecode.
+        self._environment = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
+        self._environment |= {"EXO_HOME": str(home), **variables}
+
+    def run(self, *arguments: object) -> str:
+        return run_command([self._program, *arguments], self._environment)
+
+    def time_answer(self, model: object) -> float:
+        start = time.perf_counter()
+        answer = self.run("chat", "-m", model, "--seed", 1, "--max-tokens", TOKENS, PROMPT)
+        seconds = time.perf_counter() - start
+        assert answer.strip(), "the answer is empty"
+        return seconds
+
+    def clear_cache(self) -> None:
+        shutil.rmtree(self._home / "cache")
+
+    def wait_for_exit(self) -> None:
+        """Wait for a temporary node, which outlives its chat by a moment."""
+
+        def has_exited() -> bool:
+            environments = (process.info["environ"] or {} for process in psutil.process_iter(["environ"]))
+            return all(environment.get("EXO_HOME") != str(self._home) for environment in environments)
+
+        wait_until(has_exited, "the temporary node to exit", TIMEOUT_SECONDS)
+
+
+def run_command(command: list[object], environment: Mapping[str, str]) -> str:
+    argv = list(map(str, command))
+    process = subprocess.run(
+        argv, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT_SECONDS
+    )
+    assert process.returncode == 0, f"{argv} failed:\n{process.stderr}"
+    return process.stdout
+
+
+def export_baseline(folder: Path) -> Installation:
+    """Take the release's source from git, to run with this environment's dependencies."""
+    command = ["git", "-C", REPOSITORY, "archive", BASELINE_COMMIT, "exo_cli", "exo_serve"]
+    with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(command))) as archive:
+        archive.extractall(folder / "source", filter="data")
+    variables = {"PYTHONPATH": str(folder / "source")}
+    imported = run_command([sys.executable, "-P", "-c", "import exo_cli; print(exo_cli.__file__)"], variables)
+    assert imported.startswith(variables["PYTHONPATH"]), f"the baseline would run {imported}"
+    run_command([sys.executable, "-m", "compileall", "-q", folder / "source"], {})
+    return Installation(EXO, folder / "home", **variables)
+
+
+def compare_with_release(baseline: Path | None, rounds: int) -> Iterator[Measurement]:
+    """Time the whole `exo chat` command on SmolLM2-135M, with no node running."""
+    timings: Timings = defaultdict(list)
+    with tempfile.TemporaryDirectory() as temp_dir:
+        folder = Path(temp_dir)
+        sides = {
+            "exo": Installation(EXO, folder / "exo"),
+            "0.6.0": Installation(baseline, folder / "baseline") if baseline else export_baseline(folder / "baseline"),
+        }
+        for side in sides.values():
+            side.run("models", "pull", "smollm2")
+        for _ in range(rounds):
+            for state in ("cold", "warm"):
+                for name, side in sides.items():
+                    if state == "cold":
+                        with suppress(FileNotFoundError):
+                            side.clear_cache()
+                    timings[name, state].append(side.time_answer("smollm2"))
+                    side.wait_for_exit()
+    yield from summarize(timings, "no node", "0.6.0", warm_limit=0.5)
+
+
+def evict_from_page_cache(*files: Path) -> None:
+    for file in files:
+        with file.open("rb") as stream:
+            os.fsync(stream.fileno())  # Dirty pages would stay.
+            os.posix_fadvise(stream.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+class Ollama:
+    """An Ollama server on loopback that has one GGUF file, as `small`."""
+
+    def __init__(self, folder: Path, gguf: Path) -> None:
+        self._program = shutil.which(os.environ.get("OLLAMA", "ollama")) or prerequisites.install_ollama()
+        self._address = f"127.0.0.1:{free_port()}"
+        self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        self._environment = {**os.environ, "HOME": str(folder), "OLLAMA_MODELS": str(folder / "models")}
+        self._environment |= {"OLLAMA_HOST": self._address, "OLLAMA_NO_CLOUD": "1", "NO_PROXY": "*"}
+        folder.mkdir()
+        (folder / "Modelfile").write_text(f'FROM {gguf}\nTEMPLATE """{OLLAMA_TEMPLATE}"""')
+        with self.serve():
+            run_command([self._program, "create", "small", "-f", folder / "Modelfile"], self._environment)
+        self.files = list((folder / "models" / "blobs").iterdir())
+
+    @contextmanager
+    def serve(self) -> Iterator[None]:
+        command = [self._program, "serve"]
+        output = subprocess.DEVNULL
+        with subprocess.Popen(command, env=self._environment, stdout=output, stderr=output) as process:
+
+            def is_ready() -> bool:
+                assert process.poll() is None, "Ollama has exited"
+                with suppress(OSError):
+                    return bool(self._fetch("/api/tags"))
+                return False
+
+            try:
+                wait_until(is_ready, "Ollama", TIMEOUT_SECONDS)
+                yield
+            finally:
+                process.terminate()
+
+    def time_answer(self) -> float:
+        # Ollama's template would leave out the system prompt that the file's own template adds.
+        system = "You are a helpful AI assistant named SmolLM, trained by Hugging Face"
+        messages = [{"role": "system", "content": system}, {"role": "user", "content": PROMPT}]
+        body = {"model": "small", "messages": messages, "stream": False, "options": {"seed": 1, "num_predict": TOKENS}}
+        start = time.perf_counter()
+        answer = json.loads(self._fetch("/api/chat", json.dumps(body).encode()))
+        seconds = time.perf_counter() - start
+        assert answer["message"]["content"].strip(), "the answer is empty"
+        return seconds
+
+    def _fetch(self, route: str, data: bytes | None = None) -> bytes:
+        with self._opener.open(f"http://{self._address}{route}", data, TIMEOUT_SECONDS) as response:
+            return response.read()
+
+
+def compare_with_ollama(gguf: Path, rounds: int) -> Iterator[Measurement]:
+    """Time the first request, which loads the model, on a node or server that has just started."""
+    timings: Timings = defaultdict(list)
+    with tempfile.TemporaryDirectory() as temp_dir:
+        exo = Installation(EXO, Path(temp_dir, "exo"))
+        ollama = Ollama(Path(temp_dir, "ollama"), gguf)
+        for _ in range(rounds):
+            with suppress(FileNotFoundError):
+                exo.clear_cache()
+            evict_from_page_cache(gguf, *ollama.files)
+            for state in ("cold", "warm"):
+                exo.run("node", "start", "--detach")
+                try:
+                    timings["exo", state].append(exo.time_answer(gguf))
+                finally:
+                    exo.run("node", "stop")
+                with ollama.serve():
+                    timings["Ollama", state].append(ollama.time_answer())
+    yield from summarize(timings, "GGUF load", "Ollama")
+
+
+def summarize(timings: Timings, label: str, peer: str, warm_limit: float | None = None) -> Iterator[Measurement]:
+    for state in ("warm", "cold"):
+        ratio = median_ratio(timings["exo", state], timings[peer, state])
+        limit = warm_limit if state == "warm" else None
+        spread = relative_spread(timings[peer, state])
+        yield Measurement(f"{label}, {state}: exo / {peer}", ratio, limit, at_least=False, spread=spread)
+        for name in ("exo", peer):
+            yield Measurement(f"  {name}", statistics.median(timings[name, state]), unit="s")
+
+
+def run(baseline: Path | None = None) -> Iterator[Measurement]:
+    yield from compare_with_release(baseline, ROUNDS)
+    yield from compare_with_ollama(ModelCache().gguf("1.7b", "Q4_K_M"), ROUNDS)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.first_answer", description=__doc__)
+    parser.add_argument("peer", choices=("release", "ollama"), help="the comparison to run")
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
+    parser.add_argument(
+        "--baseline", type=Path, metavar="EXO", help="the release's executable, instead of git's source"
+    )
+    parser.add_argument("--gguf", type=Path, metavar="FILE", help="a SmolLM2 file, instead of the 1.7B as Q4_K_M")
+    args = parser.parse_args()
+    if args.peer == "release":
+        rows = compare_with_release(args.baseline, args.rounds)
+    else:
+        rows = compare_with_ollama((args.gguf or ModelCache().gguf("1.7b", "Q4_K_M")).resolve(), args.rounds)
+    for row in rows:
+        print(f"{row.what:35} {row.value:8.2f} {row.unit:6} {row.verdict}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
