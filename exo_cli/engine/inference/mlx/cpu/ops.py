@@ -47,7 +47,8 @@ def install_cpu_ops() -> None:
     # long until the first large one.
     if openblas_preloaded():
         square = mx.ones((_BLAS_WARMUP_SIZE, _BLAS_WARMUP_SIZE))
-        mx.async_eval(square @ square)  # It runs while the caller reads the tokenizer.
+        # It runs while the caller reads the tokenizer.
+        mx.async_eval(square @ square)  # type: ignore[no-untyped-call]  # MLX's stub has no types
 
 
 def sigmoid(x: mx.array, **options: Any) -> mx.array:
