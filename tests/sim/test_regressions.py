@@ -12,9 +12,11 @@ from exo_cli.engine.core.consensus import master as master_role
 from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.effects import Effects, MessageReceived, Subscribe
 from exo_cli.engine.core.consensus.election import Election
+from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
 from exo_cli.engine.core.consensus.handlers import PeerRequestHandler
 from exo_cli.engine.core.consensus.identity import IdentityGuard
 from exo_cli.engine.core.consensus.routes import RouteTable
+from exo_cli.engine.core.consensus.terms import next_epoch_term
 from exo_cli.engine.core.events import By
 from exo_cli.engine.core.protocol.commands import CordonNode, PromoteNode, Submission, UncordonNode
 from exo_cli.engine.core.protocol.messages import (
@@ -24,6 +26,7 @@ from exo_cli.engine.core.protocol.messages import (
     Heartbeat,
     Hello,
     LogBatch,
+    PeerHeartbeat,
     Vote,
     VoteResponse,
     Welcome,
@@ -36,6 +39,9 @@ from tests.engine.node import test_executor
 from tests.sim import test_rejoin
 from tests.sim.invariants import check_all
 from tests.sim.mutations import skip_replication_wait
+from tests.sim.search.cases import CASES
+from tests.sim.search.faults import Fault
+from tests.sim.search.past_bugs import campaign_against_any_rival
 from tests.sim.test_placements import Cluster
 from tests.sim.workload import Clients
 from tests.support.builders import make_place_command, make_state, make_task
@@ -223,6 +229,56 @@ def append_between_the_voting_rounds(patch):
     patch.setattr(Election, "handle_vote_request", handle_vote_request)
 
 
+def master_with_a_full_disk_resigns_when_its_follower_wakes():
+    cluster = CASES["idle-2-default"].start()
+    sleep = Fault("sleep", "n1")
+    cluster.inject(sleep)
+    cluster.inject(Fault("full_disk", "n0"))
+    cluster.run(cluster.now + 2 * LOST_SECONDS)
+    cluster.inject(sleep)
+    cluster.run(cluster.now + 2 * LOST_SECONDS)
+    assert [name for name, node in cluster.nodes.items() if node.replica.is_master] == ["n1"]
+
+
+def master_subscribes_to_a_probed_peer_that_follows_it():
+    master, effects = ReplicaHarness("a").start(), Effects()
+    master.replica.identity.record_probe_result(make_welcome(master), "b:7101", effects)
+    assert effects.messages == [Subscribe("b:7101", "gossip")]
+
+
+def stay_unsubscribed_from_probed_followers(patch):
+    original = IdentityGuard.record_probe_result
+
+    def record_probe_result(self, welcome, address, effects):
+        original(self, welcome, address, Effects() if welcome.master == self._context.node_id else effects)
+
+    patch.setattr(IdentityGuard, "record_probe_result", record_probe_result)
+
+
+def stay_unsubscribed_after_a_timeout(patch):
+    """Either of two rules resubscribes to a member whose loss could not be logged."""
+    stay_unsubscribed_from_probed_followers(patch)
+    original = master_role.MasterRole._remove_timed_out_nodes
+
+    def remove_timed_out_nodes(self, now, effects):
+        self._timed_out_nodes.clear()
+        original(self, now, effects)
+
+    patch.setattr(master_role.MasterRole, "_remove_timed_out_nodes", remove_timed_out_nodes)
+
+
+def lone_node_does_not_bootstrap_against_a_better_master():
+    state = ReplicaHarness("a").start().replica.state
+    node, peer = ReplicaHarness("a", ("b:7101",), state, incarnation=2).start(), ReplicaHarness("b")
+    node.tick()
+    term = next_epoch_term(state.term, 3)
+    heartbeat = PeerHeartbeat(address="c:7101", term=term, head=20, follower_count=3, since=term)
+    node.replica.step(MessageReceived(ReplicaHarness("c", (), state).replica.build_envelope(heartbeat)), node._now())
+    no_master = ErrorResponse(code="no_master", reason="none", details={"seeks": True, "fresh": False})
+    node.deliver_response(Hello, no_master, peer)
+    assert not node.replica.is_master
+
+
 MUTATIONS = {
     voter_ignores_heartbeat_of_earlier_master: follow_earlier_masters,
     voter_ignores_records_of_earlier_master: follow_earlier_masters,
@@ -240,6 +296,9 @@ MUTATIONS = {
     command_accepted_by_a_deposed_master_and_its_successor_takes_effect_once: skip_replication_wait,
     retry_after_a_failover_does_not_undo_a_later_command: omit_command_ids_from_the_log,
     commands_during_a_leadership_transfer_do_not_undo_it: append_between_the_voting_rounds,
+    master_with_a_full_disk_resigns_when_its_follower_wakes: stay_unsubscribed_after_a_timeout,
+    master_subscribes_to_a_probed_peer_that_follows_it: stay_unsubscribed_from_probed_followers,
+    lone_node_does_not_bootstrap_against_a_better_master: campaign_against_any_rival,
 }
 
 

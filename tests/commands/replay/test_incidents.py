@@ -279,6 +279,19 @@ def test_resets_between_working_periods_are_one_recurring_incident(exo, write_lo
     assert (incident["pattern"]["period_seconds"], incident["pattern"]["typical_seconds"]) == pytest.approx((13, 0.8))
 
 
+def test_each_outage_of_an_adopted_server_is_one_incident_despite_retries(exo, write_log):
+    log_events = [*CLUSTER]
+    for instance_id in ("i-1", "i-2"):
+        log_events += [place(instance_id, ("n-a",), instance_id), report(f"{instance_id}-0", "Ready")]
+    for runner_id in ("i-1-0", "i-2-0"):
+        retry = [report(runner_id, "Failed", error_message="refused", cause="server"), report(runner_id, "Idle")]
+        log_events += [*retry * 3, report(runner_id, "Ready")]
+    outages = read_incidents(exo, write_log(log_events))
+    assert [(item["failure_cause"], item["count"], item["status"]) for item in outages] == [
+        ("server", 1, "recovered")
+    ] * 2
+
+
 @pytest.mark.parametrize(
     ("first", "second", "kinds"),
     [

@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -358,6 +359,13 @@ def test_script_can_block_shutdown(child, script):
     child.wait_for_status("RunnerShuttingDown", 5)
     child.signal(signal.SIGTERM)
     assert child.wait(2) == -signal.SIGTERM
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_kernel_prefers_to_kill_the_runner_when_memory_runs_out(child, script):
+    child.make_ready(script("token a"))
+    runner, parent = (int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in (child.pid, "self"))
+    assert runner > parent or runner == 1000  # the maximum
 
 
 def test_runner_ignores_sigint(child, script):

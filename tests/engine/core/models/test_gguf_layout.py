@@ -13,10 +13,14 @@ from tests.support.real_width_ggufs import read_real_width_model
 CARD = make_card(n_layers=1, family="arch", hidden_size=64, n_heads=8, n_kv_heads=8, head_dim=24)
 
 
-def read_layer(shapes, keys):
+def read_layout(shapes, keys):
     tensors = tuple(Tensor(f"blk.0.{name}.weight", TENSOR_TYPES[0], shape, 0) for name, shape in shapes.items())
     header = Header({f"arch.{key}": value for key, value in keys.items()}, tensors, 0, 0)
-    [layer] = with_gguf_layout(CARD, [header]).gguf_layout.layers
+    return with_gguf_layout(CARD, [header]).gguf_layout
+
+
+def read_layer(shapes, keys):
+    [layer] = read_layout(shapes, keys).layers
     return layer.kv_size, layer.state_size
 
 
@@ -54,6 +58,12 @@ def read_layer(shapes, keys):
 )
 def test_cache_follows_from_the_tensors(shapes, keys, sizes):
     assert read_layer(shapes, keys) == sizes
+
+
+@pytest.mark.parametrize(("width", "output_size"), [(31, 64), (32, 0), (64, 0)])
+def test_output_of_an_expert_needs_no_space_if_it_fits_that_of_its_gate_and_value(width, output_size):
+    one, two = (read_layout({"ffn_down_exps": (8, 64, width)}, {"expert_used_count": n_used}) for n_used in (1, 2))
+    assert two.activation_size - one.activation_size == 3 * width + output_size
 
 
 @pytest.mark.parametrize("value", [-1, 0, 1.5, 1 << 62, "x", True, (3, None), [True]], ids=repr)

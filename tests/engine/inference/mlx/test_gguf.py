@@ -131,3 +131,10 @@ def test_conversion_reports_progress_up_to_its_total(tmp_path):
     convert_gguf_cached(tmp_path, source, lambda done, total: fractions.append(done / total))
     assert fractions == sorted(set(fractions))
     assert fractions[0] < fractions[-1] == 1
+
+
+def test_conversion_leaves_most_of_the_progress_to_the_weights_that_the_kernels_read_in_place(tmp_path):
+    fractions = []
+    source = write_gguf_model(tmp_path / "m.gguf", layers=2, context=64)
+    convert_gguf_cached(tmp_path, source, lambda done, total: fractions.append(done / total), native=True)
+    assert 0 < max(fractions) < 0.1

@@ -4,6 +4,7 @@ import json
 
 import mlx.core as mx
 import pytest
+from mlx import nn
 from mlx.utils import tree_flatten
 
 from exo_cli.engine.core.cards import card_from_config
@@ -249,6 +250,15 @@ def test_float32_norms_are_cast_to_the_weight_dtype(tmp_path, dtype, quantized):
     logits = model(prompt)
     assert (expected.dtype, logits.dtype) == (mx.float32, getattr(mx, dtype))
     assert mx.allclose(logits, expected, atol={"float16": 0.02, "bfloat16": 0.1, "float32": 1e-5}[dtype]).item()
+
+
+@pytest.mark.parametrize("name", ["A_log", "e_score_correction_bias", "expert_bias"])
+def test_sensitive_parameter_stays_float32_in_a_model_without_a_cast_predicate(name):
+    model = nn.Linear(4, 4)
+    model.weight = model.weight.astype(mx.float16)
+    model[name] = mx.ones(4)
+    compute_in_weight_dtype(model)
+    assert (model.bias.dtype, model[name].dtype) == (mx.float16, mx.float32)
 
 
 @pytest.mark.parametrize("on_gpu", [False, True])
