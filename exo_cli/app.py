@@ -442,16 +442,21 @@ def _record_bug(error: Exception) -> InternalError:
     return attach_crash_report(InternalError(f"this is a bug in exo: {type(error).__name__}: {error}"), error)
 
 
+@cache
+def _load_root_command() -> Any:
+    command = install_fast_conversion(typer.main.get_command(app))
+    apply_settings(command)
+    defer_setting_errors(command)
+    return install_help(command, "")
+
+
 def run_command(host: Host, argv: list[str]) -> int:
     """Parse and invoke a command line, and return its exit code. Parse errors raise UsageError."""
     is_at_terminal = host.console.on_terminal and host.console.stdin_is_tty and not host.json_output
     if not argv and is_at_terminal:
         host.console.data(format_welcome())
         return 0
-    command = install_fast_conversion(typer.main.get_command(app))
-    apply_settings(command)
-    defer_setting_errors(command)
-    install_help(command, "")
+    command = _load_root_command()
     try:
         with command.make_context("exo", list(argv), obj=host) as ctx:
             command.invoke(ctx)

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
@@ -18,6 +19,7 @@ from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
 pytest_plugins = ["tests.support.hint_audit", "tests.support.cli_fixtures"]
 
 _HOME_IDS = itertools.count()
+_TMP_PATH_IDS = itertools.count()
 _LONG_MODULE = re.compile(r"^pytestmark = \[?\s*(.*, )?pytest\.mark\.long\b", re.MULTILINE)
 _SLOW_SUITES = {"compat", "contracts", "inference", "oracle", "replay", "rpc", "runner", "serve", "sim"}
 _END_TO_END_SPAN = 0.7
@@ -46,6 +48,10 @@ def pytest_configure(config):
     os.environ.setdefault("MLX_ENABLE_TF32", "0")
     # Parallel tests oversubscribe the cores, where even llama.cpp's shortened spinning doubles its CPU time.
     os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+    if not config.getoption("hypothesis_profile"):
+        # Hypothesis also draws the literals of every imported module. Parsing those takes 9 s, and makes a test's
+        # inputs depend on which other tests were collected. No setting turns it off.
+        pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda _path: False)
     # Collection creates millions of objects and almost no garbage.
     gc.disable()
 
@@ -59,9 +65,11 @@ def pytest_collection_finish():
 def pytest_ignore_collect(collection_path, config):
     """Do not import modules that have only long tests unless those can be selected. Some import large SDKs."""
     terms = config.option.markexpr.split(" and ")
-    if "not long" in terms and " or " not in config.option.markexpr and collection_path.match("test_*.py"):
+    if "not long" not in terms or " or " in config.option.markexpr:
+        return None
+    if collection_path.match("test_*.py"):
         return bool(_LONG_MODULE.search(collection_path.read_text())) or None
-    return None
+    return ("not accept" in terms and collection_path.match("tests/accept")) or None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -121,6 +129,13 @@ def shared_tmp(tmp_path_factory, request):
     """A temporary directory that all workers of this run share."""
     base = tmp_path_factory.getbasetemp()
     return base.parent if hasattr(request.config, "workerinput") else base
+
+
+@pytest.fixture
+def tmp_path(tmp_path_factory, request):
+    """Like pytest's fixture, which lists the directories of all earlier tests to choose a number."""
+    name = re.sub(r"\W", "_", request.node.name)[:26]
+    return tmp_path_factory.mktemp(f"{name}_{next(_TMP_PATH_IDS)}", numbered=False)
 
 
 @pytest.fixture(autouse=True)
