@@ -263,7 +263,7 @@ def test_ctrl_c_prints_one_line_and_exits_by_sigint(node, start_program):
     process = start_program("runners", "--watch", "-o", "jsonl")
     assert b"SYNCED" in process.stdout.readline()
     process.send_signal(signal.SIGINT)
-    _, message = process.communicate(timeout=5)
+    _, message = process.communicate(timeout=60)
     assert process.returncode == -signal.SIGINT
     assert message == b"interrupted\n"
 
@@ -280,7 +280,7 @@ def test_ctrl_c_stops_enclosing_shell_loop(node, program_path, tmp_path):
     )
     shell.stdout.readline()
     os.killpg(shell.pid, signal.SIGINT)
-    shell.communicate(timeout=5)
+    shell.communicate(timeout=60)
     assert (tmp_path / "turns").read_text() == "1\n"
 
 
@@ -290,7 +290,7 @@ def test_broken_pipe_exits_silently_by_sigpipe(node, start_program):
     process = start_program("runners")
     process.stdout.readline()
     process.stdout.close()
-    assert process.wait(timeout=5) == -signal.SIGPIPE
+    assert process.wait(timeout=60) == -signal.SIGPIPE
     assert process.stderr.read() == b""
 
 

@@ -211,7 +211,7 @@ def test_sigint_interrupts_every_node_command(start_node, start_program):
         node.wait_for_requests(len(command_lines))
         for command_line, process in zip(command_lines, processes, strict=True):
             process.send_signal(signal.SIGINT)
-            out, err = process.communicate(timeout=10)
+            out, err = process.communicate(timeout=60)
             assert (process.returncode, out) == (-signal.SIGINT, b""), (command_line, err)
             assert b"interrupted" in err.splitlines()[-1], (command_line, err)
 
@@ -229,6 +229,6 @@ def test_closed_stdout_ends_every_command_with_sigpipe(exo, start_node, start_pr
         ]
         os.close(write_fd)
         for command_line, process in zip(command_lines, processes, strict=True):
-            _, err = process.communicate(timeout=10)
+            _, err = process.communicate(timeout=60)
             assert process.returncode == -signal.SIGPIPE, (command_line, err)
             assert b"error" not in err, (command_line, err)

@@ -70,7 +70,7 @@ def test_deleted_last_model_is_not_downloaded_again_unasked(idle_node, terminal,
     chat = terminal("chat")
     chat.wait_for_output(QUESTION)
     chat.press(keys, "no model was chosen")
-    assert (chat.process.wait(10), sent(idle_node, "place"), sent(idle_node, "chat")) == (1, [], [])
+    assert (chat.process.wait(60), sent(idle_node, "place"), sent(idle_node, "chat")) == (1, [], [])
 
 
 def test_stored_last_model_and_scripts_are_not_asked(idle_node, terminal, home, exo):

@@ -293,7 +293,7 @@ def test_interrupted_place_reports_that_placement_continues(node, start_program)
     assert process.stdout.readline() == b"i-abc\n"
     process.stderr.readline()
     process.send_signal(signal.SIGINT)
-    _, stderr = process.communicate(timeout=5)
+    _, stderr = process.communicate(timeout=60)
     assert process.returncode == -signal.SIGINT
     assert stderr == b"interrupted; i-abc is still being placed (exo delete i-abc cancels it)\n"
 

@@ -33,7 +33,7 @@ def start_server(start_program):
 
 def wait_for_exit(process):
     """Return the exit code and remaining stderr of the process."""
-    _, stderr = process.communicate(timeout=10)
+    _, stderr = process.communicate(timeout=60)
     return process.returncode, stderr.decode()
 
 
@@ -41,7 +41,7 @@ def wait_for_exit(process):
 def test_serve_stops_cleanly_on_signal(node, start_server, signum):
     node(instances=reply_with(READY))
     process, port = start_server()
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
     connection.request("GET", "/health")
     assert json.load(connection.getresponse()) == {"status": "ready", "models": ["m"]}
     process.send_signal(signum)
@@ -60,7 +60,7 @@ def test_serve_warns_and_keeps_running_without_a_node(start_server):
 def test_serve_listens_on_ipv6(node, start_server):
     node(instances=reply_with(READY))
     process, port = start_server("[::1]:0")
-    connection = http.client.HTTPConnection("::1", port, timeout=10)
+    connection = http.client.HTTPConnection("::1", port, timeout=60)
     connection.request("GET", "/v1/models")
     assert connection.getresponse().status == 200
     connection.close()
@@ -74,7 +74,7 @@ def test_second_signal_forces_exit_despite_stalled_client(node, start_server):
         chat=reply_with_events(STARTED, *make_chunk_events(*["x" * 100_000] * 200), outcome=None),
     )
     process, port = start_server()
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
     connection.request("POST", "/v1/chat/completions", CHAT)
     assert connection.getresponse().status == 200
     process.terminate()

@@ -187,10 +187,10 @@ def serve_in_thread(context: ServerContext) -> Iterator[str]:
 
     thread = Thread(target=trio.run, args=(main,))
     thread.start()
-    url, stop = started.get(timeout=10)
+    url, stop = started.get(timeout=60)
     try:
         yield url
     finally:
         stop()
-        thread.join(10)
+        thread.join(60)
     assert not thread.is_alive()

@@ -40,7 +40,7 @@ def client(context, openai):
     context.access_policy = AccessPolicy(keys=("secret",))
     with (
         serve_in_thread(context) as url,
-        openai.OpenAI(base_url=url, api_key="secret", max_retries=0, timeout=10) as client,
+        openai.OpenAI(base_url=url, api_key="secret", max_retries=0, timeout=60) as client,
     ):
         yield client
 

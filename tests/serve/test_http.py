@@ -63,7 +63,7 @@ async def stream(server):
 
 async def read_to_eof(stream) -> bytes:
     data = b""
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         while chunk := await stream.receive_some():
             data += chunk
     return data
@@ -186,7 +186,7 @@ async def test_blocked_write_can_be_canceled(server, stream):
     await stream.send_all(GET.replace(b"a%20b", b"flood"))
     await trio.testing.wait_all_tasks_blocked()
     server.scope.cancel()
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         await server.stopped.wait()
     assert (await read_to_eof(stream)).startswith(b"HTTP/1.1 200 ")
 

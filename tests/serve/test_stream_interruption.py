@@ -179,7 +179,7 @@ async def test_finished_but_unread_stream_survives_cancel_and_shutdown(fake, con
     async with open_request(api, paused, stream=True) as client:
         [generation_id] = context.running
         paused.end.put({"item": CHAT_RESULT})
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             while context.running:  # noqa: ASYNC110 - no event
                 await trio.sleep(0.001)
         assert (await api.request("POST", f"/v1/cancel/{generation_id}")).status == 404

@@ -131,20 +131,20 @@ class FakeNode:
             with contextlib.suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
 
-    def wait_for_frame(self, frame: Message, seconds: float = 5) -> None:
+    def wait_for_frame(self, frame: Message, seconds: float = 60) -> None:
         deadline = time.monotonic() + seconds
         while frame not in self.requests:
             assert time.monotonic() < deadline, self.requests
             time.sleep(0.01)
 
-    def wait_for_requests(self, count: int, seconds: float = 10) -> None:
+    def wait_for_requests(self, count: int, seconds: float = 60) -> None:
         """Wait until `count` requests have arrived, not counting cancellations."""
         deadline = time.monotonic() + seconds
         while sum("method" in frame for frame in self.requests) < count:
             assert time.monotonic() < deadline, self.requests
             time.sleep(0.01)
 
-    def wait_for_disconnect(self, seconds: float = 5, remaining: int = 0) -> None:
+    def wait_for_disconnect(self, seconds: float = 60, remaining: int = 0) -> None:
         """Wait until at most `remaining` clients are connected."""
         deadline = time.monotonic() + seconds
         while self._active_clients > remaining:

@@ -33,7 +33,7 @@ class Terminal:
         self.wait_for_output(expected)
 
     def wait_for_output(self, text):
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + 60
         while text not in self.output:
             assert time.monotonic() < deadline, self.output
             if select.select([self.master_fd], [], [], 0.1)[0]:
@@ -41,7 +41,7 @@ class Terminal:
 
     def wait_for_exit(self):
         self.wait_for_output("\x1b[?1049l")
-        code = self.process.wait(10)
+        code = self.process.wait(60)
         assert termios.tcgetattr(self.slave_fd) == self.initial_attributes
         return code
 

@@ -68,7 +68,7 @@ def test_system_prompt_from_a_file(exo, cluster, tmp_path, monkeypatch):
 def test_unknown_model_fails_before_the_session_opens(start_session, cluster):  # noqa: F811
     chat = start_session("-m", "nosuchmodel")
     assert "Ctrl-D" not in chat.expect("error: unknown model")
-    assert chat.process.wait(10) == 3
+    assert chat.process.wait(60) == 3
 
 
 def test_session_switches_models_attaches_files_and_is_continued(exo, start_session, cluster, tmp_path):  # noqa: F811

@@ -39,7 +39,7 @@ class Session:
 
     def expect(self, text):
         """Consume output through `text` and return the output before it."""
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + 60
         while text not in self.output:
             assert time.monotonic() < deadline, self.output
             try:
@@ -93,7 +93,7 @@ def test_session_keeps_history_until_clear_and_exits_on_eof(start_session, node)
             chat.expect("Hello.")
         chat.expect("> ")
     chat.type("\x04")
-    assert chat.process.wait(timeout=5) == 0
+    assert chat.process.wait(timeout=60) == 0
     turns = [[message["role"] for message in request["params"]["messages"]] for request in requests]
     assert turns == [
         ["system", "user"],
@@ -144,7 +144,7 @@ def test_session_supports_again_system_save_and_load_commands(start_session, nod
     send_line("more", "Hello.")
     send_line("/help", "/again")
     chat.type("/exit\n")
-    assert chat.process.wait(timeout=5) == 0
+    assert chat.process.wait(timeout=60) == 0
     histories = [
         [(message["role"], message["content"]) for message in request["params"]["messages"]] for request in requests
     ]
@@ -242,7 +242,7 @@ def test_ctrl_c_cancels_response_but_keeps_session(start_session, node):
     assert histories[-1] == [{"role": "user", "content": "hi"}]
     chat.expect("> ")
     chat.type("/exit\n")
-    assert chat.process.wait(timeout=5) == 0
+    assert chat.process.wait(timeout=60) == 0
 
 
 def test_error_ends_turn_but_keeps_session(start_session, node):
@@ -256,7 +256,7 @@ def test_error_ends_turn_but_keeps_session(start_session, node):
     chat.expect("\\x1b[31mHello.")
     chat.expect("> ")
     chat.type("\x04")
-    assert chat.process.wait(timeout=5) == 0
+    assert chat.process.wait(timeout=60) == 0
 
 
 def test_failed_retry_keeps_previous_response(start_session, node):
@@ -307,7 +307,7 @@ def test_redirected_stdout_excludes_input_prompts(node, program_path):
     terminal, child_fd = pty.openpty()
     try:
         os.write(terminal, b"hi\n\x04")
-        completed = subprocess.run([program_path, "chat"], stdin=child_fd, capture_output=True, timeout=10, check=True)
+        completed = subprocess.run([program_path, "chat"], stdin=child_fd, capture_output=True, timeout=60, check=True)
     finally:
         os.close(child_fd)
         os.close(terminal)
@@ -319,4 +319,4 @@ def test_interactive_session_rejects_tools(start_session, node, tmp_path):
     (tmp_path / "tools").write_text('{"name": "weather"}')
     chat = start_session("--tools", str(tmp_path / "tools"))
     chat.expect("--tools requires a prompt")
-    assert chat.process.wait(timeout=5) == 2
+    assert chat.process.wait(timeout=60) == 2

@@ -60,7 +60,7 @@ def test_step_past_last_record_exits_3(stepper, program_path):
     terminal = Terminal(program_path, "replay", LOG, "--step", "--at", "999")
     try:
         terminal.wait_for_output("the last record is 112")
-        assert terminal.process.wait(10) == 3
+        assert terminal.process.wait(60) == 3
     finally:
         terminal.close()
 

@@ -18,6 +18,7 @@ from exo_cli.engine.core.errors import (
     NotFoundError,
     UnavailableError,
 )
+from tests.e2e.cluster import wait_until
 from tests.support.fake_rpc_server import HELLO, FakeNode, fail_with, reply_with, reply_with_events
 
 
@@ -122,7 +123,7 @@ def test_response_timeout_is_reported_as_hung(path: Path) -> None:
         start = time.monotonic()
         with pytest.raises(UnavailableError) as caught:
             client.call("status", deadline_seconds=0.1)
-        assert time.monotonic() - start < 1
+        assert time.monotonic() - start < engine_client.RESPONSE_TIMEOUT_SECONDS
     assert _get_reason(caught) == "hung"
 
 
@@ -141,12 +142,12 @@ def test_idle_stream_stays_open_while_liveness_probe_succeeds(path: Path, monkey
     with FakeNode(path, {"chat": reply_with_events({"n": 1}, outcome=None)}) as node, _connect(path) as client:
         stream = client.stream("chat")
         next(stream)
-        monkeypatch.setattr(engine_client, "CONNECT_TIMEOUT_SECONDS", 0.1)
         before = node.connections
         node.hello = HELLO
 
         def disable_handshake(_self: object) -> None:
             node.hello = None
+            monkeypatch.setattr(engine_client, "CONNECT_TIMEOUT_SECONDS", 0.1)
 
         original = engine_client.LocalConnection.close
         # The first probe succeeds and the second times out, so the node is reported as hung.
@@ -156,7 +157,7 @@ def test_idle_stream_stays_open_while_liveness_probe_succeeds(path: Path, monkey
         with pytest.raises(UnavailableError) as caught:
             next(stream)
         monkeypatch.setattr(engine_client.LocalConnection, "close", original)
-        assert node.connections - before == 2
+        wait_until(lambda: node.connections - before == 2, "two probes")
     assert _get_reason(caught) == "hung"
 
 

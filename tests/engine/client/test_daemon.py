@@ -66,7 +66,7 @@ def test_interrupt_at_any_line_leaves_no_orphan(program, tmp_path):
     try:
         interrupt_at = 1
         while spawn_with_interrupt(tmp_path / "state" / "node.log", interrupt_at):
-            deadline = time.monotonic() + 5
+            deadline = time.monotonic() + 60
             while orphans := list_live_children():
                 assert time.monotonic() < deadline, (interrupt_at, orphans)
                 time.sleep(0.005)
@@ -76,7 +76,7 @@ def test_interrupt_at_any_line_leaves_no_orphan(program, tmp_path):
         [process] = list_live_children()
         process.kill()
         for child in psutil.Process().children():
-            child.wait(5)
+            child.wait(60)
     finally:
         signal.signal(signal.SIGINT, old_handler)
 

@@ -24,7 +24,7 @@ class FakeRing:
         self._outgoing.put((header, hidden))
 
     def receive(self):
-        header, self._hidden = self._incoming.get(timeout=10)
+        header, self._hidden = self._incoming.get(timeout=60)
         return header
 
     def barrier(self):

@@ -27,6 +27,7 @@ async def test_idle_subscription_reconnects(nursery, monkeypatch, completes_hand
             await stream.send_all(PUB_HANDSHAKE)
         if len(connections) == 1:
             await trio.sleep_forever()
+        monkeypatch.setattr(transport, "_IDLE_RECONNECT_SECONDS", 1.0)  # longer than a busy machine delays a heartbeat
         with suppress(trio.BrokenResourceError):
             while True:
                 await stream.send_all(len(HEARTBEAT).to_bytes(8, "big") + HEARTBEAT)
@@ -36,9 +37,9 @@ async def test_idle_subscription_reconnects(nursery, monkeypatch, completes_hand
     node = await transport.NngTransport.listen("127.0.0.1", free_port())
     await nursery.start(node.serve, echo, echo)
     node.subscribe(join_address("127.0.0.1", port), "gossip")
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         assert ("gossip", b"heartbeat") in await node.receive()
-    await trio.sleep(1)
+    await trio.sleep(2.5)
     assert len(connections) == 2, "an active connection must not be reopened"
     nursery.cancel_scope.cancel()  # Cancel first: closing the node would make `serve` raise.
     await node.aclose()

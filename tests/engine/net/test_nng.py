@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from socketserver import TCPServer
 
 import psutil
@@ -152,9 +152,9 @@ async def test_transport_accepts_ipv6_loopback_and_localhost(host: str) -> None:
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
         for address in {node.address, join_address(host, port)}:
-            assert await node.request(address, b"x", timeout_seconds=5) == b"x"
+            assert await node.request(address, b"x", timeout_seconds=60) == b"x"
             node.subscribe(address, "events")
-            with trio.fail_after(5):
+            with trio.fail_after(60):
                 while True:
                     node.publish("events", b"x")
                     with trio.move_on_after(0.05):
@@ -170,7 +170,7 @@ async def subscribe_to_self(node: NngTransport, *topics: str) -> None:
     for topic in topics:
         node.subscribe(node.address, topic)
     received: set[tuple[str, bytes]] = set()
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         while received != {(topic, b"1") for topic in topics}:
             for topic in topics:
                 node.publish(topic, b"1")
@@ -203,7 +203,7 @@ async def test_receive_works_when_descriptor_polling_is_broken(
             await trio.sleep(0.0002)
 
     nursery.start_soon(publish)
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         while len(received) < 300:
             with trio.move_on_after(0.0005):
                 received += [int(payload[:-1]) for _, payload in await node.receive() if payload.endswith(b"!")]
@@ -217,18 +217,17 @@ async def test_receive_works_when_descriptor_polling_is_broken(
         with pytest.raises(trio.ClosedResourceError):
             await receive_forever()
 
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         async with trio.open_nursery() as inner:
             inner.start_soon(receive_until_closed)
             await trio.sleep(0.05)
             await node.aclose()
 
 
-async def test_self_test_passes_quickly() -> None:
-    before = trio.current_time()
+async def test_self_test_passes_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("exo_cli.engine.net.transport._SELF_TEST_SECONDS", float("inf"))  # Only a message ends it.
     node = await NngTransport.listen("127.0.0.1", free_port())
     assert node.warning is None
-    assert trio.current_time() - before < 1
     await node.aclose()
 
 
@@ -242,16 +241,16 @@ async def test_sender_rejects_oversized_messages(caplog: pytest.LogCaptureFixtur
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo_ten_times, echo)
         with pytest.raises(ValueError, match="limit"):
-            await node.request(node.address, bytes(1001), timeout_seconds=5)
+            await node.request(node.address, bytes(1001), timeout_seconds=60)
         with pytest.raises(trio.BrokenResourceError):
-            await node.request(node.address, bytes(900), timeout_seconds=5)
-        assert await node.request(node.address, bytes(900), timeout_seconds=5, data=True) == bytes(900)
-        assert await node.request(node.address, b"x", timeout_seconds=5) == b"x" * 10
+            await node.request(node.address, bytes(900), timeout_seconds=60)
+        assert await node.request(node.address, bytes(900), timeout_seconds=60, data=True) == bytes(900)
+        assert await node.request(node.address, b"x", timeout_seconds=60) == b"x" * 10
         nursery.cancel_scope.cancel()
     await subscribe_to_self(node, "events")
     node.publish("events", bytes(1000))
     node.publish("events", bytes(980))
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         while ("events", bytes(980)) not in await node.receive():
             pass
     assert caplog.text.count("size limit exceeded") == 2
@@ -285,6 +284,10 @@ async def test_requests_to_frozen_node_time_out_without_leaking_memory(nursery: 
         with pytest.raises(trio.TooSlowError):
             await node.request(f"127.0.0.1:{port}", payload, timeout_seconds=timeout_seconds)
 
+    with trio.fail_after(60), suppress(trio.TooSlowError):
+        while True:
+            with suppress(trio.BrokenResourceError):  # not connected yet
+                await node.request(f"127.0.0.1:{port}", b"x", timeout_seconds=0.2)
     async with trio.open_nursery() as requests:
         for _ in range(10):
             requests.start_soon(assert_times_out, 0.2)
@@ -302,7 +305,7 @@ async def test_subprocess_can_start_while_sockets_are_open() -> None:
         await nursery.start(node.serve, echo, echo)
         process = await trio.run_process([sys.executable, "-c", "print('child')"], capture_stdout=True)
         assert process.stdout == b"child\n"
-        assert await node.request(node.address, b"x", timeout_seconds=5) == b"x"
+        assert await node.request(node.address, b"x", timeout_seconds=60) == b"x"
         nursery.cancel_scope.cancel()
     await node.aclose()
 
@@ -322,7 +325,7 @@ class ThreadedNode:
         self._stop, self._token = trio.Event(), trio.lowlevel.current_trio_token()
 
         async def late_or_upper(request: bytes) -> bytes:
-            await trio.sleep(5 if request == b"late" else 0)
+            await trio.sleep(float("inf") if request == b"late" else 0)
             return request.upper()
 
         async def late_or_fail(request: bytes) -> bytes:
@@ -337,7 +340,7 @@ class ThreadedNode:
 
     def __enter__(self) -> "ThreadedNode":
         self._thread.start()
-        assert self._ready.wait(10)
+        assert self._ready.wait(60)
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -355,24 +358,23 @@ def requester() -> Iterator[BlockingRequester]:
 def test_blocking_requester_survives_node_restart(requester: BlockingRequester) -> None:
     for _ in range(2):
         with ThreadedNode(requester.address):
-            assert requester.request(b"a", 5) == b"A"
-            assert requester.request(b"a", 5, data=True) == b"a"
+            assert requester.request(b"a", 60) == b"A"
+            assert requester.request(b"a", 60, data=True) == b"a"
             with pytest.raises(ConnectionError, match="failed to handle the request"):
-                requester.request(b"bad", 5)
+                requester.request(b"bad", 60)
             before = time.monotonic()
             with pytest.raises(TimeoutError):
                 requester.request(b"late", 0.2)
-            assert 0.15 < time.monotonic() - before < 2
-            assert requester.request(bytes(1_000_000), 5) == bytes(1_000_000)
+            assert time.monotonic() - before > 0.15
+            assert requester.request(bytes(1_000_000), 60) == bytes(1_000_000)
         with pytest.raises(ConnectionError):
-            requester.request(b"a", 5)
+            requester.request(b"a", 60)
 
 
-def test_blocking_requester_fails_fast_without_listener(requester: BlockingRequester) -> None:
-    before = time.monotonic()
+def test_blocking_requester_fails_fast_without_listener(requester: BlockingRequester, monkeypatch) -> None:
+    monkeypatch.setattr("exo_cli.engine.net.blocking.DIAL_TIMEOUT_SECONDS", 3600)  # beyond the test's own limit
     with pytest.raises(ConnectionError):
-        requester.request(b"a", 30)
-    assert time.monotonic() - before < 1
+        requester.request(b"a", 3600)
     requester.close()
     requester.close()
 

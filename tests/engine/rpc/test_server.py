@@ -37,7 +37,7 @@ def encode_request(request_id, method, **fields):
 
 
 async def wait_until(condition):
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         while not condition():  # noqa: ASYNC110 - a counter has no event
             await trio.sleep(0.005)
 
@@ -87,7 +87,7 @@ async def test_cancel_in_same_chunk_as_request_is_honored(tmp_path):
     async with run_server(tmp_path, wait=wait, quick=quick) as server:
         stream = await connect(server)
         await stream.send_all(encode_request(1, "wait") + b'{"id":1,"cancel":true}\n' + encode_request(2, "quick"))
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             assert json.loads(await stream.receive_some(4096)) == {"id": 2, "result": {"quick": True}}
             if calls:
                 await handler_exited.wait()
@@ -108,7 +108,7 @@ async def test_timeout_during_emit_still_delivers_error_frame(tmp_path):
         await stream.send_all(encode_request(1, "late"))
         await trio.sleep(0.1)  # Do not read, so the timeout expires mid-frame.
         buffer = bytearray()
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             while b'"error"' not in buffer or not buffer.endswith(b"\n"):
                 buffer += await stream.receive_some(1 << 20)
         frames = [json.loads(line) for line in buffer.splitlines()]
@@ -131,7 +131,7 @@ async def test_disconnect_cancels_running_request(tmp_path):
         await stream.send_all(encode_request(1, "wait"))
         await stream.receive_some(4096)
         await stream.aclose()
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             await handler_exited.wait()
 
 

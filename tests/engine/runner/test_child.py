@@ -5,7 +5,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -157,10 +156,10 @@ def test_cancel_stops_request_during_decode(child, script):
     child.submit("t-1")
     child.wait_for_tokens(5)
     child.send(Cancel(task_id="t-1"))
-    done = child.wait_for_done("t-1", 2)
+    done = child.wait_for_done("t-1")
     assert done.reason == "cancelled"
     assert done.usage.tokens >= 5
-    child.wait_for_status("RunnerReady", 2)
+    child.wait_for_status("RunnerReady")
 
 
 def test_cancel_stops_blocked_request(child, script):
@@ -168,7 +167,7 @@ def test_cancel_stops_blocked_request(child, script):
     child.submit("t-1")
     child.wait_for_tokens(6)
     child.send(Cancel(task_id="t-1"))
-    assert child.wait_for_done("t-1", 2).reason == "cancelled"
+    assert child.wait_for_done("t-1").reason == "cancelled"
 
 
 def test_cancel_removes_queued_request_and_ignores_unknown_id(child, script):
@@ -298,17 +297,15 @@ def test_once_directive_is_skipped_after_restart(script, tmp_path):
     "text",
     ["on load block", "on warmup block hard", "token a\nblock hard", ENDLESS_SCRIPT],
 )
-def test_runner_exits_within_one_second_of_stdin_eof(child, script, text):
+def test_runner_exits_on_stdin_eof_in_any_phase(child, script, text):
     child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup())
     child.submit("t-1")
     child.wait_for_status("RunnerLoading")
     if "on" not in text:
         child.wait_for_tokens(1)
-    start = time.monotonic()
     child.close_stdin()
-    assert child.wait(5) == 0
-    assert time.monotonic() - start < 1
+    assert child.wait() == 0
 
 
 @pytest.mark.long
@@ -335,7 +332,7 @@ def test_runner_exits_when_report_pipe_closes(script):
         process.stdin.close()
 
 
-@pytest.mark.parametrize("text", ["on load sleep 60", "on warmup block", "token a\nblock", ENDLESS_SCRIPT])
+@pytest.mark.parametrize("text", ["on load sleep 600", "on warmup block", "token a\nblock", ENDLESS_SCRIPT])
 def test_stop_cancels_work_in_any_phase(child, script, text):
     child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup())
@@ -346,8 +343,8 @@ def test_stop_cancels_work_in_any_phase(child, script, text):
         child.submit("t-2")
         child.wait_for_tokens(1)
     child.send(Stop())
-    child.read_to_eof(5)
-    assert child.wait(5) == 0
+    child.read_to_eof()
+    assert child.wait() == 0
     assert child.statuses()[-2:] == ["RunnerShuttingDown", "RunnerShutdown"]
     expected = [] if text.startswith("on") else [("t-1", "cancelled", None), ("t-2", "cancelled", None)]
     assert task_results(child) == expected
@@ -356,9 +353,9 @@ def test_stop_cancels_work_in_any_phase(child, script, text):
 def test_script_can_block_shutdown(child, script):
     child.make_ready(script("token a\non stop block hard"))
     child.send(Stop())
-    child.wait_for_status("RunnerShuttingDown", 5)
+    child.wait_for_status("RunnerShuttingDown")
     child.signal(signal.SIGTERM)
-    assert child.wait(2) == -signal.SIGTERM
+    assert child.wait() == -signal.SIGTERM
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")

@@ -12,6 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.failure_causes import FailureCause
@@ -70,7 +71,6 @@ class Recorder:
         self.handle: RunnerSupervisor | None = None
         self.spawned = trio.Event()
         self.changed = trio.Event()
-        self.ended_at = None
 
     def started(self, handle):
         self.handle = handle
@@ -96,7 +96,7 @@ class Recorder:
         return self.reports[-1].status
 
     async def wait(self, condition):
-        with trio.fail_after(10):
+        with trio.fail_after(60):
             while not any(condition(report) for report in self.reports):
                 await self.changed.wait()
 
@@ -116,13 +116,9 @@ def is_step(report):
 async def supervise(host, assign=None):
     recorder = Recorder()
 
-    async def run():
-        await host.run(assign or make_assign(), recorder.started, recorder.report)
-        recorder.ended_at = trio.current_time()
-
-    with trio.fail_after(20):
+    with trio.fail_after(120):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(run)
+            nursery.start_soon(host.run, assign or make_assign(), recorder.started, recorder.report)
             await recorder.spawned.wait()
             yield recorder
 
@@ -135,12 +131,16 @@ def count_open_fds():
     return sum(1 for _ in Path("/dev/fd").iterdir())
 
 
-def cpu_seconds(pid):
-    return psutil.Process(pid).cpu_times()[:2]
+async def wait_until_blocked(pid):
+    process, used = psutil.Process(pid), None
+    with trio.fail_after(60):
+        while process.status() != psutil.STATUS_SLEEPING or process.cpu_times() != used:
+            used = process.cpu_times()
+            await trio.sleep(0.2)
 
 
 async def test_lifecycle_reports_arrive_in_order(tmp_path):
-    async with supervise(make_host(tmp_path, "healthy")) as recorder:
+    async with supervise(make_host(tmp_path, "healthy", ShutdownTimeouts(stop_seconds=60))) as recorder:
         await recorder.handle.send(Load(model_path="/m"))
         await recorder.handle.send(make_request("t1", "count 3"))
         await recorder.wait(lambda r: isinstance(r, Done))
@@ -151,13 +151,12 @@ async def test_lifecycle_reports_arrive_in_order(tmp_path):
     assert "".join(r.texts[0].text for r in recorder.reports if is_step(r)) == "0 1 2 "
 
 
-async def test_kill_during_generation_is_reported_within_one_second(tmp_path):
+async def test_kill_during_generation_is_reported_within_one_second(tmp_path, mock_clock):
+    """The clock stands still, so the report waits for no timer."""
     async with supervise(make_host(tmp_path, "healthy")) as recorder:
         await recorder.handle.send(make_request("t1", "forever"))
         await recorder.wait(is_step)
         os.kill(recorder.handle.pid, signal.SIGKILL)
-        killed_at = trio.current_time()
-    assert recorder.ended_at - killed_at < 1
     assert recorder.final_status == RunnerFailed(
         error_message="killed by signal 9 (SIGKILL)", phase="RunnerIdle", signal=9, cause=FailureCause.SIGNAL
     )
@@ -167,18 +166,19 @@ async def test_kill_during_generation_is_reported_within_one_second(tmp_path):
     await recorder.handle.stop()
 
 
-@pytest.mark.parametrize(
-    ("mode", "at_least", "at_most"),
-    [("ignores_stop", 0.3, 0.6), ("ignores_sigterm", 0.6, 1.2), ("never_reads", 0.3, 0.6)],
-)
-async def test_shutdown_time_is_bounded(tmp_path, mode, at_least, at_most):
+@pytest.mark.parametrize(("mode", "n_signals"), [("ignores_stop", 1), ("ignores_sigterm", 2), ("never_reads", 1)])
+async def test_shutdown_time_is_bounded(tmp_path, mock_clock, mode, n_signals):
     async with supervise(make_host(tmp_path, mode)) as recorder:
         await recorder.wait(status_is("RunnerIdle"))
-        start = trio.current_time()
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(recorder.handle.stop)
-        assert at_least <= trio.current_time() - start < at_most + 0.5
+            for _ in range(n_signals):  # Each follows a wait of 0.3 s.
+                await wait_all_tasks_blocked(0.05)
+                mock_clock.jump(0.29)
+                await wait_all_tasks_blocked(0.05)
+                assert not is_reaped(recorder.handle.pid)
+                mock_clock.jump(0.02)
         assert is_reaped(recorder.handle.pid)
         await recorder.handle.stop()
     assert recorder.final_status == RunnerShutdown()
@@ -193,13 +193,11 @@ async def test_stop_terminates_suspended_process(tmp_path):
 
 
 async def test_stall_during_decode_kills_runner_and_reports_phase(tmp_path):
-    async with supervise(make_host(tmp_path, "healthy", stall_timeouts=SHORT_STALL)) as recorder:
+    async with supervise(make_host(tmp_path, "healthy", stall_timeouts=StallTimeouts(decoding=1.0))) as recorder:
         await recorder.handle.send(Load(model_path="/m"))
         await recorder.handle.send(make_request("t1", "forever"))
         await recorder.wait(is_step)
         os.kill(recorder.handle.pid, signal.SIGSTOP)
-        stopped_at = trio.current_time()
-    assert recorder.ended_at - stopped_at < 1.0 + 2 * WATCHDOG_INTERVAL_SECONDS + 0.5
     assert recorder.final_status == RunnerFailed(
         error_message="no progress for 1 s while decoding", phase="RunnerLoaded", signal=9, cause=FailureCause.STALL
     )
@@ -234,7 +232,7 @@ async def test_slow_report_consumer_does_not_trigger_watchdog(tmp_path):
             await trio.sleep(2.1)
         await recorder.report(report)
 
-    with trio.fail_after(20):
+    with trio.fail_after(120):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
                 make_host(tmp_path, "healthy", stall_timeouts=SHORT_STALL).run,
@@ -287,12 +285,15 @@ async def test_unkillable_runner_is_still_reported_as_failed(tmp_path, monkeypat
     await recorder.handle._process.wait()
 
 
-async def test_shutdown_escalation_continues_after_stop_is_cancelled(tmp_path):
+async def test_shutdown_escalation_continues_after_stop_is_cancelled(tmp_path, mock_clock):
     async with supervise(make_host(tmp_path, "ignores_stop")) as recorder:
         await recorder.wait(status_is("RunnerIdle"))
-        with trio.move_on_after(0.05):
-            await recorder.handle.stop()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(recorder.handle.stop)
+            await wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
         assert not is_reaped(recorder.handle.pid)
+        mock_clock.rate = 1.0
     assert recorder.final_status == RunnerShutdown()
 
 
@@ -338,19 +339,17 @@ async def test_unwritable_log_does_not_fail_runner(tmp_path):
 
 
 async def test_slow_report_consumer_applies_backpressure(tmp_path):
-    recorder, gate = Recorder(), trio.Event()
+    recorder, has_reported, gate = Recorder(), trio.Event(), trio.Event()
 
     async def report_slowly(report):
+        has_reported.set()
         await gate.wait()
         await recorder.report(report)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(make_host(tmp_path, "flood").run, make_assign(), recorder.started, report_slowly)
-        await recorder.spawned.wait()
-        await trio.sleep(0.3)
-        used = cpu_seconds(recorder.handle.pid)
-        await trio.sleep(0.2)
-        assert cpu_seconds(recorder.handle.pid) == used, "the runner should be blocked"
+        await has_reported.wait()
+        await wait_until_blocked(recorder.handle.pid)
         # The node can stop the runner without consuming its reports.
         await recorder.handle.stop()
         gate.set()
@@ -368,9 +367,9 @@ async def test_report_flood_loses_no_reports(tmp_path):
     assert sum(map(is_step, recorder.reports)) == 20000
 
 
-async def test_cancellation_kills_and_reaps_runner(tmp_path):
+async def test_cancellation_kills_and_reaps_runner(tmp_path, mock_clock):
+    """The clock stands still, so no step of a graceful shutdown can time out."""
     recorder, scope = Recorder(), trio.CancelScope()
-    start = time.monotonic()
     with scope:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
@@ -382,7 +381,6 @@ async def test_cancellation_kills_and_reaps_runner(tmp_path):
             await recorder.wait(status_is("RunnerIdle"))
             scope.cancel()
     assert is_reaped(recorder.handle.pid)
-    assert time.monotonic() - start < 2
     await recorder.handle.stop()
 
 

@@ -110,7 +110,7 @@ def test_corrupt_probe_cache_is_ignored(monkeypatch, tmp_path, text):
     ],
 )
 def test_failed_probe_reports_reason_and_is_not_cached(monkeypatch, tmp_path, code, message):
-    stub_probe_process(monkeypatch, tmp_path, code, deadline_seconds=1.0)
+    stub_probe_process(monkeypatch, tmp_path, code, deadline_seconds=1.0 if "sleep" in code else 60.0)
     backends = probe_backends(tmp_path / "cache")
     assert backends.names == ()
     assert backends.fault.startswith(message)

@@ -10,6 +10,7 @@ from exo_cli.api import UsageError
 from exo_cli.engine.inference import ContextOverflowError
 from exo_serve import streaming
 from exo_serve.response_store import ResponseStore
+from tests.e2e.cluster import wait_until
 from tests.serve.client import MESSAGES, MODELS, serve_in_thread
 from tests.support.fake_rpc_server import (
     CHAT_RESULT,
@@ -108,17 +109,27 @@ def test_strict_sdks_assemble_calls_between_keep_alives(node, context, monkeypat
             assert next(iter(client.models.list())).lifecycle == "active"
 
 
-def answer_after_waiting(_params):
-    yield WAITING
-    time.sleep(0.1)
-    yield from (STARTED, TEXT)
-    return {"item": CHAT_RESULT}
+def answer_when(is_reported):
+    def chat(_params):
+        yield WAITING
+        wait_until(is_reported, "the server to report the wait")
+        yield from (STARTED, TEXT)
+        return {"item": CHAT_RESULT}
+
+    return chat
 
 
 @pytest.mark.parametrize("path", BODIES)
 async def test_stream_says_why_it_waits(node, api, monkeypatch, path):
     monkeypatch.setattr(streaming, "KEEP_ALIVE_SECONDS", 0.01)
-    node(chat=answer_after_waiting, instances=reply_with(MODELS))
+    reasons, serialize = [], streaming._serialize_keep_alive
+
+    def record_reason(serializer, reason, *arguments, **options):
+        reasons.append(reason)
+        return serialize(serializer, reason, *arguments, **options)
+
+    monkeypatch.setattr(streaming, "_serialize_keep_alive", record_reason)
+    node(chat=answer_when(lambda: any(reasons)), instances=reply_with(MODELS))
     reason = "no output from  data: lap yet"
     expected = f'"status": "{reason}"' if path == "/api/chat" else f"\n: {reason}\n\n"
     assert expected in "\n" + (await post(api, path, stream=True)).data.decode()
@@ -126,7 +137,7 @@ async def test_stream_says_why_it_waits(node, api, monkeypatch, path):
 
 async def test_wait_without_a_stream_is_logged(node, api, monkeypatch, caplog):
     monkeypatch.setattr(streaming, "WAIT_LOG_SECONDS", 0.01)
-    node(chat=answer_after_waiting)
+    node(chat=answer_when(lambda: "lap" in caplog.text))
     headers = (await post(api, "/v1/chat/completions")).headers
     assert f"{headers['x-request-id']}: {headers['x-exo-wait-reason']}" in caplog.text
 
