@@ -15,6 +15,8 @@ FILES = sorted(
     path for package in SOURCE_DIRS for path in (ROOT / package).rglob("*.py") if "__pycache__" not in path.parts
 )
 TODO_PATTERN = re.compile(r"\b(FIXME|XXX|TODO)\b|#.*\b[Hh]ack(s|y|ish)?\b")
+TODO_WORDS = ("FIXME", "XXX", "TODO", "Hack", "hack")
+"""A search for these is much faster than one for the pattern."""
 
 
 def relative_path(path: Path) -> str:
@@ -22,11 +24,12 @@ def relative_path(path: Path) -> str:
 
 
 def test_source_has_no_todo_markers():
+    texts = {path: path.read_text() for path in FILES if path != Path(__file__)}
     violations = [
         f"{relative_path(path)}:{number}: {line.strip()}"
-        for path in FILES
-        if path != Path(__file__)
-        for number, line in enumerate(path.read_text().splitlines(), 1)
+        for path, text in texts.items()
+        if any(word in text for word in TODO_WORDS)
+        for number, line in enumerate(text.splitlines(), 1)
         if TODO_PATTERN.search(line)
     ]
     assert not violations
@@ -37,7 +40,7 @@ def test_only_the_console_prints():
     printers = {
         relative_path(path)
         for path in (ROOT / "exo_cli").rglob("*.py")
-        if re.search(r"(?<![.\w])print\(", path.read_text())
+        if re.search(r"print\((?<![.\w]print\()", path.read_text())
     }
     assert printers == {"exo_cli/ui/console.py"}
 

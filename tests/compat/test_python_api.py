@@ -3,6 +3,7 @@
 import inspect
 import re
 from enum import Enum
+from functools import cache
 from pkgutil import resolve_name
 
 import pytest
@@ -17,6 +18,7 @@ SURFACES = {release.name: read_fixture("surface/python.json", release) for relea
 UNEXPORTED = {"AsyncClient": AsyncClient, "Table": Table}
 
 
+@cache
 def instance_attributes(cls):
     names = set()
     for base in cls.__mro__:

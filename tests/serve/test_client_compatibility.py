@@ -40,7 +40,8 @@ def client(context, openai):
     context.access_policy = AccessPolicy(keys=("secret",))
     with (
         serve_in_thread(context) as url,
-        openai.OpenAI(base_url=url, api_key="secret", max_retries=0, timeout=60) as client,
+        openai.DefaultHttpxClient(verify=False) as http_client,  # The server has no TLS, and loading CAs takes 0.1 s.
+        openai.OpenAI(base_url=url, api_key="secret", max_retries=0, timeout=60, http_client=http_client) as client,
     ):
         yield client
 
