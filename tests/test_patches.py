@@ -117,6 +117,7 @@ assert called == names, called
 """)
 
 
+@pytest.mark.long
 @needs_mlx_vlm
 def test_encoder_attention():
     x, original = mx.ones((1, 1, 2, 64)), mx.fast.scaled_dot_product_attention
@@ -284,6 +285,7 @@ def test_vlm_language_model():
     assert "callable(batch_invariant_decode)" in source
 
 
+@pytest.mark.long
 @needs_mlx_vlm
 def test_diffusion_hooks():
     from exo_cli.engine.inference.mlx.diffusion.pipeline import _BLOCK_CLASSES

@@ -9,6 +9,7 @@ from exo_cli.engine.system.home.cluster_files import generate_secret, write_secr
 from exo_cli.engine.system.home.known_peers import KnownPeers, peers_file, write_peers
 from exo_cli.engine.system.home.paths import HomeLock, find_paths
 from tests.support.fake_rpc_server import FakeNode, reply_with
+from tests.support.tiers import sample_first
 
 JOIN_HINT = "hint: exo cluster join k7mr-3xwt@192.168.1.20"
 
@@ -53,7 +54,7 @@ def test_join_exits_5_when_pairing_server_is_unreachable(exo, closed_address):
 
 
 @pytest.mark.parametrize(
-    ("args", "is_strict", "code"), [((), False, 0), (("--strict",), True, 0), (("--strict",), False, 11)]
+    ("args", "is_strict", "code"), sample_first([((), False, 0), (("--strict",), True, 0), (("--strict",), False, 11)])
 )
 def test_init_strict_rejects_existing_non_strict_cluster(exo, args, is_strict, code):
     secret = generate_secret()

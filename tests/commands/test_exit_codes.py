@@ -26,6 +26,7 @@ from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.schemas import KINDS_BY_COMMAND, get_command_fields
 from tests.support.fake_rpc_server import FakeNode, fail_with, reply_with, reply_with_events
 from tests.support.output_schemas import validate_output
+from tests.support.tiers import sample
 
 HOSTILE_NAME = "a\x1b[31m\x07b"
 ITEM = {
@@ -166,7 +167,7 @@ def test_local_command_succeeds_without_a_node(exo, command_line):
     assert (outcome.code, bool(outcome.out)) == (0, True), outcome
 
 
-@pytest.mark.parametrize("command_line", list(NODE_COMMANDS))
+@pytest.mark.parametrize("command_line", sample(NODE_COMMANDS, "delete i-1", "models list", "place m", "status"))
 def test_node_command_maps_rpc_outcomes_to_exit_codes(exo, start_node, command_line):
     if not command_line.startswith("models") or "--cluster" in command_line:
         assert_error(exo(*command_line.split()), 5)

@@ -11,6 +11,7 @@ import pytest
 from exo_cli.engine.core.errors import InfeasibleError
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat
 from tests.support.terminal import Terminal
+from tests.support.tiers import sample_first
 
 BIG = {
     "purpose": "chat", "name": "big", "model": "org/big", "total_bytes": 20 << 30, "local": False, "n_nodes": 2,
@@ -53,7 +54,9 @@ def remember_model(home, name):
     (home / "state/last-model").write_text(name)
 
 
-@pytest.mark.parametrize(("answer", "model"), [("1", "big"), ("2", "mine"), ("3", "smollm2"), ("org/x", "org/x")])
+@pytest.mark.parametrize(
+    ("answer", "model"), sample_first([("1", "big"), ("2", "mine"), ("3", "smollm2"), ("org/x", "org/x")])
+)
 def test_chat_asks_for_a_model_and_has_no_default(idle_node, terminal, answer, model):
     chat = terminal("chat", "hi")
     chat.wait_for_output(QUESTION)
@@ -80,6 +83,7 @@ def test_stored_last_model_and_scripts_are_not_asked(idle_node, terminal, home, 
     assert sent(idle_node, "recommend_models") == []
 
 
+@pytest.mark.long
 def test_script_on_a_terminal_that_captures_the_answer_is_not_asked(idle_node, program_path):
     master, slave = pty.openpty()
     result = subprocess.run(

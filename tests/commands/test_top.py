@@ -12,6 +12,7 @@ from exo_cli.ui.top_screen import render_detail_page, render_top
 from tests.e2e.cluster import wait_until
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 from tests.support.terminal import Terminal
+from tests.support.tiers import sample_first
 
 NODES = [
     {
@@ -124,7 +125,7 @@ def test_top_reports_lost_node_and_stays_responsive(cluster, program_path):
         terminal.close()
 
 
-@pytest.mark.parametrize("lines", [6, 9, 30])
+@pytest.mark.parametrize("lines", sample_first([6, 9, 30]))
 def test_selected_row_is_visible_at_any_height(lines):
     snapshot = TopSnapshot(nodes=NODES, runners=RUNNERS * 12, tasks=TASKS, error="lost")
     for selected in (*snapshot.entries[:3], snapshot.entries[-1]):

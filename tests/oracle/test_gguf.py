@@ -30,7 +30,7 @@ from exo_cli.engine.store.inventory import read_gguf
 from tests.oracle import cases, derive_gguf, gguf_cases, gguf_sweep, runner
 from tests.oracle.test_logits import disable_compile
 from tests.support.builders import make_instance
-from tests.support.tiers import sample
+from tests.support.tiers import sample, sample_first
 
 __all__ = ["disable_compile"]
 
@@ -113,7 +113,7 @@ def test_every_family_of_both_libraries_has_a_case_or_a_reason():
 @pytest.mark.parametrize(
     "name",
     sample_cases(
-        "deepseek_v3", "gemma3", "qwen3_5_moe", long=("gemma4_shared", "granitemoe", "lfm2_moe", "olmo3", "phi3")
+        "gemma3", long=("deepseek_v3", "gemma4_shared", "granitemoe", "lfm2_moe", "olmo3", "phi3", "qwen3_5_moe")
     ),
 )
 def test_two_stages_match_transformers_and_their_reservations(tmp_path, name):
@@ -223,7 +223,7 @@ def test_gpu_computes_in_bfloat16_if_float16_overflows_or_types_are_mixed(tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("kind", "suffix"), [(Type.Q8_0, ""), (Type.IQ4_NL, "; requantized from the GGUF file: IQ4_NL")]
+    ("kind", "suffix"), sample_first([(Type.Q8_0, ""), (Type.IQ4_NL, "; requantized from the GGUF file: IQ4_NL")])
 )
 def test_load_note_names_requantized_types(tmp_path, kind, suffix):
     def quantize(tensor, values):

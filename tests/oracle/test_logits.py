@@ -18,6 +18,7 @@ from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, StageSpe
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 from tests.engine.inference.rank_groups import compute_sharded_logits
 from tests.oracle import cases, runner
+from tests.support.tiers import sample_first
 
 MODEL_TYPES = cases.list_architectures()
 QUICK = ("gemma3", "gpt_oss", "llama", "qwen3_moe")
@@ -84,7 +85,7 @@ def test_both_config_styles_give_the_same_card(model_type):
     assert new == older
 
 
-@pytest.mark.parametrize("style", ["base", "older"])
+@pytest.mark.parametrize("style", sample_first(["base", "older"]))
 @pytest.mark.parametrize(
     "model_type", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in MODEL_TYPES]
 )
@@ -156,7 +157,7 @@ def test_converted_model_keeps_its_settings(tmp_path, model_type):
     assert cases.relative_error(runner.compute_logits(runner.load(converted)), expected) < 0.05
 
 
-@pytest.mark.parametrize("model_type", ["seed_oss", "llama4_text"])
+@pytest.mark.parametrize("model_type", sample_first(["seed_oss", "llama4_text"]))
 def test_quantized_embedding_serves_as_a_tied_head(tmp_path, model_type):
     case = cases.load_cases(model_type)["base"]
     tensors = {name: value for name, value in case["tensors"].items() if not name.startswith("lm_head")}

@@ -272,6 +272,7 @@ def test_plugin_exec_runs_executable_shadowed_on_path(program, bin_dir, monkeypa
     assert program("plugin", "exec", "greet").out == f"{shadowed} \n"
 
 
+@pytest.mark.long
 def test_plugin_doctor_distinguishes_plugins_with_same_name(exo, site):
     other = site / "another_where-1.2.dist-info"
     other.mkdir()

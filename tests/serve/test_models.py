@@ -10,6 +10,7 @@ from exo_serve.auth import AccessPolicy
 from exo_serve.routes import ROUTES
 from tests.serve.client import MESSAGES
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat, reply_with_events
+from tests.support.tiers import sample_first
 
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"
 INSTANCE = {
@@ -56,7 +57,9 @@ async def test_stored_models_are_listed_only_with_auto_place(fake, context, api)
     assert (running["name"], running["size"], running["size_vram"]) == ("smollm2", 30, 20)
 
 
-@pytest.mark.parametrize(("auto_place", "model"), [(False, "smollm2"), (False, "other"), (True, "/etc"), (True, "./x")])
+@pytest.mark.parametrize(
+    ("auto_place", "model"), sample_first([(False, "smollm2"), (False, "other"), (True, "/etc"), (True, "./x")])
+)
 async def test_clients_change_nothing_without_auto_place_or_by_path(fake, context, api, auto_place, model):
     context.auto_place, options = auto_place, {"model": model, "options": {"num_ctx": 4096}}
     for keep_alive in (0, "5m"):

@@ -15,6 +15,7 @@ from exo_cli.api import BadStateError, ExoError, UnavailableError, WaitTimeoutEr
 from exo_serve import streaming
 from tests.serve.client import CHAT_PATH, MESSAGES, join_deltas
 from tests.support.fake_rpc_server import CHAT_RESULT, STARTED, make_chunk_events, reply_with_chat, reply_with_events
+from tests.support.tiers import sample_first
 
 WAITING = {"type": "waiting", "text": "m is busy"}
 PHASES = {
@@ -123,7 +124,7 @@ async def test_internal_error_terminates_stream(node, api):
 
 
 @parametrize_interruptions
-@pytest.mark.parametrize("paused", ["queued", "prefill"], indirect=True)
+@pytest.mark.parametrize("paused", sample_first(["queued", "prefill"]), indirect=True)
 async def test_interruption_before_first_token_sets_http_status(fake, context, api, paused, end, error, status):
     async with unaffected_stream(fake, api), open_request(api, paused, stream=True) as client:
         await end(api, context, paused, error)

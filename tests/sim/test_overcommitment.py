@@ -9,9 +9,10 @@ from tests.sim.test_placements import Cluster
 from tests.sim.workload import Clients, resolve_placement
 from tests.support.builders import make_place_command
 from tests.support.households import make_pc
+from tests.support.tiers import sample_first
 
 
-@pytest.mark.parametrize("fault", ["throttled", "unreachable"])
+@pytest.mark.parametrize("fault", sample_first(["throttled", "unreachable"]))
 def test_avoided_node_keeps_its_reservations(fault):
     cluster, shared = Cluster(3), make_pc("shared", 32)
     for node, machine in zip(cluster.nodes, (make_pc("laptop", 20), shared, shared), strict=True):

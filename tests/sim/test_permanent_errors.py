@@ -6,6 +6,7 @@ from exo_cli.engine.core.protocol.commands import RestartInstance
 from tests.sim.scenario import make_world, run_faults_then_recovery
 from tests.sim.workload import Clients
 from tests.support.builders import make_card, make_place_command
+from tests.support.tiers import sample_first
 
 
 def make_failing_world(seed, n_nodes):
@@ -14,7 +15,7 @@ def make_failing_world(seed, n_nodes):
     return world
 
 
-@pytest.mark.parametrize("n_nodes", [1, 2, 3])
+@pytest.mark.parametrize("n_nodes", sample_first([1, 2, 3]))
 def test_model_is_loaded_once_per_placement_or_restart(n_nodes):
     world = make_failing_world(1, n_nodes)
     for node in world.nodes.values():

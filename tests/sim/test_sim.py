@@ -63,6 +63,7 @@ def test_concurrent_placements_with_default_context_create_one_instance():
         assert [instance.context_tokens for instance in node.replica.state.instances.values()] == [32_768]
 
 
+@pytest.mark.long
 def test_log_is_bounded_when_model_never_loads():
     """The fifth failure is terminal, and no records are written after it."""
     world, _ = place_on_single_node("bad-load")
@@ -75,6 +76,7 @@ def test_log_is_bounded_when_model_never_loads():
     assert len(world.log_lines) == n_records
 
 
+@pytest.mark.long
 def test_log_is_bounded_across_twenty_failed_loads():
     """The log grows with each load attempt, not with each planner tick."""
     world, clients = place_on_single_node("bad-load")
@@ -87,6 +89,7 @@ def test_log_is_bounded_across_twenty_failed_loads():
     assert len(world.log_lines) <= 6 + 20 * 4 + 5 * 3 + 4
 
 
+@pytest.mark.long
 def test_log_is_bounded_when_download_always_fails():
     """The download is retried forever with backoff, but attempts without new progress write no records."""
     world, _ = place_on_single_node("bad-download")

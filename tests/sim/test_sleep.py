@@ -3,10 +3,11 @@
 import pytest
 
 from tests.sim.test_placements import Cluster
+from tests.support.tiers import sample_first
 
 
-@pytest.mark.parametrize("suspend", ["freeze", "sleep"])
-@pytest.mark.parametrize("offline_seconds", [0, 4, 20])
+@pytest.mark.parametrize("suspend", sample_first(["freeze", "sleep"]))
+@pytest.mark.parametrize("offline_seconds", sample_first([0, 4, 20]))
 def test_waking_master_does_not_roll_back_its_successor(suspend, offline_seconds):
     cluster = Cluster(2)
     laptop, desktop = cluster.nodes

@@ -66,6 +66,7 @@ def get_prompts(requests):
     return [request["params"]["messages"][-1]["content"] for request in requests]
 
 
+@pytest.mark.long
 def test_paste_completion_and_history(chat, node, home, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     requests = node(chat=reply_with_chat("Hello.")).requests

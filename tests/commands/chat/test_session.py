@@ -302,6 +302,7 @@ def test_again_retries_a_failed_prompt(start_session, node):
     assert histories == [["hi"], ["hi"], ["hi"], ["hi", "Hello.", "more"]]
 
 
+@pytest.mark.long
 def test_redirected_stdout_excludes_input_prompts(node, program_path):
     node(chat=reply_with_chat("Hello."))
     terminal, child_fd = pty.openpty()

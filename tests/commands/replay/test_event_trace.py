@@ -65,6 +65,7 @@ def flood_log(tmp_path):
     return write_log(tmp_path / "log", [joined, *events], seconds=0.5)
 
 
+@pytest.mark.long
 def test_flood_trace_is_collapsed_in_text_and_complete_in_json(exo, flood_log):
     stats = exo("replay", flood_log, "--stats").out
     assert "\nflood download b/org/llama: 900 NodeDownloadProgress, up to 120 per minute\n" in stats

@@ -437,6 +437,7 @@ def test_only_a_node_that_was_absent_twice_rejoined_each_time():
     assert "mini rejoined after" in incident["effect"]
 
 
+@pytest.mark.long
 def test_flapping_node_is_counted_beyond_the_history_and_evicts_nothing():
     n_flaps = MAX_INCIDENTS + 50
     crash, flapping = replay(

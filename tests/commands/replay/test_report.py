@@ -152,6 +152,7 @@ def test_invalid_replay_options_are_usage_errors(exo, args):
     assert outcome.err.startswith("error: ")
 
 
+@pytest.mark.long
 def test_check_reports_entity_that_dominates_the_log(exo, tmp_path):
     events = load_events("clean.bin")
     [progress] = [event for event in events if "NodeDownloadProgress" in event][2:3]

@@ -38,6 +38,7 @@ async def test_unread_stream_does_not_block_other_calls(path, client):
             assert await client.call("status") == {"revision": 3}
 
 
+@pytest.mark.long
 async def test_concurrent_calls_beyond_listen_backlog_succeed(path, client):
     results = []
 

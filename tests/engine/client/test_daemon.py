@@ -59,6 +59,7 @@ def list_live_children():
 
 
 # Killed children are not reaped, because the command exits too.
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_interrupt_at_any_line_leaves_no_orphan(program, tmp_path):
     old_handler = signal.getsignal(signal.SIGINT)

@@ -71,6 +71,7 @@ def chat(cluster):
     return cluster.follow(cluster.follow(cluster.follow([say("system", 500)])))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", sample(range(3), 0))
 def test_ordinary_conversations_have_no_misses(cluster, seed):
     """They share system prompts and stock phrases, interleave, fork and retry."""

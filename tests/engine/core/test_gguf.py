@@ -162,6 +162,7 @@ def test_invalid_model_name_is_rejected():
         card_from_gguf("..", make_gguf(), len(make_gguf()))
 
 
+@pytest.mark.long
 @settings(deadline=None, max_examples=200)
 @given(st.data())
 def test_random_corruption_raises_only_value_error(data):

@@ -2,6 +2,7 @@
 
 from dataclasses import fields
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -114,6 +115,7 @@ def test_incremental_fold_matches_full_fold(records, cut):
     assert states_equal(fold(records[cut:], fold(records[:cut])), fold(records))
 
 
+@pytest.mark.long
 @quick
 @given(LOGS, st.integers(0, 25))
 def test_snapshot_plus_tail_matches_full_fold(records, cut):
@@ -121,6 +123,7 @@ def test_snapshot_plus_tail_matches_full_fold(records, cut):
     assert fold(records[cut:], snapshot).hash() == fold(records).hash()
 
 
+@pytest.mark.long
 @quick
 @given(LOGS)
 def test_state_round_trips_with_same_hash(records):
@@ -131,6 +134,7 @@ def test_state_round_trips_with_same_hash(records):
     assert restored.dump() == state.dump()
 
 
+@pytest.mark.long
 @quick
 @given(LOGS)
 def test_decoded_records_fold_to_same_state(records):
@@ -138,6 +142,7 @@ def test_decoded_records_fold_to_same_state(records):
     assert states_equal(fold([line for line in decoded if isinstance(line, Record)]), fold(records))
 
 
+@pytest.mark.long
 @quick
 @given(LOGS)
 def test_apply_to_copy_does_not_mutate_input(records):
@@ -151,6 +156,7 @@ def test_apply_to_copy_does_not_mutate_input(records):
         state = after
 
 
+@pytest.mark.long
 @quick
 @given(LOGS, EVENTS)
 def test_events_are_idempotent(records, event):
@@ -162,6 +168,7 @@ def test_events_are_idempotent(records, event):
         assert states_equal(once, twice)
 
 
+@pytest.mark.long
 @quick
 @given(LOGS)
 def test_state_hash_ignores_timestamps(records):
@@ -172,6 +179,7 @@ def test_state_hash_ignores_timestamps(records):
 # Deciding
 
 
+@pytest.mark.long
 @quick
 @given(LOGS, COMMANDS, st.integers(0, 7))
 def test_decide_is_deterministic_and_does_not_mutate_state(records, command, pick):
@@ -185,6 +193,7 @@ def test_decide_is_deterministic_and_does_not_mutate_state(records, command, pic
         assert first.code
 
 
+@pytest.mark.long
 @settings(max_examples=120, deadline=None)
 @given(st.lists(st.tuples(COMMANDS, st.integers(0, 7)), max_size=30))
 def test_decider_never_produces_stale_state(commands):
@@ -238,6 +247,7 @@ def _assert_valid_event(state: State, event: object) -> None:
             pass
 
 
+@pytest.mark.long
 @quick
 @given(LOGS, COMMANDS, st.integers(0, 7))
 def test_repeated_command_produces_no_events(records, command, pick):
@@ -278,6 +288,7 @@ def test_planner_converges_on_any_state(records, node_id, now):
     assert all(action.type == "CreateRunner" for action in actions)
 
 
+@pytest.mark.long
 @quick
 @given(st.lists(PLACED_INSTANCE, max_size=2, unique_by=lambda instance: instance.instance_id))
 def test_planner_is_idle_when_all_runners_are_ready(instances):

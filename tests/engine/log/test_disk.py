@@ -313,6 +313,7 @@ CORRUPTIONS = {
 }
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None, database=None)
 @given(
     st.dictionaries(st.integers(0, 80), st.sampled_from(sorted(CORRUPTIONS)), max_size=6),

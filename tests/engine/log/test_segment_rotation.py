@@ -17,6 +17,7 @@ from exo_cli.engine.log.reader import list_segments
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import replay
 from tests.support.builders import make_instance, make_node_facts, make_record, make_status
+from tests.support.tiers import sample_first
 
 LIMITS = LogLimits(segment_bytes=4000, total_bytes=1 << 20)
 
@@ -87,6 +88,7 @@ def test_any_suffix_of_the_segments_replays_alone(folder):
         assert replay(str(folder), at=index)["item"]["state_hash"] == hashes[index]
 
 
+@pytest.mark.long
 def test_single_compressed_segment_replays_alone(folder):
     hashes = write_log(folder)
     first, second = list_segments(folder)[:2]
@@ -101,6 +103,7 @@ def test_oldest_segments_are_pruned_at_size_limit(folder):
     assert replay(str(folder), check=True)["item"]["state_hash"] == hashes[-1]
 
 
+@pytest.mark.long
 def test_log_with_compressed_segments_reopens_and_restarts(folder):
     hashes = write_log(folder)
     entries = []
@@ -116,7 +119,7 @@ def test_log_with_compressed_segments_reopens_and_restarts(folder):
     assert len(list_segments(folder)) == 1
 
 
-@pytest.mark.parametrize("leftover", ["temp-file", "both"])
+@pytest.mark.parametrize("leftover", sample_first(["temp-file", "both"]))
 def test_interrupted_compression_is_cleaned_up_on_open(folder, leftover):
     hashes = write_log(folder)
     compressed = list_segments(folder)[2]
@@ -153,6 +156,7 @@ def test_failed_rotation_leaves_log_writable(folder, monkeypatch):
     assert replay(str(folder))["revision"] == 1
 
 
+@pytest.mark.long
 def test_compression_failure_yields_warning(folder, monkeypatch):
     write_log(folder)
     shutil.copy(list_segments(folder)[-1], folder / f"{10**6:020}.log")

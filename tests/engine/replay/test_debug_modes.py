@@ -179,6 +179,7 @@ def test_bisect_returns_first_matching_index(name, condition, index):
     assert bisect_log(recording_path(name), condition) == index
 
 
+@pytest.mark.long
 def test_bisect_agrees_with_linear_scan():
     sizes = [len(replay(recording_path("node-lost.bin.zst"), at=n)["item"]["state"]["instances"]) for n in range(113)]
     assert bisect_log(recording_path("node-lost.bin.zst"), "instances.count == 2") == sizes.index(2)

@@ -132,6 +132,7 @@ def test_export_is_readable_only_by_owner(tmp_path):
     assert stat.S_IMODE((tmp_path / "out.log").stat().st_mode) == 0o600
 
 
+@pytest.mark.long
 def test_failed_export_leaves_no_files(tmp_path, native_log):
     with pytest.raises(BadDataError, match="has no records in the requested range"):
         run_export(native_log, tmp_path / "out.log", first=9000)

@@ -209,6 +209,7 @@ def test_follow_reports_finding_start_and_resolution(writer):
     assert findings == [("stale_runner", None), ("stale_runner", 6)]
 
 
+@pytest.mark.long
 def test_follow_reports_findings_beyond_retention_limit(writer):
     def append_invalid_transitions():
         writer.append(*[status_event(name) for _ in range(MAX_RESOLVED_FINDINGS + 5) for name in ("Ready", "Loading")])

@@ -188,6 +188,7 @@ def test_corrupt_checkpoint_falls_back_to_log_and_rebuilds_index(healthy_log, tm
     assert sidecar.exists()
 
 
+@pytest.mark.long
 def test_partly_corrupt_log_is_not_indexed(healthy_log, tmp_path):
     broken, cache = shutil.copytree(healthy_log, tmp_path / "log"), tmp_path / "cache"
     last = max(broken.iterdir())

@@ -17,7 +17,7 @@ from tests.support import stand_in_node
 from tests.support.builders import make_state
 from tests.support.households import HOUSEHOLDS, WIFI, make_gpu, make_household, make_mac, make_pc, with_speed
 from tests.support.stand_in_node import StandInNode
-from tests.support.tiers import sample
+from tests.support.tiers import sample, sample_first
 
 
 def plan(household, model, **params):
@@ -53,12 +53,15 @@ def test_plan_says_if_it_serves_one_request_at_a_time():
     assert plan("amd-pc", "qwen3-0.6b")["max_concurrent_requests"] > 1
 
 
-@pytest.mark.parametrize("options", [{}, {"min_nodes": 2}, {"transport": "tls"}, {"strategy": "pipeline"}])
+@pytest.mark.parametrize(
+    "options", sample_first([{}, {"min_nodes": 2}, {"transport": "tls"}, {"strategy": "pipeline"}])
+)
 def test_options_keep_a_split_on_two_gpus(options):
     item = plan("two-vulkan-pcs-rpc", "qwen3-32b", **options)
     assert (len(item["nodes"]), sum(map(len, list_gpu_layers(item)))) == (2, 64)
 
 
+@pytest.mark.long
 def test_split_takes_the_format_that_fits():
     item = plan("mac-and-pc-rpc-cable", "gpt-oss-120b", min_nodes=2)
     assert (item["engine"], sorted(item["nodes"])) == ("llamacpp", ["mac", "pc"])
@@ -103,6 +106,7 @@ def test_real_files_that_are_larger_than_their_estimate_give_way_to_the_other_fo
 # Refusals
 
 
+@pytest.mark.long
 def test_refusal_names_the_setup_that_would_let_another_machine_help():
     error = refuse("mac-and-pc-cable", "qwen3.5-122b-a10b")
     assert "-GGUF:" in error.message.splitlines()[0]
@@ -121,13 +125,15 @@ def test_refusal_names_the_build_that_would_let_the_gpu_help():
 
 @pytest.mark.parametrize(
     ("household", "model", "params", "change"),
-    [
-        ("nvidia-pc", "qwen3-32b", {"engine": "mlx"}, "on the llamacpp engine"),
-        ("nvidia-pc", "mlx-community/Qwen3-32B-4bit", {}, "as unsloth/Qwen3-32B-GGUF:Q4_K_M"),
-        ("mac-24", "qwen3-32b-8bit", {}, "as unsloth/Qwen3-32B-GGUF:Q4_K_M"),
-        ("mac-8", "llama3.2-3b", {"context_tokens": 131_072}, "tokens of context"),
-        ("two-macs", "phi4-mini", {"strategy": "tensor"}, "with the pipeline strategy"),
-    ],
+    sample_first(
+        [
+            ("nvidia-pc", "qwen3-32b", {"engine": "mlx"}, "on the llamacpp engine"),
+            ("nvidia-pc", "mlx-community/Qwen3-32B-4bit", {}, "as unsloth/Qwen3-32B-GGUF:Q4_K_M"),
+            ("mac-24", "qwen3-32b-8bit", {}, "as unsloth/Qwen3-32B-GGUF:Q4_K_M"),
+            ("mac-8", "llama3.2-3b", {"context_tokens": 131_072}, "tokens of context"),
+            ("two-macs", "phi4-mini", {"strategy": "tensor"}, "with the pipeline strategy"),
+        ]
+    ),
 )
 def test_refusal_has_a_command_that_works(household, model, params, change):
     error = refuse(household, model, **params)
@@ -141,7 +147,7 @@ def test_refusal_has_a_command_that_works(household, model, params, change):
 # Explanations
 
 
-@pytest.mark.parametrize("options", [{}, {"min_nodes": 2}, {"strategy": "auto"}])
+@pytest.mark.parametrize("options", sample_first([{}, {"min_nodes": 2}, {"strategy": "auto"}]))
 @pytest.mark.parametrize("household", sample(["mac-and-pc-rpc-cable", "mac-and-cpu-laptop"], "mac-and-cpu-laptop"))
 def test_every_candidate_is_chosen_or_has_one_reason(household, options):
     items = StandInNode(HOUSEHOLDS[household]()).place("qwen3-14b", dry_run=True, all=True, **options)["items"]

@@ -11,9 +11,7 @@ from tests.support.stand_in_node import StandInNode
 from tests.support.tiers import sample
 
 
-@pytest.mark.parametrize(
-    "name", sample(HOUSEHOLDS, "nvidia-pc", "cpu-laptop", "mac-24", "two-macs", "mac-and-pc-cable")
-)
+@pytest.mark.parametrize("name", sample(HOUSEHOLDS, "nvidia-pc"))
 def test_place_creates_the_instance_of_its_dry_run(name):
     node = StandInNode(HOUSEHOLDS[name]())
     planned = node.place("qwen3-1.7b", dry_run=True)["item"]

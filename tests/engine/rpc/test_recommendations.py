@@ -29,7 +29,7 @@ from tests.support.machines import (
     plan_real_model,
     resolve_engine,
 )
-from tests.support.tiers import sample
+from tests.support.tiers import sample, sample_first
 
 ENGINES = ("mlx", "llamacpp", "mlx-embedding")
 
@@ -88,7 +88,7 @@ def place(state, command_line, capability):
     return plan_placement(state, select_context(state, command))
 
 
-@pytest.mark.parametrize("cluster", sample(CLUSTERS, "mac16", "pc", "laptop", "mac16 other16"))
+@pytest.mark.parametrize("cluster", sample(CLUSTERS, "mac16"))
 def test_each_command_places_with_the_advertised_context(cluster):
     assert list(best(cluster)) == list(PURPOSES)
     for purpose, item in best(cluster).items():
@@ -101,6 +101,7 @@ def test_each_command_places_with_the_advertised_context(cluster):
     assert max(map(len, format_recommendations(recommend(cluster)[0]))) <= 80
 
 
+@pytest.mark.long
 def test_docs_list_the_same_models():
     page = (Path(__file__).parents[3] / "docs/getting-started/choosing-a-model.md").read_text()
     rows = [re.findall(r"`(.+?)`", line) for line in page.splitlines() if line.startswith("|") and "`" in line]
@@ -109,7 +110,7 @@ def test_docs_list_the_same_models():
 
 
 @pytest.mark.parametrize(
-    ("shares_ram", "caveat"), [(False, ""), (True, ", an integrated GPU that may not beat the CPU")]
+    ("shares_ram", "caveat"), sample_first([(False, ""), (True, ", an integrated GPU that may not beat the CPU")])
 )
 async def test_idle_gpu_is_mentioned(shares_ram, caveat):
     facts = make_machine("pc", 64, make_card_device(12, llamacpp_name=None, backend="vulkan", shares_ram=shares_ram))

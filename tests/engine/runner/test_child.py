@@ -30,6 +30,7 @@ from exo_cli.engine.runner.protocol import (
 )
 from exo_cli.engine.runner.worker import MAX_WAITING_TASKS
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params, make_instance
+from tests.support.tiers import sample_first
 
 ENDLESS_SCRIPT = "rate 2000\nrepeat forever token x"
 
@@ -251,11 +252,13 @@ def test_invalid_command_fails_runner(child, script, commands, message):
 
 @pytest.mark.parametrize(
     ("text", "phase"),
-    [
-        ("on connect raise no", "RunnerConnecting"),
-        ("on load raise no", "RunnerLoading"),
-        ("on warmup raise no", "RunnerWarmingUp"),
-    ],
+    sample_first(
+        [
+            ("on connect raise no", "RunnerConnecting"),
+            ("on load raise no", "RunnerLoading"),
+            ("on warmup raise no", "RunnerWarmingUp"),
+        ]
+    ),
 )
 def test_startup_failure_reports_phase(child, script, text, phase):
     child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
@@ -273,7 +276,8 @@ def test_script_error_fails_runner_with_line_number(child, script):
 
 
 @pytest.mark.parametrize(
-    ("text", "code"), [("on load abort", -signal.SIGABRT), ("on warmup exit 3", 3), ("token a\nabort", -signal.SIGABRT)]
+    ("text", "code"),
+    sample_first([("on load abort", -signal.SIGABRT), ("on warmup exit 3", 3), ("token a\nabort", -signal.SIGABRT)]),
 )
 def test_scripted_crash_terminates_process(child, script, text, code):
     child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
@@ -295,7 +299,7 @@ def test_once_directive_is_skipped_after_restart(script, tmp_path):
 
 @pytest.mark.parametrize(
     "text",
-    ["on load block", "on warmup block hard", "token a\nblock hard", ENDLESS_SCRIPT],
+    sample_first(["on load block", "on warmup block hard", "token a\nblock hard", ENDLESS_SCRIPT]),
 )
 def test_runner_exits_on_stdin_eof_in_any_phase(child, script, text):
     child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
@@ -332,7 +336,9 @@ def test_runner_exits_when_report_pipe_closes(script):
         process.stdin.close()
 
 
-@pytest.mark.parametrize("text", ["on load sleep 600", "on warmup block", "token a\nblock", ENDLESS_SCRIPT])
+@pytest.mark.parametrize(
+    "text", sample_first(["on load sleep 600", "on warmup block", "token a\nblock", ENDLESS_SCRIPT])
+)
 def test_stop_cancels_work_in_any_phase(child, script, text):
     child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup())
@@ -417,6 +423,7 @@ def test_script_serves_both_text_and_image_requests(child, script):
     ]
 
 
+@pytest.mark.long
 def test_maximum_size_image_round_trips_through_edit(child, script):
     child.make_ready(script("echo"))
     data = "A" * MAX_IMAGE_CHARS
@@ -447,11 +454,13 @@ def test_the_scripted_engine_needs_no_mlx(script, tmp_path):
 
 @pytest.mark.parametrize(
     ("engine", "message"),
-    [
-        ("nonsense", "unknown engine 'nonsense' (available: adopted, mlx, mlx-diffusion, mlx-embedding, scripted)"),
-        ("mlx:x", "takes no argument"),
-        ("scripted:/no", "not found"),
-    ],
+    sample_first(
+        [
+            ("nonsense", "unknown engine 'nonsense' (available: adopted, mlx, mlx-diffusion, mlx-embedding, scripted)"),
+            ("mlx:x", "takes no argument"),
+            ("scripted:/no", "not found"),
+        ]
+    ),
 )
 def test_invalid_engine_spec_fails_runner(child, engine, message):
     child.send(Assign(instance=make_instance(engine), runner_id="i-1-0", threads=1))

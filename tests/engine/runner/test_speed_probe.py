@@ -21,6 +21,7 @@ from exo_cli.engine.system.node_options import NodeOptions
 from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
 from tests.support.households import make_gpu, make_household, make_pc
 from tests.support.stand_in_node import StandInNode
+from tests.support.tiers import sample_first
 
 SPEED = NodeSpeed(float16=1, int8=2, int4=3)
 PC = make_pc("pc", 64, make_gpu(12, llamacpp="cuda"), threads=8)
@@ -82,7 +83,8 @@ async def test_speeds_of_an_overloaded_machine_are_not_kept(jobs, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("program", "reason"), [("exit('no backend')", "no backend"), ("print('{}')", "validation"), ("", "Expecting")]
+    ("program", "reason"),
+    sample_first([("exit('no backend')", "no backend"), ("print('{}')", "validation"), ("", "Expecting")]),
 )
 async def test_failed_measurement_is_reported_and_not_repeated(jobs, monkeypatch, program, reason):
     monkeypatch.setattr("exo_cli.engine.runner.speed_probe.run_json_job", json_job.run_json_job)
@@ -134,6 +136,7 @@ async def test_vram_of_a_measurement_counts_as_free(monkeypatch):
     assert free_gib == [11, 11, 10]
 
 
+@pytest.mark.long
 def test_first_menu_uses_the_measurements_and_names_a_failure(jobs, monkeypatch):
     monkeypatch.setattr("exo_cli.engine.rpc.handlers.models.probe_node", lambda *_, **__: PC)
     monkeypatch.setattr("exo_cli.engine.rpc.handlers.models.free_download_bytes", lambda _: 1 << 40)

@@ -30,6 +30,7 @@ from exo_cli.engine.runner.supervisor import (
     log_path,
 )
 from exo_cli.engine.runner.watchdog import StallTimeouts
+from tests.support.tiers import sample_first
 
 FAKE_CHILD = str(Path(__file__).with_name("fake_child.py"))
 SHORT_SHUTDOWN = ShutdownTimeouts(stop_seconds=0.3, terminate_seconds=0.3)
@@ -319,6 +320,7 @@ async def test_failure_includes_stderr_tail(tmp_path):
     assert b"line 1\x1b" in log_path(tmp_path / "logs", "i-1-0").read_bytes()
 
 
+@pytest.mark.long
 async def test_the_log_is_rotated(tmp_path):
     async with supervise(make_host(tmp_path, "floods_stderr")) as recorder:
         await recorder.wait(status_is("RunnerIdle"))
@@ -397,16 +399,18 @@ async def test_report_callback_error_reaps_runner(tmp_path):
 
 @pytest.mark.parametrize(
     ("mode", "message"),
-    [
-        ("garbage", "invalid report: Invalid JSON: expected value at line 1 column 1"),
-        ("overlong", "invalid report: line exceeds 16777216 bytes"),
-        ("fails", "no such file"),
-        ("fails_and_hangs", "no such file"),
-        ("quits", "the runner shut down unexpectedly"),
-        ("closes_stdout", "the runner closed its report pipe but did not exit"),
-        ("dies_mid_line", "killed by signal 9 (SIGKILL)"),
-        ("leaves_orphan", "exited with code 3"),
-    ],
+    sample_first(
+        [
+            ("garbage", "invalid report: Invalid JSON: expected value at line 1 column 1"),
+            ("overlong", "invalid report: line exceeds 16777216 bytes"),
+            ("fails", "no such file"),
+            ("fails_and_hangs", "no such file"),
+            ("quits", "the runner shut down unexpectedly"),
+            ("closes_stdout", "the runner closed its report pipe but did not exit"),
+            ("dies_mid_line", "killed by signal 9 (SIGKILL)"),
+            ("leaves_orphan", "exited with code 3"),
+        ]
+    ),
 )
 async def test_abnormal_exit_is_reported_with_cause(tmp_path, mode, message):
     start = trio.current_time()

@@ -16,6 +16,7 @@ from tests.engine.store.hub.test_download import FAST_RETRIES
 from tests.engine.store.test_diagnosis import POINTER
 from tests.engine.store.test_store import make_store
 from tests.support.fake_hub import CARD, WEIGHTS, WEIGHTS_FILE, FakeHub, serve_hub, write_stub_model
+from tests.support.tiers import sample_first
 from tests.support.tiny_architectures import write_tiny_model
 
 
@@ -154,8 +155,8 @@ def download_skeleton(hub, folder):
     skeleton.download_skeleton(HubEndpoint(hub.url, None, FAST_RETRIES, print), "org/tiny", folder)
 
 
-@pytest.mark.parametrize(("first_bytes", "n_requests"), [(1000, 1), (16, 2)])
-@pytest.mark.parametrize("ranges", ["honored", "ignored"])
+@pytest.mark.parametrize(("first_bytes", "n_requests"), sample_first([(1000, 1), (16, 2)]))
+@pytest.mark.parametrize("ranges", sample_first(["honored", "ignored"]))
 def test_skeleton_has_only_headers_and_no_code(tmp_path, monkeypatch, ranges, first_bytes, n_requests):
     monkeypatch.setattr(skeleton, "_FIRST_READ_BYTES", first_bytes)
     with serve_hub(FakeHub(ranges=ranges)) as hub:
@@ -165,7 +166,7 @@ def test_skeleton_has_only_headers_and_no_code(tmp_path, monkeypatch, ranges, fi
     assert len(hub.requested_ranges()) == n_requests
 
 
-@pytest.mark.parametrize("content", [WEIGHTS[:-1], POINTER, b""], ids=["truncated", "pointer", "empty"])
+@pytest.mark.parametrize("content", sample_first([WEIGHTS[:-1], POINTER, b""]), ids=["truncated", "pointer", "empty"])
 def test_damaged_upload_is_refused(tmp_path, content):
     with serve_hub(FakeHub()) as hub:
         hub.files[WEIGHTS_FILE] = content

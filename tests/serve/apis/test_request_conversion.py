@@ -9,6 +9,7 @@ from exo_cli.engine.core.tasks import ChatParams
 from exo_serve import validation
 from exo_serve.apis import anthropic, ollama, openai, openai_responses
 from tests.serve.client import MESSAGES
+from tests.support.tiers import sample_first
 
 APIS = {
     "chat": (openai.ChatRequest, {"messages": MESSAGES}),
@@ -55,7 +56,7 @@ def test_null_unknown_and_default_values_change_nothing(api):
     assert convert(api, **nulls, chat_id="x") == convert(api, **defaults, options=defaults) == convert(api)
 
 
-@pytest.mark.parametrize("api", IMAGES)
+@pytest.mark.parametrize("api", sample_first(IMAGES))
 def test_nested_unknown_fields_are_logged_once(api, caplog, monkeypatch):
     monkeypatch.setattr(validation, "_warned", set())
     message = {"role": "user", "x\n": 7, "content": [{"type": "text", "text": text, "y": 1} for text in "ab"]}

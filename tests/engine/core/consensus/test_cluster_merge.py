@@ -11,6 +11,7 @@ from exo_cli.engine.core.protocol.messages import GetSnapshot, Hello, Welcome
 from tests.engine.core.consensus.scenarios.harness import ScenarioCluster, ScenarioNode
 from tests.support.builders import make_node_facts
 from tests.support.replica_harness import ReplicaHarness
+from tests.support.tiers import sample
 
 
 def run_commands(*lines: str) -> ScenarioCluster:
@@ -25,7 +26,7 @@ def get_masters(scenario: ScenarioCluster) -> dict[str, str]:
     return {name: node.replica.state.master for name, node in scenario.nodes.items() if node.replica}
 
 
-@pytest.mark.parametrize("order", list(permutations("abc")), ids="".join)
+@pytest.mark.parametrize("order", sample(list(permutations("abc")), tuple("cab")), ids="".join)
 @pytest.mark.parametrize("discoveries", [("a b c", "b a c", "c a b"), ("a b", "b c", "c"), ("a", "b a", "c b")])
 def test_standalone_nodes_merge_in_any_start_and_discovery_order(order, discoveries):
     scenario = run_commands(
@@ -120,6 +121,7 @@ def test_follower_ignores_other_cluster_at_lost_master_address(join_commands):
     assert scenario.nodes["b"].replica.state.cluster_id == cluster_id
 
 
+@pytest.mark.long
 def test_node_rejoined_via_saved_peers_ignores_other_cluster_at_seed_address():
     scenario = run_commands("start a", "start b a", "start d a", "start e a", "tick 5", "kill a", "tick 40", "kill b")
     cluster_id = scenario.nodes["d"].replica.state.cluster_id

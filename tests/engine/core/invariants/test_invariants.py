@@ -549,6 +549,7 @@ ANY_EVENT = st.one_of(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None, database=None)
 @given(st.lists(ANY_EVENT | st.integers(1, 90), max_size=40), st.booleans())
 def test_incremental_check_matches_full_scan(log, timed):
@@ -602,6 +603,7 @@ COMMANDS = st.one_of(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=80, deadline=None, database=None)
 @given(st.lists(st.tuples(REPORTS, REPORTS, COMMANDS, st.integers(0, 9), st.integers(0, 9)), min_size=3, max_size=40))
 def test_decider_never_produces_findings(steps):

@@ -6,6 +6,7 @@ from exo_cli.engine.core.placement.memory import estimate_memory, shard_bytes
 from exo_cli.engine.core.scheduler.instances import decide_place, select_context
 from tests.support.builders import make_card, make_instance, make_node_facts, make_place_command, make_state
 from tests.support.machines import list_options
+from tests.support.tiers import sample_first
 
 CARD = make_card(context_length=100_000)
 
@@ -21,14 +22,16 @@ def make_cluster(size, **fields):
 
 @pytest.mark.parametrize(
     ("size", "expected"),
-    [
-        (2 * required_bytes(100_000), 100_000),
-        (2 * required_bytes(65_536), 65_536),
-        (required_bytes(40_960), 32_768),
-        (required_bytes(20_480), 17_920),
-        (required_bytes(8192), 7168),
-        (required_bytes(8192) * 16 // 15 + 1, 8192),
-    ],
+    sample_first(
+        [
+            (2 * required_bytes(100_000), 100_000),
+            (2 * required_bytes(65_536), 65_536),
+            (required_bytes(40_960), 32_768),
+            (required_bytes(20_480), 17_920),
+            (required_bytes(8192), 7168),
+            (required_bytes(8192) * 16 // 15 + 1, 8192),
+        ]
+    ),
 )
 def test_default_context_grows_with_memory_without_adding_nodes(size, expected):
     state, command = make_cluster(size), make_place_command(CARD)

@@ -20,6 +20,7 @@ from tests.support.machines import (
     resolve_real_model,
 )
 from tests.support.real_width_ggufs import read_real_width_model
+from tests.support.tiers import sample_first
 
 MACHINES = {
     "12+64": make_machine("a", 64, make_card_device(12)),
@@ -46,8 +47,8 @@ def count_gpu_layers(instance):
     return {each.device_id: each.n_layers for each in instance.shards[0].devices}
 
 
-@pytest.mark.parametrize("machine", MACHINES)
-@pytest.mark.parametrize("name", ["qwen3-30b-a3b", "gemma4-31b", "gemma4-26b-a4b", "qwen3.6-27b"])
+@pytest.mark.parametrize("machine", sample_first(MACHINES))
+@pytest.mark.parametrize("name", sample_first(["qwen3-30b-a3b", "gemma4-31b", "gemma4-26b-a4b", "qwen3.6-27b"]))
 def test_model_gets_the_context_of_an_agent_within_every_pool(machine, name):
     instance = place(machine, name)
     assert instance.engine == "llamacpp"
@@ -128,6 +129,7 @@ def test_default_context_does_not_push_layers_off_the_gpu():
     assert place("8+32", "qwen3-8b", kv_bits=4).context_tokens == 32768
 
 
+@pytest.mark.long
 def test_concurrency_never_displaces_weights():
     tight, roomy = (place(machine, "gpt-oss-20b").shards[0].offload for machine in ("12+64", "24+32"))
     assert (tight.n_slots, tight.cache_tokens) == (1, 32768)
@@ -141,6 +143,7 @@ def test_second_card_is_used_only_when_the_first_is_full():
     assert sum(layers.values()) == 64 + 1
 
 
+@pytest.mark.long
 def test_integrated_gpu_is_not_added_to_a_card():
     integrated = make_card_device(30, 1, backend="vulkan", shares_ram=True)
     assert list(count_gpu_layers(place(make_machine("a", 64, make_card_device(12), integrated), "qwen3-32b"))) == [
@@ -148,6 +151,7 @@ def test_integrated_gpu_is_not_added_to_a_card():
     ]
 
 
+@pytest.mark.long
 def test_gpu_that_shares_the_ram_adds_no_memory():
     rejection = plan_real_model(state_of("unified"), "qwen3-235b-a22b")
     assert rejection.details["usable_bytes"]["a"] < 128 * GIB
@@ -180,7 +184,7 @@ def test_card_too_small_for_the_output_head_stays_unused():
     assert (instance.shards[0].devices, instance.shards[0].offload.batch_tokens) == ((), 512)
 
 
-@pytest.mark.parametrize("machine", ["12+64", "mac"])
+@pytest.mark.parametrize("machine", sample_first(["12+64", "mac"]))
 def test_experts_stay_on_disk_only_on_request(machine):
     rejection = plan_real_model(state_of(machine), "qwen3-235b-a22b")
     assert rejection.hint.endswith("--mmap-experts")
@@ -219,6 +223,7 @@ def test_engine_that_fits_is_taken():
     assert (plan.problem.command.engine, len(plan.shards)) == ("mlx", 2)
 
 
+@pytest.mark.long
 def test_node_whose_gpu_holds_the_whole_model_is_preferred():
     state = make_state(
         nodes={"pc": make_machine("pc", 128, make_card_device(12)), "mac": make_unified_machine("mac", 48, 36)}
@@ -234,6 +239,7 @@ def list_evictions(state, command):
     return plan_with_evictions(state, command.model_copy(update={"evict": True}))[0]
 
 
+@pytest.mark.long
 def test_idle_model_is_evicted_from_the_card_although_the_ram_has_room():
     idle = place("12+64", "qwen3-8b")
     state = state_of("12+64", [idle])

@@ -16,7 +16,7 @@ from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.topology import Edge
 from tests.support.builders import MIB, make_card, make_download, make_node_facts, make_place_command, make_state
 from tests.support.households import make_client, make_gpu, make_mac, make_pc
-from tests.support.tiers import sample
+from tests.support.tiers import sample, sample_first
 
 
 def make_llama_card(n_layers, layer_mib, context_length, n_kv_heads, bits):
@@ -219,7 +219,7 @@ PROPERTIES = {
 }
 
 
-@pytest.mark.parametrize("check", PROPERTIES)
+@pytest.mark.parametrize("check", sample_first(PROPERTIES))
 def test_placement_property_holds(check):
     make_property_test(check, *PROPERTIES[check], examples=25)()
 

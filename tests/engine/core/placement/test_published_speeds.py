@@ -6,6 +6,7 @@ from bench.published_speeds import LIMITS, list_misses, list_predictions
 from exo_cli.engine.rpc.recommendations import Recommender
 from tests.support.households import make_gpu, make_household, make_mac, make_pc, with_llamacpp_speeds, with_speed
 from tests.support.stand_in_node import StandInNode
+from tests.support.tiers import sample_first
 
 
 @pytest.mark.parametrize("held_out", [False, True])
@@ -16,7 +17,7 @@ def test_one_measurement_of_a_device_predicts_four_in_five_others(phase, held_ou
     assert len(list_misses(phase, predictions)) <= len(predictions) / 5
 
 
-@pytest.mark.parametrize(("card_rates", "node"), [((920, 95), "pc"), ((200, 6), "mac")])
+@pytest.mark.parametrize(("card_rates", "node"), sample_first([((920, 95), "pc"), ((200, 6), "mac")]))
 def test_measured_card_competes_with_a_mac(card_rates, node):
     pc = with_llamacpp_speeds(make_pc("pc", 64, make_gpu(24, llamacpp="cuda")), nvidia0=card_rates)
     state = make_household(with_speed(make_mac("mac", 64, 460)), pc)

@@ -7,6 +7,7 @@ from exo_cli.engine.core.scheduler.instances import select_context
 from exo_cli.engine.core.scheduler.rescheduler import plan_rescheduling
 from tests.support.builders import MIB, make_card, make_download, make_instance, make_place_command, make_state
 from tests.support.machines import make_machine
+from tests.support.tiers import sample_first
 
 CARD = make_card(context_length=65536)
 
@@ -25,7 +26,7 @@ def place_replicas(state, count, **options):
     return ["+".join(instance.node_ids) for instance in state.instances.values()]
 
 
-@pytest.mark.parametrize("options", [{}, {"strategy": "auto"}, {"nodes": ("a", "a2", "b")}])
+@pytest.mark.parametrize("options", sample_first([{}, {"strategy": "auto"}, {"nodes": ("a", "a2", "b")}]))
 def test_replicas_fill_hosts_evenly_and_then_nodes(options):
     assert place_replicas(make_cluster(), 4, **options) == ["a", "b", "a2", "b"]
 

@@ -61,6 +61,7 @@ def test_much_faster_node_is_filled_first():
     assert counts["b"] > counts["a"]
 
 
+@pytest.mark.long
 def test_gpus_of_three_vendors_hold_a_model_that_would_fit_in_ram():
     amd = make_card_device(8, backend="vulkan", llamacpp_name="Vulkan0")
     state = make_cluster(
@@ -74,6 +75,7 @@ def test_gpus_of_three_vendors_hold_a_model_that_would_fit_in_ram():
     assert instance.weights_instance.node_ids == instance.node_ids[:1]
 
 
+@pytest.mark.long
 def test_node_keeps_its_gpu_while_others_have_room():
     """Without its GPU's buffers, a node near its limit could take another layer."""
     device = make_card_device(1.8, backend="vulkan", llamacpp_name="Vulkan0", shares_ram=True)

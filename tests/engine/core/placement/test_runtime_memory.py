@@ -14,6 +14,7 @@ from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, Cache
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
 from tests.support.published_configs import PUBLISHED_CONFIGS
+from tests.support.tiers import sample_first
 
 GIB, CONTEXT = 1 << 30, 131_072
 DEEPSEEK, QWEN = "deepseek-ai/DeepSeek-V3", "Qwen/Qwen3.5-27B"
@@ -104,6 +105,7 @@ def test_mixed_quantization_moves_bytes_to_the_wider_layers():
     assert layers[1].weight_bytes / layers[0].weight_bytes == pytest.approx(expected)
 
 
+@pytest.mark.long
 def test_shards_reserve_the_weights_of_their_own_layers():
     rng = random.Random(0)
     for _ in range(200):
@@ -120,7 +122,7 @@ def test_shards_reserve_the_weights_of_their_own_layers():
             assert plan.missing_bytes == 0
 
 
-@pytest.mark.parametrize("name", PUBLISHED_CONFIGS)
+@pytest.mark.parametrize("name", sample_first(PUBLISHED_CONFIGS))
 def test_malformed_config_gives_a_card_or_a_value_error(name):
     config, rng = PUBLISHED_CONFIGS[name], random.Random(name)
     fields = {**config.get("text_config", config), "model_type": config["model_type"]}

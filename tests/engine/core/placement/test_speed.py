@@ -15,7 +15,7 @@ from exo_cli.engine.core.topology import Edge, NodeSpeed
 from tests.support.builders import MIB, make_card, make_download, make_node_facts, make_place_command, make_state
 from tests.support.machines import list_options
 from tests.support.published_configs import PUBLISHED_CONFIGS
-from tests.support.tiers import sample
+from tests.support.tiers import sample, sample_first
 
 CARD = make_card(layer_bytes=1000 * MIB, hidden_size=4096)
 WEIGHTS = CARD.storage_bytes // 2
@@ -151,7 +151,7 @@ def test_default_context_does_not_move_auto_to_a_slower_node():
     assert 8192 < extended.context_tokens < 32_768
 
 
-@pytest.mark.parametrize("seed", sample(range(12), 0, 1, long=(2, 3), rest=pytest.mark.accept))
+@pytest.mark.parametrize("seed", sample(range(12), 0, long=(1, 2, 3), rest=pytest.mark.accept))
 def test_no_explicit_plan_beats_auto(seed):
     rng = Random(seed)
     state = make_cluster(*rng.choices(range(1, 9), k=3), memory_mib=rng.choices(range(5000, 15_000), k=3))
@@ -166,7 +166,7 @@ def test_no_explicit_plan_beats_auto(seed):
     assert best <= speculative_seconds(plan(state, strategy="auto")) <= AUTO_TOLERANCE * best
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", sample_first(range(12)))
 def test_no_plan_spans_a_broken_link(seed):
     rng = Random(seed)
     state = make_cluster(*rng.choices(range(4, 9), k=rng.randint(4, 9)), memory_mib=[7000] * 9)

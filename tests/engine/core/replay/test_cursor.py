@@ -23,6 +23,7 @@ def make_cursor(records, findings=()):
     return LogCursor(InMemoryLog(placed=events), findings)
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(LOGS)
 def test_view_matches_fold_at_every_position(records):

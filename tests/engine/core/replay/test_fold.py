@@ -266,6 +266,7 @@ def fold_to_result(*lines):
     return fold.result()
 
 
+@pytest.mark.long
 @settings(max_examples=100, deadline=None, database=None)
 @given(LOGS, st.integers(0, 25))
 def test_inserted_snapshot_does_not_change_result(records, cut):
@@ -274,6 +275,7 @@ def test_inserted_snapshot_does_not_change_result(records, cut):
     assert fold_to_result(make_header(), *segmented) == fold_to_result(make_header(), *records)
 
 
+@pytest.mark.long
 @settings(max_examples=100, deadline=None, database=None)
 @given(LOGS, st.integers(0, 25))
 def test_resumed_fold_matches_full_fold(records, cut):

@@ -126,6 +126,7 @@ def test_examples_cover_every_event_type():
     assert {type(event) for event in EXAMPLES} == set(get_union_members(Event))
 
 
+@pytest.mark.long
 @settings(max_examples=100, deadline=None)
 @given(LOGS)
 def test_redaction_commutes_with_fold(records):

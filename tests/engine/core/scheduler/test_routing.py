@@ -17,6 +17,7 @@ from exo_cli.engine.core.scheduler.routing import MAX_SPEED_AGE, RoutingTable, p
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, EmbeddingParams, ImageParams
 from tests.engine.rpc.handlers.test_router import make_chat, start_tasks
 from tests.support.builders import make_adopted_card, make_instance, make_state, make_task, wall_time
+from tests.support.tiers import sample_first
 
 NOW, LONG_TEXT = wall_time(0), "word " * 20_000
 
@@ -132,7 +133,9 @@ def test_short_request_avoids_a_long_prefill():
     assert cluster.choose(make_chat("hi")) == "j"
 
 
-@pytest.mark.parametrize(("slowdown", "n_rows", "slow_rows"), [(3, 64, range(12, 20)), (1000, 90, range(11, 12))])
+@pytest.mark.parametrize(
+    ("slowdown", "n_rows", "slow_rows"), sample_first([(3, 64, range(12, 20)), (1000, 90, range(11, 12))])
+)
 def test_burst_is_divided_by_speed_and_overflows_no_queue(slowdown, n_rows, slow_rows):
     cluster, counts = Cluster(i=slowdown, j=1), Counter()
     with ExitStack() as stack:

@@ -137,6 +137,7 @@ def fake_server(stack, tmp_path):
     return start_server(stack, llama_rpc.find_rpc_server(write_build(tmp_path)))
 
 
+@pytest.mark.long
 def test_damaged_cache_fails_one_load_and_is_never_used(stack, fake_server, tmp_path):
     def load():
         split = Split(stack, fake_server[1], tmp_path / "cache")

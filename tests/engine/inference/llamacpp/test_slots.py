@@ -15,6 +15,7 @@ from exo_cli.engine.inference.llamacpp.slot_files import SlotFiles
 from exo_cli.engine.inference.llamacpp.slot_table import CacheShape, SlotClaim, SlotTable
 from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
 from tests.engine.inference.llamacpp.fake_server import FakeSlots
+from tests.support.tiers import sample
 
 CONTEXT = 400
 
@@ -79,7 +80,7 @@ def invent_request(rng, history):
     return prompt, boundaries, output
 
 
-@pytest.mark.parametrize("seed", [*range(12), *(pytest.param(n, marks=pytest.mark.accept) for n in range(12, 400))])
+@pytest.mark.parametrize("seed", sample(range(400), 0, 1, long=range(2, 12), rest=pytest.mark.accept))
 def test_no_request_continues_from_another_conversations_state(tmp_path, seed):
     """Nor does the KV cache overflow, or a slot serve two requests, or the saved states exceed their limit."""
     rng, history, running = random.Random(seed), [], []

@@ -19,6 +19,7 @@ from tests.engine.inference.rank_worker import load_stage
 from tests.engine.inference.reference_logits import ReferenceModels, find_mismatches
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS
 from tests.engine.runner.child_harness import make_instance
+from tests.support.tiers import sample_first
 from tests.support.tiny_architectures import ALL_CONFIGS, VARIANTS, build_tiny_model, write_tiny_model
 
 TENSOR_SAMPLE = ("glm4_moe_lite", "minimax_m2", "step3p5")
@@ -55,6 +56,7 @@ def test_pipeline_steps_leave_no_pending_graph(tmp_path):
     assert {edges for ranks in samples for edges, _ in ranks} == {0}
 
 
+@pytest.mark.long
 def test_pending_graph_is_bounded_on_a_single_rank(tmp_path):
     """Nemotron's attention has no RoPE, so nothing reads its cache offsets."""
     runner = LocalModelRunner(load_stage(write_tiny_model(tmp_path / "m", "nemotron_h")))
@@ -95,7 +97,7 @@ def test_unlisted_architecture_is_batched(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("heads", "reason"), [(4, "ValueError: "), (6, "the RMS error")], ids=["raises", "wrong-logits"]
+    ("heads", "reason"), sample_first([(4, "ValueError: "), (6, "the RMS error")]), ids=["raises", "wrong-logits"]
 )
 def test_batching_check_rejects_a_misapplied_mask(tmp_path, capsys, heads, reason):
     folder = write_tiny_model(tmp_path / "m", "gemma2", num_attention_heads=heads, num_key_value_heads=heads // 2)

@@ -24,7 +24,7 @@ from tests.engine.inference.mlx.test_checkpoints import FIRST, SECOND_TURN, Serv
 from tests.engine.inference.rank_groups import ENCRYPTED, RunnerGroup, compute_sharded_logits
 from tests.engine.inference.tensor_splits import write_wide_model
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
-from tests.support.tiers import sample
+from tests.support.tiers import sample, sample_first
 from tests.support.tiny_architectures import CONFIGS, VARIANTS
 
 
@@ -114,7 +114,7 @@ def test_new_process_continues_a_conversation(tmp_path, name):
 
 
 @pytest.mark.usefixtures("small_blocks")
-@pytest.mark.parametrize("position", [0, 15], ids=["start of a block", "end of a block"])
+@pytest.mark.parametrize("position", sample_first([0, 15]), ids=["start of a block", "end of a block"])
 def test_prompts_that_differ_in_one_early_token_restore_their_own_values(tmp_path, position):
     start = partial(Server, write_model(tmp_path / "m", "llama"), disk=tmp_path / "p")
     tokens = list(range(40, 80))
@@ -138,7 +138,7 @@ DAMAGE = {
 
 
 @pytest.mark.usefixtures("small_blocks")
-@pytest.mark.parametrize("damage", sample(DAMAGE, "one bit", "swapped", rest=pytest.mark.accept))
+@pytest.mark.parametrize("damage", sample(DAMAGE, "one bit", long=["swapped"], rest=pytest.mark.accept))
 def test_damaged_files_cost_one_prefill(tmp_path, damage):
     start = partial(Server, write_model(tmp_path / "m", "llama"), disk=tmp_path / "p")
     first = start().run(FIRST)

@@ -11,6 +11,7 @@ from exo_cli.engine.inference.mlx.spec_decode import speculation
 from exo_cli.engine.inference.mlx.spec_decode.draft_budget import DraftBudget
 from exo_cli.engine.inference.mlx.spec_decode.draft_costs import DraftCosts, WindowCost
 from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, SpeculationConfig
+from tests.support.tiers import sample_first
 
 PROMPT = random.Random(0).sample(range(10_000), 3000)
 DEVICES = {
@@ -49,8 +50,8 @@ def measure_speedup(monkeypatch):
     return measure
 
 
-@pytest.mark.parametrize("run_length", [2, 3, 4, 6, 9, 18, 600])
-@pytest.mark.parametrize("device", DEVICES)
+@pytest.mark.parametrize("run_length", sample_first([2, 3, 4, 6, 9, 18, 600]))
+@pytest.mark.parametrize("device", sample_first(DEVICES))
 def test_speculation_loses_at_most_3_percent(measure_speedup, device, run_length):
     assert measure_speedup(copy_runs(run_length), DEVICES[device]) >= 0.97
 

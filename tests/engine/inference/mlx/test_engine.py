@@ -86,6 +86,7 @@ def test_seeded_output_is_reproducible_in_batch(child):
     assert results[-1].seed == 7
 
 
+@pytest.mark.long
 def test_unseeded_request_reports_reusable_random_seed(child):
     child.submit("a", temperature=1.5, max_tokens=40)
     child.submit("b", temperature=1.5, max_tokens=40)
@@ -96,6 +97,7 @@ def test_unseeded_request_reports_reusable_random_seed(child):
     assert child.generated_text("again") == child.generated_text("a") != child.generated_text("b")
 
 
+@pytest.mark.long
 def test_sampling_defaults_come_from_generation_config(tmp_path, folder):
     model_dir = tmp_path / "m"
     shutil.copytree(folder, model_dir)
@@ -133,6 +135,7 @@ def test_ranks_stay_in_step_through_a_health_check(broken):
         group.stop()
 
 
+@pytest.mark.long
 def test_nan_logits_fail_only_affected_request(broken):
     with RunnerProcess() as child:
         child.make_ready(model=broken, layers=LAYERS, context=CONTEXT)
@@ -161,6 +164,7 @@ def test_request_can_be_cancelled_during_prefill(child):
     assert child.wait_for_done("t").reason == "cancelled"
 
 
+@pytest.mark.long
 def test_output_is_truncated_before_stop_string(child):
     child.submit("whole", temperature=1.5, seed=11, max_tokens=60)
     child.wait_for_done("whole")
@@ -172,6 +176,7 @@ def test_output_is_truncated_before_stop_string(child):
     assert child.generated_text("cut") == text[: text.index(stop)]
 
 
+@pytest.mark.long
 def test_chat_template_exception_is_bad_request(tmp_path, folder):
     model_dir = tmp_path / "m"
     shutil.copytree(folder, model_dir)
@@ -204,6 +209,7 @@ def test_unlisted_architecture_falls_back_to_mlx_lm(tmp_path):
         assert child.generated_text("t") == native.generated_text("t") != ""
 
 
+@pytest.mark.long
 def test_nan_weights_fail_warmup(tmp_path, folder):
     broken = tmp_path / "m"
     shutil.copytree(folder, broken)
@@ -220,6 +226,7 @@ def test_nan_weights_fail_warmup(tmp_path, folder):
         assert child.wait() == 1
 
 
+@pytest.mark.long
 def test_layer_count_mismatch_fails_runner(folder):
     with RunnerProcess() as child:
         child.send(Assign(instance=make_instance("mlx", layers=LAYERS + 1), runner_id="i-1-0", threads=1))

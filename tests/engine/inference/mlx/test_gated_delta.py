@@ -17,6 +17,7 @@ from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from tests.oracle import cases, runner
 from tests.oracle.test_logits import write_case
 from tests.support.published_configs import FAMILY_CONFIGS
+from tests.support.tiers import sample_first
 from tests.test_patches import needs_mlx_vlm
 
 pytestmark = pytest.mark.gpu_path
@@ -71,7 +72,7 @@ def check(inputs, tolerance=1e-5):
 
 
 @each_gate
-@pytest.mark.parametrize("length", [17, 64, 150])
+@pytest.mark.parametrize("length", sample_first([17, 64, 150]))
 def test_matches_the_recurrence(length, per_channel):
     check(make_inputs(length, per_channel))
 
@@ -97,7 +98,7 @@ def test_strong_decay(per_channel):
 
 
 @each_gate
-@pytest.mark.parametrize(("beta", "tolerance"), [(1, 1e-5), (2, 1e-4)])
+@pytest.mark.parametrize(("beta", "tolerance"), sample_first([(1, 1e-5), (2, 1e-4)]))
 def test_repeated_key_without_decay(beta, tolerance, per_channel):
     """With beta = 2, each token reflects the state, so no rounding error ever fades."""
     inputs = make_inputs(130, per_channel)

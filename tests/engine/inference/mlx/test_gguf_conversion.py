@@ -28,6 +28,7 @@ from tests.compat.test_prefix_cache import released_folder_key
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
 from tests.support.gguf_files import write_gguf
 from tests.support.machines import resolve_engine
+from tests.support.tiers import sample, sample_first
 
 METADATA = {
     "llama.block_count": 1,
@@ -105,7 +106,7 @@ def relative_rms(values, expected):
     return np.linalg.norm(values - expected) / np.linalg.norm(expected)
 
 
-@pytest.mark.parametrize("kind", Type, ids=lambda kind: kind.name)
+@pytest.mark.parametrize("kind", sample(list(Type), Type.Q4_K, Type.Q8_1), ids=lambda kind: kind.name)
 def test_every_type_converts_correctly_or_is_rejected_before_placement(tmp_path, kind):
     try:
         blocks = random_blocks(kind)
@@ -129,7 +130,7 @@ def test_every_type_converts_correctly_or_is_rejected_before_placement(tmp_path,
         assert relative_rms(values, expected) < 1.1 * relative_rms(by_mlx, expected)
 
 
-@pytest.mark.parametrize(("kind", "error"), [(Type.Q6_K, 0.006), (Type.IQ4_NL, 0), (Type.IQ4_XS, 0.0005)])
+@pytest.mark.parametrize(("kind", "error"), sample_first([(Type.Q6_K, 0.006), (Type.IQ4_NL, 0), (Type.IQ4_XS, 0.0005)]))
 def test_spare_size_goes_to_precision(tmp_path, kind, error):
     """A type that is a small part of its model, like Q6_K in a Q4_K_M file, gets eight bits."""
     blocks, others = random_blocks(kind, rows=32), {"blk.0.ffn_up.weight": (random_blocks(Type.Q4_K), Type.Q4_K)}
@@ -139,6 +140,7 @@ def test_spare_size_goes_to_precision(tmp_path, kind, error):
     assert card.storage_bytes <= 1.2 * read_gguf(tmp_path / "m.gguf", "m")[0].storage_bytes
 
 
+@pytest.mark.long
 def test_conversion_memory_does_not_grow_with_the_tensor(tmp_path):
     blocks = random_blocks(Type.Q4_K, 4096, 4096)
     file = write_llama_gguf(tmp_path, {"output.weight": (blocks, Type.Q4_K)})
@@ -243,12 +245,19 @@ async def plan_placement(monkeypatch, card, headers, engine, **facts):
 
 @pytest.mark.parametrize(
     ("kind", "rows", "engine", "expected"),
-    [
-        (Type.Q6_K, 32, "mlx", None),
-        (Type.Q2_K, 8, "mlx", None),
-        (Type.Q2_K, 600, "llamacpp", None),
-        (Type.Q2_K, 600, "mlx", "the mlx engine requantizes 50% of the weights of m (Q2_K), which lowers its quality"),
-    ],
+    sample_first(
+        [
+            (Type.Q6_K, 32, "mlx", None),
+            (Type.Q2_K, 8, "mlx", None),
+            (Type.Q2_K, 600, "llamacpp", None),
+            (
+                Type.Q2_K,
+                600,
+                "mlx",
+                "the mlx engine requantizes 50% of the weights of m (Q2_K), which lowers its quality",
+            ),
+        ]
+    ),
 )
 async def test_placement_warns_of_a_noticeably_lossy_conversion(tmp_path, monkeypatch, kind, rows, engine, expected):
     tensors = {"blk.0.ffn_up.weight": (random_blocks(Type.Q4_K), Type.Q4_K)}
@@ -260,7 +269,8 @@ async def test_placement_warns_of_a_noticeably_lossy_conversion(tmp_path, monkey
 
 
 @pytest.mark.parametrize(
-    ("engine", "has_kernels", "has_note"), [("auto", True, True), ("auto", False, False), ("llamacpp", True, False)]
+    ("engine", "has_kernels", "has_note"),
+    sample_first([("auto", True, True), ("auto", False, False), ("llamacpp", True, False)]),
 )
 async def test_placement_says_if_a_projector_costs_the_faster_engine(
     tmp_path, monkeypatch, engine, has_kernels, has_note

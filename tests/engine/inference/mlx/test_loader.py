@@ -25,10 +25,9 @@ from exo_cli.engine.inference.mlx.model_runner import StageSpec
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS, split_weights
 from tests.engine.runner.child_harness import make_instance
-from tests.support.tiers import sample
+from tests.support.tiers import sample, sample_first
 from tests.support.tiny_architectures import write_tiny_model
 
-FAST_ARCHITECTURES = ("gemma3", "llama", "qwen3_moe")
 STORED, FLOAT32 = Precision(False, ""), Precision(True, "")
 
 
@@ -70,8 +69,8 @@ def test_load_reports_layer_progress_and_can_be_cancelled(tmp_path):
     "architecture",
     sample(
         BASELINE_ARCHITECTURES,
-        *FAST_ARCHITECTURES,
-        long=("cohere2", "gpt_oss", "mistral3", "mixtral", "phi3"),
+        "llama",
+        long=("cohere2", "gemma3", "gpt_oss", "mistral3", "mixtral", "phi3", "qwen3_moe"),
         rest=pytest.mark.accept,
     ),
 )
@@ -127,7 +126,7 @@ def test_missing_weight_error_names_tensor(tmp_path):
     load_shard(folder, range(3))
 
 
-@pytest.mark.parametrize("architecture", ["llama", "qwen3_moe", "gemma3"])
+@pytest.mark.parametrize("architecture", sample_first(["llama", "qwen3_moe", "gemma3"]))
 def test_quantized_weights_dequantize_to_float32(tmp_path, architecture):
     folder = write_tiny_model(tmp_path / "m", architecture, narrow=True, quantized=True)
     quantized, dequantized = load_shard(folder), load_shard(folder, precision=FLOAT32)
@@ -137,7 +136,7 @@ def test_quantized_weights_dequantize_to_float32(tmp_path, architecture):
     assert mx.allclose(quantized(prompt), dequantized(prompt), atol=1e-5).item()
 
 
-@pytest.mark.parametrize("architecture", ["llama", "qwen3_moe", "gemma3"])
+@pytest.mark.parametrize("architecture", sample_first(["llama", "qwen3_moe", "gemma3"]))
 def test_quantized_model_uses_float32_activations(tmp_path, architecture):
     """Most quantized models have 16-bit scales, and 16-bit CPU prefill is up to 35 times slower."""
     folder = write_tiny_model(tmp_path / "m", architecture, narrow=True, quantized=True)
@@ -238,7 +237,9 @@ def test_cpu_dtype_option_selects_precision(tmp_path, assigned, cpu_dtype, is_fl
     assert negotiate_precision(config, None).float32 == is_float32
 
 
-@pytest.mark.parametrize(("dtype", "quantized"), [("float16", True), ("bfloat16", False), ("float32", False)])
+@pytest.mark.parametrize(
+    ("dtype", "quantized"), sample_first([("float16", True), ("bfloat16", False), ("float32", False)])
+)
 def test_float32_norms_are_cast_to_the_weight_dtype(tmp_path, dtype, quantized):
     model, prompt = (
         load_shard(write_tiny_model(tmp_path / "m", "llama", narrow=True, dtype=dtype, quantized=quantized)),

@@ -22,6 +22,7 @@ from tests.engine.inference.tiny_models import write_tokenizer
 from tests.oracle import cases
 from tests.oracle.adapter_cases import create_weights, load_adapter_cases, write_adapter, write_case
 from tests.support.checkpoints import write_checkpoint
+from tests.support.tiers import sample_first
 
 CASES = load_adapter_cases()
 FLOAT32_TOLERANCE, FLOAT16_KV_TOLERANCE = 3e-5, 2e-3
@@ -139,18 +140,20 @@ LAYER = "base_model.model.model.layers.1"
 
 @pytest.mark.parametrize(
     ("tensors", "message"),
-    [
-        ({f"{LAYER}.mlp.up_proj.lora_B.bias": [48]}, "unsupported tensor model.layers.1.mlp.up_proj.lora_B.bias"),
-        ({f"{LAYER}.input_layernorm.weight": [64]}, "unsupported tensor model.layers.1.input_layernorm.weight"),
-        ({"base_model.model.lm_head.weight": [70, 64]}, r"lm_head.weight has shape \(70, 64\)"),
-        ({f"{LAYER}.mlp.up_proj.lora_B.weight": [50, 4]}, r"up_proj has shape \(50, 64\), but .* \(48, 64\)"),
-        ({f"{LAYER}.mlp.up_proj.lora_B.weight": [48, 5]}, "ranks of A and B differ in model.layers.1.mlp.up_proj"),
-        ({f"{LAYER}.mlp.other.lora_A.weight": [4, 64]}, "mlp.other needs two matrices"),
-        *(
-            ({f"{name}.lora_A.weight": [4, 64], f"{name}.lora_B.weight": [48, 4]}, f"{name} is not a linear layer")
-            for name in ("model.layers.1.mlp", "model.layers.4.mlp.up_proj", "visual.layers.1.mlp.up_proj")
-        ),
-    ],
+    sample_first(
+        [
+            ({f"{LAYER}.mlp.up_proj.lora_B.bias": [48]}, "unsupported tensor model.layers.1.mlp.up_proj.lora_B.bias"),
+            ({f"{LAYER}.input_layernorm.weight": [64]}, "unsupported tensor model.layers.1.input_layernorm.weight"),
+            ({"base_model.model.lm_head.weight": [70, 64]}, r"lm_head.weight has shape \(70, 64\)"),
+            ({f"{LAYER}.mlp.up_proj.lora_B.weight": [50, 4]}, r"up_proj has shape \(50, 64\), but .* \(48, 64\)"),
+            ({f"{LAYER}.mlp.up_proj.lora_B.weight": [48, 5]}, "ranks of A and B differ in model.layers.1.mlp.up_proj"),
+            ({f"{LAYER}.mlp.other.lora_A.weight": [4, 64]}, "mlp.other needs two matrices"),
+            *(
+                ({f"{name}.lora_A.weight": [4, 64], f"{name}.lora_B.weight": [48, 4]}, f"{name} is not a linear layer")
+                for name in ("model.layers.1.mlp", "model.layers.4.mlp.up_proj", "visual.layers.1.mlp.up_proj")
+            ),
+        ]
+    ),
 )
 def test_no_tensor_is_ignored(tmp_path, tensors, message):
     base, adapter = write_case(tmp_path, CASES["llama"] | {"tensors": CASES["llama"]["tensors"] | tensors})
@@ -163,7 +166,7 @@ def test_no_tensor_is_ignored(tmp_path, tensors, message):
         loader.load_model(folder, StageSpec(range(4)), loader.Precision(False, ""), lambda *_: None, bool, bind)
 
 
-@pytest.mark.parametrize("model_type", ["llama", "smollm3"])
+@pytest.mark.parametrize("model_type", sample_first(["llama", "smollm3"]))
 def test_peft_adapter_is_refused_for_permuted_heads(tmp_path, model_type):
     """A GGUF conversion keeps llama.cpp's order of rows, for which the adapter's updates would be wrong."""
     _, adapter = write_case(tmp_path, CASES["llama"])

@@ -16,7 +16,7 @@ from exo_cli.engine.inference.mlx.disk_cache.legacy import read_legacy_prefixes
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.engine.inference.mlx.test_checkpoints import FIRST, Server, chat, write_model
 from tests.engine.inference.mlx.test_disk_cache import LONG, LONG_NEXT
-from tests.support.tiers import sample
+from tests.support.tiers import sample, sample_first
 
 CACHE = import_model_module("cache")
 WIDE_HEADS = {"head_dim": 32, "hidden_size": 128}
@@ -151,7 +151,7 @@ def test_prefixes_of_0_2_0_are_converted(tmp_path, bits, group_size):
         assert relative_error(decode_features(*stored), np.array(expected)) < 2 * MAX_RELATIVE_ERRORS[bits]
 
 
-@pytest.mark.parametrize(("bits", "dtype"), [(4, mx.float32), (8, mx.bfloat16)])
+@pytest.mark.parametrize(("bits", "dtype"), sample_first([(4, mx.float32), (8, mx.bfloat16)]))
 def test_a_block_of_0_3_0_is_converted_and_continued_by_a_new_one(tmp_path, bits, dtype):
     x, files = mx.random.normal((1, 2, 300, 64)), CacheFiles(tmp_path / "model", 1 << 30)
     keys = PrefixKeys([*range(300)], has_state=False).prefix(300)

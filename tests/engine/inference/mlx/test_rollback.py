@@ -9,7 +9,7 @@ import pytest
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, LocalModelRunner
 from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
-from tests.support.tiers import sample
+from tests.support.tiers import sample, sample_first
 from tests.support.tiny_architectures import ALL_CONFIGS, WINDOW, build_tiny_model
 
 CACHE_TYPES = ("qwen3_5", "gpt_oss", "nemotron_h", "gemma4_shared_kv", "llama")
@@ -84,7 +84,7 @@ def assert_rollbacks_are_exact(name, seed):
 
 
 @pytest.mark.parametrize("seed", sample(range(30), 0, rest=pytest.mark.accept))
-@pytest.mark.parametrize("name", sample(CACHE_TYPES, "qwen3_5", "gpt_oss"))
+@pytest.mark.parametrize("name", sample(CACHE_TYPES, "qwen3_5"))
 def test_random_rollbacks_match_one_pass_without_a_cache(name, seed):
     assert_rollbacks_are_exact(name, seed)
 
@@ -95,7 +95,7 @@ def test_every_architecture_rolls_back(name):
     assert_rollbacks_are_exact(name, 1)
 
 
-@pytest.mark.parametrize("name", ["gpt_oss", "qwen3_5"])
+@pytest.mark.parametrize("name", sample_first(["gpt_oss", "qwen3_5"]))
 def test_plain_step_follows_a_partial_rejection_and_a_detached_row(name):
     """The windows are full, so the rejected positions must not count as the oldest."""
     model = build_tiny_model(CONFIGS[name])

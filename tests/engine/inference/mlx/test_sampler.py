@@ -22,6 +22,7 @@ def test_greedy_selects_most_likely_token():
     assert set(sample_tokens(temperature=0, count=5)) == {0}
 
 
+@pytest.mark.long
 def test_seed_determines_samples():
     assert sample_tokens(seed=7, temperature=1) == sample_tokens(seed=7, temperature=1)
     assert sample_tokens(seed=7, temperature=1) != sample_tokens(seed=8, temperature=1)

@@ -20,7 +20,7 @@ from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.fake_ring import MicrobatchRunner
 from tests.engine.inference.rank_worker import load_stage
 from tests.engine.inference.tiny_models import CONFIGS, CONTEXT
-from tests.support.tiers import sample
+from tests.support.tiers import sample, sample_first
 from tests.support.tiny_architectures import write_tiny_model
 
 BATCHING_ARCHITECTURES = [
@@ -123,7 +123,7 @@ def generate_unbatched(model, prompts, **sampling):
             for index, name in enumerate(BATCHING_ARCHITECTURES)
             if name != "llama"
         ),
-        ("gemma3_text", MODEL_RUNNERS["eager"]),
+        pytest.param("gemma3_text", MODEL_RUNNERS["eager"], marks=pytest.mark.long),
         pytest.param("gemma3_text", MicrobatchRunner, marks=pytest.mark.long),
     ],
 )
@@ -238,7 +238,7 @@ def test_cached_prefix_is_not_prefilled_again(models):
     assert texts["second"] == generate_unbatched(model, {"second": second})["second"]
 
 
-@pytest.mark.parametrize("architecture", ["llama", "gemma3_text"])
+@pytest.mark.parametrize("architecture", sample_first(["llama", "gemma3_text"]))
 def test_next_turn_reuses_kv_cache(models, architecture):
     """Includes sliding-window caches, which are reusable only if the entire earlier request is a prefix."""
     stage, tokenizer = models(architecture)
@@ -405,6 +405,7 @@ def test_sampling_settings_are_isolated_per_request(models, runner_factory):
     assert set(batched.requests["biased"].output_tokens) == {65}
 
 
+@pytest.mark.long
 def test_every_output_token_has_logprobs(models):
     harness = SchedulerHarness(models("llama"))
     harness.add_request("t", "hello", top_logprobs=2, max_tokens=60, stop=("never matched",))

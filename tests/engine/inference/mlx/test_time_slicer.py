@@ -8,6 +8,7 @@ from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler
 from exo_cli.engine.inference.mlx.generation.time_slicer import TimeSlicer
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner
 from tests.engine.inference.mlx.test_scheduler import SchedulerHarness, models  # noqa: F401
+from tests.support.tiers import sample_first
 
 A, B = ("a", "1"), ("b", "1")
 CHUNK_TOKENS, DECODE_SECONDS = 16, 2
@@ -53,7 +54,9 @@ def model(models):  # noqa: F811
     return models("llama")
 
 
-@pytest.mark.parametrize(("client", "expected"), [(B, "DPDDDDPDDDDPDDDDP"), (A, "DPDPDPDP")], ids=["other", "same"])
+@pytest.mark.parametrize(
+    ("client", "expected"), sample_first([(B, "DPDDDDPDDDDPDDDDP"), (A, "DPDPDPDP")]), ids=["other", "same"]
+)
 def test_only_another_clients_stream_slows_a_prefill(model, client, expected):
     harness = Harness(model)
     harness.submit("stream", A, CHUNK_TOKENS, 100)

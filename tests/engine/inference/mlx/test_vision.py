@@ -25,6 +25,7 @@ from exo_cli.engine.runner.protocol import Step
 from tests.engine.inference.rank_groups import RunnerGroup
 from tests.engine.inference.tiny_models import LAYERS
 from tests.engine.runner.child_harness import make_instance
+from tests.support.tiers import sample_first
 from tests.support.tiny_vlms import VLMS, encode_image, generate_reference, random_image, write_vlm
 
 pytestmark = pytest.mark.filterwarnings("ignore:At least one mel filter")  # Gemma 4's audio processor
@@ -207,13 +208,15 @@ def test_text_needs_no_extra(models, monkeypatch):
 
 @pytest.mark.parametrize(
     ("make_data", "message"),
-    [
-        (lambda: "é", "not valid base64"),
-        (lambda: random_image(0, image_format="TIFF"), "not a PNG"),
-        (lambda: IMAGES[0][:400], "damaged"),
-        (lambda: base64.b64encode(bytes(MAX_INPUT_IMAGE_BYTES + 1)).decode(), "larger than 10"),
-        (lambda: encode_image(Image.new("1", (8000, 7000))), "more than 50 megapixels"),
-    ],
+    sample_first(
+        [
+            (lambda: "é", "not valid base64"),
+            (lambda: random_image(0, image_format="TIFF"), "not a PNG"),
+            (lambda: IMAGES[0][:400], "damaged"),
+            (lambda: base64.b64encode(bytes(MAX_INPUT_IMAGE_BYTES + 1)).decode(), "larger than 10"),
+            (lambda: encode_image(Image.new("1", (8000, 7000))), "more than 50 megapixels"),
+        ]
+    ),
 )
 def test_bad_image_is_rejected(make_data, message):
     with pytest.raises(EngineError, match=message):

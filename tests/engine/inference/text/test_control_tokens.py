@@ -14,6 +14,7 @@ from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
 from tests.engine.inference.tiny_models import CONFIGS
+from tests.support.tiers import sample
 
 SPECIAL = ["<|im_start|>", "<|im_end|>", "</s>", "[INST]"]
 UNFLAGGED = ["<think>", "</think>", "<tool_call>", "</tool_call>", "<\uff5cUser\uff5c>"]
@@ -50,7 +51,7 @@ def train_tokenizer(kind):
     return tokenizer
 
 
-@pytest.fixture(scope="module", params=["gpt2", "llama3", "sentencepiece"])
+@pytest.fixture(scope="module", params=sample(["gpt2", "llama3", "sentencepiece"], "llama3"))
 def tokenizers(request, tmp_path_factory):
     """The model's tokenizer, the library's, and the library's without any control tokens."""
     folder, plain = tmp_path_factory.mktemp("tokenizer"), train_tokenizer(request.param)
@@ -136,6 +137,7 @@ def test_turn_boundaries_account_for_escaped_text(tokenizers):
     assert boundaries[0] == boundaries[1]
 
 
+@pytest.mark.long
 @given(st.text("<>[]a", max_size=12))
 def test_nested_and_overlapping_tokens_are_all_broken(text):
     tokens = ["<a>", "<a>[a]", "[<a>]", ">[", "][", "<a"]

@@ -17,6 +17,7 @@ from exo_cli.engine.inference.text.output_parser import (
 )
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, detect_tool_format
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser
+from tests.support.tiers import sample_first
 
 WEATHER = Tool(
     name="weather",
@@ -114,56 +115,58 @@ def test_stop_string_or_call_limit_finishes_parsing(text, options, expected, is_
 
 @pytest.mark.parametrize(
     ("name", "text"),
-    [
-        ("hermes", CALL),
-        (
-            "qwen3_coder",
-            "<tool_call>\n<function=weather>\n<parameter=city>\nRome\n</parameter>\n"
-            "<parameter=days>\n3\n</parameter>\n</function>\n</tool_call>",
-        ),
-        (
-            "glm",
-            "<tool_call>weather<arg_key>city</arg_key><arg_value>Rome</arg_value>"
-            "<arg_key>days</arg_key><arg_value>3</arg_value></tool_call>",
-        ),
-        ("mistral_nemo", '[TOOL_CALLS][{"name": "weather", "arguments": {"city": "Rome", "days": 3}}]'),
-        ("mistral", '[TOOL_CALLS]weather[ARGS]{"city": "Rome", "days": 3}'),
-        (
-            "function_gemma",
-            "<start_function_call>call:weather{city:<escape>Rome<escape>,days:3}<end_function_call>",
-        ),
-        ("pythonic", '<|tool_call_start|>[weather(city="Rome", days=3)]<|tool_call_end|>'),
-        (
-            "minicpm5",
-            '<function name="weather"><param name="city">Rome</param><param name="days">3</param></function>',
-        ),
-        (
-            "kimi_k2",
-            "<|tool_calls_section_begin|><|tool_call_begin|>functions.weather:0<|tool_call_argument_begin|>"
-            '{"city": "Rome", "days": 3}<|tool_call_end|><|tool_calls_section_end|>',
-        ),
-        ("mistral", f"[TOOL_CALLS]weather[CALL_ID]abc123XYZ[ARGS]{ARGUMENTS}"),
-        ("nemotron", f"<TOOLCALL>[{JSON_CALL}]</TOOLCALL>"),
-        ("apriel", f"<tool_calls>\n{JSON_CALL}\n</tool_calls>"),
-        ("apertus", f'<|tools_prefix|>[{{"weather": {ARGUMENTS}}}]<|tools_suffix|>'),
-        ("cohere", f'<|START_ACTION|>[{{"tool_name": "weather", "parameters": {ARGUMENTS}}}]<|END_ACTION|>'),
-        ("functionary", f"<function=weather>{ARGUMENTS}</function>"),
-        ("solar", f"<|tool_calls|><|tool_call:name|>weather<|tool_call:args|>{ARGUMENTS}<|tool_call:end|>"),
-        ("inkling", f'weather<|content_invoke_tool_json|>{{"name":"weather","args":{ARGUMENTS}}}<|end_message|>'),
-        ("deepseek_v4", f"<@tool_calls>{INVOKE}</@tool_calls>".replace("@", "\uff5cDSML\uff5c")),
-        ("minimax_m2", f"<minimax:tool_call>{INVOKE}</minimax:tool_call>".replace("@", "")),
-        ("minimax_m3", f"@<tool_call>\n{ELEMENTS}\n@</tool_call>".replace("@", "]<]minimax[>[")),
-        ("muse", f" to=weather<|message|><@function_calls>{INVOKE}</@function_calls>".replace("@", "atem:")),
-        (
-            "seed",
-            "<seed:tool_call><function=weather><parameter=city>Rome</parameter><parameter=days>3</parameter>"
-            "</function></seed:tool_call>",
-        ),
-        ("llama", f"\n{JSON_CALL}"),
-        ("llama", f"<|python_tag|>{JSON_CALL}"),
-        # Llama has no tool-call marker.
-        ("llama", '{"name": "weather", "parameters": {"city": "Rome", "days": "3"}}'),
-    ],
+    sample_first(
+        [
+            ("hermes", CALL),
+            (
+                "qwen3_coder",
+                "<tool_call>\n<function=weather>\n<parameter=city>\nRome\n</parameter>\n"
+                "<parameter=days>\n3\n</parameter>\n</function>\n</tool_call>",
+            ),
+            (
+                "glm",
+                "<tool_call>weather<arg_key>city</arg_key><arg_value>Rome</arg_value>"
+                "<arg_key>days</arg_key><arg_value>3</arg_value></tool_call>",
+            ),
+            ("mistral_nemo", '[TOOL_CALLS][{"name": "weather", "arguments": {"city": "Rome", "days": 3}}]'),
+            ("mistral", '[TOOL_CALLS]weather[ARGS]{"city": "Rome", "days": 3}'),
+            (
+                "function_gemma",
+                "<start_function_call>call:weather{city:<escape>Rome<escape>,days:3}<end_function_call>",
+            ),
+            ("pythonic", '<|tool_call_start|>[weather(city="Rome", days=3)]<|tool_call_end|>'),
+            (
+                "minicpm5",
+                '<function name="weather"><param name="city">Rome</param><param name="days">3</param></function>',
+            ),
+            (
+                "kimi_k2",
+                "<|tool_calls_section_begin|><|tool_call_begin|>functions.weather:0<|tool_call_argument_begin|>"
+                '{"city": "Rome", "days": 3}<|tool_call_end|><|tool_calls_section_end|>',
+            ),
+            ("mistral", f"[TOOL_CALLS]weather[CALL_ID]abc123XYZ[ARGS]{ARGUMENTS}"),
+            ("nemotron", f"<TOOLCALL>[{JSON_CALL}]</TOOLCALL>"),
+            ("apriel", f"<tool_calls>\n{JSON_CALL}\n</tool_calls>"),
+            ("apertus", f'<|tools_prefix|>[{{"weather": {ARGUMENTS}}}]<|tools_suffix|>'),
+            ("cohere", f'<|START_ACTION|>[{{"tool_name": "weather", "parameters": {ARGUMENTS}}}]<|END_ACTION|>'),
+            ("functionary", f"<function=weather>{ARGUMENTS}</function>"),
+            ("solar", f"<|tool_calls|><|tool_call:name|>weather<|tool_call:args|>{ARGUMENTS}<|tool_call:end|>"),
+            ("inkling", f'weather<|content_invoke_tool_json|>{{"name":"weather","args":{ARGUMENTS}}}<|end_message|>'),
+            ("deepseek_v4", f"<@tool_calls>{INVOKE}</@tool_calls>".replace("@", "\uff5cDSML\uff5c")),
+            ("minimax_m2", f"<minimax:tool_call>{INVOKE}</minimax:tool_call>".replace("@", "")),
+            ("minimax_m3", f"@<tool_call>\n{ELEMENTS}\n@</tool_call>".replace("@", "]<]minimax[>[")),
+            ("muse", f" to=weather<|message|><@function_calls>{INVOKE}</@function_calls>".replace("@", "atem:")),
+            (
+                "seed",
+                "<seed:tool_call><function=weather><parameter=city>Rome</parameter><parameter=days>3</parameter>"
+                "</function></seed:tool_call>",
+            ),
+            ("llama", f"\n{JSON_CALL}"),
+            ("llama", f"<|python_tag|>{JSON_CALL}"),
+            # Llama has no tool-call marker.
+            ("llama", '{"name": "weather", "parameters": {"city": "Rome", "days": "3"}}'),
+        ]
+    ),
 )
 def test_known_tool_formats_are_detected_and_parsed(name, text):
     source = (

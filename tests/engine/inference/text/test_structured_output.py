@@ -11,6 +11,7 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.structured_output import ByteLevelVocabulary, GrammarCompiler, export_vocabulary
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import write_tokenizer
+from tests.support.tiers import sample_first
 
 EOS_TOKEN_IDS = [250, 255]
 PERSON = {
@@ -75,13 +76,19 @@ def test_grammar_accepts_only_valid_prefixes(model_tokenizer, token_ids, schema,
 
 @pytest.mark.parametrize(
     ("string_format", "valid", "invalid"),
-    [
-        ("date", ["2024-02-29", "2000-02-29", "2023-02-28", "1999-12-31"], ["2023-02-29", "1900-02-29", "2024-02-30"]),
-        ("date-time", ["2024-02-29T23:59:59Z"], ["2023-02-29T10:00:00Z", "2024-02-28T10:00:60Z"]),
-        ("time", ["10:00:59Z"], ["10:00:60Z"]),
-        ("email", [f"{'a' * 64}@b.org"], [f"{'a' * 65}@b.org"]),
-        ("hostname", ["a.b-c.org", "a--b", "xn--fsq.com"], ["ab--c.org", "a.ab--c"]),
-    ],
+    sample_first(
+        [
+            (
+                "date",
+                ["2024-02-29", "2000-02-29", "2023-02-28", "1999-12-31"],
+                ["2023-02-29", "1900-02-29", "2024-02-30"],
+            ),
+            ("date-time", ["2024-02-29T23:59:59Z"], ["2023-02-29T10:00:00Z", "2024-02-28T10:00:60Z"]),
+            ("time", ["10:00:59Z"], ["10:00:60Z"]),
+            ("email", [f"{'a' * 64}@b.org"], [f"{'a' * 65}@b.org"]),
+            ("hostname", ["a.b-c.org", "a--b", "xn--fsq.com"], ["ab--c.org", "a.ab--c"]),
+        ]
+    ),
 )
 def test_string_formats_are_enforced_strictly(model_tokenizer, token_ids, string_format, valid, invalid):
     """Also applies alongside `pattern`, and to properties named after schema keywords."""

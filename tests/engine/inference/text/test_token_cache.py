@@ -10,10 +10,11 @@ from exo_cli.engine.inference.text import token_cache
 from exo_cli.engine.inference.text.control_tokens import ControlTokens
 from exo_cli.engine.inference.text.token_cache import TokenCache
 from tests.engine.inference.text.test_control_tokens import FRAGMENTS, SPECIAL, train_tokenizer
+from tests.support.tiers import sample_first
 
 
-@pytest.mark.parametrize("kind", ["gpt2", "llama3", "sentencepiece"])
-@pytest.mark.parametrize("option", ["special", "lstrip", "rstrip", "single_word", "normalized"])
+@pytest.mark.parametrize("kind", sample_first(["gpt2", "llama3", "sentencepiece"]))
+@pytest.mark.parametrize("option", sample_first(["special", "lstrip", "rstrip", "single_word", "normalized"]))
 def test_edited_text_gets_the_tokens_of_a_fresh_tokenization(monkeypatch, kind, option):
     monkeypatch.setattr(token_cache, "MIN_SEGMENT_CHARACTERS", 3)
     tokenizer, rng = train_tokenizer(kind), random.Random(0)

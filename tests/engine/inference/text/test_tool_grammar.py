@@ -15,6 +15,7 @@ from exo_cli.engine.inference.text.output_parser import ReasoningMarkers, create
 from exo_cli.engine.inference.text.structured_output import GrammarCompiler, create_byte_grammar, export_vocabulary
 from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT, TOOL_FORMATS
 from tests.engine.inference.tiny_models import write_tokenizer
+from tests.support.tiers import sample_first
 
 ECHO = Tool(name="echo", parameters={"properties": {"text": {"type": "string"}}, "required": ["text"]})
 BODY = '{"name": "echo", "arguments": {"text": "}</tool_call>"}}'
@@ -109,7 +110,9 @@ def test_schema_beyond_limits_is_not_compiled():
         build_argument_schema(Tool(name="f", parameters=parameters, strict=True))
 
 
-@pytest.mark.parametrize("name", ["hermes", "qwen3_coder", "harmony", "mistral", "apertus", "functionary", "llama"])
+@pytest.mark.parametrize(
+    "name", sample_first(["hermes", "qwen3_coder", "harmony", "mistral", "apertus", "functionary", "llama"])
+)
 def test_random_tokens_make_valid_call_among_many_tools(tmp_path, name):
     write_tokenizer(tmp_path)
     tokenizer = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))

@@ -12,6 +12,7 @@ from exo_cli.engine.inference.text.output_parser import HarmonyParser, OutputPar
 from exo_cli.engine.inference.text.partial_response import merge_replayed
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser
+from tests.support.tiers import sample_first
 
 TYPES = {"n": {"type": "integer"}, "text": {"type": "string"}, "edits": {"type": "array"}, "any": {"title": "A"}}
 TOOL = Tool(name="write", parameters={"type": "object", "properties": TYPES})
@@ -81,14 +82,14 @@ def stream(name, text, *, step=1, is_complete=True, **options):
     return list(calls.values())
 
 
-@pytest.mark.parametrize("name", TOOL_FORMATS)
+@pytest.mark.parametrize("name", sample_first(TOOL_FORMATS))
 def test_every_format_streams_a_long_string(name):
     [(prefix, arguments)] = stream(name, render(name))
     assert arguments == {"n": 3, "text": TEXT}
     assert len(prefix) > len(json.dumps(arguments, ensure_ascii=False)) - 40
 
 
-@pytest.mark.parametrize("name", ["hermes", "harmony", "kimi_k2"])
+@pytest.mark.parametrize("name", sample_first(["hermes", "harmony", "kimi_k2"]))
 def test_constrained_calls_are_streamed(name):
     [(prefix, arguments)] = stream(name, render(name), is_constrained=True)
     assert (arguments, len(prefix) > 150) == ({"n": 3, "text": TEXT}, True)
@@ -137,6 +138,7 @@ def test_call_that_contradicts_its_deltas_gets_a_new_id():
     assert [arguments for _, arguments in calls] == [None, {"n": 4, "text": TEXT}]
 
 
+@pytest.mark.long
 def test_migration_in_the_middle_of_a_call_repeats_and_loses_nothing():
     text = render("qwen3_coder") * 2
     tokens = [text[start : start + 9] for start in range(0, len(text), 9)]

@@ -21,6 +21,7 @@ async def fit_models(nodes, query=None):
     return (await ModelSearchHandlers(node).fit_models({"words": query}, None))["items"]
 
 
+@pytest.mark.long
 async def test_fitting_models_are_listed_with_their_placement():
     mac = {"memory_bytes": 16 * GIB, "backends": ("mlx_metal",)}
     single_node, two_nodes = await fit_models({"a": mac}), await fit_models({"a": mac, "b": mac})

@@ -10,6 +10,7 @@ from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.store.hub import download
 from tests.engine.store.hub.test_download import FAST_RETRIES, SHORT_TIMEOUTS, TOKEN, Downloader
 from tests.support.fake_hub import REQUIRED_FILES, WEIGHTS, FakeHub, serve_hub
+from tests.support.tiers import sample_first
 
 FILE_HASH, XORB_HASH, CHUNK_BYTES = "a" * 64, "b" * 64, 1 << 16
 RECONSTRUCTION = f"/v1/reconstructions/{FILE_HASH}"
@@ -57,7 +58,7 @@ def fetch(cas, tmp_path, monkeypatch):
         yield Downloader(hub, tmp_path / "org--tiny")
 
 
-@pytest.mark.parametrize("offset", [0, 500_000])
+@pytest.mark.parametrize("offset", sample_first([0, 500_000]))
 def test_xet_download_resumes_at_offset(cas, fetch, offset):
     fetch.write_partial(WEIGHTS[:offset])
     fetch()
@@ -68,7 +69,7 @@ def test_xet_download_resumes_at_offset(cas, fetch, offset):
     assert {request.token for request in cas.requests} == {"Bearer xet_token", None}
 
 
-@pytest.mark.parametrize("fault", [401, 404, 503, "corrupt", "stall"])
+@pytest.mark.parametrize("fault", sample_first([401, 404, 503, "corrupt", "stall"]))
 def test_failed_xet_transfer_falls_back_to_http(cas, fetch, fault):
     if fault == "corrupt":
         cas.routes["/xorb"] = lambda _: make_xorb(bytes(len(WEIGHTS)))

@@ -22,6 +22,7 @@ from exo_cli.engine.system.home.paths import (
     find_paths,
     load_or_create_node_id,
 )
+from tests.support.tiers import sample_first
 
 
 def make_paths(home: Path, temporary: Path = Path("/tmp")) -> Paths:
@@ -194,7 +195,7 @@ def test_uncreatable_home_hints_at_existing_ancestor(tmp_path):
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="setuid requires root")
-@pytest.mark.parametrize("forbidden", [".", "state", "data/lock"])
+@pytest.mark.parametrize("forbidden", sample_first([".", "state", "data/lock"]))
 def test_home_owned_by_another_user_is_rejected(forbidden):
     """The child drops privileges after its imports. It cannot use tmp_path, which other users cannot access."""
     with tempfile.TemporaryDirectory() as temporary:
@@ -244,6 +245,7 @@ def test_different_homes_get_different_sockets(short_path, session):
     assert first == find_paths({**environment, "HOME": "/h/one"}).control_socket
 
 
+@pytest.mark.long
 def test_concurrent_processes_agree_on_node_id(tmp_path):
     script = "from exo_cli.engine.system.home.paths import *; print(load_or_create_node_id(find_paths()))"
     environment = os.environ | {"EXO_HOME": str(tmp_path)}

@@ -6,6 +6,8 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
+from tests.support.tiers import sample_first
+
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import cached_attention
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
@@ -56,7 +58,7 @@ def test_chunks_and_steps(kind):
     pair.step(1, 1, is_native=False).step(1, 1).step(5, is_native=False).step(1)
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", sample_first(KINDS))
 @pytest.mark.parametrize("lengths", [(2, 5), (3, 30)])
 def test_rows_join_and_leave_a_batch(kind, lengths):
     pair, other, late = (Pair(kind, seed).step(length, 1) for seed, length in enumerate((*lengths, 2)))

@@ -91,7 +91,7 @@ def emulate_x86(monkeypatch):
 def select_tier(isa, name):
     """Each case compiles three kernels, so CI runs every type only on its own CPU, and the hardest on the others."""
     if isa == HOST:
-        return [] if name in ("Q4_K", "Q6_K") else pytest.mark.long
+        return [] if name == "Q4_K" else pytest.mark.long
     is_sampled = (isa.features[-1], name) in {
         ("avx2", "Q6_K"),
         ("avx2", "IQ4_XS"),

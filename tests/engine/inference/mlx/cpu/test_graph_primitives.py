@@ -118,7 +118,7 @@ Some are exact on AVX2 too. Their limits allow a few units in the last place, fo
 """
 
 
-@pytest.mark.parametrize("name", sample(CASES, "gather", "reduce"))
+@pytest.mark.parametrize("name", sample(CASES, "gather"))
 def test_primitives_match_numpy(name):
     function, reference = CASES[name]
     tolerances = {"rtol": 0} | ROUNDED_CASES.get(name, {})
@@ -163,6 +163,7 @@ def test_invalid_indices_read_the_nearest_element():
     np.testing.assert_array_equal(replay(lambda x, i: x[0, 0][i], X, indices)[0], X[0, 0, [36, 36, 0, 0]])
 
 
+@pytest.mark.long
 def test_a_state_that_is_read_after_its_scan_is_not_updated_in_place():
     def forward(inputs, caches):
         old = caches[0][0]

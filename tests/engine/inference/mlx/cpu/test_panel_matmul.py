@@ -107,7 +107,7 @@ def emulate_arm(monkeypatch):
 def select_tier(isa, name):
     """Each case compiles a kernel, so CI runs every format only on its own CPU, and the hardest on the others."""
     if isa == HOST:
-        return [] if name in ("4-bit", "mxfp4") else pytest.mark.long
+        return [] if name == "4-bit" else pytest.mark.long
     is_sampled = (isa.features[-1], name) in {("avx2", "8-bit"), ("avx2", "6-bit"), ("i8mm", "8-bit")}
     return pytest.mark.long if is_sampled else pytest.mark.accept
 
@@ -143,6 +143,7 @@ def test_matches_numpy_and_is_batch_invariant(monkeypatch, isa, name):
     np.testing.assert_array_equal(dequantize(module), weights)
 
 
+@pytest.mark.long
 def test_matrices_of_different_formats_share_an_input():
     pairs = [interleave(make_module(normal(ROWS, COLUMNS), name)) for name in ("4-bit", "mxfp4", "4-bit")]
     small = make_module(normal(20, COLUMNS))

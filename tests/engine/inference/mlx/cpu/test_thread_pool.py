@@ -8,6 +8,8 @@ import time
 import numpy as np
 import pytest
 
+from tests.support.tiers import sample_first
+
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import LONG, compile_kernel, compile_task, ir, llvm
 from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import _SCHEDULER_IR, ThreadPool, _Worker, build_tasks
@@ -33,7 +35,7 @@ def add_kernel():
     return compile_add_kernel()
 
 
-@pytest.mark.parametrize("threads", [1, 2, 5])
+@pytest.mark.parametrize("threads", sample_first([1, 2, 5]))
 def test_every_task_runs_exactly_once(add_kernel, threads):
     pool = ThreadPool()
     pool.set_thread_count(threads)
@@ -81,6 +83,7 @@ def test_limit_selects_how_many_threads_run(monkeypatch, limit, expected):
     assert len(seen) == expected
 
 
+@pytest.mark.long
 def test_tasks_keep_their_kernel_alive():
     """Two threads may compile the same kernel, but only one copy is cached."""
     sums = np.zeros(20, np.int64)

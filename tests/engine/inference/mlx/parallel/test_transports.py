@@ -21,6 +21,7 @@ from exo_cli.engine.net.ring_link import RingLink
 from exo_cli.engine.system import ring_sockets
 from tests.e2e.cluster import wait_until
 from tests.support.ports import free_port
+from tests.support.tiers import sample_first
 
 SECRET = Secret(bytes(range(32)))
 KEY = SECRET.derive_ring_key("i-1")
@@ -135,6 +136,7 @@ def test_redial_that_reaches_the_wrong_rank_is_rejected(own):
     assert links[2].receive() == b"from rank 1"
 
 
+@pytest.mark.long
 def test_messages_arrive_once_and_in_order_across_resets(own):
     _, links = connect_tls(2, own)
 
@@ -162,7 +164,7 @@ def test_wait_for_a_lost_rank_ends_when_interrupted_or_overdue(own, monkeypatch)
         link.send(b"activations")
 
 
-@pytest.mark.parametrize(("size", "floats"), [(2, 8), (2, 4 << 20), (3, 2048), (4, 2048)])
+@pytest.mark.parametrize(("size", "floats"), sample_first([(2, 8), (2, 4 << 20), (3, 2048), (4, 2048)]))
 def test_all_reduce_gives_every_rank_the_bits_of_numpy(size, floats, own):
     ranks = [own(each) for each in connect_all_reduce(make_addresses(size))]
     buffers = np.random.default_rng(0).standard_normal((size, floats), np.float32)
@@ -177,7 +179,7 @@ def connect_tensor_channels(size, own):
     return list(map(own, on_all_ranks(size, lambda rank: TensorChannel(addresses, rank, KEY))))
 
 
-@pytest.mark.parametrize(("size", "floats"), [(2, 2 << 20), (3, 8), (3, 100_001)])
+@pytest.mark.parametrize(("size", "floats"), sample_first([(2, 2 << 20), (3, 8), (3, 100_001)]))
 def test_encrypted_all_reduce_gives_every_rank_the_same_sum(size, floats, own):
     channels, vectors = connect_tensor_channels(size, own), np.random.default_rng(0).random((size, floats), np.float32)
     sums = np.zeros_like(vectors)
@@ -209,7 +211,7 @@ def prepare_sealed_sum(channel, buffer, repeats=1):
     return prepare_sum(all_reduce.SealedAllReduce(channel, library), buffer, repeats)
 
 
-@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("size", sample_first([2, 3]))
 def test_native_cipher_sends_the_messages_of_the_channel(size, own):
     channels, vectors = connect_tensor_channels(size, own), np.random.default_rng(0).random((size, 2048), np.float32)
     sums = np.zeros_like(vectors)
