@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -138,10 +139,10 @@ class Home:
     def __init__(self, path: Path, scratch: Path, cache: Path | None = None, *, forks: bool = False) -> None:
         """Create the home. Homes given the same `cache` directory share compiled artifacts.
 
-        With `forks`, commands come from the fork server, which is much faster but hides start-up time and memory use.
+        With `forks`, commands and runners come from the fork server, which hides their start-up time and memory use.
         """
         self.path, self._scratch = path, scratch
-        self._popen = fork_server.spawn if forks else subprocess.Popen
+        self._forks = forks
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("EXO_", "XDG_"))}
         inherited |= {EMULATE_GPU_ENV: "1"} if emulates_gpu() else {}
         models = smollm.link_model(scratch / "local-models")
@@ -191,9 +192,18 @@ class Home:
     def _spawn(self, argv: tuple[str, ...], stdin: str | None, environment: dict[str, str]) -> RunningCommand:
         output_dir = self._scratch / f"command-{next(self._command_ids)}"
         output_dir.mkdir()
-        running = RunningCommand(argv, self.environment | environment, output_dir, stdin, self._popen)
+        wrapper = self._build_wrapper()
+        if self._forks:
+            spawn = partial(fork_server.spawn, wrapper=wrapper)
+            running = RunningCommand(argv, self.environment | environment, output_dir, stdin, spawn)
+        else:
+            running = RunningCommand((*wrapper, *argv), self.environment | environment, output_dir, stdin)
         self._commands.append(running)
         return running
+
+    def _build_wrapper(self) -> tuple[str, ...]:
+        """Return the command that executes a program in this home's namespaces."""
+        return ()
 
     # Node lifecycle
 
@@ -287,7 +297,9 @@ class Home:
         """Return the node's live descendants, including previously seen orphans."""
         with suppress(psutil.NoSuchProcess):
             for process in psutil.Process(self.pid).children(recursive=True):
-                self._descendants[process.pid] = process
+                with suppress(psutil.NoSuchProcess):
+                    if not fork_server.is_spawner(process):
+                        self._descendants[process.pid] = process
         return [process for process in self._descendants.values() if is_alive(process)]
 
     def runner_processes(self) -> list[psutil.Process]:

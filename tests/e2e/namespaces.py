@@ -34,7 +34,8 @@ class Machine(Home):
     sees_cgroups = False
     """Whether programs can read their CPU quota. `ip netns exec` mounts a new /sys, which has no cgroups."""
 
-    def _spawn(self, argv, stdin, environment):
+    def _build_wrapper(self):
+        argv = ()
         if self.working_dir:
             argv = ("env", "-C", str(self.working_dir), *argv)
         if self.hidden_dir:
@@ -47,7 +48,7 @@ class Machine(Home):
             (copy := self._scratch / "cgroups").mkdir(exist_ok=True)
             bind = "sh", "-c", 'mount --rbind "$0" "$1" && shift && exec "$@"'
             enter = ("unshare", "--mount", *bind, _CGROUPS, str(copy), *enter, *bind, str(copy), _CGROUPS)
-        return super()._spawn((*enter, *argv), stdin, environment)
+        return (*enter, *argv)
 
     def set_address(self, host_number: int | None) -> None:
         """Replace the machine's IPv4 address, or only remove it."""
@@ -97,16 +98,16 @@ def enter_namespace(name: str) -> Iterator[None]:
 
 
 @contextmanager
-def create_isolated_machine(root: Path) -> Iterator[Machine]:
+def create_isolated_machine(root: Path, *, forks: bool = False) -> Iterator[Machine]:
     """Yield a machine that has only loopback."""
-    with _namespace() as namespace, closing(Machine(root / "exo", root / "scratch")) as machine:
+    with _namespace() as namespace, closing(Machine(root / "exo", root / "scratch", forks=forks)) as machine:
         machine.namespace = namespace
         run_ip("-n", namespace, "link", "set", "lo", "up")
         yield machine
 
 
 @contextmanager
-def create_lan(root: Path, *names: str, cache: Path | None = None) -> Iterator[list[Machine]]:
+def create_lan(root: Path, *names: str, cache: Path | None = None, forks: bool = False) -> Iterator[list[Machine]]:
     """Yield one machine per name, at 10.77.0.1 and up. Skips the test if namespaces are unavailable."""
     if shutil.which("ip") is None:
         pytest.skip("not run: needs ip (Debian package iproute2)")
@@ -117,7 +118,7 @@ def create_lan(root: Path, *names: str, cache: Path | None = None) -> Iterator[l
             run_ip("-n", switch, "link", "add", "br0", "up", "type", "bridge")
             for number, name in enumerate(names, 1):
                 namespace = stack.enter_context(_namespace())
-                machine = Machine(root / namespace, root / f"{namespace}-scratch", cache)
+                machine = Machine(root / namespace, root / f"{namespace}-scratch", cache, forks=forks)
                 stack.callback(machine.close)
                 machine.name, machine.namespace, machine.switch = name, namespace, switch
                 run_ip(

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.model, pytest.mark.long, pytest.mark.timeout(400)]
 @pytest.fixture(scope="module")
 def home(new_home, homes_root):
     """A node with the llamacpp extra and a separate backend probe cache."""
-    home = new_home(cache=homes_root / "cache-with-llamacpp")
+    home = new_home(cache=homes_root / "cache-with-llamacpp", forks=False)
     home.environment |= require_llamacpp_env()
     home.start()
     return home

@@ -38,7 +38,7 @@ MODELS = {
 
 @pytest.fixture(scope="module")
 def home(new_home):
-    home = new_home()
+    home = new_home(forks=False)
     # The estimate must cover a first load, in which LLVM compiles every kernel. Nothing can be cached at this path.
     home.environment[KERNEL_CACHE_VARIABLE] = os.devnull
     home.start()

@@ -15,7 +15,7 @@ MINUTE = 60.0
 
 @pytest.fixture
 def machines(homes_root, cache):
-    with create_lan(homes_root, "first", "second", cache=cache) as created:
+    with create_lan(homes_root, "first", "second", cache=cache, forks=True) as created:
         yield created
 
 

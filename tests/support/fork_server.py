@@ -1,11 +1,13 @@
 """Start `exo` and `python -m` processes by forking a server that has already imported the program.
 
 Imports are most of the CPU time of a command, a node or a scripted runner. A forked process has its own PID,
-environment, working directory, standard streams and exit status, but the operating system reports the server's command
-line and environment for it. Tests of start-up, imports or memory use must use `subprocess` instead.
+environment, working directory, standard streams and exit status. On Linux, /proc also reports its own command line and
+environment, and a forked node gets a spawner: a private server from which it forks its runners and probes, as its own
+children. Tests of start-up, imports or memory use must use `subprocess` instead.
 """
 
 import atexit
+import ctypes
 import gc
 import io
 import json
@@ -22,14 +24,17 @@ from contextlib import ExitStack, suppress
 from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
 from exo_cli.engine.runner.watchdog import StallTimeouts
+from tests.support import process_identity
 from tests.support.fast_clock import FastForwardClock
 from tests.support.hint_log import record_hints
 
 PROGRAM = Path(sys.executable).with_name("exo")
+LLAMACPP_DIR = Path(__file__).parents[2] / ".venv" / "llamacpp"
 _NOT_PRELOADED = {"__main__", "child", "hub", "inference"}
 """Entry points, and packages with native libraries that start threads or read the environment on import."""
 _STARTUP_PREFIXES = ("PYTHON", "LANG", "LC_", "LD_", "DYLD_", "TZ")
@@ -37,15 +42,40 @@ _SERVER_ENVIRONMENT = dict(os.environ)
 _STALL_TIMEOUTS_VARIABLE = "TEST_STALL_TIMEOUTS"
 _STREAMS = ("stdin", "stdout", "stderr")
 _LOCK = threading.Lock()
+_PARENT_COMMANDS = {"start", "init", "join", "chat", "batch", "serve"}
+"""The subcommands that get a spawner: a node, and those that may start one."""
+_GROUP_SIGNALS = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
 
 
-def spawn(argv, *, env=None, start_new_session=False, **streams):
-    """Like `subprocess.Popen` in binary mode. A process that a fork cannot reproduce is executed normally."""
+class _Request(NamedTuple):
+    """A process to fork. `argv` is its whole command line, and `arguments` and `import_path` start its `sys` lists."""
+
+    argv: list[str]
+    module: str
+    import_path: list[str]
+    arguments: list[str]
+    environment: dict[str, str]
+    directory: str
+    start_new_session: bool
+    namespace_pid: int | None = None
+
+
+def spawn(argv, *, env=None, start_new_session=False, wrapper=(), **streams):
+    """Like `subprocess.Popen` in binary mode. A process that a fork cannot reproduce is executed normally.
+
+    `wrapper` is a command such as `ip netns exec NAME`. It may change only the network, host name, mounts and working
+    directory of the program that it executes.
+    """
     env = dict(os.environ if env is None else env)
-    target = _parse_command(list(map(str, argv)))
-    if target is None or _startup_variables(env) != _startup_variables(_SERVER_ENVIRONMENT):
-        return subprocess.Popen(argv, env=env, start_new_session=start_new_session, **streams)
-    return ForkedProcess(argv, [*target, env, str(Path.cwd()), start_new_session], streams)
+    request = _build_request(argv, env, start_new_session)
+    if request is None:
+        return subprocess.Popen([*wrapper, *argv], env=env, start_new_session=start_new_session, **streams)
+    if not wrapper:
+        return ForkedProcess(argv, request, streams)
+    holder_argv = [*wrapper, "sh", "-c", "echo; read -r _"]
+    with subprocess.Popen(holder_argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout.readline(), f"cannot run {wrapper}"
+        return ForkedProcess(argv, request._replace(namespace_pid=holder.pid), streams)
 
 
 def run(argv, *, input=None, timeout=None, env=None):  # noqa: A002 - as in subprocess.run
@@ -67,21 +97,58 @@ def override_stall_timeouts(**seconds):
     return {_STALL_TIMEOUTS_VARIABLE: json.dumps(seconds)}
 
 
-def _parse_command(argv):
-    """Return the module that a command runs, the start of its `sys.path` and its `sys.argv`, or None."""
+def is_spawner(process):
+    """Return whether a `psutil.Process` is a spawner, the one child that a real node does not have."""
+    return process.cmdline()[1:3] == ["-m", __name__]
+
+
+def _build_request(argv, environment, start_new_session):
+    """Return the request for a process, or None if a fork cannot reproduce it."""
+    if _startup_variables(environment) != _startup_variables(_SERVER_ENVIRONMENT):
+        return None
+    argv = list(map(str, argv))
+    directory = str(Path.cwd())
     match argv:
         case [program, *_] if program == str(PROGRAM):
-            return "exo_cli", [str(PROGRAM.parent)], argv
+            command = [sys.executable, *argv], "exo_cli", [str(PROGRAM.parent)], argv
         case [sys.executable, "-P", "-m", module, *arguments]:
-            return module, [], [module, *arguments]
+            command = argv, module, [], [module, *arguments]
         case [sys.executable, "-m", module, *arguments]:
-            return module, [str(Path.cwd())], [module, *arguments]
-    return None
+            command = argv, module, [directory], [module, *arguments]
+        case _:
+            return None
+    return _Request(*command, environment, directory, start_new_session)
 
 
 def _startup_variables(environment):
     """Return the variables that the loader and the interpreter read only once."""
-    return {name: value for name, value in environment.items() if name.startswith(_STARTUP_PREFIXES)}
+    variables = {name: value for name, value in environment.items() if name.startswith(_STARTUP_PREFIXES)}
+    if _find_preloaded_blas(environment):
+        del variables["LD_PRELOAD"]
+    if variables.get("PYTHONPATH") == str(LLAMACPP_DIR):  # It hides no module that the server has imported.
+        del variables["PYTHONPATH"]
+    return variables
+
+
+def _find_preloaded_blas(environment):
+    """Return the path in LD_PRELOAD if it is only OpenBLAS. Loading that globally before MLX has the same effect."""
+    library = environment.get("LD_PRELOAD", "")
+    return library if library.endswith("/libopenblas.so") and ":" not in library else None
+
+
+def _send_request(server, request, fds):
+    """Send a request with the descriptors of its standard streams, and return the connection for the replies."""
+    connection, theirs = socket.socketpair()
+    with theirs:
+        socket.send_fds(server, [b"."], [theirs.fileno(), *fds])
+    connection.sendall(json.dumps(request).encode() + b"\n")
+    return connection
+
+
+def _receive_number(connection, argv):
+    data = connection.recv(8, socket.MSG_WAITALL)
+    assert data, f"the fork server lost {argv}"
+    return int.from_bytes(data, signed=True)
 
 
 class ForkedProcess:
@@ -89,12 +156,10 @@ class ForkedProcess:
 
     def __init__(self, argv, request, streams):
         self.args, self.returncode = argv, None
-        self._connection, theirs = socket.socketpair()
-        with _LOCK, theirs, ExitStack() as stack:
+        with _LOCK, ExitStack() as stack:
             fds = [self._open_stream(fd, streams.get(name), stack) for fd, name in enumerate(_STREAMS)]
-            socket.send_fds(_start_server(), [b"."], [theirs.fileno(), *fds])
-        self._connection.sendall(json.dumps(request).encode() + b"\n")
-        self.pid = self._receive()
+            self._connection = _send_request(_start_server(), request, fds)
+        self.pid = _receive_number(self._connection, argv)
 
     def _open_stream(self, fd, stream, stack):
         """Return the descriptor that the process gets as `fd`, and keep this side's end if it is a pipe."""
@@ -109,11 +174,6 @@ class ForkedProcess:
         stack.callback(os.close, theirs)
         return theirs
 
-    def _receive(self):
-        data = self._connection.recv(8, socket.MSG_WAITALL)
-        assert data, f"the fork server lost {self.args}"
-        return int.from_bytes(data, signed=True)
-
     def poll(self):
         with suppress(subprocess.TimeoutExpired):
             self.wait(0)
@@ -126,7 +186,7 @@ class ForkedProcess:
             if not poller.poll(None if timeout is None else timeout * 1000):
                 raise subprocess.TimeoutExpired(self.args, timeout)
             with self._connection:
-                self.returncode = self._receive()
+                self.returncode = _receive_number(self._connection, self.args)
         return self.returncode
 
     def communicate(self, input=None, timeout=None):  # noqa: A002 - as in Popen
@@ -179,13 +239,16 @@ def _import_package(name):
             (_import_package if module.ispkg else import_module)(module.name)
 
 
-def _serve(listener):
-    """Fork a monitor for each request, which reports the PID and the exit code of its own child.
+def _serve(listener, *, is_private):
+    """Fork a monitor for each request, which forks the process and reports its PID and its exit code.
 
-    Only that child returns, with the request and the descriptors of its standard streams.
+    A spawner's monitor exits after the PID, so that the spawner's owner adopts the process. Only the process returns:
+    with the request, the descriptors of its standard streams, and a descriptor to close once it is set up.
     """
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL if is_private else signal.SIG_IGN)
     while (fds := socket.recv_fds(listener, 1, 4)[1]) and os.fork():
+        if is_private:
+            os.wait()  # Keep the connection open until the adoption.
         for fd in fds:
             os.close(fd)
     if not fds:
@@ -193,16 +256,70 @@ def _serve(listener):
     listener.close()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     with socket.socket(fileno=fds.pop(0)) as connection, connection.makefile("rb") as lines:
-        request = json.loads(lines.readline())
+        request = _Request(*json.loads(lines.readline()))
+        read_end, setup_fd = os.pipe()
         if not (pid := os.fork()):
-            return request, fds
+            os.close(read_end)
+            return request, fds, setup_fd
         try:
-            for fd in fds:
+            for fd in (*fds, setup_fd):
                 os.close(fd)
+            os.read(read_end, 1)
             connection.sendall(pid.to_bytes(8))
-            connection.sendall(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]).to_bytes(8, signed=True))
+            if not is_private:
+                connection.sendall(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]).to_bytes(8, signed=True))
         finally:
             os._exit(0)
+
+
+def _accept_request(listener, owner_pid=None):
+    """Serve requests, and return in each new process once it is set up. A spawner has an `owner_pid`."""
+    request, fds, setup_fd = _serve(listener, is_private=owner_pid is not None)
+    os.chdir(request.directory)
+    if request.namespace_pid:
+        process_identity.enter_namespaces(request.namespace_pid)
+    if request.start_new_session:
+        os.setsid()
+    if owner_pid:
+        process_identity.copy_limits(owner_pid)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _GROUP_SIGNALS)
+    if process_identity.can_set_command_line():
+        starts_children = request.module == "exo_cli" and not _PARENT_COMMANDS.isdisjoint(request.arguments[1:3])
+        if starts_children and (spawner_listener := _fork_spawner()):
+            for fd in (*fds, setup_fd):
+                os.close(fd)
+            return _accept_request(spawner_listener, os.getppid())
+        process_identity.set_command_line(request.argv, request.environment)
+    _replace_streams(fds)
+    os.close(setup_fd)
+    return request
+
+
+def _fork_spawner():
+    """Fork a spawner, and return its listener in it. In its owner, make `subprocess` use it and return None."""
+    spawner, listener = socket.socketpair()
+    if not os.fork():
+        signal.pthread_sigmask(signal.SIG_BLOCK, _GROUP_SIGNALS)  # It exits when its owner closes the socket.
+        spawner.close()
+        return listener
+    listener.close()
+    subprocess._fork_exec = partial(_fork_or_exec, spawner, subprocess._fork_exec)
+    return None
+
+
+def _fork_or_exec(spawner, fork_exec, *arguments):
+    """Replace the system call beneath `subprocess.Popen`, and return the PID of the new child."""
+    argv, _, _, kept_fds, directory, variables, stdin, _, _, stdout, _, stderr, _, _, _, new_session, *_ = arguments
+    environment = dict(os.environ if variables is None else (os.fsdecode(each).split("=", 1) for each in variables))
+    request = _build_request(argv, environment, new_session)
+    passes_fds = len(kept_fds) > 1  # One is Popen's own pipe for errors.
+    if request is None or passes_fds or directory is not None:
+        return fork_exec(*arguments)
+    fds = [inherited if fd == -1 else fd for inherited, fd in enumerate((stdin, stdout, stderr))]
+    with _LOCK, process_identity.adopt_orphans(), _send_request(spawner, request, fds) as connection:
+        pid = _receive_number(connection, argv)
+        connection.recv(1)  # EOF follows the adoption.
+    return pid
 
 
 def _replace_streams(fds):
@@ -237,19 +354,20 @@ def main():
     gc.enable()
     if os.fork():  # Detach, because tests check that they leave no child process.
         os._exit(0)
-    request, fds = _serve(socket.socket(fileno=int(sys.argv[1])))
-    module, sys.path[:1], sys.argv[:], environment, directory, start_new_session = request
-    _replace_streams(fds)
+    request = _accept_request(socket.socket(fileno=int(sys.argv[1])))
+    sys.path[:1] = request.import_path
+    sys.argv[:] = request.arguments
+    if request.environment.get("PYTHONPATH") == str(LLAMACPP_DIR):
+        sys.path.insert(len(request.import_path), str(LLAMACPP_DIR))
     os.environ.clear()
-    os.environ.update(environment)
-    os.chdir(directory)
-    if start_new_session:
-        os.setsid()
+    os.environ.update(request.environment)
+    if library := _find_preloaded_blas(request.environment):
+        ctypes.CDLL(library, ctypes.RTLD_GLOBAL)
     trio.run = partial(trio.run, clock=FastForwardClock())
     if timeouts := os.environ.get(_STALL_TIMEOUTS_VARIABLE):
         StallTimeouts.from_environment = partial(StallTimeouts, **json.loads(timeouts))
     try:
-        runpy.run_module(module, run_name="__main__", alter_sys=module != "exo_cli")
+        runpy.run_module(request.module, run_name="__main__", alter_sys=request.module != "exo_cli")
         codes.append(0)
     except SystemExit as exit_request:
         if isinstance(exit_request.code, str):
