@@ -29,7 +29,8 @@ from typing import NamedTuple
 import trio
 
 from exo_cli.engine.runner.watchdog import StallTimeouts
-from tests.support import process_identity
+from exo_cli.engine.system.software.build import running_package
+from tests.support import passive_waits, process_identity
 from tests.support.fast_clock import FastForwardClock
 from tests.support.hint_log import record_hints
 
@@ -349,7 +350,9 @@ def main():
     gc.disable()
     _import_package("exo_cli")
     _import_package("exo_serve")
+    running_package()
     record_hints()
+    passive_waits.install()
     gc.freeze()
     gc.enable()
     if os.fork():  # Detach, because tests check that they leave no child process.

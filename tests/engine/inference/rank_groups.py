@@ -1,7 +1,6 @@
 """Run a sharded model on a group of worker or runner processes."""
 
 import json
-import os
 import socket
 import subprocess
 import sys
@@ -10,12 +9,12 @@ from contextlib import ExitStack
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.runner.protocol import Assign, Cancel, Connect, Generate, Load, Memory, Stop, Warmup
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS
-from tests.engine.runner.child_harness import RunnerProcess, make_chat_params, make_instance
+from tests.engine.runner.child_harness import RunnerProcess, build_runner_environment, make_chat_params, make_instance
 from tests.support import fork_server
 
 RING_TIMEOUT_SECONDS = 240
 ENCRYPTED = {"transport": "tls", "key": Secret(bytes(32)).text}
-"""The `RunnerGroup` options of a cluster with a secret. On MLX's own ring, a waiting rank never yields its core."""
+"""The `RunnerGroup` options of a cluster with a secret."""
 
 
 def find_free_addresses(count):
@@ -45,7 +44,7 @@ def compute_sharded_logits(
             process = fork_server.spawn(
                 [sys.executable, "-m", module, strategy, str(rank), ",".join(addresses), *map(str, folders)],
                 stdout=subprocess.PIPE,
-                env={**os.environ, "OPENBLAS_NUM_THREADS": "1", **(env or {})},
+                env=build_runner_environment({"OPENBLAS_NUM_THREADS": "1", **(env or {})}),
             )
             stack.callback(process.wait, 10)
             stack.callback(process.kill)

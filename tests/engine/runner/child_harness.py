@@ -26,9 +26,15 @@ from exo_cli.engine.runner.protocol import (
     Warmup,
     encode,
 )
+from exo_cli.engine.system.software.build import BUILD_VARIABLE, running_package
 from tests.support import fork_server
 
 TIMEOUT_SECONDS = 60
+
+
+def build_runner_environment(overrides=None):
+    """Return a runner's environment. As from a node, it gets the build ID, under which it finds cached kernels."""
+    return {**os.environ, BUILD_VARIABLE: running_package().build, **(overrides or {})}
 
 
 def make_instance(engine, *, layers=4, ranks=1, borders=None, context=512, strategy="pipeline", shares=(), **fields):
@@ -67,7 +73,7 @@ class RunnerProcess:
         cache_args = ["--cache", str(cache)] if cache else []
         self._process = fork_server.spawn(
             [sys.executable, "-P", "-m", module, *cache_args, *arguments],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env={**os.environ, **(env or {})},
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=build_runner_environment(env),
         )  # fmt: skip
         self.pid = self._process.pid
         self.reports = []
