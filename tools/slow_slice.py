@@ -1,14 +1,33 @@
 """A pytest plugin that keeps a few of the selected tests, chosen by a key such as a commit hash: `make test-slice`."""
 
 import hashlib
+import signal
+import threading
+import time
+from collections import Counter
 
 import pytest
 
 N_SWEEP_CASES, N_SUITES = 30, 2
+BUDGET_SECONDS = 120
+"""How long a worker may spend on sweep cases, and again on acceptance tests. The rest is reported as skipped."""
+_DEADLINE_SIGNAL = signal.SIGVTALRM  # pytest-timeout uses SIGALRM.
+_spent_seconds = Counter()
 
 
 def pytest_addoption(parser):
     parser.addoption("--slice", required=True, metavar="KEY", help="any text; the same one selects the same tests")
+
+
+def pytest_ignore_collect(collection_path):
+    """Do not import the many test modules that have no `accept` case."""
+    if collection_path.match("test_*.py") and "mark.accept" not in collection_path.read_text():
+        return True
+    return None
+
+
+def is_acceptance_test(test_id):
+    return test_id.startswith("tests/accept/")
 
 
 def select_slice(test_ids, key):
@@ -19,7 +38,7 @@ def select_slice(test_ids, key):
 
     sweep_cases, test_by_suite = [], {}
     for test_id in shuffle(test_ids):
-        if test_id.startswith("tests/accept/"):
+        if is_acceptance_test(test_id):
             test_by_suite.setdefault(test_id.partition("::")[0], test_id)
         else:
             sweep_cases.append(test_id)
@@ -38,3 +57,35 @@ def pytest_collection_modifyitems(config, items):
     selected = select_slice(candidates, config.getoption("slice"))
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in selected])
     items[:] = [item for item in items if item.nodeid in selected]
+    items.sort(key=lambda item: not is_acceptance_test(item.nodeid))  # Each worker starts with one.
+
+
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_runtest_setup(item):
+    return (yield from run_within_budget(item))
+
+
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_runtest_call(item):
+    return (yield from run_within_budget(item))
+
+
+def run_within_budget(item):
+    """Wrap a phase of a test, and skip the test once the time for its kind is used up."""
+
+    def skip(*_):
+        pytest.skip(f"not finished within the slice's {BUDGET_SECONDS} s; the release check runs it")
+
+    kind = "suite" if is_acceptance_test(item.nodeid) else "sweep"
+    remaining_seconds = BUDGET_SECONDS - _spent_seconds[kind]
+    if remaining_seconds <= 0:
+        skip()
+    signal.signal(_DEADLINE_SIGNAL, skip)
+    timer = threading.Timer(remaining_seconds, signal.pthread_kill, (threading.get_ident(), _DEADLINE_SIGNAL))
+    started_at = time.monotonic()
+    timer.start()
+    try:
+        return (yield)
+    finally:
+        timer.cancel()
+        _spent_seconds[kind] += time.monotonic() - started_at

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.system.software.llama_server import find_rpc_server
-from tests.support.fork_server import LLAMACPP_DIR
 
+LLAMACPP_DIR = Path(__file__).parents[3] / ".venv" / "llamacpp"
 CONDA_PREFIX = Path(__file__).parents[3] / "build" / "llama.cpp"
 PROGRAMS_PREFIX = Path(os.environ.get("LLAMACPP_PREFIX") or CONDA_PREFIX)
 
