@@ -18,7 +18,7 @@ def home(tmp_path_factory):
     root = tmp_path_factory.mktemp("compat")
     shutil.copytree(V0_2 / "home", root / "home")
     shutil.copytree(V0_1 / "home" / "models" / "org--tiny", root / "home" / "models" / "org--tiny")
-    with closing(Home(root / "home", root / "scratch")) as restored:
+    with closing(Home(root / "home", root / "scratch", forks=True)) as restored:
         restored.environment |= plugin_environment(V0_2) | {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
         restored.start()
         yield restored

@@ -26,7 +26,7 @@ LOGPROBS = read_fixture("logprobs.json", V0_3)
 
 def restore_home(name, root):
     shutil.copytree(V0_3 / name, root / "home")
-    home = Home(root / "home", root / "scratch")
+    home = Home(root / "home", root / "scratch", forks=True)
     home.environment |= plugin_environment(V0_3) | {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
     return home
 

@@ -29,7 +29,7 @@ def test_first_request_hits_the_cache(tmp_path, release, folders):
     if release == V0_2 and on_gpu():
         pytest.skip("this cache was saved by the fast CPU kernels")
     model_dir = shutil.copytree(RELEASE / "home" / "models" / "org--tiny", tmp_path / "tiny")
-    with closing(Home(tmp_path / "home", tmp_path / "scratch")) as home:
+    with closing(Home(tmp_path / "home", tmp_path / "scratch", forks=True)) as home:
         for mode, folder in zip(read_fixture("caches/prefix-modes.json", release), folders, strict=True):
             key = released_folder_key(model_dir, mode)
             shutil.copytree(release / "caches" / folder, home.path / "cache" / "prefixes" / key)

@@ -35,7 +35,6 @@ from tests.support.fast_clock import FastForwardClock
 from tests.support.hint_log import record_hints
 
 PROGRAM = Path(sys.executable).with_name("exo")
-LLAMACPP_DIR = Path(__file__).parents[2] / ".venv" / "llamacpp"
 _NOT_PRELOADED = {"__main__", "child", "hub", "inference"}
 """Entry points, and packages with native libraries that start threads or read the environment on import."""
 _STARTUP_PREFIXES = ("PYTHON", "LANG", "LC_", "LD_", "DYLD_", "TZ")
@@ -43,6 +42,8 @@ _SERVER_ENVIRONMENT = dict(os.environ)
 _STALL_TIMEOUTS_VARIABLE = "TEST_STALL_TIMEOUTS"
 _STREAMS = ("stdin", "stdout", "stderr")
 _LOCK = threading.Lock()
+_preloaded_modules = set()
+"""The top-level names of the modules in the server."""
 _PARENT_COMMANDS = {"start", "init", "join", "chat", "batch", "serve"}
 """The subcommands that get a spawner: a node, and those that may start one."""
 _GROUP_SIGNALS = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
@@ -118,7 +119,24 @@ def _build_request(argv, environment, start_new_session):
             command = argv, module, [directory], [module, *arguments]
         case _:
             return None
-    return _Request(*command, environment, directory, start_new_session)
+    return _extend_import_path(_Request(*command, environment, directory, start_new_session))
+
+
+def _extend_import_path(request):
+    """Add PYTHONPATH to a request. Return None if it would have replaced a module that the server has imported."""
+    python_path, server_path = (each.get("PYTHONPATH") for each in (request.environment, _SERVER_ENVIRONMENT))
+    if python_path == server_path:
+        return request
+    if server_path or not python_path:
+        return None
+    folders = [str(Path(folder).absolute()) for folder in python_path.split(os.pathsep)]
+    if not _preloaded_modules:
+        with _LOCK:
+            _start_server()
+    names = {entry.name.partition(".")[0] for folder in folders for entry in Path(folder).glob("*")}
+    if names & {"sitecustomize", "usercustomize", *_preloaded_modules}:
+        return None
+    return request._replace(import_path=[*request.import_path, *folders])
 
 
 def _startup_variables(environment):
@@ -126,8 +144,7 @@ def _startup_variables(environment):
     variables = {name: value for name, value in environment.items() if name.startswith(_STARTUP_PREFIXES)}
     if _find_preloaded_blas(environment):
         del variables["LD_PRELOAD"]
-    if variables.get("PYTHONPATH") == str(LLAMACPP_DIR):  # It hides no module that the server has imported.
-        del variables["PYTHONPATH"]
+    variables.pop("PYTHONPATH", None)  # See `_extend_import_path`.
     return variables
 
 
@@ -230,6 +247,8 @@ def _start_server():
             cwd=Path(__file__).parents[2], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL,
             pass_fds=[theirs.fileno()], check=True,
         )  # fmt: skip
+    with ours.makefile() as lines:
+        _preloaded_modules.update(lines.readline().split())
     atexit.register(ours.close)
     return ours
 
@@ -353,15 +372,16 @@ def main():
     running_package()
     record_hints()
     passive_waits.install()
+    listener = socket.socket(fileno=int(sys.argv[1]))
+    _preloaded_modules.update(name.partition(".")[0] for name in sys.modules)
+    listener.sendall(" ".join(_preloaded_modules).encode() + b"\n")
     gc.freeze()
     gc.enable()
     if os.fork():  # Detach, because tests check that they leave no child process.
         os._exit(0)
-    request = _accept_request(socket.socket(fileno=int(sys.argv[1])))
+    request = _accept_request(listener)
     sys.path[:1] = request.import_path
     sys.argv[:] = request.arguments
-    if request.environment.get("PYTHONPATH") == str(LLAMACPP_DIR):
-        sys.path.insert(len(request.import_path), str(LLAMACPP_DIR))
     os.environ.clear()
     os.environ.update(request.environment)
     if library := _find_preloaded_blas(request.environment):
