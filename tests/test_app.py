@@ -16,6 +16,7 @@ from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.manual import build_root_command, iter_subcommands
 from exo_cli.plugins.loader import load_bundled_plugins
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat, reply_with_events
+from tests.support.tiers import sample_first
 
 RUNNERS = {"revision": 5, "items": []}
 # Short commands may import only these packages, and none of these standard library modules.
@@ -42,18 +43,20 @@ def test_help_prints_to_stdout_and_exits_0(exo, argv):
 
 @pytest.mark.parametrize(
     "argv",
-    [
-        ["--help"],
-        ["chat", "--help"],
-        ["runners", "-o", "json"],
-        ["node", "list"],
-        ["status"],
-        ["chat", "hi", "--no-start", "--temperature", "0", "--stop", "x", "-o", "json"],
-        ["__complete", "bash", "exo pl"],
-        ["__complete", "bash", "exo delete "],
-        ["tasks"],
-        ["delete", "i-a"],
-    ],
+    sample_first(
+        [
+            ["--help"],
+            ["chat", "--help"],
+            ["runners", "-o", "json"],
+            ["node", "list"],
+            ["status"],
+            ["chat", "hi", "--no-start", "--temperature", "0", "--stop", "x", "-o", "json"],
+            ["__complete", "bash", "exo pl"],
+            ["__complete", "bash", "exo delete "],
+            ["tasks"],
+            ["delete", "i-a"],
+        ]
+    ),
 )
 def test_short_commands_avoid_slow_imports(node, argv):
     empty_reply = reply_with(
@@ -310,6 +313,7 @@ def test_full_disk_prints_error_without_traceback(node, program_path):
     assert b"Traceback" not in process.stderr
 
 
+@pytest.mark.long
 def test_ascii_stdout_escapes_unicode(node, program):
     node(runners=reply_with({"revision": 1, "items": [{"runner_id": "i-1-0", "model": "日本"}]}))
     outcome = program("runners", PYTHONIOENCODING="ascii", PYTHONUTF8="0")

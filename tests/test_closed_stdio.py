@@ -52,6 +52,7 @@ def test_errors_reach_stderr_when_stdout_is_closed():
     assert process.stderr.startswith("error: no node is running")
 
 
+@pytest.mark.long
 def test_closed_stderr_discards_diagnostics():
     process = run_with_closed_fds("2", "--version")
     assert (process.returncode, process.stderr) == (0, "")
@@ -82,6 +83,7 @@ def test_sockets_do_not_reuse_closed_stdio_descriptors():
     assert process.returncode == 0
 
 
+@pytest.mark.long
 def test_unreadable_stdin_exits_12(program_path, tmp_path):
     with (tmp_path / "for-writing").open("wb") as file:
         process = subprocess.run([program_path, "chat"], stdin=file, capture_output=True, text=True, check=False)

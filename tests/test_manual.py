@@ -21,6 +21,7 @@ CHECKOUT = Path(__file__).parents[1]
 PAGES = sorted((CHECKOUT / "man").glob("man*/*"))
 
 
+@pytest.mark.long
 def test_committed_pages_are_up_to_date():
     assert manual.main(["check"]) == 0
 

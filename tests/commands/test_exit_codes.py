@@ -26,7 +26,7 @@ from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.schemas import KINDS_BY_COMMAND, get_command_fields
 from tests.support.fake_rpc_server import FakeNode, fail_with, reply_with, reply_with_events
 from tests.support.output_schemas import validate_output
-from tests.support.tiers import sample
+from tests.support.tiers import sample, sample_first
 
 HOSTILE_NAME = "a\x1b[31m\x07b"
 ITEM = {
@@ -185,11 +185,13 @@ def test_node_command_maps_rpc_outcomes_to_exit_codes(exo, start_node, command_l
 
 @pytest.mark.parametrize(
     "command_line",
-    [
-        command_line
-        for command_line in NODE_COMMANDS
-        if get_command_name(command_line) in KINDS_BY_COMMAND and command_line != "node logs a"
-    ],
+    sample_first(
+        [
+            command_line
+            for command_line in NODE_COMMANDS
+            if get_command_name(command_line) in KINDS_BY_COMMAND and command_line != "node logs a"
+        ]
+    ),
 )
 def test_output_formats_are_consistent_across_commands(exo, start_node, command_line):
     start_node(reply_with(REPLY))

@@ -27,6 +27,7 @@ def show_model(exo, name):
     return json.loads(exo("models", "show", name, "-o", "json").out)["item"]
 
 
+@pytest.mark.long
 def test_import_keeps_the_gguf(exo, home):
     imported_file = home / "models/me--mine" / gguf_file().name
     assert exo("models", "import", str(gguf_file()), "me/mine").out == f"{imported_file}\n"

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.fake_rpc_server import reply_with
+from tests.support.tiers import sample_first
 
 CORRECTIONS = {
     "get nodes -o wide": "node list -o wide",
@@ -50,7 +51,7 @@ CORRECTIONS = {
 }
 
 
-@pytest.mark.parametrize(("typed", "correction"), CORRECTIONS.items())
+@pytest.mark.parametrize(("typed", "correction"), sample_first(CORRECTIONS.items()))
 def test_first_hint_is_the_whole_command(exo, typed, correction):
     outcome = exo(*typed.split())
     assert (outcome.code, outcome.err.splitlines()[1]) == (2, f"hint: exo {correction}")

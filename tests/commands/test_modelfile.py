@@ -15,6 +15,7 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.store.presets import Preset
 from tests.engine.inference.llamacpp.random_gguf import write_model, write_projector
 from tests.support.fake_hub import write_stub_model
+from tests.support.tiers import sample_first
 
 FRAGMENTS = ['"', '"""', "\n", "\r\n", " ", "\t", "#", "\\", "\nFROM x", 'json:"', "\u2028", "\ufeff", "\x00", "a"]
 TEXT = st.lists(st.sampled_from(FRAGMENTS) | st.text(max_size=3), max_size=6).map("".join)
@@ -81,6 +82,7 @@ def test_a_preset_survives_a_modelfile(model, fields):
     assert Preset(name="mine", model=params.pop("from"), **params) == preset
 
 
+@pytest.mark.long
 def test_show_prints_what_create_and_system_file_read(exo, create):
     assert create("mine:v2", EVERYTHING).out == "mine:v2\n"
     assert exo("show", "mine:v2", "--modelfile").out == EVERYTHING
@@ -153,15 +155,17 @@ def test_an_error_names_its_line(line, problem):
 
 @pytest.mark.parametrize(
     ("name", "text", "message"),
-    [
-        ("mine", "SYSTEM hi", "<stdin>:1: expected a FROM instruction"),
-        ("mine", "\nFROM /none.gguf", "<stdin>:2: "),
-        ("mine", "FROM org/tiny\nPARAMETER num_ctx 9999999", "<stdin>:2: num_ctx: org/tiny supports at most"),
-        ("mine", "FROM org/tiny\nPARAMETER kv_bits 3", "<stdin>:2: kv_bits: "),
-        ("mine", f"FROM org/tiny\nMESSAGE user {'a' * 2**20}", "the preset is larger than"),
-        ("qwen3:4b", "FROM org/tiny", "qwen3:4b is a name of the catalog's qwen3-4b"),
-        ("a:b:c", "FROM org/tiny", "'a:b:c' is not a model name (expected name or name:tag)"),
-    ],
+    sample_first(
+        [
+            ("mine", "SYSTEM hi", "<stdin>:1: expected a FROM instruction"),
+            ("mine", "\nFROM /none.gguf", "<stdin>:2: "),
+            ("mine", "FROM org/tiny\nPARAMETER num_ctx 9999999", "<stdin>:2: num_ctx: org/tiny supports at most"),
+            ("mine", "FROM org/tiny\nPARAMETER kv_bits 3", "<stdin>:2: kv_bits: "),
+            ("mine", f"FROM org/tiny\nMESSAGE user {'a' * 2**20}", "the preset is larger than"),
+            ("qwen3:4b", "FROM org/tiny", "qwen3:4b is a name of the catalog's qwen3-4b"),
+            ("a:b:c", "FROM org/tiny", "'a:b:c' is not a model name (expected name or name:tag)"),
+        ]
+    ),
     ids=range(7),
 )
 def test_a_refused_preset_is_not_stored(exo, create, name, text, message):

@@ -23,6 +23,7 @@ def test_preset_limits_the_response(exo):
     assert get_preset_settings(exo, "short")["sampling"] == {"max_tokens": 20}
 
 
+@pytest.mark.long
 def test_preset_round_trips_through_json(exo, tmp_path):
     options = ("--context", "64", "--temperature", "0.2", "--top-p", "0.9", "--system", "Be brief.")
     assert exo("models", "add", "brief", "--from", "org/tiny", *options).out == "brief\n"

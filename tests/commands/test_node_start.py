@@ -11,6 +11,7 @@ from exo_cli.commands.node.options import MAX_NAME_LENGTH
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.system.node_options import NodeOptions
 from tests.support.fake_rpc_server import reply_with
+from tests.support.tiers import sample_first
 
 PORT_ERROR = "port must be 1 to 65533 (a node uses three consecutive ports)"
 CHAOS_HINT = "exo node start --chaos drop=5%,lose=1%,delay=10ms-200ms,seed=7"
@@ -49,7 +50,7 @@ INVALID_OPTIONS = [
 
 
 @pytest.mark.parametrize("detach", [(), ("--detach",)])
-@pytest.mark.parametrize(("args", "expected", "hint"), INVALID_OPTIONS)
+@pytest.mark.parametrize(("args", "expected", "hint"), sample_first(INVALID_OPTIONS))
 def test_start_rejects_invalid_options_before_creating_home(exo, home, detach, args, expected, hint):
     outcome = exo("node", "start", *detach, *args)
     assert (outcome.code, outcome.out) == (2, "")

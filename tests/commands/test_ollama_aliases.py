@@ -45,6 +45,7 @@ def test_processor_column(gpu_bytes, text):
     assert format_processor({"reserved_bytes": 1000, "gpu_bytes": gpu_bytes}) == text
 
 
+@pytest.mark.long
 def test_create_says_how_to_restore_the_preset_that_it_replaces(exo, home, tmp_path):
     write_stub_model(home / "models/org--tiny")
     (file := tmp_path / "Modelfile").write_text("FROM org/tiny\nSYSTEM new")

@@ -17,6 +17,7 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.ui.console import Console
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
+from tests.support.tiers import sample_first
 
 ITEM = {
     "instance_id": "i-abc",
@@ -70,7 +71,7 @@ def test_place_sends_keep_alive_and_reports_evictions(exo, node, value, expected
     assert (params["keep_alive_seconds"], params["evict"]) == (expected, True)
 
 
-@pytest.mark.parametrize("value", ["10x", "0s", "m", "-1m", "1.5h", "for ever", "", "1\u0661m"])
+@pytest.mark.parametrize("value", sample_first(["10x", "0s", "m", "-1m", "1.5h", "for ever", "", "1\u0661m"]))
 @pytest.mark.parametrize("args", [("place", "smollm2"), ("node", "start")])
 def test_invalid_keep_alive_is_rejected(exo, args, value):
     outcome = exo(*args, f"--keep-alive={value}")
@@ -189,25 +190,27 @@ def test_layers_option_sets_nodes_and_layer_counts(exo, node):
 
 @pytest.mark.parametrize(
     ("args", "expected"),
-    [
-        (["--layers", "a=2,b"], "--layers: 'b' is not NODE=LAYERS"),
-        (["--layers", "a=-2"], "--layers: 'a=-2' is not"),
-        (["--layers", "a=0"], "--layers: 'a=0' is not"),
-        (["--layers", "a=1.5"], "--layers: 'a=1.5' is not"),
-        (["--layers", "a=\N{ARABIC-INDIC DIGIT TWO}"], "--layers: "),
-        (["--layers", "=2"], "--layers: '=2' is not"),
-        (["--layers", ""], "--layers: '' is not"),
-        (["--layers", "a=2,a=3"], "--layers: 'a' is listed twice"),
-        (["--layers", "a=2", "--nodes", "a"], "--nodes cannot be used with --layers"),
-        (["--layers", "a=2", "--min-nodes", "2"], "--min-nodes cannot be used with --layers"),
-        (["--nodes", "a,,b"], "--nodes: 'a,,b' has an empty name"),
-        (["--nodes", "a,a"], "--nodes: 'a' is listed twice"),
-        (["--min-nodes", "0"], "--min-nodes"),
-        (["--context", "0"], "--context"),
-        (["--strategy", "magic"], "--strategy"),
-        (["--all"], "--all requires --dry-run"),
-        (["--plan", "x"], "MODEL cannot be used with --plan"),
-    ],
+    sample_first(
+        [
+            (["--layers", "a=2,b"], "--layers: 'b' is not NODE=LAYERS"),
+            (["--layers", "a=-2"], "--layers: 'a=-2' is not"),
+            (["--layers", "a=0"], "--layers: 'a=0' is not"),
+            (["--layers", "a=1.5"], "--layers: 'a=1.5' is not"),
+            (["--layers", "a=\N{ARABIC-INDIC DIGIT TWO}"], "--layers: "),
+            (["--layers", "=2"], "--layers: '=2' is not"),
+            (["--layers", ""], "--layers: '' is not"),
+            (["--layers", "a=2,a=3"], "--layers: 'a' is listed twice"),
+            (["--layers", "a=2", "--nodes", "a"], "--nodes cannot be used with --layers"),
+            (["--layers", "a=2", "--min-nodes", "2"], "--min-nodes cannot be used with --layers"),
+            (["--nodes", "a,,b"], "--nodes: 'a,,b' has an empty name"),
+            (["--nodes", "a,a"], "--nodes: 'a' is listed twice"),
+            (["--min-nodes", "0"], "--min-nodes"),
+            (["--context", "0"], "--context"),
+            (["--strategy", "magic"], "--strategy"),
+            (["--all"], "--all requires --dry-run"),
+            (["--plan", "x"], "MODEL cannot be used with --plan"),
+        ]
+    ),
 )
 def test_place_usage_error_names_the_option(exo, args, expected):
     outcome = exo("place", "smollm2", *args)

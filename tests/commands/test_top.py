@@ -139,6 +139,7 @@ def test_detail_page_shows_connection_error():
     assert (len(screen), screen[1].endswith("lost"), screen.count("line")) == (9, True, 6)
 
 
+@pytest.mark.long
 def test_top_process_prints_snapshot_without_a_terminal(cluster, program_path):
     outcome = subprocess.run(
         [program_path, "top"], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=True

@@ -353,6 +353,7 @@ def test_constrained_arguments_are_streamed_and_resume(child):
     assert_resumes_anywhere(child, ChatParams(messages=HELLO, tools=(tool,), **options), stride=35)
 
 
+@pytest.mark.long
 @every_real_engine
 def test_tool_calls_are_constrained(child):
     """Left alone, the model calls another tool with other arguments."""
@@ -406,6 +407,7 @@ def test_logprobs_are_computed_before_logit_bias(child):
         assert first.logprob >= second.logprob >= entry.logprob
 
 
+@pytest.mark.long
 @every_real_engine
 def test_only_repetition_penalty_counts_prompt_tokens(child):
     a, b = 0x61 - 0x21 + 2, 0x62 - 0x21 + 2

@@ -89,6 +89,7 @@ def test_blocks_stay_in_the_file_and_give_its_logits(tmp_path, case):
     assert 0 < copied_bytes < 0.2 * sum(card.native_bytes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", sample(CASES, "qwen3_5", rest=pytest.mark.accept))
 def test_floats_from_the_file_match_transformers(tmp_path, name):
     stages, card = load_pipeline(file := gguf_cases.write_gguf(tmp_path, name))

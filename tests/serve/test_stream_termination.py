@@ -7,6 +7,7 @@ import pytest
 from exo_cli.api import BadStateError
 from tests.serve.client import MESSAGES
 from tests.support.fake_rpc_server import CHAT_RESULT, STARTED, make_chunk_events, reply_with_events
+from tests.support.tiers import sample_first
 
 IMAGE_EVENT = {"type": "image", "sequence": 0, "number": 0, "data": "YQ==", "partial": False}
 DELETED = BadStateError("instance deleted", code="instance_deleted")
@@ -31,8 +32,8 @@ TERMINATORS = {
 }
 
 
-@pytest.mark.parametrize("path", REQUEST_BODIES)
-@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("path", sample_first(REQUEST_BODIES))
+@pytest.mark.parametrize("is_deleted", sample_first([False, True]))
 async def test_stream_ends_with_api_specific_terminator(node, api, path, is_deleted):
     outcome = DELETED if is_deleted else {"item": CHAT_RESULT}
     node(

@@ -12,6 +12,7 @@ from exo_cli.api import Console
 from exo_cli.commands import ALIASES, COMMANDS
 from exo_cli.completion.table import load_command_table
 from exo_cli.ui.help import COMMAND_GROUPS, COMMON_OPTIONS, EXAMPLES, OPTION_GROUPS, install_help
+from tests.support.tiers import sample_first
 
 
 def find_command(words):
@@ -69,7 +70,7 @@ def check_layout(short, full):
     assert re.findall(notation, f"{short}\n{full}") == []
 
 
-@pytest.mark.parametrize("path", [*iter_paths(load_command_table()), *ALIASES])
+@pytest.mark.parametrize("path", sample_first([*iter_paths(load_command_table()), *ALIASES]))
 def test_short_help_fits_one_screen_and_no_help_has_parser_notation(exo, monkeypatch, path):
     monkeypatch.setenv("COLUMNS", "80")
     short, full = exo(*path.split(), "-h").out, exo(*path.split(), "--help").out

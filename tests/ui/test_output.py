@@ -104,6 +104,7 @@ def test_every_command_with_structured_output_declares_its_kinds():
     assert set(schemas.KINDS_BY_COMMAND) >= READ_ONLY_COMMANDS
 
 
+@pytest.mark.long
 def test_schemas_are_listed_and_printed(exo):
     assert exo("schema").out.splitlines() == STANDARD_KINDS
     assert exo("schema", "KindOfPlanList").out == exo("schema", "PlanOptionList").out

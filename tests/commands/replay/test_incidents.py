@@ -29,6 +29,7 @@ from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.presets import Preset, PresetStore
 from exo_cli.engine.system.home.paths import find_paths
 from tests.support.builders import make_card, make_download, make_instance, make_node_facts, make_status, make_task
+from tests.support.tiers import sample_first
 
 MODEL = resolve_short_name("qwen3-4b")
 HOSTS = {"n-a": "studio", "n-b": "laptop.local", "n-c": "mini"}
@@ -395,16 +396,18 @@ def test_names_work_like_ids(exo, write_log, options):
     assert MODEL not in by_name.out
 
 
-@pytest.mark.parametrize("option", ["--why", "--explain"])
+@pytest.mark.parametrize("option", sample_first(["--why", "--explain"]))
 @pytest.mark.parametrize(
     ("name", "recorded"),
-    [
-        ("instance/i-old", "i-old"),
-        ("node/mini", "mini"),
-        (f"model/{MODEL}", MODEL),
-        ("./models/qwen3-4b.gguf", MODEL),
-        ("brief", MODEL),
-    ],
+    sample_first(
+        [
+            ("instance/i-old", "i-old"),
+            ("node/mini", "mini"),
+            (f"model/{MODEL}", MODEL),
+            ("./models/qwen3-4b.gguf", MODEL),
+            ("brief", MODEL),
+        ]
+    ),
 )
 def test_resource_names_paths_and_presets_select_what_the_log_records(exo, write_log, option, name, recorded):
     paths = find_paths()
@@ -434,6 +437,7 @@ def test_failed_lookup_suggests_the_abandoned_log(exo, write_log, option):
     assert_runs(exo, outcome.err.splitlines()[-1].removeprefix("hint: "))
 
 
+@pytest.mark.long
 def test_redacted_export_keeps_incidents_and_hides_names(exo, write_log, tmp_path):
     log, export = write_log(FAILOVER, LogLimits(segment_bytes=1)), tmp_path / "export.jsonl"
     assert exo("replay", log, "--export", str(export), "--redact").code == 0

@@ -66,6 +66,7 @@ def folder(tmp_path):
     return tmp_path / "log"
 
 
+@pytest.mark.long
 def test_closed_segments_are_compressed_except_newest(folder):
     hashes = write_log(folder)
     names = [path.name for path in list_segments(folder)]

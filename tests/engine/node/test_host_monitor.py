@@ -9,6 +9,7 @@ from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.node import host_monitor
 from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.host_monitor import CLEAR_SAMPLES, RAISE_SAMPLES, SAMPLE_SECONDS, HostMonitor
+from tests.support.tiers import sample_first
 
 V1, V2, PSI = "sys/fs/cgroup/memory/app/memory", "sys/fs/cgroup/app/memory", "proc/pressure/memory"
 FAULTS = {"pgmajfault": 1000, "workingset_refault_file": 30_000}
@@ -113,7 +114,9 @@ WAIT_CASES = {
 }
 
 
-@pytest.mark.parametrize(("status", "command", "state", "rates", "expected"), WAIT_CASES.values(), ids=WAIT_CASES)
+@pytest.mark.parametrize(
+    ("status", "command", "state", "rates", "expected"), sample_first(WAIT_CASES.values()), ids=WAIT_CASES
+)
 def test_runner_that_waits_for_a_cpu_or_a_disk(tmp_path, status, command, state, rates, expected):
     host, task = Host(tmp_path, status, command), f"proc/{os.getpid()}/task/{os.getpid()}"
     rates = {"cpu": 0.002, "queued": 0, "slices": 1, "read": 0, "pages": 0} | rates

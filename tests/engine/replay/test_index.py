@@ -135,6 +135,7 @@ def test_log_with_non_utf8_path_is_indexed(healthy_log, tmp_path):
     assert len(list(cache.iterdir())) == 1
 
 
+@pytest.mark.long
 def test_log_with_gap_is_not_indexed(healthy_log, tmp_path):
     path, cache = tmp_path / "events.log", tmp_path / "cache"
     lines = max(healthy_log.iterdir()).read_bytes().splitlines(keepends=True)

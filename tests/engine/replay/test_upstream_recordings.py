@@ -20,6 +20,7 @@ from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.protocol.log_format import append_crc
 from exo_cli.engine.core.replay.upstream import COUNTED_EVENT_TYPES, TRANSLATORS, UnknownKindError, UpstreamTranslator
 from exo_cli.engine.replay import replay
+from tests.support.tiers import sample_first
 
 RECORDINGS = Path(__file__).parents[2] / "data" / "recordings"
 LLAMA = "mlx-community/Llama-3.2-1B-Instruct-4bit"
@@ -147,9 +148,9 @@ def normalize_upstream_state(state):
     }
 
 
-@pytest.mark.parametrize("name", EXPECTED)
+@pytest.mark.parametrize("name", sample_first(EXPECTED))
 @pytest.mark.parametrize(
-    "form", ["array", "pretty array", "compressed array", "compressed frames", "two frames", "piped"]
+    "form", sample_first(["array", "pretty array", "compressed array", "compressed frames", "two frames", "piped"])
 )
 def test_result_is_independent_of_input_encoding(name, form, tmp_path, monkeypatch):
     events = load_events(name)

@@ -11,6 +11,7 @@ from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.store.hashing import hashing_error
 from tests.engine.rpc.handlers.test_watch import CREATED, INSTANCE, FakeNode, make_status_event, run_wait
+from tests.support.tiers import sample_first
 
 
 class SlowNode(FakeNode):
@@ -37,17 +38,19 @@ async def chat(node, total):
     await GenerationHandlers(node).chat(params, discard_event)
 
 
-@pytest.mark.parametrize("method", [wait, chat])
+@pytest.mark.parametrize("method", sample_first([wait, chat]))
 @pytest.mark.parametrize(
     ("make_event", "total", "expected_seconds"),
-    [
-        (downloaded, None, 3600),
-        (lambda i: downloaded(i or 1 << 40), None, 3600),
-        (downloaded, 1000, 1000),
-        (lambda i: make_status_event("Loading", layers_loaded=i), None, 3600),
-        (lambda i: make_status_event("Loading", layers_loaded=i % 2), None, 800),
-        (lambda i: downloaded(i, "other"), None, 600),
-    ],
+    sample_first(
+        [
+            (downloaded, None, 3600),
+            (lambda i: downloaded(i or 1 << 40), None, 3600),
+            (downloaded, 1000, 1000),
+            (lambda i: make_status_event("Loading", layers_loaded=i), None, 3600),
+            (lambda i: make_status_event("Loading", layers_loaded=i % 2), None, 800),
+            (lambda i: downloaded(i, "other"), None, 600),
+        ]
+    ),
     ids=["downloading", "after hashing", "total", "loading", "restarting", "other model"],
 )
 async def test_deadline_follows_progress(autojump_clock, method, make_event, total, expected_seconds):

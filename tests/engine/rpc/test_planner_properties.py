@@ -106,6 +106,7 @@ def assert_within_hardware(state):
     assert not {pool: size for pool, size in used.items() if size > sizes[pool]}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", SEEDS)
 def test_no_pool_is_overcommitted(seeds):
     n_placed = 0

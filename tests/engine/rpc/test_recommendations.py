@@ -109,6 +109,7 @@ def test_docs_list_the_same_models():
     assert rows == [[best(cluster)[purpose]["name"] for purpose in ("chat", "agent")] for cluster in clusters]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("shares_ram", "caveat"), sample_first([(False, ""), (True, ", an integrated GPU that may not beat the CPU")])
 )
@@ -126,6 +127,7 @@ def test_context_lengths_are_those_of_launch():
     assert (DEFAULT_CONTEXT_TOKENS, minimum) == (LAUNCH_CONTEXT_TOKENS, MIN_AGENT_CONTEXT_TOKENS)
 
 
+@pytest.mark.long
 def test_pc_gets_a_mixture_of_experts_that_also_places_from_its_header():
     item = best("pc")["agent"]
     assert (item["name"], item["model"]) == ("qwen3.6-35b-a3b", load_catalog()["qwen3.6-35b-a3b"].gguf)
@@ -146,6 +148,7 @@ def test_another_machine_that_improves_nothing_gets_a_note():
     assert note.startswith("one more node like pc would run a second model at the same time, or models up to ")
 
 
+@pytest.mark.long
 def test_agent_without_a_gpu_has_a_caveat():
     assert "takes minutes" in best("laptop")["agent"]["caveat"]
     assert best("pc")["agent"]["caveat"] is None

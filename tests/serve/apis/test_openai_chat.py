@@ -25,6 +25,7 @@ from tests.support.fake_rpc_server import (
     reply_with_chat,
     reply_with_events,
 )
+from tests.support.tiers import sample_first
 
 USAGE = {
     "prompt_tokens": 9,
@@ -129,10 +130,10 @@ async def test_each_choice_gets_distinct_seed(node, api, stream):
     assert [request["params"]["sampling"] for request in fake.requests[3:]] == [{}, {}]
 
 
-@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("stream", sample_first([False, True]))
 @pytest.mark.parametrize(
     ("node_error", "status", "code"),
-    [
+    sample_first([
         (UsageError("prompt is too long", code="context_overflow"), 400, "context_length_exceeded"),
         (NotFoundError("no instance of 'm'", "exo place m", code="no_instance"), 404, "model_not_found"),
         (UnavailableError("the runner's queue is full", code="busy"), 429, "rate_limit_exceeded"),
@@ -142,7 +143,7 @@ async def test_each_choice_gets_distinct_seed(node, api, stream):
         (BadStateError("runner r failed", code="runner_failed"), 503, "runner_failed"),
         (UnavailableError("no node is running"), 503, "unavailable"),
         (WaitTimeoutError("no instance became ready in time"), 504, "timeout"),
-    ],
+    ]),
 )  # fmt: skip
 async def test_error_before_first_token_sets_http_status(node, api, node_error, status, code, stream):
     node(chat=fail_with(node_error))

@@ -4,6 +4,7 @@ import pytest
 
 from tests.serve.client import CHAT_PATH, MESSAGES
 from tests.support.fake_rpc_server import reply_with_chat
+from tests.support.tiers import sample_first
 
 API_REQUESTS = [
     (CHAT_PATH, {"messages": MESSAGES}),
@@ -30,8 +31,8 @@ async def test_top_p_zero_selects_greedy_decoding(node, api, path, fields):
     assert (nucleus["temperature"], nucleus["top_p"]) == (0.5, 0.25)
 
 
-@pytest.mark.parametrize(("path", "fields"), API_REQUESTS)
-@pytest.mark.parametrize("top_p", [-0.1, 1.1, float("nan")])
+@pytest.mark.parametrize(("path", "fields"), sample_first(API_REQUESTS))
+@pytest.mark.parametrize("top_p", sample_first([-0.1, 1.1, float("nan")]))
 async def test_out_of_range_top_p_is_rejected(api, path, fields, top_p):
     response = await api.request("POST", path, make_body(path, fields, top_p))
     assert response.status == 400

@@ -143,6 +143,7 @@ def test_snapshot_has_conditions_only_while_there_are_any():
     assert restored.hash() != state.hash()
 
 
+@pytest.mark.long
 def test_redaction_hides_a_condition_consistently():
     state, redactor = make_state(), Redactor()
     fields = {name: f"secret-{name}" for name in ("observer_id", "peer_id", "subject", "host", "peer_host")}

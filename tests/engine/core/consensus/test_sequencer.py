@@ -1,5 +1,6 @@
 """ReorderBuffer releases records exactly once and in index order, whatever their arrival order."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -77,6 +78,7 @@ def test_buffer_size_is_bounded():
     assert buffer.first_missing_index(MAX_BUFFERED_RECORDS + 49) == MAX_BUFFERED_RECORDS + 1
 
 
+@pytest.mark.long
 @given(st.lists(st.integers(0, 12), max_size=60), st.integers(1, 4))
 def test_any_arrival_order_releases_contiguous_prefix(order, batch_size):
     buffer, released = ReorderBuffer(0), []

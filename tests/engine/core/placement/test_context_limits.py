@@ -1,5 +1,7 @@
 """Refusals offer the longest context that fits."""
 
+import pytest
+
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.placement import Plan
@@ -40,6 +42,7 @@ def test_each_offer_fits_and_one_step_more_does_not():
         assert isinstance(plan(state, offer["context_tokens"] + 512, kv_bits=offer["kv_bits"]), Rejection)
 
 
+@pytest.mark.long
 def test_offers_fit_on_llamacpp():
     state = make_state(nodes={"a": make_machine("a", 24, make_card_device(4))})
     offers = plan_real_model(state, "qwen3-30b-a3b", context_tokens=131_072).details["nearest"]["contexts"]

@@ -11,6 +11,7 @@ from exo_cli.engine.inference.llamacpp.settings import list_served_devices, plan
 from tests.support.builders import make_state
 from tests.support.households import without_engine
 from tests.support.machines import make_card_device, make_machine, make_unified_machine, plan_real_model
+from tests.support.tiers import sample_first
 
 RPC = {"llama_rpc": LlamaRpcFacts(build="b9222")}
 
@@ -114,20 +115,22 @@ def test_nodes_on_one_host_gain_nothing_by_splitting():
 
 @pytest.mark.parametrize(
     ("rpc", "reason", "hint"),
-    [
-        (None, "the llama.cpp of b has no RPC server", "exo engine install  # on b"),
-        (
-            LlamaRpcFacts(build="b10000"),
-            "upgrade it on a, which has build b9222, while b has b10000",
-            "exo engine install --release b10000  # on a",
-        ),
-        (LlamaRpcFacts(build="f5e6915"), "the builds must match, but b has f5e6915 and a has b9222", "on b and a"),
-        (LlamaRpcFacts(build="unknown"), "b does not report its build", "exo engine install"),
-        (LlamaRpcFacts(build="b9222", is_exposed=True), "every user of b", "--trust-local-users"),
-        (LlamaRpcFacts(build="b9222", has_secret=False), "cluster secret", "exo cluster init"),
-    ],
+    sample_first(
+        [
+            (None, "the llama.cpp of b has no RPC server", "exo engine install  # on b"),
+            (
+                LlamaRpcFacts(build="b10000"),
+                "upgrade it on a, which has build b9222, while b has b10000",
+                "exo engine install --release b10000  # on a",
+            ),
+            (LlamaRpcFacts(build="f5e6915"), "the builds must match, but b has f5e6915 and a has b9222", "on b and a"),
+            (LlamaRpcFacts(build="unknown"), "b does not report its build", "exo engine install"),
+            (LlamaRpcFacts(build="b9222", is_exposed=True), "every user of b", "--trust-local-users"),
+            (LlamaRpcFacts(build="b9222", has_secret=False), "cluster secret", "exo cluster init"),
+        ]
+    ),
 )
-@pytest.mark.parametrize("options", [{}, {"min_nodes": 2}, {"nodes": ("a", "b"), "layers": (32, 32)}])
+@pytest.mark.parametrize("options", sample_first([{}, {"min_nodes": 2}, {"nodes": ("a", "b"), "layers": (32, 32)}]))
 def test_refusal_names_the_host(rpc, reason, hint, options):
     machines = make_machine("a", 18, **RPC), make_machine("b", 18, llama_rpc=rpc)
     rejection = plan(make_cluster(*(without_engine(each, "mlx") for each in machines)), "qwen3-32b", **options)

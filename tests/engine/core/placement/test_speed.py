@@ -151,6 +151,7 @@ def test_default_context_does_not_move_auto_to_a_slower_node():
     assert 8192 < extended.context_tokens < 32_768
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", sample(range(12), 0, long=(1, 2, 3), rest=pytest.mark.accept))
 def test_no_explicit_plan_beats_auto(seed):
     rng = Random(seed)

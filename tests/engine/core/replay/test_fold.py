@@ -291,6 +291,7 @@ def test_resumed_fold_matches_full_fold(records, cut):
     assert second.incidents == full.incidents
 
 
+@pytest.mark.long
 @settings(max_examples=50, deadline=None, database=None)
 @given(LOGS)
 def test_stop_at_matches_fold_of_prefix(records):

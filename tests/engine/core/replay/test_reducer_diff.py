@@ -48,6 +48,7 @@ PLACED, DELETED = InstanceCreated(instance=make_instance("i")), InstanceDeleted(
 STALE = make_records(PLACED, status_event("Idle"), status_event("Ready"), DELETED)
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(LOGS)
 def test_builtin_reducer_never_diverges_in_place_or_on_copy(records):

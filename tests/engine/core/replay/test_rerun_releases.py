@@ -42,6 +42,7 @@ from tests.support.builders import (
     make_status,
     wall_time,
 )
+from tests.support.tiers import sample_first
 
 VERSION, NEXT_VERSION = "7.0.0", "7.0.1"
 REFUSAL = Rejection("infeasible", "nothing fits", "exo node list", ExitCode.INFEASIBLE)
@@ -230,7 +231,7 @@ def test_later_release_reruns_with_any_planner(recording, patch_planner, rerun, 
     assert (item["placements"], item["difference"]) == ("recorded", None)
 
 
-@pytest.mark.parametrize("patch_planner", PLANNERS)
+@pytest.mark.parametrize("patch_planner", sample_first(PLANNERS))
 def test_same_release_reports_a_changed_planner(recording, patch_planner, rerun, monkeypatch):
     item = rerun(recording, VERSION)
     assert (item["placements"], item["difference"]) == ("checked", None)

@@ -1,5 +1,6 @@
 """KeyedBackoff: per-key exponential backoff from 0.5 s to 10 s."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -46,6 +47,7 @@ def test_delay_does_not_overflow_after_many_failures():
     assert backoff.retry_at("k") == 10.0
 
 
+@pytest.mark.long
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.floats(0, 1e6)), max_size=30))
 def test_delay_stays_between_base_and_cap(failures):
     backoff = KeyedBackoff(base_seconds=0.25, cap_seconds=3.0)

@@ -230,6 +230,7 @@ def test_model_that_fails_everywhere_stops(options, failure, hosts):
     assert fail_until_stopped(home, **failure) == hosts
 
 
+@pytest.mark.long
 def test_moves_are_bounded_in_a_large_cluster_and_respect_no_reschedule():
     home = make_pcs("abcdefghi")
     home.place()

@@ -46,6 +46,7 @@ def test_pipeline_split_respects_node_capacity():
     assert split(10, (50, 50), [0, 10]) is None
 
 
+@pytest.mark.long
 @given(st.integers(1, 80), st.lists(st.tuples(st.integers(0, 10**12), st.integers(0, 90)), min_size=1, max_size=9))
 def test_pipeline_split_covers_each_layer_once_within_limits(n_layers, nodes):
     weights, max_layers = [weight for weight, _ in nodes], [limit for _, limit in nodes]

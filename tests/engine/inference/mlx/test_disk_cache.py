@@ -113,6 +113,7 @@ def test_new_process_continues_a_conversation(tmp_path, name):
     server.assert_matches_cold_run(request, params)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_blocks")
 @pytest.mark.parametrize("position", sample_first([0, 15]), ids=["start of a block", "end of a block"])
 def test_prompts_that_differ_in_one_early_token_restore_their_own_values(tmp_path, position):

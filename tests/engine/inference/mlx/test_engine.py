@@ -75,6 +75,7 @@ def test_context_limit_covers_prompt_and_output(child):
         assert done.usage.prompt_tokens + done.usage.tokens == SMALL_CONTEXT
 
 
+@pytest.mark.long
 def test_seeded_output_is_reproducible_in_batch(child):
     for name, seed in (("a", 7), ("b", 8), ("c", 7)):
         child.submit(name, temperature=1.5, seed=seed, max_tokens=40)

@@ -12,6 +12,7 @@ from exo_cli.engine.inference.mlx.loading.mixed_precision import LAYER_BITS_PER_
 from exo_cli.engine.inference.mlx.loading.quantize import _quantize_matrix, quantize_model
 from exo_cli.engine.inference.mlx_lm_imports import build_model
 from tests.engine.inference.mlx.test_loader import FLOAT32, flatten_weights, load_shard
+from tests.support.tiers import sample_first
 from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 
 SIZES = {"hidden_size": 64, "intermediate_size": 128, "moe_intermediate_size": 64}
@@ -38,7 +39,7 @@ def test_quantized_weights_are_close_to_original(tmp_path, architecture, bits, t
     assert max(value.item() for value in relative_errors.values()) > 0
 
 
-@pytest.mark.parametrize("dtype", [mx.bfloat16, mx.float16, mx.float32])
+@pytest.mark.parametrize("dtype", sample_first([mx.bfloat16, mx.float16, mx.float32]))
 @pytest.mark.parametrize("target", [Format(4, 128), Format(5, 128), Format(6, 64), Format(8, 64)], ids=str)
 def test_mlx_decodes_fitted_weights_with_less_error_than_its_own(dtype, target):
     weight = mx.random.normal((3, 100, 512), key=mx.random.key(0)).astype(dtype)  # Two chunks.

@@ -60,10 +60,10 @@ def test_extreme_rows_stay_finite_and_nan_is_kept(bits):
     assert np.isnan(decoded[3]).all()
 
 
-@pytest.mark.parametrize("path", PATHS)
-@pytest.mark.parametrize(("bits", "dtype"), [(4, mx.float32), (8, mx.float32), (8, mx.bfloat16)])
-@pytest.mark.parametrize("length", [1, 3, 20])
-@pytest.mark.parametrize("form", ["causal", "padded", "additive"])
+@pytest.mark.parametrize("path", sample_first(PATHS))
+@pytest.mark.parametrize(("bits", "dtype"), sample_first([(4, mx.float32), (8, mx.float32), (8, mx.bfloat16)]))
+@pytest.mark.parametrize("length", sample_first([1, 3, 20]))
+@pytest.mark.parametrize("form", sample_first(["causal", "padded", "additive"]))
 def test_attention_matches_numpy(path, bits, dtype, length, form):
     random, kv_len = np.random.default_rng(0), 40
     queries, keys, values, sinks = (

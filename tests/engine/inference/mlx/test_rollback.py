@@ -83,6 +83,7 @@ def assert_rollbacks_are_exact(name, seed):
     np.testing.assert_allclose(logits, expected, atol=WIDER_TOLERANCES.get(name, TOLERANCE))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", sample(range(30), 0, rest=pytest.mark.accept))
 @pytest.mark.parametrize("name", sample(CACHE_TYPES, "qwen3_5"))
 def test_random_rollbacks_match_one_pass_without_a_cache(name, seed):

@@ -10,18 +10,21 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.generation import sampling_ops
 from exo_cli.engine.inference.mlx.generation.sampler import Sampler, make_logits_processors
+from tests.support.tiers import sample_first
 
 
 @pytest.mark.parametrize(
     "options",
-    [
-        {},
-        {"top_k": 20},
-        {"top_k": 20, "top_p": 0.9},
-        {"top_p": 0.9},
-        {"min_p": 0.05},
-        {"repetition_penalty": 2, "presence_penalty": 1},
-    ],
+    sample_first(
+        [
+            {},
+            {"top_k": 20},
+            {"top_k": 20, "top_p": 0.9},
+            {"top_p": 0.9},
+            {"min_p": 0.05},
+            {"repetition_penalty": 2, "presence_penalty": 1},
+        ]
+    ),
 )
 def test_a_seed_gives_the_same_tokens_on_every_device(monkeypatch, options):
     logits, sampling = mx.random.normal((1, 501), key=mx.random.key(7)) * 4, Sampling(temperature=1.5, **options)

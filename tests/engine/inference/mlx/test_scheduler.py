@@ -238,6 +238,7 @@ def test_cached_prefix_is_not_prefilled_again(models):
     assert texts["second"] == generate_unbatched(model, {"second": second})["second"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("architecture", sample_first(["llama", "gemma3_text"]))
 def test_next_turn_reuses_kv_cache(models, architecture):
     """Includes sliding-window caches, which are reusable only if the entire earlier request is a prefix."""

@@ -79,6 +79,7 @@ def test_user_text_is_tokenized_as_if_there_were_no_control_tokens(tokenizers, t
     assert encode_request(tokenizer, ChatMessage(role="user", content=text)) == expected
 
 
+@pytest.mark.long
 @given(
     text=st.lists(st.sampled_from([*FRAGMENTS, "<|im_", "\t", "你"]))
     .map("".join)

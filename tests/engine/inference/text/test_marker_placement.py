@@ -8,6 +8,7 @@ from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference.text import output_parser
 from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS, OutputParser, ReasoningMarkers
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
+from tests.support.tiers import sample_first
 from tests.support.tool_calls import EVERY_FORMAT, create_parser, render_call, run_parser
 
 WRITE = Tool(name="write", parameters={"properties": {"text": {"type": "string"}, "n": {"type": "integer"}}})
@@ -80,7 +81,7 @@ def is_content(markers, name, text):
 
 
 @pytest.mark.parametrize("rounds", ROUNDS)
-@pytest.mark.parametrize("markers", ALL_MARKERS, ids=lambda markers: markers.start)
+@pytest.mark.parametrize("markers", sample_first(ALL_MARKERS), ids=lambda markers: markers.start)
 def test_any_text_survives_as_reasoning_and_content(markers, rounds):
     rng = random.Random(markers.start)
     names = [name for name in TOOL_FORMATS if (name == "harmony") == (markers == HARMONY_MARKERS)]

@@ -69,29 +69,31 @@ def parse_all_splits(text, **options):
 
 @pytest.mark.parametrize(
     ("text", "options", "expected"),
-    [
-        ("plain, 1 < 2", {}, [("text", "plain, 1 < 2")]),
-        ("<think>\nhm\n</think>\n\n4.", {}, [("reasoning", "hm\n"), ("text", "4.")]),
-        ("hm\n</think>\n\n4.", {"initial_state": "reasoning"}, [("reasoning", "hm\n"), ("text", "4.")]),
-        ("<think>\n\n</think>\n\n4.", {}, [("text", "4.")]),
-        ("<think>cut o", {"is_complete": False}, [("reasoning", "cut o")]),
-        (f"Hi {CALL}", {}, [("text", "Hi "), PARSED_CALL]),
-        (f"<think>so</think>{CALL}\n{CALL}\n", {}, [("reasoning", "so"), PARSED_CALL, PARSED_CALL]),
-        (f"<think>so{CALL}", {}, [("reasoning", "so"), PARSED_CALL]),
-        (CALL.removeprefix("<tool_call>"), {"initial_state": "call"}, [PARSED_CALL]),
-        # Tool calls are not parsed when the request has no tools.
-        (f"Hi {CALL}", {"tool_format": None}, [("text", f"Hi {CALL}")]),
-        # The closing tag is omitted or truncated.
-        (CALL.removesuffix("</tool_call>"), {}, [PARSED_CALL]),
-        (CALL[:-12], {"is_complete": False}, [("text", CALL[:-12])]),
-        (CALL[:40], {}, [("text", CALL[:40])]),
-        # Invalid JSON, an unknown tool, and invalid arguments.
-        ("<tool_call> {oops} </tool_call> so", {}, [("text", "<tool_call> {oops} </tool_call> so")]),
-        (CALL.replace("weather", "rm"), {}, [UNKNOWN_CALL]),
-        ('<tool_call>{"name":"weather","arguments":[1]}</tool_call>', {}, None),
-        ('<tool_call>{"name":"weather","arguments":{"city":"\\ud800"}}</tool_call>', {}, None),
-        ("<tool_call>" + "[" * 5000 + "</tool_call>", {}, None),
-    ],
+    sample_first(
+        [
+            ("plain, 1 < 2", {}, [("text", "plain, 1 < 2")]),
+            ("<think>\nhm\n</think>\n\n4.", {}, [("reasoning", "hm\n"), ("text", "4.")]),
+            ("hm\n</think>\n\n4.", {"initial_state": "reasoning"}, [("reasoning", "hm\n"), ("text", "4.")]),
+            ("<think>\n\n</think>\n\n4.", {}, [("text", "4.")]),
+            ("<think>cut o", {"is_complete": False}, [("reasoning", "cut o")]),
+            (f"Hi {CALL}", {}, [("text", "Hi "), PARSED_CALL]),
+            (f"<think>so</think>{CALL}\n{CALL}\n", {}, [("reasoning", "so"), PARSED_CALL, PARSED_CALL]),
+            (f"<think>so{CALL}", {}, [("reasoning", "so"), PARSED_CALL]),
+            (CALL.removeprefix("<tool_call>"), {"initial_state": "call"}, [PARSED_CALL]),
+            # Tool calls are not parsed when the request has no tools.
+            (f"Hi {CALL}", {"tool_format": None}, [("text", f"Hi {CALL}")]),
+            # The closing tag is omitted or truncated.
+            (CALL.removesuffix("</tool_call>"), {}, [PARSED_CALL]),
+            (CALL[:-12], {"is_complete": False}, [("text", CALL[:-12])]),
+            (CALL[:40], {}, [("text", CALL[:40])]),
+            # Invalid JSON, an unknown tool, and invalid arguments.
+            ("<tool_call> {oops} </tool_call> so", {}, [("text", "<tool_call> {oops} </tool_call> so")]),
+            (CALL.replace("weather", "rm"), {}, [UNKNOWN_CALL]),
+            ('<tool_call>{"name":"weather","arguments":[1]}</tool_call>', {}, None),
+            ('<tool_call>{"name":"weather","arguments":{"city":"\\ud800"}}</tool_call>', {}, None),
+            ("<tool_call>" + "[" * 5000 + "</tool_call>", {}, None),
+        ]
+    ),
 )
 def test_output_is_split_into_text_reasoning_and_calls(text, options, expected):
     parse = parse_all_splits if len(text) < 200 else lambda text, **options: parse_pieces([text], **options)
@@ -248,28 +250,30 @@ HARMONY_CALL = '<|channel|>commentary to=functions.weather <|constrain|>json<|me
 
 @pytest.mark.parametrize(
     ("text", "options", "expected"),
-    [
-        (f"{ANALYSIS}hm<|end|><|start|>assistant{FINAL}4 < 5", {}, [("reasoning", "hm"), ("text", "4 < 5")]),
-        (f"{ANALYSIS}hm<|end|><|start|>assistant{HARMONY_CALL}", {}, [("reasoning", "hm"), PARSED_CALL]),
-        # The recipient may precede the channel, and more calls may follow.
-        (f" to=functions.weather{HARMONY_CALL.replace(' to=functions.weather', '')}<|call|>", {}, [PARSED_CALL]),
-        (f"{HARMONY_CALL}<|call|><|start|>assistant{HARMONY_CALL}", {}, [PARSED_CALL, PARSED_CALL]),
-        (
-            f"<|channel|>commentary<|message|>Checking.<|end|><|start|>assistant{HARMONY_CALL}",
-            {},
-            [("text", "Checking."), PARSED_CALL],
-        ),
-        (HARMONY_CALL.partition("functions.")[2], {"header": HARMONY_CALL.partition("weather")[0]}, [PARSED_CALL]),
-        # Truncated in the arguments, in a call header, and in a channel marker.
-        (HARMONY_CALL[:-9], {"is_complete": False}, [("text", HARMONY_CALL[:-9])]),
-        (HARMONY_CALL[:40], {"is_complete": False}, [("text", HARMONY_CALL[:40])]),
-        (f"{ANALYSIS}hm<|end|><|start|>assistant<|chan", {"is_complete": False}, [("reasoning", "hm")]),
-        # An unknown tool, a request without tools, and output without channels.
-        (HARMONY_CALL.replace("weather", "rm"), {}, [UNKNOWN_CALL]),
-        (HARMONY_CALL, {"tool_format": None}, [("text", '{"city": "Rome", "days": "3"}')]),
-        ("to be or not", {}, [("text", "to be or not")]),
-        ("4.", {"header": None}, [("text", "4.")]),
-    ],
+    sample_first(
+        [
+            (f"{ANALYSIS}hm<|end|><|start|>assistant{FINAL}4 < 5", {}, [("reasoning", "hm"), ("text", "4 < 5")]),
+            (f"{ANALYSIS}hm<|end|><|start|>assistant{HARMONY_CALL}", {}, [("reasoning", "hm"), PARSED_CALL]),
+            # The recipient may precede the channel, and more calls may follow.
+            (f" to=functions.weather{HARMONY_CALL.replace(' to=functions.weather', '')}<|call|>", {}, [PARSED_CALL]),
+            (f"{HARMONY_CALL}<|call|><|start|>assistant{HARMONY_CALL}", {}, [PARSED_CALL, PARSED_CALL]),
+            (
+                f"<|channel|>commentary<|message|>Checking.<|end|><|start|>assistant{HARMONY_CALL}",
+                {},
+                [("text", "Checking."), PARSED_CALL],
+            ),
+            (HARMONY_CALL.partition("functions.")[2], {"header": HARMONY_CALL.partition("weather")[0]}, [PARSED_CALL]),
+            # Truncated in the arguments, in a call header, and in a channel marker.
+            (HARMONY_CALL[:-9], {"is_complete": False}, [("text", HARMONY_CALL[:-9])]),
+            (HARMONY_CALL[:40], {"is_complete": False}, [("text", HARMONY_CALL[:40])]),
+            (f"{ANALYSIS}hm<|end|><|start|>assistant<|chan", {"is_complete": False}, [("reasoning", "hm")]),
+            # An unknown tool, a request without tools, and output without channels.
+            (HARMONY_CALL.replace("weather", "rm"), {}, [UNKNOWN_CALL]),
+            (HARMONY_CALL, {"tool_format": None}, [("text", '{"city": "Rome", "days": "3"}')]),
+            ("to be or not", {}, [("text", "to be or not")]),
+            ("4.", {"header": None}, [("text", "4.")]),
+        ]
+    ),
 )
 def test_harmony_output_is_split_by_channel(text, options, expected):
     assert parse_all_splits(text, **{"tool_format": "harmony", "markers": HARMONY_MARKERS, **options}) == (

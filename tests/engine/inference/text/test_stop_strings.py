@@ -28,6 +28,7 @@ def run_filter(pieces, stops):
     return out + stop_filter.flush(), stop_filter.stopped
 
 
+@pytest.mark.long
 @given(TEXTS, STOPS, st.lists(st.integers(0, 12), max_size=12))
 def test_output_is_independent_of_token_boundaries(text, stops, cuts):
     boundaries = sorted({0, len(text), *(cut for cut in cuts if cut < len(text))})

@@ -19,6 +19,7 @@ from exo_cli.engine.store.presets import Preset, PresetStore
 from tests.engine.store.test_locations import make_store
 from tests.support.builders import INVALID_MODEL_NAMES, RoutingNode, make_card, make_instance, make_state
 from tests.support.fake_hub import CONFIG, write_stub_model
+from tests.support.tiers import sample_first
 
 MAX_CONTEXT = CONFIG["max_position_embeddings"]
 PRESET_PARAMS = {"name": "brief", "from": "org/tiny", "context_tokens": 64, "sampling": {"temperature": 0.2}}
@@ -80,18 +81,20 @@ async def test_preset_inherits_unset_fields_from_parent(node):
 
 @pytest.mark.parametrize(
     ("overrides", "error_type", "message"),
-    [
-        *(({"name": name}, UsageError, "model name") for name in INVALID_MODEL_NAMES),
-        ({"name": "me/brief"}, UsageError, "must not contain / or @"),
-        ({"name": "qwen3-4b"}, UsageError, "is the short name of"),
-        ({"name": "smollm2"}, UsageError, "is the short name of"),
-        ({"name": "own"}, ConflictError, "own already exists"),
-        ({"name": "taken"}, ConflictError, r"preset taken already exists \(for org/tiny\)"),
-        ({"context_tokens": MAX_CONTEXT + 1}, UsageError, f"supports at most {MAX_CONTEXT} tokens"),
-        ({"sampling": {"temperature": 11}}, UsageError, "sampling.temperature"),
-        ({"sampling": {"heat": 1}}, UsageError, "sampling.heat"),
-        ({"from": ""}, UsageError, "model name is empty"),
-    ],
+    sample_first(
+        [
+            *(({"name": name}, UsageError, "model name") for name in INVALID_MODEL_NAMES),
+            ({"name": "me/brief"}, UsageError, "must not contain / or @"),
+            ({"name": "qwen3-4b"}, UsageError, "is the short name of"),
+            ({"name": "smollm2"}, UsageError, "is the short name of"),
+            ({"name": "own"}, ConflictError, "own already exists"),
+            ({"name": "taken"}, ConflictError, r"preset taken already exists \(for org/tiny\)"),
+            ({"context_tokens": MAX_CONTEXT + 1}, UsageError, f"supports at most {MAX_CONTEXT} tokens"),
+            ({"sampling": {"temperature": 11}}, UsageError, "sampling.temperature"),
+            ({"sampling": {"heat": 1}}, UsageError, "sampling.heat"),
+            ({"from": ""}, UsageError, "model name is empty"),
+        ]
+    ),
 )
 async def test_invalid_preset_is_rejected(node, tmp_path, overrides, error_type, message):
     write_stub_model(tmp_path / "models/own")

@@ -125,6 +125,7 @@ def test_primitives_match_numpy(name):
     np.testing.assert_allclose(replay(function, X, Y, INDICES)[0], reference(X, Y, INDICES), **tolerances)
 
 
+@pytest.mark.long
 def test_the_elementwise_steps_of_a_layer_match_numpy():
     x, y = (array.astype(np.float64) / 4 for array in (X, Y))
     normalized = x / np.sqrt((x * x).mean(-1, keepdims=True) + 1e-5) * y[0, 0]
