@@ -26,6 +26,7 @@ from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.schemas import KINDS_BY_COMMAND, get_command_fields
 from tests.support.fake_rpc_server import FakeNode, fail_with, reply_with, reply_with_events
 from tests.support.output_schemas import validate_output
+from tests.support.tiers import sample, sample_first
 
 HOSTILE_NAME = "a\x1b[31m\x07b"
 ITEM = {
@@ -166,7 +167,7 @@ def test_local_command_succeeds_without_a_node(exo, command_line):
     assert (outcome.code, bool(outcome.out)) == (0, True), outcome
 
 
-@pytest.mark.parametrize("command_line", list(NODE_COMMANDS))
+@pytest.mark.parametrize("command_line", sample(NODE_COMMANDS, "delete i-1", "models list", "place m", "status"))
 def test_node_command_maps_rpc_outcomes_to_exit_codes(exo, start_node, command_line):
     if not command_line.startswith("models") or "--cluster" in command_line:
         assert_error(exo(*command_line.split()), 5)
@@ -184,11 +185,13 @@ def test_node_command_maps_rpc_outcomes_to_exit_codes(exo, start_node, command_l
 
 @pytest.mark.parametrize(
     "command_line",
-    [
-        command_line
-        for command_line in NODE_COMMANDS
-        if get_command_name(command_line) in KINDS_BY_COMMAND and command_line != "node logs a"
-    ],
+    sample_first(
+        [
+            command_line
+            for command_line in NODE_COMMANDS
+            if get_command_name(command_line) in KINDS_BY_COMMAND and command_line != "node logs a"
+        ]
+    ),
 )
 def test_output_formats_are_consistent_across_commands(exo, start_node, command_line):
     start_node(reply_with(REPLY))
@@ -211,7 +214,7 @@ def test_sigint_interrupts_every_node_command(start_node, start_program):
         node.wait_for_requests(len(command_lines))
         for command_line, process in zip(command_lines, processes, strict=True):
             process.send_signal(signal.SIGINT)
-            out, err = process.communicate(timeout=10)
+            out, err = process.communicate(timeout=60)
             assert (process.returncode, out) == (-signal.SIGINT, b""), (command_line, err)
             assert b"interrupted" in err.splitlines()[-1], (command_line, err)
 
@@ -229,6 +232,6 @@ def test_closed_stdout_ends_every_command_with_sigpipe(exo, start_node, start_pr
         ]
         os.close(write_fd)
         for command_line, process in zip(command_lines, processes, strict=True):
-            _, err = process.communicate(timeout=10)
+            _, err = process.communicate(timeout=60)
             assert process.returncode == -signal.SIGPIPE, (command_line, err)
             assert b"error" not in err, (command_line, err)

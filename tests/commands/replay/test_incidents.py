@@ -29,6 +29,7 @@ from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.presets import Preset, PresetStore
 from exo_cli.engine.system.home.paths import find_paths
 from tests.support.builders import make_card, make_download, make_instance, make_node_facts, make_status, make_task
+from tests.support.tiers import sample_first
 
 MODEL = resolve_short_name("qwen3-4b")
 HOSTS = {"n-a": "studio", "n-b": "laptop.local", "n-c": "mini"}
@@ -279,6 +280,19 @@ def test_resets_between_working_periods_are_one_recurring_incident(exo, write_lo
     assert (incident["pattern"]["period_seconds"], incident["pattern"]["typical_seconds"]) == pytest.approx((13, 0.8))
 
 
+def test_each_outage_of_an_adopted_server_is_one_incident_despite_retries(exo, write_log):
+    log_events = [*CLUSTER]
+    for instance_id in ("i-1", "i-2"):
+        log_events += [place(instance_id, ("n-a",), instance_id), report(f"{instance_id}-0", "Ready")]
+    for runner_id in ("i-1-0", "i-2-0"):
+        retry = [report(runner_id, "Failed", error_message="refused", cause="server"), report(runner_id, "Idle")]
+        log_events += [*retry * 3, report(runner_id, "Ready")]
+    outages = read_incidents(exo, write_log(log_events))
+    assert [(item["failure_cause"], item["count"], item["status"]) for item in outages] == [
+        ("server", 1, "recovered")
+    ] * 2
+
+
 @pytest.mark.parametrize(
     ("first", "second", "kinds"),
     [
@@ -382,16 +396,18 @@ def test_names_work_like_ids(exo, write_log, options):
     assert MODEL not in by_name.out
 
 
-@pytest.mark.parametrize("option", ["--why", "--explain"])
+@pytest.mark.parametrize("option", sample_first(["--why", "--explain"]))
 @pytest.mark.parametrize(
     ("name", "recorded"),
-    [
-        ("instance/i-old", "i-old"),
-        ("node/mini", "mini"),
-        (f"model/{MODEL}", MODEL),
-        ("./models/qwen3-4b.gguf", MODEL),
-        ("brief", MODEL),
-    ],
+    sample_first(
+        [
+            ("instance/i-old", "i-old"),
+            ("node/mini", "mini"),
+            (f"model/{MODEL}", MODEL),
+            ("./models/qwen3-4b.gguf", MODEL),
+            ("brief", MODEL),
+        ]
+    ),
 )
 def test_resource_names_paths_and_presets_select_what_the_log_records(exo, write_log, option, name, recorded):
     paths = find_paths()
@@ -421,6 +437,7 @@ def test_failed_lookup_suggests_the_abandoned_log(exo, write_log, option):
     assert_runs(exo, outcome.err.splitlines()[-1].removeprefix("hint: "))
 
 
+@pytest.mark.long
 def test_redacted_export_keeps_incidents_and_hides_names(exo, write_log, tmp_path):
     log, export = write_log(FAILOVER, LogLimits(segment_bytes=1)), tmp_path / "export.jsonl"
     assert exo("replay", log, "--export", str(export), "--redact").code == 0

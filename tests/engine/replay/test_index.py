@@ -135,6 +135,7 @@ def test_log_with_non_utf8_path_is_indexed(healthy_log, tmp_path):
     assert len(list(cache.iterdir())) == 1
 
 
+@pytest.mark.long
 def test_log_with_gap_is_not_indexed(healthy_log, tmp_path):
     path, cache = tmp_path / "events.log", tmp_path / "cache"
     lines = max(healthy_log.iterdir()).read_bytes().splitlines(keepends=True)
@@ -188,6 +189,7 @@ def test_corrupt_checkpoint_falls_back_to_log_and_rebuilds_index(healthy_log, tm
     assert sidecar.exists()
 
 
+@pytest.mark.long
 def test_partly_corrupt_log_is_not_indexed(healthy_log, tmp_path):
     broken, cache = shutil.copytree(healthy_log, tmp_path / "log"), tmp_path / "cache"
     last = max(broken.iterdir())

@@ -17,6 +17,7 @@ from exo_cli.engine.inference.text.output_parser import (
 )
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, detect_tool_format
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser
+from tests.support.tiers import sample_first
 
 WEATHER = Tool(
     name="weather",
@@ -68,29 +69,31 @@ def parse_all_splits(text, **options):
 
 @pytest.mark.parametrize(
     ("text", "options", "expected"),
-    [
-        ("plain, 1 < 2", {}, [("text", "plain, 1 < 2")]),
-        ("<think>\nhm\n</think>\n\n4.", {}, [("reasoning", "hm\n"), ("text", "4.")]),
-        ("hm\n</think>\n\n4.", {"initial_state": "reasoning"}, [("reasoning", "hm\n"), ("text", "4.")]),
-        ("<think>\n\n</think>\n\n4.", {}, [("text", "4.")]),
-        ("<think>cut o", {"is_complete": False}, [("reasoning", "cut o")]),
-        (f"Hi {CALL}", {}, [("text", "Hi "), PARSED_CALL]),
-        (f"<think>so</think>{CALL}\n{CALL}\n", {}, [("reasoning", "so"), PARSED_CALL, PARSED_CALL]),
-        (f"<think>so{CALL}", {}, [("reasoning", "so"), PARSED_CALL]),
-        (CALL.removeprefix("<tool_call>"), {"initial_state": "call"}, [PARSED_CALL]),
-        # Tool calls are not parsed when the request has no tools.
-        (f"Hi {CALL}", {"tool_format": None}, [("text", f"Hi {CALL}")]),
-        # The closing tag is omitted or truncated.
-        (CALL.removesuffix("</tool_call>"), {}, [PARSED_CALL]),
-        (CALL[:-12], {"is_complete": False}, [("text", CALL[:-12])]),
-        (CALL[:40], {}, [("text", CALL[:40])]),
-        # Invalid JSON, an unknown tool, and invalid arguments.
-        ("<tool_call> {oops} </tool_call> so", {}, [("text", "<tool_call> {oops} </tool_call> so")]),
-        (CALL.replace("weather", "rm"), {}, [UNKNOWN_CALL]),
-        ('<tool_call>{"name":"weather","arguments":[1]}</tool_call>', {}, None),
-        ('<tool_call>{"name":"weather","arguments":{"city":"\\ud800"}}</tool_call>', {}, None),
-        ("<tool_call>" + "[" * 5000 + "</tool_call>", {}, None),
-    ],
+    sample_first(
+        [
+            ("plain, 1 < 2", {}, [("text", "plain, 1 < 2")]),
+            ("<think>\nhm\n</think>\n\n4.", {}, [("reasoning", "hm\n"), ("text", "4.")]),
+            ("hm\n</think>\n\n4.", {"initial_state": "reasoning"}, [("reasoning", "hm\n"), ("text", "4.")]),
+            ("<think>\n\n</think>\n\n4.", {}, [("text", "4.")]),
+            ("<think>cut o", {"is_complete": False}, [("reasoning", "cut o")]),
+            (f"Hi {CALL}", {}, [("text", "Hi "), PARSED_CALL]),
+            (f"<think>so</think>{CALL}\n{CALL}\n", {}, [("reasoning", "so"), PARSED_CALL, PARSED_CALL]),
+            (f"<think>so{CALL}", {}, [("reasoning", "so"), PARSED_CALL]),
+            (CALL.removeprefix("<tool_call>"), {"initial_state": "call"}, [PARSED_CALL]),
+            # Tool calls are not parsed when the request has no tools.
+            (f"Hi {CALL}", {"tool_format": None}, [("text", f"Hi {CALL}")]),
+            # The closing tag is omitted or truncated.
+            (CALL.removesuffix("</tool_call>"), {}, [PARSED_CALL]),
+            (CALL[:-12], {"is_complete": False}, [("text", CALL[:-12])]),
+            (CALL[:40], {}, [("text", CALL[:40])]),
+            # Invalid JSON, an unknown tool, and invalid arguments.
+            ("<tool_call> {oops} </tool_call> so", {}, [("text", "<tool_call> {oops} </tool_call> so")]),
+            (CALL.replace("weather", "rm"), {}, [UNKNOWN_CALL]),
+            ('<tool_call>{"name":"weather","arguments":[1]}</tool_call>', {}, None),
+            ('<tool_call>{"name":"weather","arguments":{"city":"\\ud800"}}</tool_call>', {}, None),
+            ("<tool_call>" + "[" * 5000 + "</tool_call>", {}, None),
+        ]
+    ),
 )
 def test_output_is_split_into_text_reasoning_and_calls(text, options, expected):
     parse = parse_all_splits if len(text) < 200 else lambda text, **options: parse_pieces([text], **options)
@@ -114,56 +117,58 @@ def test_stop_string_or_call_limit_finishes_parsing(text, options, expected, is_
 
 @pytest.mark.parametrize(
     ("name", "text"),
-    [
-        ("hermes", CALL),
-        (
-            "qwen3_coder",
-            "<tool_call>\n<function=weather>\n<parameter=city>\nRome\n</parameter>\n"
-            "<parameter=days>\n3\n</parameter>\n</function>\n</tool_call>",
-        ),
-        (
-            "glm",
-            "<tool_call>weather<arg_key>city</arg_key><arg_value>Rome</arg_value>"
-            "<arg_key>days</arg_key><arg_value>3</arg_value></tool_call>",
-        ),
-        ("mistral_nemo", '[TOOL_CALLS][{"name": "weather", "arguments": {"city": "Rome", "days": 3}}]'),
-        ("mistral", '[TOOL_CALLS]weather[ARGS]{"city": "Rome", "days": 3}'),
-        (
-            "function_gemma",
-            "<start_function_call>call:weather{city:<escape>Rome<escape>,days:3}<end_function_call>",
-        ),
-        ("pythonic", '<|tool_call_start|>[weather(city="Rome", days=3)]<|tool_call_end|>'),
-        (
-            "minicpm5",
-            '<function name="weather"><param name="city">Rome</param><param name="days">3</param></function>',
-        ),
-        (
-            "kimi_k2",
-            "<|tool_calls_section_begin|><|tool_call_begin|>functions.weather:0<|tool_call_argument_begin|>"
-            '{"city": "Rome", "days": 3}<|tool_call_end|><|tool_calls_section_end|>',
-        ),
-        ("mistral", f"[TOOL_CALLS]weather[CALL_ID]abc123XYZ[ARGS]{ARGUMENTS}"),
-        ("nemotron", f"<TOOLCALL>[{JSON_CALL}]</TOOLCALL>"),
-        ("apriel", f"<tool_calls>\n{JSON_CALL}\n</tool_calls>"),
-        ("apertus", f'<|tools_prefix|>[{{"weather": {ARGUMENTS}}}]<|tools_suffix|>'),
-        ("cohere", f'<|START_ACTION|>[{{"tool_name": "weather", "parameters": {ARGUMENTS}}}]<|END_ACTION|>'),
-        ("functionary", f"<function=weather>{ARGUMENTS}</function>"),
-        ("solar", f"<|tool_calls|><|tool_call:name|>weather<|tool_call:args|>{ARGUMENTS}<|tool_call:end|>"),
-        ("inkling", f'weather<|content_invoke_tool_json|>{{"name":"weather","args":{ARGUMENTS}}}<|end_message|>'),
-        ("deepseek_v4", f"<@tool_calls>{INVOKE}</@tool_calls>".replace("@", "\uff5cDSML\uff5c")),
-        ("minimax_m2", f"<minimax:tool_call>{INVOKE}</minimax:tool_call>".replace("@", "")),
-        ("minimax_m3", f"@<tool_call>\n{ELEMENTS}\n@</tool_call>".replace("@", "]<]minimax[>[")),
-        ("muse", f" to=weather<|message|><@function_calls>{INVOKE}</@function_calls>".replace("@", "atem:")),
-        (
-            "seed",
-            "<seed:tool_call><function=weather><parameter=city>Rome</parameter><parameter=days>3</parameter>"
-            "</function></seed:tool_call>",
-        ),
-        ("llama", f"\n{JSON_CALL}"),
-        ("llama", f"<|python_tag|>{JSON_CALL}"),
-        # Llama has no tool-call marker.
-        ("llama", '{"name": "weather", "parameters": {"city": "Rome", "days": "3"}}'),
-    ],
+    sample_first(
+        [
+            ("hermes", CALL),
+            (
+                "qwen3_coder",
+                "<tool_call>\n<function=weather>\n<parameter=city>\nRome\n</parameter>\n"
+                "<parameter=days>\n3\n</parameter>\n</function>\n</tool_call>",
+            ),
+            (
+                "glm",
+                "<tool_call>weather<arg_key>city</arg_key><arg_value>Rome</arg_value>"
+                "<arg_key>days</arg_key><arg_value>3</arg_value></tool_call>",
+            ),
+            ("mistral_nemo", '[TOOL_CALLS][{"name": "weather", "arguments": {"city": "Rome", "days": 3}}]'),
+            ("mistral", '[TOOL_CALLS]weather[ARGS]{"city": "Rome", "days": 3}'),
+            (
+                "function_gemma",
+                "<start_function_call>call:weather{city:<escape>Rome<escape>,days:3}<end_function_call>",
+            ),
+            ("pythonic", '<|tool_call_start|>[weather(city="Rome", days=3)]<|tool_call_end|>'),
+            (
+                "minicpm5",
+                '<function name="weather"><param name="city">Rome</param><param name="days">3</param></function>',
+            ),
+            (
+                "kimi_k2",
+                "<|tool_calls_section_begin|><|tool_call_begin|>functions.weather:0<|tool_call_argument_begin|>"
+                '{"city": "Rome", "days": 3}<|tool_call_end|><|tool_calls_section_end|>',
+            ),
+            ("mistral", f"[TOOL_CALLS]weather[CALL_ID]abc123XYZ[ARGS]{ARGUMENTS}"),
+            ("nemotron", f"<TOOLCALL>[{JSON_CALL}]</TOOLCALL>"),
+            ("apriel", f"<tool_calls>\n{JSON_CALL}\n</tool_calls>"),
+            ("apertus", f'<|tools_prefix|>[{{"weather": {ARGUMENTS}}}]<|tools_suffix|>'),
+            ("cohere", f'<|START_ACTION|>[{{"tool_name": "weather", "parameters": {ARGUMENTS}}}]<|END_ACTION|>'),
+            ("functionary", f"<function=weather>{ARGUMENTS}</function>"),
+            ("solar", f"<|tool_calls|><|tool_call:name|>weather<|tool_call:args|>{ARGUMENTS}<|tool_call:end|>"),
+            ("inkling", f'weather<|content_invoke_tool_json|>{{"name":"weather","args":{ARGUMENTS}}}<|end_message|>'),
+            ("deepseek_v4", f"<@tool_calls>{INVOKE}</@tool_calls>".replace("@", "\uff5cDSML\uff5c")),
+            ("minimax_m2", f"<minimax:tool_call>{INVOKE}</minimax:tool_call>".replace("@", "")),
+            ("minimax_m3", f"@<tool_call>\n{ELEMENTS}\n@</tool_call>".replace("@", "]<]minimax[>[")),
+            ("muse", f" to=weather<|message|><@function_calls>{INVOKE}</@function_calls>".replace("@", "atem:")),
+            (
+                "seed",
+                "<seed:tool_call><function=weather><parameter=city>Rome</parameter><parameter=days>3</parameter>"
+                "</function></seed:tool_call>",
+            ),
+            ("llama", f"\n{JSON_CALL}"),
+            ("llama", f"<|python_tag|>{JSON_CALL}"),
+            # Llama has no tool-call marker.
+            ("llama", '{"name": "weather", "parameters": {"city": "Rome", "days": "3"}}'),
+        ]
+    ),
 )
 def test_known_tool_formats_are_detected_and_parsed(name, text):
     source = (
@@ -245,28 +250,30 @@ HARMONY_CALL = '<|channel|>commentary to=functions.weather <|constrain|>json<|me
 
 @pytest.mark.parametrize(
     ("text", "options", "expected"),
-    [
-        (f"{ANALYSIS}hm<|end|><|start|>assistant{FINAL}4 < 5", {}, [("reasoning", "hm"), ("text", "4 < 5")]),
-        (f"{ANALYSIS}hm<|end|><|start|>assistant{HARMONY_CALL}", {}, [("reasoning", "hm"), PARSED_CALL]),
-        # The recipient may precede the channel, and more calls may follow.
-        (f" to=functions.weather{HARMONY_CALL.replace(' to=functions.weather', '')}<|call|>", {}, [PARSED_CALL]),
-        (f"{HARMONY_CALL}<|call|><|start|>assistant{HARMONY_CALL}", {}, [PARSED_CALL, PARSED_CALL]),
-        (
-            f"<|channel|>commentary<|message|>Checking.<|end|><|start|>assistant{HARMONY_CALL}",
-            {},
-            [("text", "Checking."), PARSED_CALL],
-        ),
-        (HARMONY_CALL.partition("functions.")[2], {"header": HARMONY_CALL.partition("weather")[0]}, [PARSED_CALL]),
-        # Truncated in the arguments, in a call header, and in a channel marker.
-        (HARMONY_CALL[:-9], {"is_complete": False}, [("text", HARMONY_CALL[:-9])]),
-        (HARMONY_CALL[:40], {"is_complete": False}, [("text", HARMONY_CALL[:40])]),
-        (f"{ANALYSIS}hm<|end|><|start|>assistant<|chan", {"is_complete": False}, [("reasoning", "hm")]),
-        # An unknown tool, a request without tools, and output without channels.
-        (HARMONY_CALL.replace("weather", "rm"), {}, [UNKNOWN_CALL]),
-        (HARMONY_CALL, {"tool_format": None}, [("text", '{"city": "Rome", "days": "3"}')]),
-        ("to be or not", {}, [("text", "to be or not")]),
-        ("4.", {"header": None}, [("text", "4.")]),
-    ],
+    sample_first(
+        [
+            (f"{ANALYSIS}hm<|end|><|start|>assistant{FINAL}4 < 5", {}, [("reasoning", "hm"), ("text", "4 < 5")]),
+            (f"{ANALYSIS}hm<|end|><|start|>assistant{HARMONY_CALL}", {}, [("reasoning", "hm"), PARSED_CALL]),
+            # The recipient may precede the channel, and more calls may follow.
+            (f" to=functions.weather{HARMONY_CALL.replace(' to=functions.weather', '')}<|call|>", {}, [PARSED_CALL]),
+            (f"{HARMONY_CALL}<|call|><|start|>assistant{HARMONY_CALL}", {}, [PARSED_CALL, PARSED_CALL]),
+            (
+                f"<|channel|>commentary<|message|>Checking.<|end|><|start|>assistant{HARMONY_CALL}",
+                {},
+                [("text", "Checking."), PARSED_CALL],
+            ),
+            (HARMONY_CALL.partition("functions.")[2], {"header": HARMONY_CALL.partition("weather")[0]}, [PARSED_CALL]),
+            # Truncated in the arguments, in a call header, and in a channel marker.
+            (HARMONY_CALL[:-9], {"is_complete": False}, [("text", HARMONY_CALL[:-9])]),
+            (HARMONY_CALL[:40], {"is_complete": False}, [("text", HARMONY_CALL[:40])]),
+            (f"{ANALYSIS}hm<|end|><|start|>assistant<|chan", {"is_complete": False}, [("reasoning", "hm")]),
+            # An unknown tool, a request without tools, and output without channels.
+            (HARMONY_CALL.replace("weather", "rm"), {}, [UNKNOWN_CALL]),
+            (HARMONY_CALL, {"tool_format": None}, [("text", '{"city": "Rome", "days": "3"}')]),
+            ("to be or not", {}, [("text", "to be or not")]),
+            ("4.", {"header": None}, [("text", "4.")]),
+        ]
+    ),
 )
 def test_harmony_output_is_split_by_channel(text, options, expected):
     assert parse_all_splits(text, **{"tool_format": "harmony", "markers": HARMONY_MARKERS, **options}) == (
