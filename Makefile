@@ -88,8 +88,15 @@ chat:
 XDIST = --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
 PYTEST_PARALLEL = .venv/bin/pytest -q $(XDIST)
 
+# One process for each core. Under xdist, each would collect every test and import every library.
+QUICK_TESTS = .venv/bin/pytest -q -m "not system and not long and not accept"
+FIRST_HALF = $(addprefix tests/,compat contracts e2e oracle test_compat.py test_patches.py) \
+	$(addprefix tests/engine/,inference net node runner store system)
+
 test: ready
-	@$(PYTEST_PARALLEL) -n 3 -m "not system and not long and not accept"
+	@log=$$(mktemp); $(QUICK_TESTS) $(FIRST_HALF) >"$$log" 2>&1 & \
+	$(QUICK_TESTS) $(addprefix --ignore=,$(FIRST_HALF)); status=$$?; \
+	wait $$! || status=1; cat "$$log"; rm "$$log"; exit $$status
 
 # These tests mostly wait for other processes, so they need more workers than cores.
 test-long: llamacpp llama-server

@@ -59,9 +59,9 @@ def read_markers(stage):
 
 def test_every_combination_of_markers_belongs_to_one_gate():
     expressions = [read_markers(STAGES["sweeps"])]
-    for target, stage in (("test", "quick"), ("test-long", "long")):
+    for target, start, stage in (("test", "QUICK_TESTS", "quick"), ("test-long", "test-long:", "long")):
         assert re.search(rf"--no-print-directory {target}\b(?!-)", (ROOT / ".ci" / "run").read_text())
-        expressions.append(re.search(r'-m "(.*)"', read_recipe(target))[1])
+        expressions.append(re.search(rf'^{start}.*\n?.*-m "(.*)"', MAKEFILE, re.MULTILINE)[1])
         assert expressions[-1] == read_markers(STAGES[stage])
     for values in product((False, True), repeat=3):
         markers = dict(zip(("system", "long", "accept"), values, strict=True))
