@@ -30,13 +30,13 @@ import trio
 
 from exo_cli.engine.runner.watchdog import StallTimeouts
 from exo_cli.engine.system.software.build import running_package
-from tests.support import passive_waits, process_identity
+from tests.support import process_identity, runner_preload
 from tests.support.fast_clock import FastForwardClock
 from tests.support.hint_log import record_hints
 
 PROGRAM = Path(sys.executable).with_name("exo")
 _NOT_PRELOADED = {"__main__", "child", "hub", "inference"}
-"""Entry points, and packages with native libraries that start threads or read the environment on import."""
+"""Entry points, and packages with libraries that start threads or read the environment. See also `runner_preload`."""
 _STARTUP_PREFIXES = ("PYTHON", "LANG", "LC_", "LD_", "DYLD_", "TZ")
 _SERVER_ENVIRONMENT = dict(os.environ)
 _STALL_TIMEOUTS_VARIABLE = "TEST_STALL_TIMEOUTS"
@@ -369,9 +369,9 @@ def main():
     gc.disable()
     _import_package("exo_cli")
     _import_package("exo_serve")
+    runner_preload.import_engines()
     running_package()
     record_hints()
-    passive_waits.install()
     listener = socket.socket(fileno=int(sys.argv[1]))
     _preloaded_modules.update(name.partition(".")[0] for name in sys.modules)
     listener.sendall(" ".join(_preloaded_modules).encode() + b"\n")
@@ -382,6 +382,7 @@ def main():
     request = _accept_request(listener)
     sys.path[:1] = request.import_path
     sys.argv[:] = request.arguments
+    runner_preload.reseed()
     os.environ.clear()
     os.environ.update(request.environment)
     if library := _find_preloaded_blas(request.environment):
