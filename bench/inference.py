@@ -59,7 +59,7 @@ class BenchRunner:
         strategy: str = "pipeline",
     ) -> None:
         """Start the ranks and wait until they are ready."""
-        child = partial(RunnerProcess, cache=cache, env=blas_environment(cache, threads))
+        child = partial(RunnerProcess, cache=cache, env=blas_environment(cache, threads), forks=False)
         placement = {"layers": LAYERS, "context": CONTEXT, "strategy": strategy}
         precisions = ("auto",) * ranks
         self._group = RunnerGroup(

@@ -86,8 +86,8 @@ def run() -> list[Measurement]:
     timings: dict[tuple[str, str], list[float]] = {}
     with tempfile.TemporaryDirectory() as temp_dir, ExitStack() as stack:
         cache = Path(temp_dir)
-        mlx_runner = stack.enter_context(RunnerProcess(cache=cache, env=blas_environment(cache, threads)))
-        llamacpp_runner = stack.enter_context(RunnerProcess(cache=cache, env=require_llamacpp_env()))
+        mlx_runner = stack.enter_context(RunnerProcess(cache=cache, env=blas_environment(cache, threads), forks=False))
+        llamacpp_runner = stack.enter_context(RunnerProcess(cache=cache, env=require_llamacpp_env(), forks=False))
         for engine, child in (("mlx", mlx_runner), ("llamacpp", llamacpp_runner)):
             child.make_ready(engine, model=gguf_file(), threads=threads, layers=LAYERS, context=CONTEXT)
         environment = {**os.environ, "PYTHONPATH": str(LLAMACPP_DIR)}

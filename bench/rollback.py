@@ -48,7 +48,7 @@ def decode_rate(usages: Sequence[Usage]) -> float:
 def measure_row(name: str, model: RandomModel, rounds: int, tokens: int) -> Iterator[Measurement]:
     environment = blas_environment(model.folder.parent, 1) | {"ACCEPTANCE": str(ACCEPTANCE)}
     instance = {"layers": model.layers, "context": 4096, "model_card": card_from_folder(model.folder, name, "folder")}
-    with RunnerProcess(module="tests.support.forced_drafts", env=environment) as runner:
+    with RunnerProcess(module="tests.support.forced_drafts", env=environment, forks=False) as runner:
         runner.make_ready(model=model.folder, threads=usable_cpu_count(), draft="lookup", **instance)
         for streams, length, target in ((1, tokens, TARGETS.get(name)), (STREAMS, tokens // 4, _MIN_STREAMS_RATIO)):
             rates: list[list[float]] = [[], []]

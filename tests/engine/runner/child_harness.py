@@ -69,9 +69,11 @@ def count_tokens(report):
 class RunnerProcess:
     """A runner subprocess. Every report read from it is appended to `reports`."""
 
-    def __init__(self, *arguments, env=None, cache=None, module="exo_cli.engine.runner.child"):
+    def __init__(self, *arguments, env=None, cache=None, module="exo_cli.engine.runner.child", forks=True):
+        """Start the process. A measurement of its memory or speed needs `forks=False`."""
+        spawn = fork_server.spawn if forks else subprocess.Popen
         cache_args = ["--cache", str(cache)] if cache else []
-        self._process = fork_server.spawn(
+        self._process = spawn(
             [sys.executable, "-P", "-m", module, *cache_args, *arguments],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=build_runner_environment(env),
         )  # fmt: skip

@@ -32,9 +32,9 @@ def make_request(file, engine="auto"):
 
 
 @contextmanager
-def start(file, backend):
+def start(file, backend, *, forks=True):
     instance = plan_request(STATE, make_request(file)).to_instance("i")
-    with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+    with RunnerProcess(env=BACKEND_ENVS[backend](), forks=forks) as runner:
         runner.send(Assign(instance=instance, runner_id=instance.shards[0].runner_id, threads=1))
         runner.send(Load(model_path=str(file)), Warmup())
         runner.wait_for_status("RunnerReady")
@@ -87,7 +87,7 @@ def test_inputs_are_independent_and_truncated_to_the_context(kind, backend, tmp_
 @pytest.mark.parametrize("kind", KINDS)
 def test_reservation_covers_a_full_context(kind, backend, tmp_path):
     file = write_pooled_model(tmp_path / "m.gguf", kind, hidden=256, context=4096, vocab_size=60000)
-    with start(file, backend) as (runner, instance):
+    with start(file, backend, forks=False) as (runner, instance):
         done = embed(runner, ("x" * 5000,), query="y" if "reranker" in kind else None)
         process = psutil.Process(runner.pid)
         peak_bytes = sum(map(peak_rss_bytes, (process, *process.children(recursive=True))))
