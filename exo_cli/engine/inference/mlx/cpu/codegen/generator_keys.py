@@ -7,6 +7,8 @@ import hashlib
 import io
 import os
 import pickle
+import sys
+from functools import lru_cache
 from types import FunctionType
 from typing import Any
 
@@ -34,7 +36,13 @@ def identify_generator(*values: object) -> str | None:
 
 def is_build_installed() -> bool:
     """Return whether the source on disk is still the build in the keys. If not, a late import gets newer code."""
-    return running_package().read_build() == os.environ.get(BUILD_VARIABLE)
+    return _read_installed_build(n_modules=len(sys.modules)) == os.environ.get(BUILD_VARIABLE)
+
+
+@lru_cache(maxsize=1)
+def _read_installed_build(n_modules: int) -> str | None:
+    """Read the build ID again only after an import, since that takes 10 ms and a cold load asks for every kernel."""
+    return running_package().read_build()
 
 
 class _ClosurePickler(pickle.Pickler):
