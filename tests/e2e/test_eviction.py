@@ -10,6 +10,7 @@ from tests.e2e.cluster import UNLIMITED_TOKENS, wait_until
 from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+MAX_MEMORY_BYTES = 2_000_000_000
 RESIDENT_STATUSES = {"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp", "RunnerReady", "RunnerRunning"}
 
 
@@ -17,16 +18,16 @@ RESIDENT_STATUSES = {"RunnerLoading", "RunnerLoaded", "RunnerWarmingUp", "Runner
 def home(new_home):
     home = new_home()
     home.environment |= {"EXO_STALL_SECONDS": "inf"}  # Tests suspend a runner to keep it busy.
-    home.start("--cpu-dtype", "stored", name="only")  # Its reservations grow with the number of heads.
+    # Reservations grow with the number of heads, and so does the time to load. The cap keeps that number small.
+    home.start("--cpu-dtype", "stored", "--max-memory", f"{MAX_MEMORY_BYTES}B", name="only")
     yield home
     home.clear()
 
 
 @pytest.fixture
-def models(home, tmp_path):
-    """Three models that each need over half of free memory, using many heads to inflate activation memory."""
-    [node] = home.nodes()
-    heads = int(0.6 * node["memory_available_bytes"]) // (1280 * 512) // 64 * 64
+def models(tmp_path):
+    """Three models that each need over half of the cap, using many heads to inflate activation memory."""
+    heads = int(0.6 * MAX_MEMORY_BYTES) // (1280 * 512) // 64 * 64
     shape = {"num_hidden_layers": 1, "num_attention_heads": heads, "num_key_value_heads": 64, "head_dim": 2}
     return [write_tiny_model(tmp_path / name, "llama", narrow=True, **shape) for name in ("red", "green", "blue")]
 
@@ -97,7 +98,9 @@ def test_chat_queues_until_busy_instance_can_be_evicted(home, models):
     assert [item["model"] for item in home.runners()] == ["green"]
 
 
-def test_idle_instance_is_unloaded_after_keep_alive(home):
+def test_idle_instance_is_unloaded_after_keep_alive(new_home):
+    home = new_home()
+    home.start()
     home.exo("place", "smollm2", "--keep-alive", "3s", "--no-wait").ok()
     home.exo("chat", "hello", "--max-tokens", 2).ok()
     wait_until(lambda: not home.call("instances")["items"], "the instance to expire", 20)
@@ -105,6 +108,7 @@ def test_idle_instance_is_unloaded_after_keep_alive(home):
     assert deleted["reason"] == "idle"
     assert home.exo("chat", "hello", "--max-tokens", 2).ok().out, "the next chat reloads the model"
     assert [item["keep_alive_seconds"] for item in home.call("instances")["items"]] == [3], "keep-alive is preserved"
+    home.clear()
 
 
 def test_waiting_chat_places_model_elsewhere_when_node_dies(new_home, script):
