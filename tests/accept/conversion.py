@@ -9,7 +9,7 @@ import os
 import shutil
 import subprocess
 import sys
-import zlib
+import tempfile
 from pathlib import Path
 
 import numpy as np
@@ -22,6 +22,7 @@ from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference.precision_worker import compute_logits, measure_errors
 from tests.engine.inference.reference_logits import INT8_TOLERANCE
 from tests.models import logits_worker
+from tests.models.model_cache import list_packages, run_reference
 from tests.support.tiny_architectures import write_tiny_model
 
 NEEDS = ("torch",)
@@ -31,21 +32,19 @@ TEXT = (DATA / "perplexity.txt").read_text() + "\n" + (DATA / "perplexity_code.t
 MIN_TOKENS, MAX_SIZE_RATIO = 2000, 1.05
 
 
-def run_worker(python, engine, folder, tokens, target, environment=None):
-    command = [python, "-m", logits_worker.__name__, engine, folder, target]
-    subprocess.run(command, input=json.dumps(tokens), env=environment, text=True, check=True)
-    return np.load(target, mmap_mode="r")
+def run_worker(python, engine, folder, tokens, environment=None):
+    with tempfile.TemporaryDirectory() as output_dir:
+        command = [python, "-m", logits_worker.__name__, engine, folder, target := Path(output_dir, "logits.npy")]
+        subprocess.run(command, input=json.dumps(tokens), env=environment, text=True, check=True)
+        return np.load(target)
 
 
-def run_transformers(model_cache, size, tokens):
-    file = model_cache.root / f"logits-{size}-transformers-{zlib.crc32(json.dumps(tokens).encode()):08x}.npy"
-    if not file.exists():
-        python = os.environ.get("TORCH_PYTHON", "build/oracle/bin/python")
-        if not shutil.which(python):
-            pytest.skip(f"{python} is missing: run make oracle TYPES=llama")
-        run_worker(python, "transformers", model_cache.checkpoint(size), tokens, partial := file.with_suffix(".0.npy"))
-        partial.replace(file)
-    return np.load(file, mmap_mode="r")
+def run_transformers(folder, tokens):
+    python = os.environ.get("TORCH_PYTHON", "build/oracle/bin/python")
+    if not shutil.which(python):
+        pytest.skip(f"{python} is missing: run make oracle TYPES=llama")
+    versions = list_packages(shutil.which(python)), Path(logits_worker.__file__)
+    return run_reference(run_worker, python, "transformers", folder, tokens, versions=versions)
 
 
 def measure_divergence(expected, actual):
@@ -61,16 +60,16 @@ def measure_divergence(expected, actual):
 def test_default_conversion_matches_q4_k_m(tmp_path, model_cache, record_metric, size):
     tokens = Tokenizer.from_file(str(model_cache.checkpoint(size) / "tokenizer.json")).encode(TEXT).ids
     assert len(tokens) >= MIN_TOKENS
-    expected = run_transformers(model_cache, size, tokens)
+    expected = run_transformers(model_cache.checkpoint(size), tokens)
 
     command = [Path(sys.executable).with_name("exo"), "models", "convert", model_cache.checkpoint(size), "--to", "m"]
     output = subprocess.check_output(command, env=os.environ | {"EXO_HOME": str(tmp_path / "home")}, text=True)
     folder = Path(output.strip())
     size_bytes = sum(file.stat().st_size for file in folder.iterdir())
     environment = os.environ | blas_environment(tmp_path, 1)
-    logits = run_worker(sys.executable, "exo", folder, tokens, tmp_path / "logits.npy", environment)
+    logits = run_worker(sys.executable, "exo", folder, tokens, environment)
     gguf_file = model_cache.gguf(size, "Q4_K_M")
-    gguf_logits = run_worker(sys.executable, "exo", gguf_file, tokens, tmp_path / "gguf.npy", environment)
+    gguf_logits = run_worker(sys.executable, "exo", gguf_file, tokens, environment)
     ours, theirs = measure_divergence(expected, logits), measure_divergence(expected, gguf_logits)
     shutil.rmtree(tmp_path)
 

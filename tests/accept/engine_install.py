@@ -37,7 +37,7 @@ from tests.support.llama_releases import ReleaseMirror, name_archive, pack
 NEEDS = ("root", "llama-rpc")
 
 pytestmark = pytest.mark.timeout(3600)
-MODELS = ModelCache(Path(__file__).parents[2] / "build" / "test-models")
+MODELS = ModelCache()
 SECONDS, TOP = 1200, f"llama-{PINNED_RELEASE}"
 QUESTION = "chat", "--temperature", 0, "What is the capital of France? Answer in one sentence."
 WRONG_ON_GPU = """#!/bin/sh

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.models.model_cache import ModelCache
+from tests.models.model_cache import ModelCache, list_packages, run_reference
 from tests.models.nodes import Node
 
 NEEDS = ("lm-eval",)
@@ -80,7 +80,10 @@ def evaluate(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def reference(evaluate, checkpoint):
-    return evaluate("hf", f"pretrained={checkpoint},dtype=float32", "--device", "cpu")
+    def evaluate_with_transformers(folder):
+        return evaluate("hf", f"pretrained={folder},dtype=float32", "--device", "cpu")
+
+    return run_reference(evaluate_with_transformers, checkpoint, versions=list_packages(LM_EVAL))
 
 
 @pytest.fixture(scope="module")

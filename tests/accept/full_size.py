@@ -14,7 +14,7 @@ from tests.e2e.shaping import sent_bytes
 from tests.engine.inference.llamacpp.random_gguf import write_full_size_model
 from tests.engine.inference.llamacpp_env import find_program, require_rpc_env
 from tests.models.nodes import peak_rss_bytes
-from tests.models.reference import llama_cpp_logprobs
+from tests.models.reference import score_with_llama_server
 
 NEEDS = ("root", "llama-rpc")
 
@@ -38,8 +38,9 @@ def model(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def expected_logprobs(model):
+    """These are not stored, because hashing the model would take longer than computing one token."""
     options = ("--device", "none", "--no-warmup", "--no-repack")
-    [logprobs] = llama_cpp_logprobs(find_program("llama-server"), model, PROMPT, (0,), options)
+    [logprobs] = score_with_llama_server(find_program("llama-server"), model, PROMPT, (0,), options)
     return logprobs
 
 

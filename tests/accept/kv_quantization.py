@@ -4,13 +4,14 @@ Each engine is compared with its own unquantized cache, on the same tokens and p
 `make test-models`.
 """
 
-import functools
 import json
 import os
 import re
 import shutil
 import subprocess
 import sys
+import tempfile
+from pathlib import Path
 
 import mlx.core as mx
 import numpy as np
@@ -19,7 +20,8 @@ import pytest
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
 from tests.engine.inference import kv_divergence_worker
-from tests.models.gguf_writer import write_f16_gguf
+from tests.models import gguf_writer
+from tests.models.model_cache import read_llama_cpp_version, run_reference
 from tests.models.perplexity import TEXT
 
 pytestmark = pytest.mark.release_only
@@ -46,18 +48,15 @@ def write_model(source, folder, *, has_outliers, dtype):
     return folder
 
 
-@pytest.fixture(scope="module")
-def measure_llama_cpp(model_cache, tmp_path_factory):
-    """A function that returns the tokens [chunks, CONTEXT_TOKENS] and the mean KL divergence by bits."""
-
-    @functools.cache
-    def measure(has_outliers):
-        root = tmp_path_factory.mktemp("llama.cpp")
-        folder = write_model(model_cache.checkpoint("135m"), root / "m", has_outliers=has_outliers, dtype="bfloat16")
-        write_f16_gguf(folder, root / "m.gguf")
-        command = [model_cache.program("llama-perplexity"), "-m", root / "m.gguf", "-c", str(CONTEXT_TOKENS)]
+def measure_llama_cpp(program, checkpoint, text_file, has_outliers):
+    """Return the tokens [chunks, CONTEXT_TOKENS] and the mean KL divergence by bits."""
+    with tempfile.TemporaryDirectory() as name:
+        root = Path(name)
+        folder = write_model(checkpoint, root / "m", has_outliers=has_outliers, dtype="bfloat16")
+        gguf_writer.write_f16_gguf(folder, root / "m.gguf")
+        command = [program, "-m", root / "m.gguf", "-c", str(CONTEXT_TOKENS)]
         command += ["-t", "1", "-dev", "none", "-fa", "on", "--kl-divergence-base", root / "base"]
-        subprocess.run([*command, "-f", TEXT], check=True, capture_output=True)
+        subprocess.run([*command, "-f", text_file], check=True, capture_output=True)
         divergences = {}
         for bits in (4, 8):
             options = "--kl-divergence", "-ctk", f"q{bits}_0", "-ctv", f"q{bits}_0"
@@ -66,18 +65,17 @@ def measure_llama_cpp(model_cache, tmp_path_factory):
         # The file starts with a magic word, the context, the vocabulary size, the number of chunks and the tokens.
         length, _, n_chunks = np.fromfile(root / "base", np.int32, 3, offset=8)
         tokens = np.fromfile(root / "base", np.int32, n_chunks * length, offset=20).reshape(n_chunks, length)
-        shutil.rmtree(root)
-        return tokens, divergences
-
-    return measure
+    return tokens, divergences
 
 
 @pytest.mark.parametrize("path", ["cpu", "gpu"])
 @pytest.mark.parametrize("has_outliers", [False, True], ids=["published", "outliers"])
-def test_divergence_is_close_to_llama_cpp(tmp_path, model_cache, measure_llama_cpp, record_metric, has_outliers, path):
-    tokens, expected = measure_llama_cpp(has_outliers)
+def test_divergence_is_close_to_llama_cpp(tmp_path, model_cache, record_metric, has_outliers, path):
+    program, checkpoint = model_cache.program("llama-perplexity"), model_cache.checkpoint("135m")
+    versions = read_llama_cpp_version(program), Path(gguf_writer.__file__)
+    tokens, expected = run_reference(measure_llama_cpp, program, checkpoint, TEXT, has_outliers, versions=versions)
     dtype = "float32" if path == "gpu" else "bfloat16"  # MLX's 16-bit matmul would take hours on a CPU.
-    folder = write_model(model_cache.checkpoint("135m"), tmp_path / "m", has_outliers=has_outliers, dtype=dtype)
+    folder = write_model(checkpoint, tmp_path / "m", has_outliers=has_outliers, dtype=dtype)
     environment = os.environ | blas_environment(tmp_path, 1) | {EMULATE_GPU_ENV: str(int(path == "gpu"))}
     command = [sys.executable, "-m", kv_divergence_worker.__name__, folder]
     output = subprocess.check_output(command, input=json.dumps(tokens.tolist()), env=environment, text=True)

@@ -88,8 +88,9 @@ def test_two_nodes_answer_like_one(pair, tmp_path, model_type):
 
 
 @pytest.mark.release_only
-def test_real_gpt2_on_two_nodes(pair, tmp_path):
-    snapshot = snapshot_download("openai-community/gpt2", allow_patterns=["*.json", "*.txt", "model.safetensors"])
+def test_real_gpt2_on_two_nodes(pair, tmp_path, model_cache):
+    patterns = ["*.json", "*.txt", "model.safetensors"]
+    snapshot = snapshot_download("openai-community/gpt2", cache_dir=model_cache.hub, allow_patterns=patterns)
     (folder := tmp_path / "gpt2").mkdir()
     for file in Path(snapshot).iterdir():
         (folder / file.name).symlink_to(file)

@@ -2,7 +2,6 @@
 
 import json
 import signal
-from pathlib import Path
 
 import pytest
 
@@ -20,7 +19,7 @@ SHORT = ("--prompt-tokens", 64, "--output-tokens", 8)
 
 
 def find_model(engine):
-    cache = ModelCache(Path(__file__).parents[2] / "build" / "test-models")
+    cache = ModelCache()
     return cache.gguf("135m", "Q4_K_M") if engine == "llamacpp" else cache.checkpoint("135m")
 
 

@@ -1,15 +1,25 @@
-"""Checkpoints, GGUF files and llama.cpp programs, downloaded or built on first use and kept between runs."""
+"""Checkpoints, GGUF files and the outputs of reference programs, made on first use and kept between runs.
 
+Suites that run side by side share the cache, so each entry is written under a lock and appears only when complete.
+"""
+
+import hashlib
+import inspect
 import os
+import pickle
+import platform
+import re
 import subprocess
+import sys
 import tempfile
-from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 import pytest
 from gguf import GGUFReader
 from huggingface_hub import snapshot_download
 
+from exo_cli.engine.system.filesystem.files import create_once
 from tests.engine.inference.llamacpp_env import find_program
 from tests.models.gguf_writer import write_f16_gguf
 
@@ -24,6 +34,8 @@ REPOS = {
 DEFAULT_ROOT = (
     Path(os.environ.get("MODEL_CACHE", Path(__file__).parents[2] / "build/test-models")).expanduser().resolve()
 )
+REFERENCES_DIR = DEFAULT_ROOT / "references"
+"""Delete this folder to run the reference programs again."""
 
 
 class ModelCache:
@@ -42,28 +54,29 @@ class ModelCache:
 
     def gguf(self, size, preset, *, is_shortened=True):
         """Return the GGUF file for a llama-quantize preset such as Q4_K_M. A shortened IQ4_XS is mostly Q8_0."""
+
+        def write(target):
+            if preset == "F16":
+                write_f16_gguf(self.checkpoint(size), target)
+            elif preset == "IQ4_XS" and is_shortened:
+                # The full preset takes a minute of CPU time even for 135M, mostly on its IQ4_NL fallback.
+                types = ["--tensor-type", "ffn_down=iq4_xs", "--tensor-type", "attn_k=iq4_nl"]
+                _run(self.program("llama-quantize"), *types, self.gguf(size, "F16"), target, "Q8_0")
+            else:
+                _run(self.program("llama-quantize"), self.gguf(size, "F16"), target, preset)
+
         suffix = "-whole" if preset == "IQ4_XS" and not is_shortened else ""
-        target = self.root / f"{Path(REPOS[size]).name}-{preset}{suffix}.gguf"
-        if not target.exists():
-            with self._staging() as staging:
-                if preset == "F16":
-                    write_f16_gguf(self.checkpoint(size), staging / target.name)
-                elif preset == "IQ4_XS" and is_shortened:
-                    # The full preset takes a minute of CPU time even for 135M, mostly on its IQ4_NL fallback.
-                    types = ["--tensor-type", "ffn_down=iq4_xs", "--tensor-type", "attn_k=iq4_nl"]
-                    _run(self.program("llama-quantize"), *types, self.gguf(size, "F16"), staging / target.name, "Q8_0")
-                else:
-                    _run(self.program("llama-quantize"), self.gguf(size, "F16"), staging / target.name, preset)
-        return target
+        return create_once(self.root / f"{Path(REPOS[size]).name}-{preset}{suffix}.gguf", write)
 
     def split_gguf(self, size):
         """Return the parts of a split Q8_0 GGUF, in order."""
-        prefix = f"{Path(REPOS[size]).name}-split"
-        if not any(self.root.glob(f"{prefix}-00001-of-*.gguf")):
+
+        def write(folder):
+            folder.mkdir()
             source = self.gguf(size, "Q8_0")
-            with self._staging() as staging:
-                _run(self.program("llama-gguf-split"), "--split-max-tensors", "100", source, staging / prefix)
-        return sorted(self.root.glob(f"{prefix}-*-of-*.gguf"))
+            _run(self.program("llama-gguf-split"), "--split-max-tensors", "100", source, folder / folder.name)
+
+        return sorted(create_once(self.root / f"{Path(REPOS[size]).name}-split", write).iterdir())
 
     def tensors(self, file):
         """Return the memory-mapped tensors of a GGUF file by name."""
@@ -79,14 +92,53 @@ class ModelCache:
             pytest.exit(f"{name} is not on PATH: install llama.cpp, or micromamba for make llama-server", returncode=1)
         return program
 
-    @contextmanager
-    def _staging(self):
-        """Yield a folder whose files move into the cache on success, so an interrupted build is never reused."""
-        with tempfile.TemporaryDirectory(dir=self.root) as staging:
-            yield Path(staging)
-            # Part 1 marks a split file as complete, so it moves last.
-            for file in sorted(Path(staging).iterdir(), reverse=True):
-                file.replace(self.root / file.name)
+
+def run_reference(compute, *arguments, versions):
+    """Return `compute(*arguments)`, which runs only if `REFERENCES_DIR` lacks the result. It must run no code of exo.
+
+    The key is the file that defines `compute`, the CPU, the arguments and `versions`, which identifies the programs
+    that it uses. A path counts by its contents, so a model that a test writes anew is still found.
+    """
+    inputs = Path(inspect.getfile(compute)), _describe_cpu(), arguments, versions
+    key = hashlib.sha256(repr(_replace_paths_with_hashes(inputs)).encode()).hexdigest()
+    file = REFERENCES_DIR / f"{compute.__name__.lstrip('_')}-{key[:32]}.pickle"
+    create_once(file, lambda target: target.write_bytes(pickle.dumps(compute(*arguments))))
+    return pickle.loads(file.read_bytes())
+
+
+def list_packages(program):
+    """Return the names and versions of the packages in the Python environment that has `program`."""
+    packages = sorted(path.name for path in Path(program).parents[1].glob("lib/python*/site-packages/*.dist-info"))
+    assert packages, f"{program} is not in a virtual environment"
+    return packages
+
+
+@cache
+def read_llama_cpp_version(program):
+    """Return what identifies a llama.cpp program: its file, and the commit and compiler of its libraries."""
+    output = subprocess.check_output([program, "--version"], stderr=subprocess.STDOUT, text=True, timeout=300)
+    lines = re.findall(r"(?m)^(?:version:|built with) .*", output)
+    assert lines, output
+    return Path(program), lines
+
+
+def _replace_paths_with_hashes(value):
+    if isinstance(value, list | tuple):
+        return [_replace_paths_with_hashes(each) for each in value]
+    if not isinstance(value, Path):
+        return value
+    if value.is_dir():
+        return [(entry.name, _replace_paths_with_hashes(entry)) for entry in sorted(value.iterdir())]
+    with value.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _describe_cpu():
+    """Return the CPU's model and instruction sets, by which libraries choose kernels that round differently."""
+    if sys.platform == "darwin":
+        return subprocess.check_output(["sysctl", "-n", "machdep.cpu.brand_string"], text=True)
+    lines = re.findall(r"(?m)^(?:model name|flags|Features|CPU part)\s*:.*", Path("/proc/cpuinfo").read_text())
+    return platform.machine(), sorted(set(lines))
 
 
 def _run(*command):

@@ -1,7 +1,8 @@
 """Reference log probabilities from llama.cpp and mlx-lm. No code of exo takes part.
 
 Each function scores a given completion (teacher forcing) and returns one {token id: logprob} dict per position. Unlike
-a comparison of greedy text, this is stable when rounding breaks a near tie differently on another backend.
+a comparison of greedy text, this is stable when rounding breaks a near tie differently on another backend. The
+model cache stores the results.
 """
 
 import json
@@ -10,6 +11,7 @@ import tempfile
 from contextlib import closing, contextmanager
 from functools import cache, partial
 from http.client import HTTPConnection
+from importlib.metadata import version
 
 import gguf
 import mlx.core as mx
@@ -21,9 +23,11 @@ from mlx_lm.utils import load_config, load_model
 from transformers import AutoTokenizer
 
 from tests.e2e.cluster import wait_until
+from tests.models.model_cache import ModelCache, read_llama_cpp_version, run_reference
 from tests.support.ports import free_port
 
 TOP_K = 100
+_PACKAGE_VERSIONS = {name: version(name) for name in ("gguf", "mlx", "mlx-lm", "numpy", "tokenizers", "transformers")}
 
 
 @cache
@@ -33,13 +37,20 @@ def tokenize_chat(checkpoint, system, question):
     return tuple(tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False))
 
 
-@cache
 def mlx_lm_logprobs(folder, prompt, completion):
+    return run_reference(_score_folder, folder, prompt, completion, versions=_PACKAGE_VERSIONS)
+
+
+def _score_folder(folder, prompt, completion):
     return _score(_load_float32(folder), prompt, completion)
 
 
 def mlx_lm_perplexity(folder, text):
     """Return the tokens of `text` and their perplexity."""
+    return run_reference(_measure_perplexity, folder, text, versions=_PACKAGE_VERSIONS)
+
+
+def _measure_perplexity(folder, text):
     tokens = AutoTokenizer.from_pretrained(folder).encode(text)
     logits = _load_float32(folder)(mx.array([tokens[:-1]]))[0]
     return tokens, mx.exp(nn.losses.cross_entropy(logits, mx.array(tokens[1:]), reduction="mean")).item()
@@ -53,14 +64,20 @@ def _load_float32(folder):
     return model
 
 
-def dequantized_logprobs(checkpoint, tensors, prompt, completion, converted=None):
+def dequantized_logprobs(checkpoint, gguf_file, prompt, completion, converted=None):
     """Run mlx-lm in float32 on GGUF tensors decoded by the gguf package. `checkpoint` supplies only the config.
 
     With the directory of a `converted` model, the Q6_K tensors have the values to which it requantized them.
     """
+    arguments = checkpoint / "config.json", gguf_file, prompt, completion, converted
+    return run_reference(_score_dequantized, *arguments, versions=_PACKAGE_VERSIONS)
+
+
+def _score_dequantized(config_file, gguf_file, prompt, completion, converted):
+    tensors = ModelCache().tensors(gguf_file)
     requantized = load_model(converted, lazy=True)[0] if converted else None
     # GGUF interleaves the two RoPE halves of each head.
-    model = llama.Model(llama.ModelArgs.from_dict(load_config(checkpoint) | {"rope_traditional": True}))
+    model = llama.Model(llama.ModelArgs.from_dict(load_config(config_file.parent) | {"rope_traditional": True}))
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, len(model.layers))
     for path, module in model.named_modules():
         if "weight" in module:
@@ -113,8 +130,13 @@ def _score(model, prompt, completion):
     return [dict(zip(ids.tolist(), row[ids].tolist(), strict=True)) for ids, row in zip(top, logprobs, strict=True)]
 
 
-@cache
 def llama_cpp_logprobs(program, gguf_file, prompt, completion, extra_options=()):
+    other_parts = sorted(gguf_file.parent.glob(gguf_file.name.replace("-00001-of-", "-*-of-")))[1:]
+    arguments = program, gguf_file, prompt, completion, extra_options
+    return run_reference(score_with_llama_server, *arguments, versions=(read_llama_cpp_version(program), other_parts))
+
+
+def score_with_llama_server(program, gguf_file, prompt, completion, extra_options):
     rows = []
     with _llama_server(program, gguf_file, extra_options) as port:
         for position in range(len(completion)):

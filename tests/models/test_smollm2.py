@@ -156,18 +156,13 @@ def is_linux_cpu(backends):
     return sys.platform == "linux" and "mlx_cuda" not in backends
 
 
-@cache
-def exact_gguf_logprobs(model_cache, size, file, prompt, completion, converted=None):
-    checkpoint, tensors = model_cache.checkpoint(size), model_cache.tensors(file)
-    return reference.dequantized_logprobs(checkpoint, tensors, prompt, completion, converted)
-
-
 def test_answer_is_correct(run):
     assert "Paris" in run.answer["text"]
 
 
 def test_logprobs_match_reference(case, run, model_cache, tmp_path, record_property):
-    prompt = reference.tokenize_chat(model_cache.checkpoint(case.size), SYSTEM, QUESTION)
+    checkpoint = model_cache.checkpoint(case.size)
+    prompt = reference.tokenize_chat(checkpoint, SYSTEM, QUESTION)
     assert run.answer["usage"]["prompt_tokens"] == len(prompt)
     steps = run.answer["logprobs"]["content"]
     completion = tuple(step["token_id"] for step in steps)
@@ -180,7 +175,7 @@ def test_logprobs_match_reference(case, run, model_cache, tmp_path, record_prope
         file = model_cache.gguf(case.size, "Q8_0") if case.variant == "split" else run.path
         # Requantizing Q6_K alone costs the 135M model 0.07 nats, which only the int8 limit covers.
         converted = convert_gguf(file, tmp_path / "converted") if case.cpu_dtype else None
-        expected = exact_gguf_logprobs(model_cache, case.size, file, prompt, completion, converted)
+        expected = reference.dequantized_logprobs(checkpoint, file, prompt, completion, converted)
     else:
         expected = reference.mlx_lm_logprobs(run.path, prompt, completion)
 
