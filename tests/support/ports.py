@@ -1,32 +1,33 @@
-"""Loopback ports for tests.
+"""Loopback ports for tests, below the ephemeral ones.
 
-A port is not reserved: a node binds it later, and again after a restart. The workers of a run therefore draw from
-separate parts of the range, which is rotated for each run and stays below the ephemeral ports.
+A port is not bound: a node binds it later, and again after a restart. Test processes that run side by side therefore
+claim their ports by locking bytes of one file, until they exit.
 """
 
+import fcntl
 import os
 import socket
 import zlib
 from contextlib import suppress
+from functools import cache
 from itertools import cycle, islice
 
 _BLOCKS = range(12000, 32000, 4)
+_NEXT_BLOCKS = islice(cycle(_BLOCKS), zlib.crc32(str(os.getpid()).encode()) % len(_BLOCKS), None)
 
 
-def _first_block() -> int:
-    run_id = os.environ.get("PYTEST_XDIST_TESTRUNUID", str(os.getpid()))
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    n_workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-    return (zlib.crc32(run_id.encode()) + worker * len(_BLOCKS) // n_workers) % len(_BLOCKS)
-
-
-_NEXT_BLOCKS = islice(cycle(_BLOCKS), _first_block(), None)
+@cache
+def _open_lock_file() -> int:
+    """Ports belong to the machine, so the file's path does not depend on TMPDIR."""
+    return os.open(f"/tmp/exo-test-ports-{os.getuid()}", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
 
 
 def free_port() -> int:
     """Return the first of four consecutive free ports. Each call returns a different block."""
+    lock_fd = _open_lock_file()
     for port in islice(_NEXT_BLOCKS, len(_BLOCKS)):
         with suppress(OSError):
+            fcntl.lockf(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB, _BLOCKS.step, port)
             for number in range(port, port + _BLOCKS.step):
                 with socket.socket() as probe:
                     probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
