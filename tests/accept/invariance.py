@@ -1,10 +1,12 @@
 """Seeded answers of a real 4-bit model are identical cold, cached, among eight streams, split, and migrated.
 
-The environment variables MODEL_SIZE (135m or 1.7b), ANSWERS and TOKENS make the suite smaller or larger.
+SmolLM2-135M gives most answers. The 1.7B model gives one batch, since only its matrices are all K-quants.
+The environment variables ANSWERS and TOKENS make the suite smaller or larger.
 """
 
 import os
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field
 
 import openai
@@ -14,9 +16,9 @@ from tests.e2e.cluster import wait_until
 
 pytestmark = pytest.mark.release_only
 
-MODEL_SIZE = os.environ.get("MODEL_SIZE", "1.7b")
-ANSWERS, TOKENS = int(os.environ.get("ANSWERS", "20")), int(os.environ.get("TOKENS", "200"))
 STREAMS, TIMEOUT_SECONDS = 8, 1800
+ANSWERS_BY_SIZE = {"135m": 20, "1.7b": STREAMS}
+TOKENS = int(os.environ.get("TOKENS", "200"))
 NEVER_STOP = dict.fromkeys(("0", "1", "2"), -100)
 """The control tokens of SmolLM2."""
 SUBJECTS = ("a lighthouse keeper", "a dragon", "the first telescope", "a night train", "an old map")
@@ -63,6 +65,11 @@ class Cluster:
     def start(self, name):
         self.hosts[name].start(name=name, peer=self.front)
 
+    def close(self):
+        self.client.close()
+        for home in (*self.hosts.values(), self.front):
+            home.close()
+
     def place(self, *names):
         """Replace any placement, and with it the prefix cache."""
         for instance in self.front.call("instances")["items"]:
@@ -75,9 +82,9 @@ class Cluster:
     def ask(self, number, answer=None):
         return ask(self.client, self.model, number, answer)
 
-    def ask_together(self):
+    def ask_together(self, n_answers):
         with ThreadPoolExecutor(STREAMS) as pool:
-            return list(pool.map(self.ask, range(ANSWERS)))
+            return list(pool.map(self.ask, range(n_answers)))
 
     def ask_and_kill(self, numbers, name):
         """Kill a host once every answer has begun, and start it again."""
@@ -102,27 +109,29 @@ class Cluster:
 
 
 @pytest.mark.model
-def test_seeded_answers_are_identical(model_cache, new_home, record_metric):
-    file = model_cache.gguf(MODEL_SIZE, "Q4_K_M")
-    cluster, differing = Cluster(new_home, file), {}
+@pytest.mark.parametrize("size", ANSWERS_BY_SIZE)
+def test_seeded_answers_are_identical(model_cache, new_home, record_metric, size):
+    n_answers = int(os.environ.get("ANSWERS", ANSWERS_BY_SIZE[size]))
+    cluster, differing = Cluster(new_home, model_cache.gguf(size, "Q4_K_M")), {}
 
     def compare(condition, answers):
         differing[condition] = [number for number, answer in enumerate(answers) if answer != cold[number]]
-        record_metric(f"identical {condition}", f"{len(answers) - len(differing[condition])} of {ANSWERS}", "all")
+        n_identical = len(answers) - len(differing[condition])
+        record_metric(f"{size}: identical {condition}", f"{n_identical} of {n_answers}", "all")
 
-    with cluster.client:
+    with closing(cluster):
         cluster.place("a")
-        cold, cached = zip(*((cluster.ask(number), cluster.ask(number)) for number in range(ANSWERS)), strict=True)
-        assert [(each.cached_tokens, len(each.logprobs)) for each in cold] == [(0, TOKENS)] * ANSWERS
-        assert len({each.text for each in cold}) == ANSWERS
+        cold, cached = zip(*((cluster.ask(number), cluster.ask(number)) for number in range(n_answers)), strict=True)
+        assert [(each.cached_tokens, len(each.logprobs)) for each in cold] == [(0, TOKENS)] * n_answers
+        assert len({each.text for each in cold}) == n_answers
         assert all(each.cached_tokens for each in cached)
         compare("from the prefix cache", cached)
         cluster.place("a")
-        compare(f"among {STREAMS} streams", cluster.ask_together())
+        compare(f"among {STREAMS} streams", cluster.ask_together(n_answers))
         cluster.place("a", "b")
-        compare("on two nodes", cluster.ask_together())
+        compare("on two nodes", cluster.ask_together(n_answers))
         cluster.place("a", "b")
-        waves = [range(first, min(first + STREAMS // 2, ANSWERS)) for first in range(0, ANSWERS, STREAMS // 2)]
+        waves = [range(first, min(first + STREAMS // 2, n_answers)) for first in range(0, n_answers, STREAMS // 2)]
         killed = [cluster.ask_and_kill(numbers, "ba"[index % 2]) for index, numbers in enumerate(waves)]
         compare("with a node killed midway", [answer for wave in killed for answer in wave])
     assert not any(differing.values()), differing
