@@ -2,15 +2,19 @@
 `llama-server`, which gets the same tokens. Then check that `--save-prefixes` keeps a long prefix.
 
 The requests are those that the suite `agent_requests` records. The tiny models have random weights and
-SmolLM2's vocabulary.
+SmolLM2's vocabulary, and cover each kind of cache on each engine. One engine also runs SmolLM2 itself.
+
+Plain `llama-server` stops once it has prefilled more than exo may. EXO_TEST_WHOLE_REFERENCE=1 lets it finish.
 """
 
 import json
 import math
+import os
 import re
 import subprocess
 from contextlib import closing, contextmanager, suppress
-from itertools import zip_longest
+from itertools import product, zip_longest
+from pathlib import Path
 
 import pytest
 
@@ -18,9 +22,10 @@ from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
 from tests.accept.agent_requests import RECORDED_AGENTS, RECORDINGS, record_requests
 from tests.e2e.cluster import Home, filter_alive, wait_until
-from tests.engine.inference.llamacpp.random_gguf import write_cache_model
+from tests.engine.inference.llamacpp.random_gguf import CACHE_KINDS, write_cache_model
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_llama_server_env, require_llama_source
 from tests.engine.inference.smollm import gguf_file
+from tests.models.model_cache import read_llama_cpp_version, run_reference
 from tests.support.agent_traffic import MAX_PREFILL_RATIO, count_unshared_tokens, invent_text
 
 NEEDS = ("root", "agents", "llama-source")
@@ -30,17 +35,21 @@ pytestmark = pytest.mark.timeout(3600)
 TEMPLATES = {"recurrent": "Qwen3.5-4B.jinja", "sliding": "google-gemma-4-31B-it.jinja"}
 CONTEXT, SMOLLM_CONTEXT = 32768, 8192
 REPLAYED_KEYS = ("messages", "tools", "think", "reasoning_effort", "template_kwargs", "json_schema")
-every_engine = pytest.mark.parametrize("engine", ["mlx", *BACKEND_ENVS])
+ENGINES = ("mlx", *BACKEND_ENVS)
 
 
-@pytest.fixture(scope="module", params=[*TEMPLATES, "smollm2"])
+@pytest.fixture(scope="module")
 def model(request, tmp_path_factory):
+    """SmolLM2, or a tiny model with a kind of cache. The one with full attention has SmolLM2's template."""
     from gguf import GGUFReader
 
     if request.param == "smollm2":
         return gguf_file()
-    template = (require_llama_source() / "models" / "templates" / TEMPLATES[request.param]).read_text()
     fields = GGUFReader(gguf_file()).fields
+    if request.param == "full":
+        template = fields["tokenizer.chat_template"].contents()
+    else:
+        template = (require_llama_source() / "models" / "templates" / TEMPLATES[request.param]).read_text()
     names = ("pre", "tokens", "merges", "token_type", "bos_token_id", "eos_token_id")
     tokenizer = {name: fields[f"tokenizer.ggml.{name}"].contents() for name in names} | {"add_bos_token": False}
     markers = set(re.findall(r"<\|\w+\|?>|<\w+\|>|</?(?:think|tool_call)>", template)) - set(tokenizer["tokens"])
@@ -108,11 +117,8 @@ def count_prefilled(home, instance_id, request):
     return usage["prompt_tokens"] - usage.get("cached_tokens", 0)
 
 
-def count_plain_prefilled(model, prompts, cutoff_tokens, results={}):  # noqa: B006
+def count_plain_prefilled(program, model, prompts, cutoff_tokens):
     """Return the tokens that plain `llama-server` prefills, up to the request that passes the cutoff."""
-    if (key := (model, str(prompts), cutoff_tokens)) in results:  # The engines' prompts are usually the same.
-        return results[key]
-    program = require_llama_server_env()["EXO_LLAMA_SERVER"]
     with closing(SocketFolder()) as folder:
         argv = [program, "--model", model, "--jinja", "--host", folder.socket_path, "--threads", "1"]
         server = subprocess.Popen(argv, stderr=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
@@ -131,14 +137,13 @@ def count_plain_prefilled(model, prompts, cutoff_tokens, results={}):  # noqa: B
                 n_prefilled += client.call("/completion", request)["timings"]["prompt_n"]
                 if n_prefilled > cutoff_tokens:
                     break
-            results[key] = n_prefilled
         finally:
             server.kill()
             server.wait()
-    return results[key]
+    return n_prefilled
 
 
-@every_engine
+@pytest.mark.parametrize(("model", "engine"), [*product(CACHE_KINDS, ENGINES), ("smollm2", "mlx")], indirect=["model"])
 def test_agents_prefill_only_what_no_earlier_request_shared(tmp_path, request, record_metric, model, engine):
     with start_node(tmp_path, engine) as home:
         instance_id = place(home, engine, model)
@@ -151,18 +156,18 @@ def test_agents_prefill_only_what_no_earlier_request_shared(tmp_path, request, r
     label = f"{request.node.callspec.id}, {len(prompts)} requests, {sum(unshared)} unshared tokens"
     record_metric(label, f"{sum(prefilled) / sum(unshared):.3f}", f"<= {MAX_PREFILL_RATIO}")
     assert sum(prefilled) <= MAX_PREFILL_RATIO * sum(unshared)
-    # With real weights, the whole replay can outlast the timeout. Past exo's limit, the comparison is decided.
-    cutoff_tokens = MAX_PREFILL_RATIO * sum(unshared) if model == gguf_file() else math.inf
-    plain = count_plain_prefilled(model, prompts, cutoff_tokens)
+    # Past exo's limit, the comparison is decided.
+    cutoff_tokens = math.inf if os.environ.get("EXO_TEST_WHOLE_REFERENCE") else MAX_PREFILL_RATIO * sum(unshared)
+    program = Path(require_llama_server_env()["EXO_LLAMA_SERVER"])
+    arguments = program, model, prompts, cutoff_tokens
+    plain = run_reference(count_plain_prefilled, *arguments, versions=read_llama_cpp_version(program))
     qualifier = "at least " if plain > cutoff_tokens else ""
     record_metric(f"{request.node.callspec.id}, plain llama-server", f"{qualifier}{plain / sum(unshared):.3f}")
     assert sum(prefilled) <= plain
 
 
-@every_engine
+@pytest.mark.parametrize(("model", "engine"), [*product(TEMPLATES, ENGINES)], indirect=["model"])
 def test_long_prefix_survives_a_swap_and_a_kill(tmp_path, request, record_metric, model, engine):
-    if model == gguf_file():
-        pytest.skip("SmolLM2's context is too short")
     system = {"role": "system", "content": invent_text("long", 38_000)}
 
     def ask(home, instance_id, question):

@@ -7,13 +7,13 @@ tests/support/coding_agents.py says what this needs.
 """
 
 import json
-import shutil
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.system.filesystem.files import atomic_write
 from tests.accept.agent_tasks import ENTER, FIRST_RUN_DIALOGS, READY, token
 from tests.support.coding_agents import (
     AgentTerminal,
@@ -108,7 +108,7 @@ def record_requests(root, script, agent):
             terminal.wait_for(READY[agent], FIRST_RUN_DIALOGS[agent])
             terminal.type(THIRD, ENTER)
             terminal.wait_for(LAST_ANSWER)
-    shutil.copy(recording, RECORDINGS)
+    atomic_write(RECORDINGS / recording.name, recording.read_bytes())
     return [ChatParams.model_validate_json(line) for line in recording.read_bytes().splitlines()]
 
 
