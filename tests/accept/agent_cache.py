@@ -78,7 +78,7 @@ def read_requests():
 
 @contextmanager
 def start_node(folder, engine, *options):
-    with closing(Home(folder / "home", folder / "scratch")) as home:
+    with closing(Home(folder / "home", folder / "scratch", forks=True)) as home:
         home.environment |= BACKEND_ENVS.get(engine, dict)()
         home.start(*options)
         yield home

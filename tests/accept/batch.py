@@ -196,7 +196,7 @@ def test_full_disk_and_restart_of_the_own_node_lose_nothing(new_home, script, tm
 @pytest.mark.release_only
 def test_memory_is_flat(new_home, script, tmp_path, record_metric):
     """Each job is stopped after ROWS rows. With ROWS=300000, both run to their end."""
-    home, peaks = new_home(), []
+    home, peaks = new_home(forks=False), []
     home.start("--no-fsync", engine=script("seats 16", "echo"))
     for count in (30_000, 300_000):
         write_prompts(tmp_path / "in", count)

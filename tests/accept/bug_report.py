@@ -40,9 +40,11 @@ PRIVATE = (*USERS, *HOSTS, TOKEN, "marzipan", "merger", "quillfeather", *FOLDER.
 class Pair:
     """`first` makes the report, and `second` fails."""
 
-    def __init__(self, root, stack, cache):
+    def __init__(self, root, stack, cache, *, forks):
         self.stack, self.hub = stack, stack.enter_context(serve_hub(FakeHub()))
-        self.first, self.second = homes = [Home(root / "home" / user, root / user, cache, forks=True) for user in USERS]
+        self.first, self.second = homes = [
+            Home(root / "home" / user, root / user, cache, forks=forks) for user in USERS
+        ]
         for home, user in zip(homes, USERS, strict=True):
             stack.enter_context(closing(home))
             home.environment |= {"USER": user, "LOGNAME": user, "HF_TOKEN": TOKEN, "HF_ENDPOINT": self.hub.url}
@@ -185,7 +187,7 @@ def test_report_has_the_evidence_and_nothing_private(fault, tmp_path_factory, ca
     REPORTS.mkdir(exist_ok=True)
     file.unlink(missing_ok=True)
     with ExitStack() as stack:
-        pair = Pair(root, stack, cache)
+        pair = Pair(root, stack, cache, forks=fault is not kernel_kills_for_memory)
         evidence = fault(pair)
         wait_until(lambda: re.search(evidence, json.dumps(pair.first.records())), evidence, WAIT_SECONDS)
         warnings = pair.first.exo("doctor", "--report", file).ok().err

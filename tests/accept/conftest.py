@@ -1,4 +1,7 @@
-"""Acceptance test fixtures and the summary table of measurements."""
+"""Acceptance test fixtures and the summary table of measurements.
+
+Homes fork their processes. A test that measures start-up or memory, or limits memory, passes `forks=False`.
+"""
 
 import platform
 from pathlib import Path
@@ -6,18 +9,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.e2e.conftest import cache, new_home, script
+from tests.e2e.conftest import cache, forks, new_home, script
 from tests.models.model_cache import ModelCache
 
-__all__ = ["cache", "new_home", "script"]
+__all__ = ["cache", "forks", "new_home", "script"]
 
 _ROWS: list[tuple[str, str, str]] = []
-
-
-@pytest.fixture(scope="session")
-def forks():
-    """Acceptance tests measure time and memory, so they run the real executable."""
-    return False
 
 
 @pytest.fixture(scope="session")

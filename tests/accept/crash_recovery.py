@@ -176,7 +176,7 @@ def test_log_truncation_and_corruption_are_detected_at_every_offset(new_home, sc
 
 
 def test_node_recovers_from_repeated_kills_without_orphans(new_home, scripts, record_metric):
-    home = new_home()
+    home = new_home(forks=False)
     home.start()
     instance = home.place("m", scripts["endless"])
     seconds = []
@@ -195,7 +195,7 @@ def test_node_recovers_from_repeated_kills_without_orphans(new_home, scripts, re
 
 
 def test_idle_node_uses_little_memory_and_log_space(new_home, scripts, record_metric):
-    home = new_home()
+    home = new_home(forks=False)
     home.start()
     home.place("m", scripts["short"])
     home.exo("chat", "hello").ok()

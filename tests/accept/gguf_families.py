@@ -50,9 +50,9 @@ def build_tokenizer(file):
 
 
 @contextmanager
-def start_two_nodes(tmp_path_factory, *options):
+def start_two_nodes(tmp_path_factory):
     program, homes = Path(sys.executable).with_name("exo"), [tmp_path_factory.mktemp("node") for _ in range(2)]
-    with Node(program, homes[0], {}, None, options) as first, Node(program, homes[1], {}, first, options) as second:
+    with Node(program, homes[0], {}) as first, Node(program, homes[1], {}, first) as second:
         first.exo("wait", f"node/{second.name}")
         try:
             yield first, second
@@ -62,9 +62,22 @@ def start_two_nodes(tmp_path_factory, *options):
 
 
 @pytest.fixture(scope="module")
-def exo(tmp_path_factory):
-    with start_two_nodes(tmp_path_factory, "--cpu-dtype", "stored") as nodes:
-        yield nodes[0].exo
+def home(new_home):
+    """The first of two nodes."""
+    first, second = new_home(), new_home()
+    first.start("--cpu-dtype", "stored")
+    second.start("--cpu-dtype", "stored", peer=first)
+    return first
+
+
+def place_and_ask(home, file, place_options, chat_options):
+    """Return the instance of a file, and the logprobs of each token of its answer."""
+    try:
+        instance = home.exo("place", file, *place_options, "--context", 128, "-o", "json", seconds=600).ok().item
+        answer = home.exo(*CHAT, *chat_options, gguf_cases.PROMPT, "-o", "json").ok().item
+    finally:
+        home.clear()
+    return instance, answer["logprobs"]["content"]
 
 
 @pytest.mark.parametrize(
@@ -74,17 +87,14 @@ def exo(tmp_path_factory):
         *((name, "tensor") for name in ("deepseek_v3", "qwen3_5_moe")),
     ],
 )
-def test_two_nodes_match_transformers(tmp_path, exo, name, strategy):
+def test_two_nodes_match_transformers(tmp_path, home, name, strategy):
     file, expected = gguf_cases.write_gguf(tmp_path, name), gguf_cases.load_expected(name)["top_logprobs"]
     expected = list(takewhile(lambda step: step[0][0] not in STOP_TOKEN_IDS, expected))
     n_nodes = 2 if converted_card(*read_gguf(file, "m")).splittable else 1
-    instance = exo("place", file, "--min-nodes", n_nodes, "--strategy", strategy, "--context", 128, "--timeout", "10m")
-    try:
-        answer = exo(*CHAT, "--max-tokens", len(expected), "--top-logprobs", 5, gguf_cases.PROMPT)
-    finally:
-        exo("delete", instance["instance_id"])
+    layout = "--min-nodes", n_nodes, "--strategy", strategy
+    instance, steps = place_and_ask(home, file, layout, ("--max-tokens", len(expected), "--top-logprobs", 5))
     assert len(instance["nodes"]) == n_nodes
-    for step, logprobs in zip(answer["logprobs"]["content"], expected, strict=True):
+    for step, logprobs in zip(steps, expected, strict=True):
         actual = {candidate["token_id"]: candidate["logprob"] for candidate in step["top_logprobs"]}
         assert actual == pytest.approx(dict(logprobs), abs=1e-4)
 
@@ -106,16 +116,12 @@ def test_case_has_the_settings_that_llama_cpp_has_built_in(tmp_path, monkeypatch
     assert {token: actual.get(token) for token in expected} == pytest.approx(expected, abs=0.02)
 
 
-def test_suppressed_token_is_never_sampled(tmp_path, exo):
+def test_suppressed_token_is_never_sampled(tmp_path, home):
     (first, _), (second, _), *_ = gguf_cases.load_expected("gemma4_dense")["top_logprobs"][0]
     changes = {"tokenizer.ggml.suppress_tokens": [first, 1 << 20]}
     file = rewrite(gguf_cases.write_gguf(tmp_path, "gemma4_dense"), tmp_path / "suppressing.gguf", changes=changes)
-    instance = exo("place", file, "--context", 128, "--timeout", "10m")
-    try:
-        answer = exo(*CHAT, "--max-tokens", 1, "--top-logprobs", 1, gguf_cases.PROMPT)
-    finally:
-        exo("delete", instance["instance_id"])
-    assert [step["token_id"] for step in answer["logprobs"]["content"]] == [second]
+    _, steps = place_and_ask(home, file, (), ("--max-tokens", 1, "--top-logprobs", 1))
+    assert [step["token_id"] for step in steps] == [second]
 
 
 def test_phi3_absorbs_whitespace_after_control_tokens_like_llama_cpp():

@@ -143,7 +143,7 @@ class Cluster:
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory):
     root = tmp_path_factory.mktemp("lan")
-    with create_lan(root, "desk", "laptop", "mini", cache=root / "cache") as machines:
+    with create_lan(root, "desk", "laptop", "mini", cache=root / "cache", forks=True) as machines:
         yield Cluster(machines)
 
 

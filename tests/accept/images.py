@@ -30,7 +30,7 @@ numpy.save(out, [library_pixels(folder, "a red cat", path, **json.loads(options)
 @pytest.fixture(scope="module")
 def nodes(new_home):
     """The first node receives the requests, and the second runs the model."""
-    home, worker = new_home(), new_home()
+    home, worker = new_home(), new_home(forks=False)
     home.start()
     worker.start(peer=home, name="worker")
     return home, worker

@@ -147,6 +147,7 @@ class Fault:
         is_mid_answer: Whether it begins while the clients receive an answer.
         unreachable: The machine whose node cannot be asked.
         remedy_host: The machine on which the remedy has to be run.
+        forks: Whether processes may come from the fork server. Otherwise `lap` runs its own copy of the package.
     """
 
     inject: Callable[[Cluster], AbstractContextManager]
@@ -156,6 +157,7 @@ class Fault:
     unreachable: str = ""
     remedy_host: str = "desk"
     names: tuple[str, ...] = ("desk", "lap")
+    forks: bool = True
 
 
 FULL = "{} cannot write its event log: No space"
@@ -199,13 +201,15 @@ FAULTS = {
     "stopped-runner-mid-answer": Fault(
         lambda c: signal_runner(c.desk, signal.SIGSTOP), (STALLED.format("desk"),), heals=True, is_mid_answer=True
     ),
-    "orphaned-runner": Fault(lambda c: orphan_a_stopped_runner(c.lap), ("lap",), heals=True),
-    "package-changed": Fault(lambda c: change_package(c.lap), ("package on lap has changed",)),
+    "orphaned-runner": Fault(lambda c: orphan_a_stopped_runner(c.lap), ("lap",), heals=True, forks=False),
+    "package-changed": Fault(lambda c: change_package(c.lap), ("package on lap has changed",), forks=False),
     "throttled-cpu": Fault(
         lambda c: host_faults.cpu_quota([node_process(c.lap).pid], 0.1), ("lap has a throttled CPU",)
     ),
     "memory-pressure": Fault(
-        lambda c: host_faults.memory_pressure([node_process(c.lap).pid], c.lap.path.parent), ("lap is short of memory",)
+        lambda c: host_faults.memory_pressure([node_process(c.lap).pid], c.lap.path.parent),
+        ("lap is short of memory",),
+        forks=False,
     ),
     "full-disk-and-packet-loss": Fault(
         lambda c: combine(disk_faults.fill_disk(c.lap.path), link_faults.lose_packets(c.lap, 20)),
@@ -214,6 +218,7 @@ FAULTS = {
     "full-disk-and-package-changed": Fault(
         lambda c: combine(disk_faults.fill_disk(c.desk.path), change_package(c.lap)),
         (FULL.format("desk"), "package on lap has changed"),
+        forks=False,
     ),
 }
 
@@ -230,14 +235,14 @@ def fault(request):
 
 @pytest.fixture
 def cluster(tmp_path, kernel_cache, fault):
-    with ExitStack() as disks, create_lan(tmp_path, *fault.names) as machines:
+    with ExitStack() as disks, create_lan(tmp_path, *fault.names, forks=fault.forks) as machines:
         for machine in machines:
             disks.enter_context(disk_faults.mount_small_disk(machine.path))
             machine.paths.cache.symlink_to(kernel_cache)
             machine.hostname, machine.sees_cgroups = machine.name, True
-        # One machine has its own installation, which a fault may change.
-        shutil.copytree(Path(exo_cli.__file__).parent, tmp_path / "site" / "exo_cli")
-        machines[1].environment["PYTHONPATH"] = str(tmp_path / "site")
+        if not fault.forks:
+            shutil.copytree(Path(exo_cli.__file__).parent, tmp_path / "site" / "exo_cli")
+            machines[1].environment["PYTHONPATH"] = str(tmp_path / "site")
         yield Cluster(machines)
 
 

@@ -36,9 +36,9 @@ def read_incidents(machine: Machine, *options: str) -> list[dict]:
 
 
 @pytest.fixture
-def machines(tmp_path):
+def machines(tmp_path, cache):
     """`desk`, the master, and `lap` and `mini`."""
-    with create_lan(tmp_path, "desk", "lap", "mini") as machines:
+    with create_lan(tmp_path, "desk", "lap", "mini", cache=cache, forks=True) as machines:
         desk = machines[0]
         desk.exo("cluster", "init", seconds=TIMEOUT_SECONDS).ok()
         desk.exo("node", "stop", seconds=TIMEOUT_SECONDS).ok()
@@ -82,8 +82,8 @@ def test_restart_behind_a_firewall_is_one_incident(machines):
 
 
 @pytest.mark.model
-def test_status_keeps_naming_the_firewall_of_a_restarted_rank(tmp_path):
-    with create_lan(tmp_path, "desk", "lap", cache=tmp_path / "cache") as (desk, lap):
+def test_status_keeps_naming_the_firewall_of_a_restarted_rank(tmp_path, cache):
+    with create_lan(tmp_path, "desk", "lap", cache=cache, forks=True) as (desk, lap):
         desk.hostname, lap.hostname = desk.name, lap.name
         Cluster([desk, lap])
         with drop_all_incoming(lap):
@@ -114,8 +114,8 @@ def test_nodes_without_a_route_are_not_blamed_on_a_firewall(machines):
             machine.exo("status", "--wait", "1m", seconds=TIMEOUT_SECONDS).ok()
 
 
-def test_old_address_raises_no_alarm_and_a_power_cut_is_one_incident(tmp_path):
-    with create_lan(tmp_path, "desk", "lap", "mini") as machines:
+def test_old_address_raises_no_alarm_and_a_power_cut_is_one_incident(tmp_path, cache):
+    with create_lan(tmp_path, "desk", "lap", "mini", cache=cache, forks=True) as machines:
         desk, lap, _ = machines
         form_cluster(machines)
         time.sleep(6)

@@ -52,7 +52,7 @@ def drop_ring_ports(machine: Machine):
 @pytest.fixture(scope="module")
 def home(tmp_path_factory):
     root = tmp_path_factory.mktemp("lan")
-    with create_lan(root, "desk", "lap", cache=root / "cache") as (desk, lap):
+    with create_lan(root, "desk", "lap", cache=root / "cache", forks=True) as (desk, lap):
         cable = Cable(desk, lap, subnet="169.254")
         for machine in (desk, lap):
             add_vpn(machine)

@@ -35,7 +35,7 @@ def test_table_larger_than_the_cgroup_stays_on_disk(new_home, tmp_path, backend,
     require_rpc_env()
     prompt = tuple(range(1535, 65536, 2000))
     model = write_table_model(tmp_path / "table.gguf", prompt)
-    home = new_home()
+    home = new_home(forks=False)
     home.environment |= BACKEND_ENVS[backend]()
     home.start("--threads", 1)
     with memory_limit([home.pid], 2 * GIB):

@@ -27,7 +27,7 @@ def send_requests(home, numbers, deadline):
 @pytest.mark.timeout(TIME_LIMIT_SECONDS + 300)
 def test_memory_is_flat_on_the_serving_and_the_forwarding_node(new_home, script, record_metric):
     engine = script(f"seats {N_CLIENTS}", "repeat 3 token x")
-    homes = {"serving": new_home(), "forwarding": new_home()}
+    homes = {"serving": new_home(forks=False), "forwarding": new_home(forks=False)}
     homes["serving"].start(name="serving")
     homes["forwarding"].start(peer=homes["serving"])
     homes["serving"].place("m", engine, nodes=["serving"])

@@ -25,7 +25,7 @@ def form_cluster(new_home, script):
     def form(*names, options=(), lines=(), **environment):
         engine = script(*lines, 'token "hi"')
         for name in names:
-            home = new_home(forks=True)
+            home = new_home()
             home.environment |= environment
             write_secret(home.paths.secret, secret)
             home.boot = lambda *argv, home=home, name=name, peer=None: home.start(

@@ -86,7 +86,7 @@ def test_gpu_that_holds_70_percent_of_its_size(new_home, tmp_path, record_metric
 
 
 def test_mlx_shortens_its_context_under_a_new_cgroup_limit(new_home, record_metric):
-    home, model = new_home(), MODELS.checkpoint("135m")
+    home, model = new_home(forks=False), MODELS.checkpoint("135m")
     home.start()
     with memory_limit([home.pid], 8192 * MIB) as cgroup:
         placed = home.exo("place", model, seconds=LOAD_SECONDS).ok()
@@ -110,7 +110,7 @@ def test_mlx_shortens_its_context_under_a_new_cgroup_limit(new_home, record_metr
 
 @pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
 def test_model_leaves_a_node_whose_cgroup_is_too_small(new_home, engine, record_metric):
-    homes, model = [new_home(), new_home()], MODELS.gguf("135m", "F16")
+    homes, model = [new_home(forks=False), new_home(forks=False)], MODELS.gguf("135m", "F16")
     for home in homes:
         home.environment |= require_llama_server_env()
         home.start(peer=None if home is homes[0] else homes[0])

@@ -18,6 +18,11 @@ ENGINES = pytest.mark.parametrize("engine", ["llamacpp", "mlx"])
 SHORT = ("--prompt-tokens", 64, "--output-tokens", 8)
 
 
+@pytest.fixture(scope="module")
+def forks():
+    return False
+
+
 def find_model(engine):
     cache = ModelCache()
     return cache.gguf("135m", "Q4_K_M") if engine == "llamacpp" else cache.checkpoint("135m")

@@ -107,7 +107,7 @@ def cable_share(lan, action) -> float:
 @pytest.fixture(scope="module")
 def lan(tmp_path_factory):
     root = tmp_path_factory.mktemp("lan")
-    with create_lan(root, "desk", "mini", "laptop", "guest", cache=root / "cache") as (*machines, guest):
+    with create_lan(root, "desk", "mini", "laptop", "guest", cache=root / "cache", forks=True) as (*machines, guest):
         desk, mini, laptop = machines
         for machine in machines:
             limit_rate(machine, 10)

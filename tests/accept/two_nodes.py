@@ -21,7 +21,7 @@ STORY = (*CHAT, "Write a long story about a lighthouse.", "--max-tokens", 120)
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):
     root = tmp_path_factory.mktemp("lan")
-    with create_lan(root, "desk", "lap", cache=root / "cache") as machines:
+    with create_lan(root, "desk", "lap", cache=root / "cache", forks=True) as machines:
         secret = generate_secret()
         for machine in machines:
             write_secret(machine.paths.secret, secret)
