@@ -40,7 +40,7 @@ ENGINES = ("mlx", *BACKEND_ENVS)
 
 @pytest.fixture(scope="module")
 def model(request, tmp_path_factory):
-    """SmolLM2, or a tiny model with a kind of cache. The one with full attention has SmolLM2's template."""
+    """SmolLM2, or a tiny model with a kind of cache. Full attention gets SmolLM2's template and context."""
     from gguf import GGUFReader
 
     if request.param == "smollm2":
@@ -57,9 +57,12 @@ def model(request, tmp_path_factory):
     tokenizer["token_type"] += [4] * len(markers)
     metadata = {f"tokenizer.ggml.{name}": value for name, value in tokenizer.items()}
     path = tmp_path_factory.mktemp("model") / f"{request.param}.gguf"
-    return write_cache_model(
-        path, request.param, context=CONTEXT, tokenizer=metadata | {"tokenizer.chat_template": template}
-    )
+    metadata["tokenizer.chat_template"] = template
+    return write_cache_model(path, request.param, context=select_context(path), tokenizer=metadata)
+
+
+def select_context(model):
+    return CONTEXT if model.stem in TEMPLATES else SMOLLM_CONTEXT
 
 
 @pytest.fixture(autouse=True)
@@ -87,7 +90,7 @@ def start_node(folder, engine, *options):
 def place(home, engine, model):
     """Return the ID of a ready instance."""
     name = "mlx" if engine == "mlx" else "llamacpp"
-    context = SMOLLM_CONTEXT if model == gguf_file() else CONTEXT
+    context = select_context(model)
     return (
         home.exo("place", model, "--engine", name, "--context", context, "-o", "json", seconds=600)
         .ok()
@@ -147,7 +150,7 @@ def count_plain_prefilled(program, model, prompts, cutoff_tokens):
 def test_agents_prefill_only_what_no_earlier_request_shared(tmp_path, request, record_metric, model, engine):
     with start_node(tmp_path, engine) as home:
         instance_id = place(home, engine, model)
-        limit = SMOLLM_CONTEXT if model == gguf_file() else CONTEXT
+        limit = select_context(model)
         pairs = [(each, tokenize(home, instance_id, each)) for each in read_requests()]
         requests, prompts = zip(*(pair for pair in pairs if len(pair[1]) < limit - 1), strict=True)
         prefilled = [count_prefilled(home, instance_id, each) for each in requests]
