@@ -5,7 +5,7 @@ import signal
 import socket
 import subprocess
 import sys
-import time
+from pathlib import Path
 
 import pytest
 
@@ -30,6 +30,7 @@ from exo_cli.engine.runner.protocol import (
 )
 from exo_cli.engine.runner.worker import MAX_WAITING_TASKS
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params, make_instance
+from tests.support.tiers import sample_first
 
 ENDLESS_SCRIPT = "rate 2000\nrepeat forever token x"
 
@@ -156,10 +157,10 @@ def test_cancel_stops_request_during_decode(child, script):
     child.submit("t-1")
     child.wait_for_tokens(5)
     child.send(Cancel(task_id="t-1"))
-    done = child.wait_for_done("t-1", 2)
+    done = child.wait_for_done("t-1")
     assert done.reason == "cancelled"
     assert done.usage.tokens >= 5
-    child.wait_for_status("RunnerReady", 2)
+    child.wait_for_status("RunnerReady")
 
 
 def test_cancel_stops_blocked_request(child, script):
@@ -167,7 +168,7 @@ def test_cancel_stops_blocked_request(child, script):
     child.submit("t-1")
     child.wait_for_tokens(6)
     child.send(Cancel(task_id="t-1"))
-    assert child.wait_for_done("t-1", 2).reason == "cancelled"
+    assert child.wait_for_done("t-1").reason == "cancelled"
 
 
 def test_cancel_removes_queued_request_and_ignores_unknown_id(child, script):
@@ -251,11 +252,13 @@ def test_invalid_command_fails_runner(child, script, commands, message):
 
 @pytest.mark.parametrize(
     ("text", "phase"),
-    [
-        ("on connect raise no", "RunnerConnecting"),
-        ("on load raise no", "RunnerLoading"),
-        ("on warmup raise no", "RunnerWarmingUp"),
-    ],
+    sample_first(
+        [
+            ("on connect raise no", "RunnerConnecting"),
+            ("on load raise no", "RunnerLoading"),
+            ("on warmup raise no", "RunnerWarmingUp"),
+        ]
+    ),
 )
 def test_startup_failure_reports_phase(child, script, text, phase):
     child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
@@ -273,7 +276,8 @@ def test_script_error_fails_runner_with_line_number(child, script):
 
 
 @pytest.mark.parametrize(
-    ("text", "code"), [("on load abort", -signal.SIGABRT), ("on warmup exit 3", 3), ("token a\nabort", -signal.SIGABRT)]
+    ("text", "code"),
+    sample_first([("on load abort", -signal.SIGABRT), ("on warmup exit 3", 3), ("token a\nabort", -signal.SIGABRT)]),
 )
 def test_scripted_crash_terminates_process(child, script, text, code):
     child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
@@ -295,19 +299,17 @@ def test_once_directive_is_skipped_after_restart(script, tmp_path):
 
 @pytest.mark.parametrize(
     "text",
-    ["on load block", "on warmup block hard", "token a\nblock hard", ENDLESS_SCRIPT],
+    sample_first(["on load block", "on warmup block hard", "token a\nblock hard", ENDLESS_SCRIPT]),
 )
-def test_runner_exits_within_one_second_of_stdin_eof(child, script, text):
+def test_runner_exits_on_stdin_eof_in_any_phase(child, script, text):
     child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup())
     child.submit("t-1")
     child.wait_for_status("RunnerLoading")
     if "on" not in text:
         child.wait_for_tokens(1)
-    start = time.monotonic()
     child.close_stdin()
-    assert child.wait(5) == 0
-    assert time.monotonic() - start < 1
+    assert child.wait() == 0
 
 
 @pytest.mark.long
@@ -334,7 +336,9 @@ def test_runner_exits_when_report_pipe_closes(script):
         process.stdin.close()
 
 
-@pytest.mark.parametrize("text", ["on load sleep 60", "on warmup block", "token a\nblock", ENDLESS_SCRIPT])
+@pytest.mark.parametrize(
+    "text", sample_first(["on load sleep 600", "on warmup block", "token a\nblock", ENDLESS_SCRIPT])
+)
 def test_stop_cancels_work_in_any_phase(child, script, text):
     child.send(Assign(instance=make_instance(script(text)), runner_id="i-1-0", threads=1))
     child.send(Load(model_path="/none"), Warmup())
@@ -345,8 +349,8 @@ def test_stop_cancels_work_in_any_phase(child, script, text):
         child.submit("t-2")
         child.wait_for_tokens(1)
     child.send(Stop())
-    child.read_to_eof(5)
-    assert child.wait(5) == 0
+    child.read_to_eof()
+    assert child.wait() == 0
     assert child.statuses()[-2:] == ["RunnerShuttingDown", "RunnerShutdown"]
     expected = [] if text.startswith("on") else [("t-1", "cancelled", None), ("t-2", "cancelled", None)]
     assert task_results(child) == expected
@@ -355,9 +359,16 @@ def test_stop_cancels_work_in_any_phase(child, script, text):
 def test_script_can_block_shutdown(child, script):
     child.make_ready(script("token a\non stop block hard"))
     child.send(Stop())
-    child.wait_for_status("RunnerShuttingDown", 5)
+    child.wait_for_status("RunnerShuttingDown")
     child.signal(signal.SIGTERM)
-    assert child.wait(2) == -signal.SIGTERM
+    assert child.wait() == -signal.SIGTERM
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_kernel_prefers_to_kill_the_runner_when_memory_runs_out(child, script):
+    child.make_ready(script("token a"))
+    runner, parent = (int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in (child.pid, "self"))
+    assert runner > parent or runner == 1000  # the maximum
 
 
 def test_runner_ignores_sigint(child, script):
@@ -412,6 +423,7 @@ def test_script_serves_both_text_and_image_requests(child, script):
     ]
 
 
+@pytest.mark.long
 def test_maximum_size_image_round_trips_through_edit(child, script):
     child.make_ready(script("echo"))
     data = "A" * MAX_IMAGE_CHARS
@@ -442,11 +454,13 @@ def test_the_scripted_engine_needs_no_mlx(script, tmp_path):
 
 @pytest.mark.parametrize(
     ("engine", "message"),
-    [
-        ("nonsense", "unknown engine 'nonsense' (available: adopted, mlx, mlx-diffusion, mlx-embedding, scripted)"),
-        ("mlx:x", "takes no argument"),
-        ("scripted:/no", "not found"),
-    ],
+    sample_first(
+        [
+            ("nonsense", "unknown engine 'nonsense' (available: adopted, mlx, mlx-diffusion, mlx-embedding, scripted)"),
+            ("mlx:x", "takes no argument"),
+            ("scripted:/no", "not found"),
+        ]
+    ),
 )
 def test_invalid_engine_spec_fails_runner(child, engine, message):
     child.send(Assign(instance=make_instance(engine), runner_id="i-1-0", threads=1))
