@@ -34,7 +34,7 @@ def test_runner_memory_is_stable_over_many_chats(tmp_path, record_metric):
         tmp_path / "m", "llama", narrow=True, hidden_size=256, intermediate_size=512, head_dim=64
     )
     sizes = []
-    with RunnerProcess(env=blas_environment(tmp_path, 1)) as child:
+    with RunnerProcess(env=blas_environment(tmp_path, 1), forks=False) as child:
         child.make_ready(model=model_dir, layers=LAYERS, context=CONTEXT)
         process = psutil.Process(child.pid)
         for number in range(CHATS):
