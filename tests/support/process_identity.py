@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import platform
 import resource
 import struct
 import sys
@@ -73,3 +74,4 @@ def enter_namespaces(pid):
         with Path(f"/proc/{pid}/ns/{name}").open() as namespace:
             _check(_LIBC.setns(namespace.fileno(), 0))
     os.chdir(directory)
+    platform._uname_cache = None  # It has the old host name.
