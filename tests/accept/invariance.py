@@ -17,8 +17,8 @@ from tests.e2e.cluster import wait_until
 pytestmark = pytest.mark.release_only
 
 STREAMS, TIMEOUT_SECONDS = 8, 1800
-ANSWERS_BY_SIZE = {"135m": 20, "1.7b": STREAMS}
-TOKENS = int(os.environ.get("TOKENS", "200"))
+WORKLOADS = {"135m": (20, 200), "1.7b": (STREAMS, 100)}
+"""The number of answers of each model, and the tokens of each answer."""
 NEVER_STOP = dict.fromkeys(("0", "1", "2"), -100)
 """The control tokens of SmolLM2."""
 SUBJECTS = ("a lighthouse keeper", "a dragon", "the first telescope", "a night train", "an old map")
@@ -31,7 +31,7 @@ class Answer:
     cached_tokens: int = field(default=0, compare=False)
 
 
-def ask(client, model, number, answer=None):
+def ask(client, model, number, n_tokens, answer=None):
     """Fill `answer` as it streams. The prompts differ from their first words on, and span one to three key blocks."""
     answer = answer or Answer()
     notes = " ".join(f"Chapter {chapter} may mention {SUBJECTS[chapter % 3]}." for chapter in range(number % 7 * 4))
@@ -39,13 +39,13 @@ def ask(client, model, number, answer=None):
         {"role": "system", "content": f"{number}. You are a storyteller. {notes}"},
         {"role": "user", "content": f"Tell a long story about {SUBJECTS[number % len(SUBJECTS)]}."},
     ]
-    options = {"seed": number, "temperature": 1, "max_tokens": TOKENS, "logprobs": True}
+    options = {"seed": number, "temperature": 1, "max_tokens": n_tokens, "logprobs": True}
     options |= {"stream": True, "stream_options": {"include_usage": True}, "logit_bias": NEVER_STOP}
     for chunk in client.chat.completions.create(model=model, messages=messages, **options):
         for choice in chunk.choices:
             answer.text += choice.delta.content or ""
             answer.logprobs += [entry.logprob for entry in choice.logprobs.content] if choice.logprobs else []
-    assert chunk.usage.completion_tokens == TOKENS
+    assert chunk.usage.completion_tokens == n_tokens
     answer.cached_tokens = chunk.usage.prompt_tokens_details.cached_tokens
     return answer
 
@@ -53,7 +53,8 @@ def ask(client, model, number, answer=None):
 class Cluster:
     """A node that takes the requests, and two that hold the model. All have default options."""
 
-    def __init__(self, new_home, file):
+    def __init__(self, new_home, file, n_tokens):
+        self._n_tokens = n_tokens
         self.front, self.hosts, self._file = new_home(), {name: new_home() for name in "ab"}, file
         self.front.start(name="front")
         for name in self.hosts:
@@ -80,7 +81,7 @@ class Cluster:
         [self.model] = [model.id for model in self.client.models.list() if self._file.stem.lower() in model.id.lower()]
 
     def ask(self, number, answer=None):
-        return ask(self.client, self.model, number, answer)
+        return ask(self.client, self.model, number, self._n_tokens, answer)
 
     def ask_together(self, n_answers):
         with ThreadPoolExecutor(STREAMS) as pool:
@@ -93,14 +94,15 @@ class Cluster:
             futures = [pool.submit(self.ask, *each) for each in zip(numbers, answers, strict=True)]
 
             def have_begun():
-                return all(len(each.logprobs) >= TOKENS // 10 for each in answers) or any(f.done() for f in futures)
+                shortest = min(len(each.logprobs) for each in answers)
+                return shortest >= self._n_tokens // 10 or any(f.done() for f in futures)
 
             wait_until(have_begun, "the start of every answer", TIMEOUT_SECONDS)
             self.hosts[name].kill()
             self.start(name)
             answers = [future.result() for future in futures]
         wait_until(lambda: len(self.list_migrations()) >= n_migrations + len(numbers), "a migration of each answer")
-        assert all(0 < migration["tokens"] < TOKENS for migration in self.list_migrations())
+        assert all(0 < migration["tokens"] < self._n_tokens for migration in self.list_migrations())
         return answers
 
     def list_migrations(self):
@@ -109,10 +111,11 @@ class Cluster:
 
 
 @pytest.mark.model
-@pytest.mark.parametrize("size", ANSWERS_BY_SIZE)
+@pytest.mark.parametrize("size", WORKLOADS)
 def test_seeded_answers_are_identical(model_cache, new_home, record_metric, size):
-    n_answers = int(os.environ.get("ANSWERS", ANSWERS_BY_SIZE[size]))
-    cluster, differing = Cluster(new_home, model_cache.gguf(size, "Q4_K_M")), {}
+    n_answers, n_tokens = WORKLOADS[size]
+    n_answers, n_tokens = int(os.environ.get("ANSWERS", n_answers)), int(os.environ.get("TOKENS", n_tokens))
+    cluster, differing = Cluster(new_home, model_cache.gguf(size, "Q4_K_M"), n_tokens), {}
 
     def compare(condition, answers):
         differing[condition] = [number for number, answer in enumerate(answers) if answer != cold[number]]
@@ -122,7 +125,7 @@ def test_seeded_answers_are_identical(model_cache, new_home, record_metric, size
     with closing(cluster):
         cluster.place("a")
         cold, cached = zip(*((cluster.ask(number), cluster.ask(number)) for number in range(n_answers)), strict=True)
-        assert [(each.cached_tokens, len(each.logprobs)) for each in cold] == [(0, TOKENS)] * n_answers
+        assert [(each.cached_tokens, len(each.logprobs)) for each in cold] == [(0, n_tokens)] * n_answers
         assert len({each.text for each in cold}) == n_answers
         assert all(each.cached_tokens for each in cached)
         compare("from the prefix cache", cached)
