@@ -3,8 +3,8 @@
 Real nodes in network namespaces serve SmolLM2-135M with default settings. The downloads fill a 100 Mbit/s link that
 the model's ring shares. This needs root and `tc`. EXO_TEST_MINUTES sets another duration.
 
-The nodes, their runners and the busy loops compete as equals in one cgroup. On an idle machine it gets every core.
-Beside other work it gets half as much as one process, which leaves the nodes even less.
+The runners and the busy loops compete as equals in one cgroup. On an idle machine it fills every core, and beside other
+work it gets half as much as one process. The nodes stay outside, where they compete with that work.
 """
 
 import os
@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from tests.accept.home_network import CHAT
-from tests.accept.impairments import Cluster, node_process
+from tests.accept.impairments import Cluster, runner_process
 from tests.e2e import host_faults, link_faults
 from tests.e2e.namespaces import Machine, create_lan, enter_namespace
 from tests.support.fake_hub import REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS_FILE, FakeHub, make_safetensors, serve_hub
@@ -35,11 +35,11 @@ pytestmark = [pytest.mark.model, pytest.mark.timeout(SECONDS + 1200)]
 
 
 @contextmanager
-def saturate_cpus(node_pids: list[int]) -> Iterator[None]:
+def saturate_cpus(runner_pids: list[int]) -> Iterator[None]:
     argv = [sys.executable, "-c", f"import time\nend = time.time() + {SECONDS + 60}\nwhile time.time() < end: pass"]
     processes = [subprocess.Popen(argv) for _ in range(os.cpu_count())]
     try:
-        with host_faults.child_cgroup("cpu", [*node_pids, *(process.pid for process in processes)]) as cgroup:
+        with host_faults.child_cgroup("cpu", [*runner_pids, *(process.pid for process in processes)]) as cgroup:
             weight_file = next(file for name in WEIGHT_FILES if (file := cgroup / name).exists())
             weight_file.write_text(str(int(weight_file.read_text()) // 2))
             yield
@@ -68,7 +68,7 @@ def test_busy_cluster_raises_no_alarm(tmp_path, record_metric):
         lap.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
         cluster = Cluster([desk, lap])
         stack.enter_context(link_faults.throttle(desk, LINK_KILOBITS))
-        stack.enter_context(saturate_cpus([node_process(machine).pid for machine in cluster.machines]))
+        stack.enter_context(saturate_cpus([runner_process(machine).pid for machine in cluster.machines]))
 
         commands = {start: start(lap, 0) for start in (start_prefill, start_download)}
         finished, faults, deadline = Counter(), set(), time.monotonic() + SECONDS
