@@ -1,10 +1,12 @@
 """Seeded answers of a real 4-bit model are identical cold, cached, among eight streams, split, and migrated.
 
-The environment variables MODEL_SIZE (135m or 1.7b), ANSWERS and TOKENS make the suite smaller or larger.
+SmolLM2-135M gives most answers. The 1.7B model gives one batch, since only its matrices are all K-quants.
+The environment variables ANSWERS and TOKENS make the suite smaller or larger.
 """
 
 import os
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field
 
 import openai
@@ -14,9 +16,9 @@ from tests.e2e.cluster import wait_until
 
 pytestmark = pytest.mark.release_only
 
-MODEL_SIZE = os.environ.get("MODEL_SIZE", "1.7b")
-ANSWERS, TOKENS = int(os.environ.get("ANSWERS", "20")), int(os.environ.get("TOKENS", "200"))
 STREAMS, TIMEOUT_SECONDS = 8, 1800
+WORKLOADS = {"135m": (20, 200), "1.7b": (STREAMS, 100)}
+"""The number of answers of each model, and the tokens of each answer."""
 NEVER_STOP = dict.fromkeys(("0", "1", "2"), -100)
 """The control tokens of SmolLM2."""
 SUBJECTS = ("a lighthouse keeper", "a dragon", "the first telescope", "a night train", "an old map")
@@ -29,7 +31,7 @@ class Answer:
     cached_tokens: int = field(default=0, compare=False)
 
 
-def ask(client, model, number, answer=None):
+def ask(client, model, number, n_tokens, answer=None):
     """Fill `answer` as it streams. The prompts differ from their first words on, and span one to three key blocks."""
     answer = answer or Answer()
     notes = " ".join(f"Chapter {chapter} may mention {SUBJECTS[chapter % 3]}." for chapter in range(number % 7 * 4))
@@ -37,13 +39,13 @@ def ask(client, model, number, answer=None):
         {"role": "system", "content": f"{number}. You are a storyteller. {notes}"},
         {"role": "user", "content": f"Tell a long story about {SUBJECTS[number % len(SUBJECTS)]}."},
     ]
-    options = {"seed": number, "temperature": 1, "max_tokens": TOKENS, "logprobs": True}
+    options = {"seed": number, "temperature": 1, "max_tokens": n_tokens, "logprobs": True}
     options |= {"stream": True, "stream_options": {"include_usage": True}, "logit_bias": NEVER_STOP}
     for chunk in client.chat.completions.create(model=model, messages=messages, **options):
         for choice in chunk.choices:
             answer.text += choice.delta.content or ""
             answer.logprobs += [entry.logprob for entry in choice.logprobs.content] if choice.logprobs else []
-    assert chunk.usage.completion_tokens == TOKENS
+    assert chunk.usage.completion_tokens == n_tokens
     answer.cached_tokens = chunk.usage.prompt_tokens_details.cached_tokens
     return answer
 
@@ -51,7 +53,8 @@ def ask(client, model, number, answer=None):
 class Cluster:
     """A node that takes the requests, and two that hold the model. All have default options."""
 
-    def __init__(self, new_home, file):
+    def __init__(self, new_home, file, n_tokens):
+        self._n_tokens = n_tokens
         self.front, self.hosts, self._file = new_home(), {name: new_home() for name in "ab"}, file
         self.front.start(name="front")
         for name in self.hosts:
@@ -63,6 +66,11 @@ class Cluster:
     def start(self, name):
         self.hosts[name].start(name=name, peer=self.front)
 
+    def close(self):
+        self.client.close()
+        for home in (*self.hosts.values(), self.front):
+            home.close()
+
     def place(self, *names):
         """Replace any placement, and with it the prefix cache."""
         for instance in self.front.call("instances")["items"]:
@@ -73,11 +81,11 @@ class Cluster:
         [self.model] = [model.id for model in self.client.models.list() if self._file.stem.lower() in model.id.lower()]
 
     def ask(self, number, answer=None):
-        return ask(self.client, self.model, number, answer)
+        return ask(self.client, self.model, number, self._n_tokens, answer)
 
-    def ask_together(self):
+    def ask_together(self, n_answers):
         with ThreadPoolExecutor(STREAMS) as pool:
-            return list(pool.map(self.ask, range(ANSWERS)))
+            return list(pool.map(self.ask, range(n_answers)))
 
     def ask_and_kill(self, numbers, name):
         """Kill a host once every answer has begun, and start it again."""
@@ -86,14 +94,15 @@ class Cluster:
             futures = [pool.submit(self.ask, *each) for each in zip(numbers, answers, strict=True)]
 
             def have_begun():
-                return all(len(each.logprobs) >= TOKENS // 10 for each in answers) or any(f.done() for f in futures)
+                shortest = min(len(each.logprobs) for each in answers)
+                return shortest >= self._n_tokens // 10 or any(f.done() for f in futures)
 
             wait_until(have_begun, "the start of every answer", TIMEOUT_SECONDS)
             self.hosts[name].kill()
             self.start(name)
             answers = [future.result() for future in futures]
         wait_until(lambda: len(self.list_migrations()) >= n_migrations + len(numbers), "a migration of each answer")
-        assert all(0 < migration["tokens"] < TOKENS for migration in self.list_migrations())
+        assert all(0 < migration["tokens"] < self._n_tokens for migration in self.list_migrations())
         return answers
 
     def list_migrations(self):
@@ -102,27 +111,30 @@ class Cluster:
 
 
 @pytest.mark.model
-def test_seeded_answers_are_identical(model_cache, new_home, record_metric):
-    file = model_cache.gguf(MODEL_SIZE, "Q4_K_M")
-    cluster, differing = Cluster(new_home, file), {}
+@pytest.mark.parametrize("size", WORKLOADS)
+def test_seeded_answers_are_identical(model_cache, new_home, record_metric, size):
+    n_answers, n_tokens = WORKLOADS[size]
+    n_answers, n_tokens = int(os.environ.get("ANSWERS", n_answers)), int(os.environ.get("TOKENS", n_tokens))
+    cluster, differing = Cluster(new_home, model_cache.gguf(size, "Q4_K_M"), n_tokens), {}
 
     def compare(condition, answers):
         differing[condition] = [number for number, answer in enumerate(answers) if answer != cold[number]]
-        record_metric(f"identical {condition}", f"{len(answers) - len(differing[condition])} of {ANSWERS}", "all")
+        n_identical = len(answers) - len(differing[condition])
+        record_metric(f"{size}: identical {condition}", f"{n_identical} of {n_answers}", "all")
 
-    with cluster.client:
+    with closing(cluster):
         cluster.place("a")
-        cold, cached = zip(*((cluster.ask(number), cluster.ask(number)) for number in range(ANSWERS)), strict=True)
-        assert [(each.cached_tokens, len(each.logprobs)) for each in cold] == [(0, TOKENS)] * ANSWERS
-        assert len({each.text for each in cold}) == ANSWERS
+        cold, cached = zip(*((cluster.ask(number), cluster.ask(number)) for number in range(n_answers)), strict=True)
+        assert [(each.cached_tokens, len(each.logprobs)) for each in cold] == [(0, n_tokens)] * n_answers
+        assert len({each.text for each in cold}) == n_answers
         assert all(each.cached_tokens for each in cached)
         compare("from the prefix cache", cached)
         cluster.place("a")
-        compare(f"among {STREAMS} streams", cluster.ask_together())
+        compare(f"among {STREAMS} streams", cluster.ask_together(n_answers))
         cluster.place("a", "b")
-        compare("on two nodes", cluster.ask_together())
+        compare("on two nodes", cluster.ask_together(n_answers))
         cluster.place("a", "b")
-        waves = [range(first, min(first + STREAMS // 2, ANSWERS)) for first in range(0, ANSWERS, STREAMS // 2)]
+        waves = [range(first, min(first + STREAMS // 2, n_answers)) for first in range(0, n_answers, STREAMS // 2)]
         killed = [cluster.ask_and_kill(numbers, "ba"[index % 2]) for index, numbers in enumerate(waves)]
         compare("with a node killed midway", [answer for wave in killed for answer in wave])
     assert not any(differing.values()), differing
