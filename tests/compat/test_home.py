@@ -29,7 +29,7 @@ pytestmark = pytest.mark.long
 def home(tmp_path_factory):
     root = tmp_path_factory.mktemp("compat")
     shutil.copytree(RELEASE / "home", root / "home")
-    with closing(Home(root / "home", root / "scratch")) as restored:
+    with closing(Home(root / "home", root / "scratch", forks=True)) as restored:
         restored.environment |= plugin_environment() | {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
         restored.start("--record", restored.path / "recording")
         wait_until(lambda: restored.exo("chat", "--no-place", "-m", "org/tiny", "hi").code == 0, "a response", 90)

@@ -70,7 +70,7 @@ def home(tmp_path_factory, release, adopted_server):
     root = tmp_path_factory.mktemp("compat")
     shutil.copytree(release / "home", root / "home")
     shutil.copytree(V0_3 / "home" / "models" / "org--wide", root / "home" / "models" / "org--wide")
-    with closing(Home(root / "home", root / "scratch")) as restored:
+    with closing(Home(root / "home", root / "scratch", forks=True)) as restored:
         restored.environment |= {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
         if release == V0_6:
             relocate_0_6(restored, adopted_server.url)

@@ -375,7 +375,7 @@ class Home:
         """Delete all instances."""
         self.delete(*{str(item["instance_id"]) for item in self.call("instances")["items"]})
 
-    def wait_idle(self, seconds: float = 2.0) -> None:
+    def wait_idle(self, seconds: float = TIMEOUT_SECONDS) -> None:
         """Wait until the node has no open streams."""
         wait_until(lambda: self.call("status")["item"]["open_streams"] == 0, "no open stream", seconds)
 

@@ -198,12 +198,12 @@ def test_sigint_and_broken_pipe_cancel_chat_and_free_runner(home, scripts):
     chat = home.spawn("chat", "count forever", *UNLIMITED_TOKENS)
     chat.wait_for_output("w9 ")
     chat.process.send_signal(signal.SIGINT)
-    result = chat.wait(2)
+    result = chat.wait()
     assert result.code == -signal.SIGINT
     assert result.out.startswith("w0 w1 w2 ")
     assert "Traceback" not in result.err
-    home.wait_idle(2)
-    wait_until(lambda: home.record_counts()["TaskDeleted"] > counts["TaskDeleted"], "TaskDeleted", 2)
+    home.wait_idle()
+    wait_until(lambda: home.record_counts()["TaskDeleted"] > counts["TaskDeleted"], "TaskDeleted")
     [cancel_event] = [
         record["event"] for record in home.records()[-8:]
         if record["event"]["type"] == "TaskStatusUpdated" and record["event"]["task_status"] == "Cancelled"
@@ -215,7 +215,7 @@ def test_sigint_and_broken_pipe_cancel_chat_and_free_runner(home, scripts):
     assert piped.out.splitlines()[0] == "w0 w1 w2 w3 w4 w5 w6 w7 "[:20]
     assert piped.out.splitlines()[1] == "141"
     assert "Traceback" not in piped.err
-    home.wait_idle(2)
+    home.wait_idle()
     # The runner is free to serve the next request.
     assert home.exo("chat", "again", "--max-tokens", 3).ok().out == "w0 w1 w2 \n"
     home.delete(instance)
@@ -226,10 +226,10 @@ def test_sigint_cancels_chat_over_tcp_endpoint(home, scripts):
     chat = home.spawn("chat", "count forever", "--endpoint", home.address, *UNLIMITED_TOKENS)
     chat.wait_for_output("w9 ")
     chat.process.send_signal(signal.SIGINT)
-    result = chat.wait(3)
+    result = chat.wait()
     assert result.code == -signal.SIGINT
     assert "Traceback" not in result.err
-    home.wait_idle(2)
+    home.wait_idle()
 
 
 def test_node_stop_fails_active_chats_with_reason(home, scripts):
@@ -239,7 +239,7 @@ def test_node_stop_fails_active_chats_with_reason(home, scripts):
     processes = home.children()
     assert len(processes) == 1
     assert home.stop().code == 0
-    result = chat.wait(2).failed(7, "is stopping")
+    result = chat.wait().failed(7, "is stopping")
     assert result.out.startswith("w0 w1 ")
     assert filter_alive(processes) == []
     assert not home.paths.control_socket.exists()

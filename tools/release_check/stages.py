@@ -49,6 +49,7 @@ SUITES = {
     "embeddings": declare(GATE, 2, ONE_CORE, REAL_NODES),
     "engine_install": declare(QUALIFICATION, 10, ONE_CORE, REAL_NODES),
     "evaluation_harness": declare(QUALIFICATION, 4, ONE_CORE, f"{NUMERICS} serve"),
+    "failover": declare(GATE, 2, ALONE, NODES),
     "false_alarms": declare(GATE, 32, WAITING, f"{NODES} mlx replay"),
     "full_size": declare(QUALIFICATION, 25, ALONE, f"{REAL_NODES} replay"),
     "gguf_families": declare(QUALIFICATION, 12, ONE_CORE, NUMERICS),
