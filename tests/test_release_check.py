@@ -338,6 +338,13 @@ def test_waiting_stages_run_beside_computing_ones_and_nothing_beside_a_benchmark
     assert ran.index("-wide") < min(ran.index("+left"), ran.index("+right"))
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux pins processes")
+def test_one_core_stage_sees_one_core(check_with_ctest):
+    write("count.py", "import os\nopen('ran', 'a').write(f'{len(os.sched_getaffinity(0))} ')")
+    stages = {load.name: CommandStage(("python -S count.py",), load=load) for load in (Load.ONE_CORE, Load.ALONE)}
+    assert check_with_ctest(stages)[:2] == (0, ["1", str(len(os.sched_getaffinity(0)))])
+
+
 def test_ctrl_c_waits_for_the_running_stages_and_starts_no_other(check_with_ctest):
     script = """if True:
         from tools.release_check import cli, stage

@@ -18,6 +18,8 @@ from tools.release_check.stage import Load
 from tools.release_check.stages import LEVELS, STAGES
 
 RESULTS_DIR = Path("build/release-check")
+WAITING_CPU_SHARE = 0.4
+"""The part of a core that a waiting stage uses on average."""
 
 
 def parse_arguments(argv):
@@ -71,9 +73,9 @@ def project_minutes(stages, n_cores):
     minutes = Counter()
     for stage in stages:
         minutes[stage.load] += stage.minutes
-    computing = (minutes[Load.ONE_CORE] + min(2, n_cores) * minutes[Load.TWO_CORES]) / n_cores
+    cpu_minutes = minutes[Load.ONE_CORE] + 2 * minutes[Load.TWO_CORES] + WAITING_CPU_SHARE * minutes[Load.WAITING]
     longest = max((stage.minutes for stage in stages if stage.load is not Load.ALONE), default=0)
-    return minutes[Load.ALONE] + max(computing, minutes[Load.WAITING] / n_cores, longest)
+    return minutes[Load.ALONE] + max(cpu_minutes / n_cores, minutes[Load.WAITING] / n_cores, longest)
 
 
 def print_plan(stages, pending, results, n_cores):

@@ -3,6 +3,7 @@
 import json
 import os
 import pickle
+import re
 import subprocess
 import sys
 import tempfile
@@ -64,21 +65,24 @@ def run_side_by_side(plan, n_cores):
 
     After Ctrl-C, wait until the stages have stopped their nodes, and raise KeyboardInterrupt.
     """
-    slots = {"cores": n_cores, "timers": n_cores, "memory": psutil.virtual_memory().total * 7 // 8 // 10**9}
+    slots = {"timers": n_cores, "memory": psutil.virtual_memory().total * 7 // 8 // 10**9}
     with tempfile.TemporaryDirectory() as folder:
         plan_file, resource_file = Path(folder, "plan"), Path(folder, "resources.json")
         plan_file.write_bytes(pickle.dumps(plan))
         resources = {kind: [{"id": "0", "slots": count}] for kind, count in slots.items()}
+        resources["cores"] = [{"id": str(index), "slots": 1} for index in range(n_cores)]
         resource_file.write_text(json.dumps({"version": {"major": 1, "minor": 0}, "local": [resources]}))
         tests = []
         for position, name in enumerate(plan.parts):
             stage = plan.stages[name]
-            n_stage_cores = min(2 if stage.load is Load.TWO_CORES else 1, n_cores)
-            processor = "timers:1" if stage.load is Load.WAITING else f"cores:{n_stage_cores}"
+            processor = "timers:1" if stage.load is Load.WAITING else "cores:1"
+            groups = [f"{processor},memory:{min(stage.memory_gb, slots['memory'])}"]
+            if stage.load is Load.TWO_CORES and n_cores > 1:
+                groups.append("cores:1")
             properties = {
                 "WORKING_DIRECTORY": Path.cwd(),
                 "COST": len(plan.parts) - position,
-                "RESOURCE_GROUPS": f"{processor},memory:{min(stage.memory_gb, slots['memory'])}",
+                "RESOURCE_GROUPS": ";".join(groups),
                 "RUN_SERIAL": stage.load is Load.ALONE,
             }
             tests.append(format_test(name, [sys.executable, "-m", __name__, plan_file, name], properties))
@@ -96,8 +100,14 @@ def run_side_by_side(plan, n_cores):
 
 def main(plan_file, name):
     plan = pickle.loads(Path(plan_file).read_bytes())
-    if plan.stages[name].load in (Load.ONE_CORE, Load.TWO_CORES):
+    load = plan.stages[name].load
+    if load in (Load.ONE_CORE, Load.TWO_CORES):
         os.nice(COMPUTING_NICENESS)
+    if load is Load.ONE_CORE and sys.platform == "linux":
+        # A runner starts a thread for each core that it sees, and those spin while a neighbor has the core.
+        index = int(re.search(r"id:(\d+)", os.environ["CTEST_RESOURCE_GROUP_0_CORES"])[1])
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, {cores[index % len(cores)]})
     with StageResults(plan.folder, name, {}).log_file.open("w") as log:
         for descriptor in (1, 2):
             os.dup2(log.fileno(), descriptor)
