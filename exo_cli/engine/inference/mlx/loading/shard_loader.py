@@ -1,9 +1,11 @@
 """Prepares one rank of the MLX engine: its weights, precision and kernels, and what rank 0 needs to serve."""
 
+import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
+from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar, cast
 
@@ -380,6 +382,8 @@ class ShardLoader:
         """Hash the files of the model at `path`, the library versions, and which part this rank computes, and how."""
         config = self._config
         mode = repr((self._compute_mode, self._stage_spec, config.shard.rank, config.instance.shares))
+        if "mlx_vlm" in sys.modules:  # It may supply the model's code.
+            mode += f", mlx-vlm {version('mlx-vlm')}"
         if path.is_file():  # `fingerprint_model` lists a directory, and finds nothing in a GGUF file.
             mode += repr([identify_file(part) for part in read_gguf_headers(path)])
         return fingerprint_model(path, mode, config.resources.adapter_path)
