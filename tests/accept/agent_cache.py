@@ -34,6 +34,7 @@ pytestmark = pytest.mark.timeout(3600)
 
 TEMPLATES = {"recurrent": "Qwen3.5-4B.jinja", "sliding": "google-gemma-4-31B-it.jinja"}
 CONTEXT, SMOLLM_CONTEXT = 32768, 8192
+RUNS_WHOLE_REFERENCE = bool(os.environ.get("EXO_TEST_WHOLE_REFERENCE"))
 REPLAYED_KEYS = ("messages", "tools", "think", "reasoning_effort", "template_kwargs", "json_schema")
 ENGINES = ("mlx", *BACKEND_ENVS)
 
@@ -160,7 +161,7 @@ def test_agents_prefill_only_what_no_earlier_request_shared(tmp_path, request, r
     record_metric(label, f"{sum(prefilled) / sum(unshared):.3f}", f"<= {MAX_PREFILL_RATIO}")
     assert sum(prefilled) <= MAX_PREFILL_RATIO * sum(unshared)
     # Past exo's limit, the comparison is decided.
-    cutoff_tokens = math.inf if os.environ.get("EXO_TEST_WHOLE_REFERENCE") else MAX_PREFILL_RATIO * sum(unshared)
+    cutoff_tokens = math.inf if RUNS_WHOLE_REFERENCE else MAX_PREFILL_RATIO * sum(unshared)
     program = Path(require_llama_server_env()["EXO_LLAMA_SERVER"])
     arguments = program, model, prompts, cutoff_tokens
     plain = run_reference(count_plain_prefilled, *arguments, versions=read_llama_cpp_version(program))

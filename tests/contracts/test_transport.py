@@ -205,7 +205,7 @@ async def test_one_megabyte_payload_round_trips(rig: Rig) -> None:
         assert await client.request(node.address, payload, timeout_seconds=60) == payload
 
 
-@pytest.mark.parametrize("timeout_seconds", [0.2, 30])
+@pytest.mark.parametrize("timeout_seconds", [0.2, 600])
 async def test_request_to_unreachable_peer_fails_fast(rig: Rig, timeout_seconds: float) -> None:
     client = await rig.listen()
     start = trio.current_time()

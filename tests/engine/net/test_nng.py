@@ -224,7 +224,7 @@ async def test_receive_works_when_descriptor_polling_is_broken(
             await node.aclose()
 
 
-async def test_self_test_passes_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_self_test_ends_on_its_own_message(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("exo_cli.engine.net.transport._SELF_TEST_SECONDS", float("inf"))  # Only a message ends it.
     node = await NngTransport.listen("127.0.0.1", free_port())
     assert node.warning is None
