@@ -125,6 +125,8 @@ def test_changes_reach_the_stages_that_have_found_faults_in_them(tree):
     for file, stage in stage_by_file.items():
         for name in (stage, "quick", "long"):
             assert tree.find_affected_parts(STAGES[name], {f"exo_cli/engine/{file}"}), (file, name)
+    assert tree.find_affected_parts(STAGES["agents"], {"tools/prerequisites.py"})
+    assert "tests/test_gates.py" in tree.find_affected_parts(STAGES["quick"], {"tests/accept/topology.py"})
 
 
 @pytest.mark.long

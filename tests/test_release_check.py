@@ -242,16 +242,26 @@ def test_only_tests_that_have_not_passed_run_again(check, options):
     code, _, out = check(stages)
     assert code == 1
     assert "FAILED tests/test_sweep.py::test_call\n" in out
-    assert "FAILED tests/test_sweep.py::test_teardown\n" in out
+    assert "FAILED tests/test_sweep.py::test_teardown: in teardown\n" in out
     assert "FAILED pytest: stopped with exit code 2\n" in out
     Path("broken").unlink()
+    assert check(stages)[:2] == (1, ["good", "call", "teardown", "skip", "last"])
     Path("interrupt").unlink()
     code, ran, out = check(stages)
-    assert (code, ran) == (0, ["call", "teardown", "skip", "last"])
+    assert (code, ran) == (0, ["skip", "last"])
     assert "sweep: 4 passed, 0 failed, 1 skipped\n  SKIPPED tests/test_sweep.py::test_skip: needs a GPU\n" in out
     lines = (cli.RESULTS_DIR / "sweep.jsonl").read_text().splitlines()
     good = next(result for result in map(json.loads, lines) if result["name"].endswith("test_good"))
     assert min(good["seconds"], good["cpu_seconds"]) >= 0.08
+
+
+def test_modules_behind_a_crashed_worker_run_next_time(check):
+    stages = {"sweep": PytestStage(("tests",), ("-p", "xdist.plugin", "-n", "1", "--max-worker-restart", "0"))}
+    write("tests/test_crash.py", "import os\ndef test_it(): os.path.exists('broken') and os._exit(1)")
+    Path("broken").touch()
+    assert check(stages)[:2] == (1, [])
+    Path("broken").unlink()
+    assert check(stages)[:2] == (0, ["good", "call", "teardown", "skip", "last"])
 
 
 def test_change_to_one_module_repeats_only_its_tests(check):

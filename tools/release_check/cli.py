@@ -36,7 +36,10 @@ def parse_arguments(argv):
     parser.add_argument("--fresh", action="store_true", help="discard the earlier results of the selected stages")
     parser.add_argument("--once", metavar="STAGE", help="run one whole stage, without reading or saving results")
     parser.add_argument("--cores", type=int, default=os.cpu_count(), help="how many cores to fill (default: all)")
-    return parser.parse_args(argv)
+    args = parser.parse_args(argv)
+    if args.cores < 1:
+        parser.error("--cores must be at least 1")
+    return args
 
 
 def select_parts(stages, names, changed_files):

@@ -65,6 +65,7 @@ _FROM_IMPORT = re.compile(r"^ *from ([\w.]+) import (\([^)]*\)|.*)", re.MULTILIN
 _SIBLING = re.compile(r'with_name\("([\w.]+)"\)')
 _DOCUMENT = re.compile(r'"([\w./-]+\.md)"')
 _ALL_DOCUMENTS = re.compile(r'\*\.md"|"\.ci\b|"\.github\b')
+_ALL_MODULES = re.compile(rb'glob\("[\w/*]*\*\.py"')
 _VARIABLE = re.compile(r'os\.environ\.get\("(?!PATH"|PYTEST_)(\w+)"')
 
 
@@ -94,14 +95,14 @@ def list_changed_files(base):
 
 @cache
 def describe_machine():
-    """Return the CPU and the versions of Python and its packages."""
+    """Return the CPU, the versions of Python and its packages, and the user, without whose rights a test may skip."""
     cpu_file = Path("/proc/cpuinfo")
     lines = cpu_file.read_text().splitlines() if cpu_file.exists() else [platform.processor()]
     cpu = {
         line for line in lines if ":" not in line or line.startswith(("model name", "flags", "Features", "CPU part"))
     }
     packages = [folder.name for folder in Path(sysconfig.get_path("purelib")).glob("*.dist-info")]
-    return [sorted(cpu), sys.platform, sys.version, sorted(packages)]
+    return [sorted(cpu), sys.platform, sys.version, sorted(packages), os.geteuid()]
 
 
 def hash_values(*values):
@@ -142,6 +143,8 @@ class SourceTree:
         return [(file, self._digests[file]) for file in sorted(files)]
 
     def _is_shared_input(self, file, stage):
+        if file == "tools/prerequisites.py" and stage.needs:  # It pins the reference programs.
+            return True
         if area := find_area(file):
             return area in stage.areas
         if file.startswith(_PRODUCT) or not file.endswith(".py"):
@@ -152,9 +155,16 @@ class SourceTree:
     @cached_property
     def _used_test_code(self):
         parts = [roots for stage in self._stages.values() for roots in stage.list_parts(self.files).values()]
-        return self._find_own_inputs(set().union(*parts))[0]
+        return self._follow_imports(set().union(*parts))[0]
 
     def _find_own_inputs(self, roots):
+        """Like `_follow_imports`, but a test that searches the tree for modules depends on all test code."""
+        files, variables = self._follow_imports(roots)
+        if any(_ALL_MODULES.search(self._contents[root]) for root in roots):
+            files |= {file for file in self.files if file.endswith(".py") and not file.startswith(_PRODUCT)}
+        return files, variables
+
+    def _follow_imports(self, roots):
         """Return the files that some test code imports or reads, with itself, and the variables that it reads."""
         files, variables, pending = set(), set(), set(roots)
         while pending:

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tools.release_check.results import TEARDOWN
+
 
 def measure_cpu_seconds():
     """Return the CPU time of this process and its finished children. Forks of the fork server are not children."""
@@ -67,6 +69,8 @@ class ResumePlugin:
             reason = f"expected failure: {report.wasxfail}"
         elif report.skipped:
             reason = report.longrepr[2].removeprefix("Skipped: ")
+        elif report.failed and report.when == "teardown":
+            reason = TEARDOWN
         test_id = report.nodeid
         module = test_id.partition("::")[0]
         self._results.record(

@@ -6,6 +6,9 @@ import random
 from contextlib import contextmanager
 from typing import NamedTuple
 
+TEARDOWN = "in teardown"
+"""The detail of a failure after the test itself."""
+
 
 class Result(NamedTuple):
     """The outcome of a test or command. `finished` is that of a part that ran to its end without a failure."""
@@ -49,16 +52,16 @@ class StageResults:
             file.write(json.dumps(Result(name, outcome, self.keys[part], **fields)._asdict()) + "\n")
 
     def finish(self, parts):
-        """Mark those of the parts as finished in which nothing failed."""
-        failed_keys = {result.key for result in self.load() if result.outcome == "failed"}
         for part in parts:
-            if self.keys[part] not in failed_keys:
-                self.record(part, part, "finished")
+            self.record(part, part, "finished")
 
     def prepare(self, parts):
         """Drop the results that are out of date, and all but the passes of the parts that are about to run."""
         keys = {self.keys[part] for part in parts}
-        passed = [result for result in self.load() if result.key in keys and result.outcome == "passed"]
+        earlier = [result for result in self.load() if result.key in keys]
+        passed = [result for result in earlier if result.outcome == "passed"]
+        if any(result.detail == TEARDOWN for result in earlier):
+            passed = []  # A shared fixture blames the last test for what any of them did.
         others = [result for result in self._read() if result.key not in keys]
         self._write(others + passed)
         if not others and not passed:

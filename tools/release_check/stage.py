@@ -81,12 +81,12 @@ class PytestStage(Stage):
             command += [*(f"--ignore={path}" for path in self.ignore), *paths]
             code = run_command(command, self.environment | environment)
         outcomes = {result.outcome for result in results.load()}
-        ran_to_end = code in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
-        ran_to_end |= code == pytest.ExitCode.TESTS_FAILED and "failed" in outcomes
+        if code == pytest.ExitCode.TESTS_FAILED and "failed" in outcomes:
+            return  # No module counts as finished: after a worker's crash, xdist drops the queued tests.
         is_whole_stage = set(results.list_unfinished_parts()) <= set(parts)
-        if not ran_to_end:
+        if code not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
             results.record(parts[0], "pytest", "failed", detail=f"stopped with exit code {code}")
-        elif is_whole_stage and outcomes.isdisjoint({"passed", "failed"}):
+        elif is_whole_stage and "passed" not in outcomes:
             results.record(parts[0], "pytest", "failed", detail="no test ran")
         else:
             results.finish(parts)
@@ -116,6 +116,7 @@ class CommandStage(Stage):
             code = run_command([sys.executable if program == "python" else program, *arguments], environment)
             seconds = round(time.monotonic() - started_at, 3)
             results.record(part, command, "passed" if code == 0 else "failed", seconds=seconds)
-            results.finish([part])
+            if code == 0:
+                results.finish([part])
         if not results.list_unfinished_parts():
             results.forget_seed()
