@@ -100,7 +100,7 @@ test: ready
 
 # These tests mostly wait for other processes, so they need more workers than cores.
 test-long: llamacpp llama-server
-	@$(PYTEST_PARALLEL) -n 4 -m "(system or long) and not accept"
+	@$(PYTEST_PARALLEL) -n 3 -m "(system or long) and not accept"
 
 test-slice: llamacpp llama-server
 	@echo "to repeat: make test-slice SLICE=$(SLICE)"

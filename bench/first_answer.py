@@ -5,14 +5,12 @@ follows it. Downloads are not timed. Every answer is cut to the same few tokens.
 """
 
 import argparse
-import io
 import json
 import os
 import shutil
 import statistics
 import subprocess
 import sys
-import tarfile
 import tempfile
 import time
 import urllib.request
@@ -84,8 +82,8 @@ def run_command(command: list[object], environment: Mapping[str, str]) -> str:
 def export_baseline(folder: Path) -> Installation:
     """Take the release's source from git, to run with this environment's dependencies."""
     command = ["git", "-C", REPOSITORY, "archive", BASELINE_COMMIT, "exo_cli", "exo_serve"]
-    with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(command))) as archive:
-        archive.extractall(folder / "source", filter="data")
+    (folder / "source").mkdir()
+    subprocess.run(["tar", "-x", "-C", folder / "source"], input=subprocess.check_output(command), check=True)
     variables = {"PYTHONPATH": str(folder / "source")}
     imported = run_command([sys.executable, "-P", "-c", "import exo_cli; print(exo_cli.__file__)"], variables)
     assert imported.startswith(variables["PYTHONPATH"]), f"the baseline would run {imported}"

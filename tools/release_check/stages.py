@@ -126,7 +126,7 @@ STAGES = {
     "quick": PytestStage(("tests",), select(QUICK, 2), (MODEL_TESTS,), **declare(CI, 3, TWO_CORES, EVERYTHING)),
     "long": PytestStage(
         ("tests",),
-        select("(system or long) and not accept", 4),
+        select("(system or long) and not accept", 3),
         (MODEL_TESTS,),
         **declare(CI, 18, TWO_CORES, EVERYTHING, memory_gb=6),
     ),
