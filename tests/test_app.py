@@ -72,7 +72,8 @@ def test_short_commands_avoid_slow_imports(node, argv):
     )
     exit_code, *loaded = process.stderr.splitlines()[-1].split()
     assert exit_code == "0", process.stderr
-    packages = {name.partition(".")[0] for name in loaded} - sys.stdlib_module_names - {"__main__", "_distutils_hack"}
+    loaded_at_startup = {"__main__", "_distutils_hack", "sitecustomize"}
+    packages = {name.partition(".")[0] for name in loaded} - sys.stdlib_module_names - loaded_at_startup
     assert "exo_cli" in packages
     assert packages <= ALLOWED_PACKAGES
     assert SLOW_STDLIB_MODULES.isdisjoint(loaded), SLOW_STDLIB_MODULES & set(loaded)
