@@ -7,10 +7,8 @@ import hashlib
 import inspect
 import os
 import pickle
-import platform
 import re
 import subprocess
-import sys
 import tempfile
 from functools import cache
 from pathlib import Path
@@ -22,6 +20,7 @@ from huggingface_hub import snapshot_download
 from exo_cli.engine.system.filesystem.files import create_once
 from tests.engine.inference.llamacpp_env import find_program
 from tests.models.gguf_writer import write_f16_gguf
+from tools.cpu import describe_cpu
 
 REPOS = {
     "135m": "HuggingFaceTB/SmolLM2-135M-Instruct",
@@ -97,9 +96,9 @@ def run_reference(compute, *arguments, versions):
     """Return `compute(*arguments)`, which runs only if `REFERENCES_DIR` lacks the result. It must run no code of exo.
 
     The key is the file that defines `compute`, the CPU, the arguments and `versions`, which identifies the programs
-    that it uses. A path counts by its contents, so a model that a test writes anew is still found.
+    that it uses. A path is keyed by its contents, so a model that a test writes anew is still found.
     """
-    inputs = Path(inspect.getfile(compute)), _describe_cpu(), arguments, versions
+    inputs = Path(inspect.getfile(compute)), describe_cpu(), arguments, versions
     key = hashlib.sha256(repr(_replace_paths_with_hashes(inputs)).encode()).hexdigest()
     file = REFERENCES_DIR / f"{compute.__name__.lstrip('_')}-{key[:32]}.pickle"
     create_once(file, lambda target: target.write_bytes(pickle.dumps(compute(*arguments))))
@@ -131,14 +130,6 @@ def _replace_paths_with_hashes(value):
         return [(entry.name, _replace_paths_with_hashes(entry)) for entry in sorted(value.iterdir())]
     with value.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
-
-
-def _describe_cpu():
-    """Return the CPU's model and instruction sets, by which libraries choose kernels that round differently."""
-    if sys.platform == "darwin":
-        return subprocess.check_output(["sysctl", "-n", "machdep.cpu.brand_string"], text=True)
-    lines = re.findall(r"(?m)^(?:model name|flags|Features|CPU part)\s*:.*", Path("/proc/cpuinfo").read_text())
-    return platform.machine(), sorted(set(lines))
 
 
 def _run(*command):

@@ -27,7 +27,7 @@ def test_reference_runs_again_only_when_an_input_changes(tmp_path, monkeypatch):
     assert run("a", "2", (7,), "v1") == 2
     assert run("a", "1", (8,), "v1") == 3
     assert run("a", "1", (7,), "v2") == 4
-    monkeypatch.setattr(model_cache, "_describe_cpu", lambda: "another")
+    monkeypatch.setattr(model_cache, "describe_cpu", lambda: "another")
     assert run("a", "1", (7,), "v1") == 5
 
 

@@ -7,7 +7,6 @@ that neither rule reaches is an input of every stage.
 import hashlib
 import json
 import os
-import platform
 import re
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from functools import cache, cached_property
 from pathlib import Path, PurePosixPath
 
 from tools import prerequisites
+from tools.cpu import describe_cpu
 
 _ENGINE = "exo_cli/engine/"
 AREAS = {
@@ -96,13 +96,8 @@ def list_changed_files(base):
 @cache
 def describe_machine():
     """Return the CPU, the versions of Python and its packages, and the user, without whose rights a test may skip."""
-    cpu_file = Path("/proc/cpuinfo")
-    lines = cpu_file.read_text().splitlines() if cpu_file.exists() else [platform.processor()]
-    cpu = {
-        line for line in lines if ":" not in line or line.startswith(("model name", "flags", "Features", "CPU part"))
-    }
     packages = [folder.name for folder in Path(sysconfig.get_path("purelib")).glob("*.dist-info")]
-    return [sorted(cpu), sys.platform, sys.version, sorted(packages), os.geteuid()]
+    return [describe_cpu(), sys.platform, sys.version, sorted(packages), os.geteuid()]
 
 
 def hash_values(*values):
