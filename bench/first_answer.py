@@ -82,7 +82,7 @@ def run_command(command: list[object], environment: Mapping[str, str]) -> str:
 def export_baseline(folder: Path) -> Installation:
     """Take the release's source from git, to run with this environment's dependencies."""
     command = ["git", "-C", REPOSITORY, "archive", BASELINE_COMMIT, "exo_cli", "exo_serve"]
-    (folder / "source").mkdir()
+    (folder / "source").mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", folder / "source"], input=subprocess.check_output(command), check=True)
     variables = {"PYTHONPATH": str(folder / "source")}
     imported = run_command([sys.executable, "-P", "-c", "import exo_cli; print(exo_cli.__file__)"], variables)
