@@ -48,12 +48,12 @@ def test_later_chat_runs_on_a_runner_that_started_with_its_node_and_exits_with_i
     home.exo("chat", "hello", "--max-tokens", 1).ok()
     wait_for_cleanup(home)
     chat = home.spawn("chat", "hello")
-    wait_until(lambda: filter_by_argument(find_home_processes(home), "--preload=scripted"), "the spare runner")
-    [spare] = filter_by_argument(find_home_processes(home), "--preload=scripted")
+    wait_until(lambda: filter_by_argument(find_home_processes(home), "--preload=scripted"), "the standby runner")
+    [standby] = filter_by_argument(find_home_processes(home), "--preload=scripted")
     chat.wait_for_output("w1 ")
-    assert spare.is_running()
+    assert standby.is_running()
     assert len(find_home_processes(home)) == 3
-    spare.parent().kill()
+    standby.parent().kill()
     chat.wait(5).failed(5)
     wait_until(lambda: not find_home_processes(home), "all processes to exit", EXIT_TIMEOUT_SECONDS)
 

@@ -133,9 +133,9 @@ def start(
             start_detached(host, options, [*reset_flag, *to_arguments(cli_options)])
             return
         with pause_gc_for_imports():
-            from exo_cli.engine.runner.launch import start_spare_runner
+            from exo_cli.engine.runner.launch import start_standby_runner
 
-            spare = start_spare_runner(options, host.paths)  # Its imports run beside those of the node.
+            standby = start_standby_runner(options, host.paths)  # Its imports run beside those of the node.
             from exo_cli.engine.node.node import run_node
 
         if check:  # Only validate the options, for a running node that is about to restart with them.
@@ -149,7 +149,7 @@ def start(
             _print_ready(host, info, with_log_dir=True)
 
         host.interrupt_message = "stopped"
-        run_node(options, on_ready, options_to_remember, spare)
+        run_node(options, on_ready, options_to_remember, standby)
 
 
 def _remember_options(host: Host, options: JsonObject) -> None:

@@ -72,7 +72,7 @@ from exo_cli.engine.node.version_monitor import watch_package, watch_peer_versio
 from exo_cli.engine.rpc.methods import build_method_table
 from exo_cli.engine.rpc.node_json import hello_item, local_node_item
 from exo_cli.engine.rpc.server import ControlServer, RpcRelay
-from exo_cli.engine.runner.launch import SpareRunner, runner_environment
+from exo_cli.engine.runner.launch import StandbyRunner, runner_environment
 from exo_cli.engine.runner.protocol import Memory
 from exo_cli.engine.runner.speed_probe import subtract_reservations
 from exo_cli.engine.runner.supervisor import ProcessHost
@@ -96,7 +96,7 @@ def run_node(
     options: NodeOptions,
     on_ready: Callable[[rpc.Node], None] | None = None,
     given_options: JsonObject | None = None,
-    spare: SpareRunner | None = None,
+    standby: StandbyRunner | None = None,
 ) -> None:
     """Lock the home directory and run a node until it is stopped. If a restart was requested, exec the new node.
 
@@ -111,7 +111,7 @@ def run_node(
     paths = find_paths()
     with ExitStack() as stack:
         stack.enter_context(HomeLock(paths))
-        node = Node(options, paths, on_ready, given_options, spare)
+        node = Node(options, paths, on_ready, given_options, standby)
         trio.run(node.main, stack)
     if node.fatal_error is not None:
         raise node.fatal_error
@@ -140,13 +140,13 @@ class Node:
         paths: Paths,
         on_ready: Callable[[rpc.Node], None] | None,
         given_options: JsonObject | None = None,
-        spare: SpareRunner | None = None,
+        standby: StandbyRunner | None = None,
     ) -> None:
         """Create the parts that need no event loop. `given_options` has only the options that the user has set."""
         self.options = options
         self.paths = paths
         self._on_ready = on_ready
-        self._spare = spare
+        self._standby = standby
         self.given_options = given_options or {}
         self.restarter = Restarter()
         self._package = running_package()
@@ -183,8 +183,8 @@ class Node:
     async def main(self, stack: ExitStack) -> None:
         """Open the log and transport, serve until a stop is requested, then shut down in order."""
         self.output = stack.enter_context(closing(NodeLogFile(self.paths.output(solo=self.options.solo))))
-        spare_pid = self._spare.pid if self._spare else None
-        await kill_orphaned_runners(read_home_id(self.paths), spare_pid)
+        standby_pid = self._standby.pid if self._standby else None
+        await kill_orphaned_runners(read_home_id(self.paths), standby_pid)
         shutil.rmtree(self.paths.runner_sockets, ignore_errors=True)  # Stale sockets survive a power cut.
         log_dir = None if self.options.solo else self.paths.log
         log, state = open_log(log_dir, self.node_id, fsync=self.options.fsync)
@@ -195,7 +195,8 @@ class Node:
         self.transport = await open_transport(self.options, self.secret)
         try:
             address = self.transport.address
-            runners = [RunnerProcess(spare_pid, device_bytes={})] if spare_pid else []  # Its RAM is the first model's.
+            # The standby runner's RAM is available to the first model.
+            runners = [RunnerProcess(standby_pid, device_bytes={})] if standby_pid else []
             facts = await self._facts_probe.probe(address, runners)
             if self.options.strict and len(state.nodes) > 1 and not state.is_strict:
                 logging.getLogger(__name__).warning("--strict is ignored, because this cluster was created without it")
@@ -233,7 +234,11 @@ class Node:
                 recorder=recorder,
             )
             host = ProcessHost(
-                self.runner_log_dir, environment=environment, command=command, package=self._package, spare=self._spare
+                self.runner_log_dir,
+                environment=environment,
+                command=command,
+                package=self._package,
+                standby=self._standby,
             )
             self._create_data_plane(host)
             dispatcher = self._create_services()
@@ -313,8 +318,8 @@ class Node:
     def _start_process_monitors(self) -> None:
         nursery = self._nursery
         board = self.condition_board
-        if self._spare is not None:  # The process monitor would take it for a stray at its second check.
-            nursery.start_soon(self._spare.expire, CHECK_SECONDS)
+        if self._standby is not None:  # The process monitor would take it for a stray at its second check.
+            nursery.start_soon(self._standby.expire, CHECK_SECONDS)
         for monitor in (
             ProcessMonitor(self.replica, board, read_home_id(self.paths), lambda: self.runner_pids).run,
             partial(watch_secrets, self.event_loop, self.discovery, board, has_secret=self.secret is not None),

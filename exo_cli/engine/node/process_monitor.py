@@ -20,12 +20,12 @@ _EXIT_SECONDS = 5.0
 _LOG = logging.getLogger(__name__)
 
 
-async def kill_orphaned_runners(home_id: str | None, spare_pid: int | None = None) -> None:
-    """Kill the runners left by earlier nodes of this home directory. The caller holds the lock and has only a spare."""
+async def kill_orphaned_runners(home_id: str | None, standby_pid: int | None = None) -> None:
+    """Kill the runners left by earlier nodes of this home directory. The caller holds its lock."""
     # Reading the environment of a process that is stuck in the kernel can block.
     with trio.move_on_after(2 * _EXIT_SECONDS):
         marked = await trio.to_thread.run_sync(list_marked_processes, home_id, abandon_on_cancel=True)
-        orphans = [entry for entry in marked if entry.session_id != spare_pid]
+        orphans = [entry for entry in marked if entry.session_id != standby_pid]
         for orphan in orphans:
             _LOG.warning("killing %s of runner %s, which outlived its node", orphan, orphan.runner_id)
         await trio.to_thread.run_sync(kill_processes, orphans, _EXIT_SECONDS)

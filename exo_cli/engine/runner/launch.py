@@ -33,8 +33,8 @@ from exo_cli.engine.system.software.llama_server import LLAMA_SERVER_ENV
 # -P keeps the working directory off the child's import path.
 RUNNER_ARGV = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child")
 _THREAD_VARIABLES = ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
-_SPARE_RUNNER_ID = "spare"
-"""What marks a spare runner and its children in the process table, since it starts before it has an ID."""
+_STANDBY_RUNNER_ID = "standby"
+"""What marks a standby runner and its children in the process table, since it starts before it has an ID."""
 
 
 def runner_environment(options: NodeOptions, paths: Paths) -> dict[str, str]:
@@ -79,10 +79,10 @@ class Launch(NamedTuple):
     environment: dict[str, str]
 
 
-class SpareRunner:
+class StandbyRunner:
     """A runner that imports its engine while a solo node imports itself and plans.
 
-    The engine and the llama.cpp build are a guess: those of the last solo node's first runner. The spare is used only
+    The engine and the llama.cpp build are a guess: those of the last solo node's first runner. The standby is used only
     if the node would have started the same process, so a wrong guess or a damaged record only costs time.
     """
 
@@ -108,7 +108,7 @@ class SpareRunner:
                 environment=build_environment(variables, threads, running_package().build),
             )
             command = (*launch.command, f"{PRELOAD_FLAG}={launch.engine}")
-            self._process = await open_runner(command, launch.environment, _SPARE_RUNNER_ID)
+            self._process = await open_runner(command, launch.environment, _STANDBY_RUNNER_ID)
             self._launch = launch
 
     async def take(self, launch: Launch) -> trio.Process | None:
@@ -146,11 +146,11 @@ class SpareRunner:
         await process.wait()
 
 
-def start_spare_runner(options: NodeOptions, paths: Paths) -> SpareRunner | None:
-    """Start the spare runner of a solo node, before its event loop runs. Other nodes get none."""
+def start_standby_runner(options: NodeOptions, paths: Paths) -> StandbyRunner | None:
+    """Start the standby runner of a solo node, before its event loop runs. Other nodes get none."""
     # With --device, the environment also depends on the GPUs that the node has yet to find.
     if not options.solo or options.devices:
         return None
-    spare = SpareRunner(paths.cache / "last-runner.json")
-    trio.run(spare.start, options, paths)
-    return spare
+    standby = StandbyRunner(paths.cache / "last-runner.json")
+    trio.run(standby.start, options, paths)
+    return standby

@@ -29,7 +29,7 @@ from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.runners import OUTPUT_HEADING_PREFIX, OutputSection, RunnerFailed, RunnerShutdown, RunnerStatus
-from exo_cli.engine.runner.launch import RUNNER_ARGV, Launch, SpareRunner, build_environment, open_runner
+from exo_cli.engine.runner.launch import RUNNER_ARGV, Launch, StandbyRunner, build_environment, open_runner
 from exo_cli.engine.runner.postmortem import EXTERNAL_SIGNALS, Postmortem, find_stated_cause
 from exo_cli.engine.runner.protocol import (
     MAX_REPORT_BYTES,
@@ -192,18 +192,18 @@ class ProcessHost:
         shutdown_timeouts: ShutdownTimeouts | None = None,
         stall_timeouts: StallTimeouts | None = None,
         package: Package | None = None,
-        spare: SpareRunner | None = None,
+        standby: StandbyRunner | None = None,
     ) -> None:
         """Runners write `<runner id>.log` into `log_dir`, and get `environment()` on top of this process's variables.
 
         `environment()` is called in a thread before each runner starts. The call recreates the cached files that the
         variables point to, in case those files were deleted. `package` is the installed exo package. Once its files
-        change on disk, no more runners start, because they would run different code than this process. `spare` may
+        change on disk, no more runners start, because they would run different code than this process. `standby` may
         supply the first runner.
         """
         self._log_dir = log_dir
         self._package = package
-        self._spare = spare
+        self._standby = standby
         self._environment = environment
         self._command = tuple(command)
         self._shutdown_timeouts = shutdown_timeouts or ShutdownTimeouts()
@@ -242,7 +242,7 @@ class ProcessHost:
         variables = await trio.to_thread.run_sync(self._environment, abandon_on_cancel=True)
         environment = build_environment(variables, assign.threads, self._package.build if self._package else None)
         engine, _, _argument = assign.instance.engine.partition(":")
-        if self._spare and (process := await self._spare.take(Launch(engine, self._command, environment))):
+        if self._standby and (process := await self._standby.take(Launch(engine, self._command, environment))):
             return process
         return await open_runner(self._command, environment, assign.runner_id)
 

@@ -1,4 +1,4 @@
-"""The spare runner of a solo node, and what a starting node and runner leave unimported."""
+"""The standby runner of a solo node, and what a starting node and runner leave unimported."""
 
 import json
 import subprocess
@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from exo_cli.engine.runner import launch
-from exo_cli.engine.runner.launch import SpareRunner, runner_environment, start_spare_runner
+from exo_cli.engine.runner.launch import StandbyRunner, runner_environment, start_standby_runner
 from exo_cli.engine.runner.supervisor import ProcessHost
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.node_options import NodeOptions
@@ -33,13 +33,13 @@ def record(home, tmp_path, monkeypatch):
     return file
 
 
-async def start_spare(record):
-    spare = SpareRunner(record)
-    await spare.start(OPTIONS, find_paths())
-    return spare
+async def start_standby(record):
+    standby = StandbyRunner(record)
+    await standby.start(OPTIONS, find_paths())
+    return standby
 
 
-async def run_runner(spare, log_dir, assign=None, command=WAIT_FOR_EOF):
+async def run_runner(standby, log_dir, assign=None, command=WAIT_FOR_EOF):
     """Return the PID of a node's next runner, which exits as it reads its assignment."""
     pids = []
 
@@ -47,22 +47,22 @@ async def run_runner(spare, log_dir, assign=None, command=WAIT_FOR_EOF):
         pass
 
     environment = partial(runner_environment, OPTIONS, find_paths())
-    host = ProcessHost(log_dir, environment=environment, command=command, package=running_package(), spare=spare)
+    host = ProcessHost(log_dir, environment=environment, command=command, package=running_package(), standby=standby)
     await host.run(assign or make_assign(), lambda runner: pids.append(runner.pid), ignore)
     return pids[0]
 
 
-async def test_only_the_first_runner_is_the_spare(record, tmp_path):
-    spare = await start_spare(record)
-    spare_pid = spare.pid
-    assert await run_runner(spare, tmp_path) == spare_pid
-    assert await run_runner(spare, tmp_path) != spare_pid
+async def test_only_the_first_runner_is_the_standby(record, tmp_path):
+    standby = await start_standby(record)
+    standby_pid = standby.pid
+    assert await run_runner(standby, tmp_path) == standby_pid
+    assert await run_runner(standby, tmp_path) != standby_pid
 
 
 @pytest.mark.parametrize("difference", ["engine", "threads", "command", "environment", "death"])
-async def test_spare_that_differs_from_the_wanted_runner_is_ended(record, tmp_path, monkeypatch, difference):
-    spare = await start_spare(record)
-    spare_pid = spare.pid
+async def test_standby_that_differs_from_the_wanted_runner_is_ended(record, tmp_path, monkeypatch, difference):
+    standby = await start_standby(record)
+    standby_pid = standby.pid
     assign = make_assign(threads=2 if difference == "threads" else 1)
     command = (*WAIT_FOR_EOF, "--trust-remote-code") if difference == "command" else WAIT_FOR_EOF
     if difference == "engine":
@@ -70,10 +70,10 @@ async def test_spare_that_differs_from_the_wanted_runner_is_ended(record, tmp_pa
     if difference == "environment":
         monkeypatch.setenv(LLAMA_SERVER_ENV, "/bin/llama-server")
     if difference == "death":
-        psutil.Process(spare_pid).kill()
-        wait_until(lambda: psutil.Process(spare_pid).status() == psutil.STATUS_ZOMBIE, "the spare to die")
-    assert await run_runner(spare, tmp_path, assign, command) != spare_pid
-    assert not psutil.pid_exists(spare_pid)
+        psutil.Process(standby_pid).kill()
+        wait_until(lambda: psutil.Process(standby_pid).status() == psutil.STATUS_ZOMBIE, "the standby to die")
+    assert await run_runner(standby, tmp_path, assign, command) != standby_pid
+    assert not psutil.pid_exists(standby_pid)
 
 
 @pytest.mark.parametrize("content", [None, "", "[]", "{}", '{"engine": "\\u0000", "llama_server": ""}'])
@@ -82,22 +82,22 @@ async def test_missing_or_damaged_record_starts_nothing_and_is_rewritten(record,
     record.unlink()
     if content is not None:
         record.write_text(content)
-    spare = await start_spare(record)
-    assert spare.pid is None
-    await run_runner(spare, tmp_path)
+    standby = await start_standby(record)
+    assert standby.pid is None
+    await run_runner(standby, tmp_path)
     assert record.read_text() == intact
 
 
-async def test_unused_spare_expires(record):
-    spare = await start_spare(record)
-    spare_pid = spare.pid
-    await spare.expire(0)
-    assert not psutil.pid_exists(spare_pid)
+async def test_unused_standby_expires(record):
+    standby = await start_standby(record)
+    standby_pid = standby.pid
+    await standby.expire(0)
+    assert not psutil.pid_exists(standby_pid)
 
 
 @pytest.mark.parametrize("options", [NodeOptions(), NodeOptions(solo=True, devices=("cpu",))])
-def test_lasting_node_or_one_with_chosen_devices_has_no_spare(home, options):
-    assert start_spare_runner(options, find_paths()) is None
+def test_lasting_node_or_one_with_chosen_devices_has_no_standby(home, options):
+    assert start_standby_runner(options, find_paths()) is None
 
 
 @pytest.mark.long
@@ -112,7 +112,7 @@ def test_lasting_node_or_one_with_chosen_devices_has_no_spare(home, options):
         ("exo_cli.engine.runner.child, exo_cli.engine.inference.backend_probe", "exo_cli.engine.core.events"),
         ("exo_cli.engine.inference.mlx.loading.shard_loader", "exo_cli.engine.core.events transformers"),
     ],
-    ids=["before-the-spare", "node", "runner-and-probe", "mlx-engine"],
+    ids=["before-the-standby", "node", "runner-and-probe", "mlx-engine"],
 )
 def test_start_leaves_modules_unimported(modules, unwanted):
     code = f"import sys, {modules}; print(*sys.modules)"
