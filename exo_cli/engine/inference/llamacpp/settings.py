@@ -320,7 +320,8 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
 
 def _list_switches(settings: ServerSettings, supported_flags: Collection[str]) -> list[str]:
     # --special emits special tokens as text for the output parser.
-    switches = ["--kv-unified", "--special", "--no-jinja", "--no-warmup", "--no-webui", "--no-slots", "--offline"]
+    switches = ["--kv-unified", "--special", "--no-jinja", "--no-warmup", "--no-slots", "--offline"]
+    switches.append("--no-ui" if "--no-ui" in supported_flags else "--no-webui")
     can_read_lazily = "--lazy-mode" in supported_flags
     if settings.has_lazy_table and can_read_lazily:
         switches += ["--lazy-mode", "on"]  # With an integrated GPU, the default would load the table.

@@ -89,7 +89,7 @@ def test_head_drafts_and_leaves_the_text_unchanged(files, backend, drafts):
 
 @pytest.mark.long
 def test_program_without_the_kind_of_head_is_refused(files, tmp_path):
-    env = wrap_program(tmp_path, require_llama_server_env(), 'real "$@" | sed s/draft-dflash//g')
+    env = wrap_program(tmp_path, require_llama_server_env(), 'real "$@" | sed "s/draft-dflash//g; s/--moe-cache-mib//"')
     with RunnerProcess(env=env) as runner:
         load(runner, files, "dflash")
         assert "too old for --draft (it has no draft-dflash)" in runner.wait_for_status("RunnerFailed").error_message
