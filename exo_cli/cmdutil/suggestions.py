@@ -10,13 +10,14 @@ from typing import Any
 from exo_cli.cmdutil.typed_arguments import CommandLine
 from exo_cli.completion.table import load_command_table
 from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.system.software.installation import hf_command
 
 _MIN_SIMILARITY = 0.75
 _HTTP_SERVER_PORT, _NODE_PORT = "8000", "7101"
-_SIGN_IN = Hint("hf auth login", "exo has no account; this stores a token for gated models on Hugging Face")
+_SIGN_IN = Hint(hf_command("auth login"), "exo has no account; this stores a token for gated models on Hugging Face")
 _FOREIGN_COMMANDS = {
     "auth|login|signin": (_SIGN_IN,),
-    "auth logout|logout|signout": ("hf auth logout",),
+    "auth logout|logout|signout": (hf_command("auth logout"),),
     "cluster-info|info|cluster status": ("exo status",),
     "config list|config ls|config view|config show": ("exo config explain",),
     "cordon|node cordon": (Hint("exo node drain {NODE}", "in exo, a cordon always moves the node's models away"),),
@@ -29,7 +30,7 @@ _FOREIGN_COMMANDS = {
     "kill|unload|models unload|models stop": ("exo delete {MODEL}",),
     "load|models load": ("exo place {MODEL}",),
     "logs": ("exo runners logs {MODEL}", "exo node logs"),
-    "push": ("exo models path {MODEL}", Hint("hf upload --help", "publishes those files on Hugging Face")),
+    "push": ("exo models path {MODEL}", Hint(hf_command("upload --help"), "publishes those files on Hugging Face")),
     "rollout restart": ("exo runners restart {MODEL}",),
     "serve": (Hint("exo serve --auto-place", "each request names its model"),),
     "start": ("exo node start --detach",),

@@ -30,6 +30,7 @@ from exo_cli.engine.client.service import (
 )
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.software.installation import hf_command
 
 PrintOption = Annotated[bool, typer.Option("--print", help="Print the service file without installing it.")]
 SystemOption = Annotated[
@@ -77,7 +78,7 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
             "--system: run this without sudo, or the node would run as root", "exo node service install --system"
         )
     for variable in withheld_variables(os.environ):
-        remedy = "; store the token with: hf auth login" if variable == "HF_TOKEN" else ""
+        remedy = f"; store the token with: {hf_command('auth login')}" if variable == "HF_TOKEN" else ""
         host.console.info(f"warning: the service does not inherit {variable}, which contains a secret{remedy}")
     if show:
         host.console.text(service.content.decode())

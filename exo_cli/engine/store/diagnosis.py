@@ -31,6 +31,7 @@ from exo_cli.engine.store.files import (
 )
 from exo_cli.engine.store.manifest import read_manifest
 from exo_cli.engine.system.filesystem.files import editor_command, quote_path, read_json
+from exo_cli.engine.system.software.installation import hf_command
 
 MODEL_NAME_HINT = Hint("exo place smollm2", "or org/name[@revision], ./folder, /a/file.gguf")
 _JSON_FILES = (CONFIG, INDEX, TOKENIZER, "generation_config.json", "special_tokens_map.json")
@@ -67,8 +68,10 @@ def _download_hint(file: Path) -> str:
     cache_entry = folder.parent.parent.name
     if folder.parent.name == "snapshots" and cache_entry.startswith("models--"):
         repository = quote_path(cache_entry.removeprefix("models--").replace("--", "/", 1))
-        return f"hf download {repository} {quote_path(file.name)} --revision {quote_path(folder.name)} --force-download"
-    return f"hf download ORG/NAME {quote_path(file.name)} --local-dir {quote_path(folder)} --force-download"
+        return hf_command(
+            f"download {repository} {quote_path(file.name)} --revision {quote_path(folder.name)} --force-download"
+        )
+    return hf_command(f"download ORG/NAME {quote_path(file.name)} --local-dir {quote_path(folder)} --force-download")
 
 
 def diagnose_path(path: Path) -> ExoError:
@@ -258,7 +261,10 @@ def _diagnose_tokenizer(folder: Path, names: list[str]) -> ExoError | None:
             return diagnose_file(folder / vocab_file)
     return _explain_misnamed(folder, names, VOCAB_FILES[0]) or _bad_data(
         f"{folder} has no tokenizer (missing {VOCAB_FILES[0]})",
-        Hint(f"hf download ORG/NAME --include 'tokenizer*' --local-dir {quote_path(folder)}", "from the base model"),
+        Hint(
+            hf_command(f"download ORG/NAME --include 'tokenizer*' --local-dir {quote_path(folder)}"),
+            "from the base model",
+        ),
     )
 
 

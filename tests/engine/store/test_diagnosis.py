@@ -10,6 +10,7 @@ import pytest
 from exo_cli.engine.core.errors import AuthError, BadDataError, NotFoundError
 from exo_cli.engine.store import diagnosis
 from exo_cli.engine.store.inventory import card_from_path
+from exo_cli.engine.system.software.installation import hf_command
 from tests.engine.store.test_store import make_store
 from tests.support.fake_hub import COMMIT, WEIGHTS_FILE, make_safetensors, write_stub_model
 
@@ -17,7 +18,7 @@ WEIGHTS, INDEX = make_safetensors(5000), "model.safetensors.index.json"
 POINTER = b"version https://git-lfs.github.com/spec/v1\noid sha256:%b\nsize 5074\n" % (b"a" * 64)
 PAGE = b"\n<!DOCTYPE html>\n<html><title>Sign in</title>"
 SHARDS = json.dumps({"weight_map": {str(i): f"model-{i}.safetensors" for i in range(6)}}).encode()
-AGAIN = "hf download ORG/NAME"
+AGAIN = hf_command("download ORG/NAME")
 CASES = {
     "lfs": ({WEIGHTS_FILE: POINTER}, "model.safetensors is a Git LFS pointer", "lfs pull"),
     "lfs shard": ({INDEX: SHARDS, WEIGHTS_FILE: None, "model-3.safetensors": POINTER}, "-3.safetensors is a", "lfs"),
@@ -163,7 +164,7 @@ def test_hub_cache_folder_uses_its_snapshot(tmp_path):
     (cache / "refs" / "main").write_text(second.name)
     assert card_from_path(cache).path == str(second)
     (second / WEIGHTS_FILE).unlink()
-    assert refusal(cache).hints[0].startswith(f"hf download org/tiny {WEIGHTS_FILE} --revision {second.name}")
+    assert refusal(cache).hints[0].startswith(hf_command(f"download org/tiny {WEIGHTS_FILE} --revision {second.name}"))
 
 
 @pytest.mark.parametrize("name", ["mine", "org/mine"])

@@ -9,6 +9,7 @@ from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.placement.command_line import format_model_argument
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.names import resolve_model_source
+from exo_cli.engine.system.software.installation import hf_command
 
 
 async def resolve_adapter(
@@ -58,7 +59,7 @@ def require_adapter(card: ModelCard) -> ModelCard:
         copy_command = (
             f"mkdir lora && cp {name}/adapter* lora"
             if card.path
-            else f"hf download {name} --include 'adapter*' --local-dir lora"
+            else hf_command(f"download {name} --include 'adapter*' --local-dir lora")
         )
         raise UsageError(
             f"--adapter: {card.model_id} also has a model's weights; an adapter needs a directory of its own",

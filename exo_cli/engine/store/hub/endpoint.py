@@ -20,6 +20,7 @@ from exo_cli.engine.core.errors import PERMANENT, AuthError, ExoError, FailedErr
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.models.hub_names import parse_hub_name
 from exo_cli.engine.store.hub.retry import Retrier, RetryPolicy, TransientError, parse_retry_after
+from exo_cli.engine.system.software.installation import hf_command
 
 if TYPE_CHECKING:
     from huggingface_hub import HfApi
@@ -166,7 +167,7 @@ class HubEndpoint:
         if self._is_endpoint_url(response.url) and (permanent := self._permanent_error(name, status, response.headers)):
             return permanent
         reason = f"{response.url.netloc.decode()} returned HTTP {status}"
-        return TransientError(reason, status=status, retry_after_seconds=parse_retry_after(response.headers))
+        return TransientError(reason, status=status, retry_after_seconds=parse_retry_after(status, response.headers))
 
     def _permanent_error(self, name: str, status: int, headers: httpx2.Headers) -> ExoError | None:
         """Return the error for an HTTP status from the hub, or None if a retry may succeed."""
@@ -175,9 +176,9 @@ class HubEndpoint:
         match status:
             case 401 if self._token:
                 message = f"{name} does not exist on the hub, or this node's token cannot access it"
-                return AuthError(message, Hint("hf auth whoami", "on the downloading node"), details=details)
+                return AuthError(message, Hint(hf_command("auth whoami"), "on the downloading node"), details=details)
             case 401:
-                hint = Hint("hf auth login", "on the downloading node, or set HF_TOKEN; or check the name")
+                hint = Hint(hf_command("auth login"), "on the downloading node, or set HF_TOKEN; or check the name")
                 return AuthError(f"{name} does not exist on the hub, or needs a token", hint, details=details)
             case 403:
                 return AuthError(

@@ -69,7 +69,7 @@ class Retrier:
         time.sleep(seconds)
 
 
-def parse_retry_after(headers: Mapping[str, str]) -> float:
+def parse_retry_after(status: int, headers: Mapping[str, str]) -> float:
     """Return the seconds to wait, from `Retry-After` (seconds or a date) or the `t` field of `RateLimit`; else 0."""
     retry_after = headers.get("Retry-After", "").strip()
     if retry_after.isdecimal():
@@ -77,5 +77,7 @@ def parse_retry_after(headers: Mapping[str, str]) -> float:
     if retry_after:
         with contextlib.suppress(ValueError):
             return email.utils.parsedate_to_datetime(retry_after).timestamp() - time.time()  # noqa: TID251
+    if status != 429:  # Other responses have `RateLimit` too, where `t` is only the end of the counting window.
+        return 0.0
     match = re.search(r"\bt\s*=\s*(\d+)", headers.get("RateLimit", ""))
     return float(match[1]) if match else 0.0

@@ -58,6 +58,14 @@ def pip_command(action: str, *arguments: str) -> str:
     return shlex.join([sys.executable, "-m", "pip", action, *arguments])
 
 
+def hf_command(arguments: str) -> str:
+    """Return a command of Hugging Face's CLI. It is installed with exo, but uv and pipx do not put it on PATH."""
+    from shutil import which
+
+    program = "hf" if which("hf") else str(Path(sys.executable).with_name("hf"))
+    return f"{shlex.quote(program)} {arguments}"
+
+
 def resolve_install_hint(hint: str) -> str:
     """Replace a node's generic install hint with a command that works here; return other hints unchanged.
 

@@ -5,6 +5,7 @@ import json
 import os
 import random
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -16,6 +17,7 @@ from random import Random
 import pytest
 
 from exo_cli.engine.core import errors
+from exo_cli.engine.core.errors import AuthError
 from exo_cli.engine.core.models.weight_files import FileSelection
 from exo_cli.engine.store.files import FULL_MODEL, MANIFEST, missing_files
 from exo_cli.engine.store.hub import download
@@ -277,6 +279,22 @@ def test_retry_after_is_honored_up_to_limit(hub, fetch, headers):
     fetch(retry_policy=replace(FAST_RETRIES, max_retry_after_seconds=0.1))
     assert fetch.files() == REQUIRED_FILES
     assert re.fullmatch(r"org/tiny: 127.0.0.1:\d+ returned HTTP 429; retrying in 0.1 s", *fetch.notes)
+
+
+def test_server_error_does_not_wait_for_the_rate_limit_window(hub, fetch):
+    hub.error_statuses, hub.headers = [500], {"RateLimit": '"api";r=499;t=264'}
+    fetch(retry_policy=replace(FAST_RETRIES, max_retry_after_seconds=2))
+    assert re.fullmatch(r".* returned HTTP 500; retrying in 0\.\d+ s", *fetch.notes)
+
+
+def test_login_hint_names_a_program_that_exists_although_hf_is_not_on_the_path(hub, fetch, monkeypatch, tmp_path):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    hub.error_statuses = [401]
+    with pytest.raises(AuthError) as caught:
+        fetch()
+    program, *arguments = shlex.split(caught.value.hints[0])
+    assert shutil.which(program)
+    assert arguments[:2] == ["auth", "login"]
 
 
 @pytest.mark.parametrize("downloaded_bytes", [93, 100])
