@@ -287,14 +287,14 @@ def test_server_error_does_not_wait_for_the_rate_limit_window(hub, fetch):
     assert re.fullmatch(r".* returned HTTP 500; retrying in 0\.\d+ s", *fetch.notes)
 
 
-def test_login_hint_names_a_program_that_exists_although_hf_is_not_on_the_path(hub, fetch, monkeypatch, tmp_path):
+def test_auth_hint_names_a_program_that_exists_although_hf_is_not_on_the_path(hub, fetch, monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
     hub.error_statuses = [401]
     with pytest.raises(AuthError) as caught:
         fetch()
     program, *arguments = shlex.split(caught.value.hints[0])
     assert shutil.which(program)
-    assert arguments[:2] == ["auth", "login"]
+    assert arguments[:2] == ["auth", "whoami"]
 
 
 @pytest.mark.parametrize("downloaded_bytes", [93, 100])
