@@ -44,6 +44,7 @@ from exo_cli.engine.core.protocol.rpc.request import EventT, ResultT
 from exo_cli.engine.system.filesystem.files import lock_target, open_atomic, write_error
 from exo_cli.engine.system.home.paths import Paths, ensure_dir, find_paths
 from exo_cli.engine.system.software.installation import install_command
+from exo_cli.engine.system.software.pins import check_pinned_version as check_pinned_version
 from exo_cli.ui import views
 from exo_cli.ui.chat_output import AnswerFormat, AnswerWriter
 from exo_cli.ui.console import Console, Format

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import EndpointOption, FailedError, Host, UsageError, install_command
+from exo_cli.api import EndpointOption, FailedError, Host, UsageError, check_pinned_version, install_command
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 DEFAULT_LISTEN = "127.0.0.1:8000"
@@ -93,6 +93,7 @@ def require_server_packages(command: str) -> None:
         raise FailedError(
             f"{command} requires {error.name}, which is not installed", install_command("serve")
         ) from None
+    check_pinned_version("hypercorn")
 
 
 def _parse_alias(alias: str) -> tuple[str, str]:

@@ -15,25 +15,32 @@ import mlx.core as mx
 import numpy as np
 import pynng
 import pytest
+import trio
 from mlx import nn
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
 from exo_cli.compat.patches import PATCHES, VERSION_BOUNDS
+from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.runners import RunnerLoading
-from exo_cli.engine.inference import patches
+from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.inference.mlx.loading.model_check import STORED_DTYPES
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from exo_cli.engine.net import nng_patches
-from exo_cli.engine.net.nng_patches import PYNNG_REQUIREMENT
+from exo_cli.engine.net.transport import NngTransport
 from exo_cli.engine.runner import blas
 from exo_cli.engine.system.software.model_libraries import list_model_types
+from exo_cli.engine.system.software.pins import PINNED_VERSIONS, check_pinned_version
+from exo_serve import require_server_packages
+from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
+from tests.support.ports import free_port
 
 ROOT = Path(__file__).parent.parent
+BOUNDS = VERSION_BOUNDS | {name: f"=={version}" for name, version in PINNED_VERSIONS.items()}
 needs_mlx_vlm = pytest.mark.skipif(find_spec("mlx_vlm") is None, reason="needs the multimodal extra")
 
 
@@ -52,19 +59,35 @@ def make_llama():
 
 def test_every_patch_has_a_canary_and_a_bound():
     assert [name for name in PATCHES if f"test_{name}" not in globals()] == []
-    assert {package for patch in PATCHES.values() for package in patch.packages.split()} == VERSION_BOUNDS.keys()
+    assert {package for patch in PATCHES.values() for package in patch.packages.split()} == BOUNDS.keys()
 
 
 def test_bounds_match_pyproject():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     lines = [*project["dependencies"], *(line for extra in project["optional-dependencies"].values() for line in extra)]
-    declared = {(item.name, item.specifier) for item in map(Requirement, lines) if item.name in VERSION_BOUNDS}
-    assert declared == {(name, SpecifierSet(bound)) for name, bound in VERSION_BOUNDS.items()}
+    declared = {(item.name, item.specifier) for item in map(Requirement, lines) if item.name in BOUNDS}
+    assert declared == {(name, SpecifierSet(bound)) for name, bound in BOUNDS.items()}
     assert all("<" in bound for bound in VERSION_BOUNDS.values())
 
 
-def test_reinstall_hint_names_the_supported_pynng():
-    assert f"pynng{VERSION_BOUNDS['pynng']}" == PYNNG_REQUIREMENT
+@pytest.mark.parametrize(
+    ("package", "use"),
+    [
+        ("mlx-lm", lambda: import_model_module("llama")),
+        ("mlx-lm", lambda: import_mlx_lm_full("utils")),
+        pytest.param("mlx-vlm", lambda: import_mlx_vlm("utils"), marks=needs_mlx_vlm),
+        ("pynng", lambda: trio.run(NngTransport.listen, "127.0.0.1", free_port())),
+        ("hypercorn", lambda: require_server_packages("exo serve")),
+    ],
+)
+def test_another_version_of_a_pinned_package_is_refused(tmp_path, monkeypatch, package, use):
+    pinned = PINNED_VERSIONS[package]
+    (folder := tmp_path / f"{package.replace('-', '_')}-{pinned}.1.dist-info").mkdir()
+    (folder / "METADATA").write_text(f"Name: {package}\nVersion: {pinned}.1\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    check_pinned_version.cache_clear()
+    with pytest.raises((EngineError, FailedError), match=f"needs {package} {pinned}, but .* is {pinned}.1"):
+        use()
 
 
 def test_only_registered_modules_patch_dependencies():
@@ -350,7 +373,23 @@ assert (mlx.core.ones((64, 64)) @ mlx.core.ones((64, 64)))[0, 0] == 64
     run_python(program, **environment)
 
 
-# -- nng, Hypercorn and pydantic --------------------------------------------------------------------------------------
+# -- xllamacpp, nng, Hypercorn and pydantic ---------------------------------------------------------------------------
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not (LLAMACPP_DIR.exists() or find_spec("xllamacpp")), reason="needs the llamacpp extra")
+def test_wheel_parameters():
+    """Every field that exo sets exists, including those that only a GPU reaches."""
+    source = (ROOT / "exo_cli/engine/inference/llamacpp/wheel.py").read_text()
+    fields = re.findall(r"\b((?:params|draft|lookup)\.[\w.]+) = ", source)
+    assert "params.tensor_split" in fields
+    program = f"""
+import xllamacpp
+params = xllamacpp.CommonParams()
+draft, lookup = params.speculative.draft, params.speculative.ngram_simple
+{", ".join(fields)}
+"""
+    run_python(program, PYTHONPATH=str(LLAMACPP_DIR))
 
 
 def test_tls_psk():
@@ -375,8 +414,6 @@ def test_endpoint_references():
 
 @pytest.mark.trio
 async def test_unsent_messages():
-    import trio
-
     message = pynng.Message(b"unsent")
     with pynng.Req0() as socket, socket.new_context() as context, trio.move_on_after(0.01):
         await context.asend_msg(message)  # never completes, because there is no peer

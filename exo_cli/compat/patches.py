@@ -1,23 +1,22 @@
 """The registry of exo's patches to its dependencies, and of its uses of their private interfaces.
 
 Each patch has a canary, `test_NAME` in `tests/test_patches.py`, which fails when a new version breaks the patch. Run
-those tests before widening a version bound.
+those tests and `tests/oracle` before changing a pin or a bound.
+
+If a new version could break a patch in silence, its package is pinned in `engine/system/software/pins.py`, and exo
+refuses any other version.
 """
 
 from typing import NamedTuple
 
 VERSION_BOUNDS = {
-    "hypercorn": ">=0.18,<0.19",
     "mlx": ">=0.32.2,<0.33",
-    "mlx-lm": ">=0.32.2,<0.33",
-    "mlx-vlm": ">=0.8.6,<0.9",
     "patchelf": ">=0.18,<1",
     "pydantic": ">=2.12,<3",
-    "pynng": ">=0.9,<0.10",
     "scipy-openblas32": ">=0.3.29,<0.4",
     "transformers": ">=5.7,<6",
 }
-"""The versions that the patches are written for, as in `pyproject.toml`."""
+"""The other packages, as in `pyproject.toml`. A patch that one of them breaks raises or reports a fallback."""
 
 
 class Patch(NamedTuple):
@@ -155,6 +154,11 @@ PATCHES = {
         "mlx patchelf scipy-openblas32",
         ".runner.blas",
         "Renames OpenBLAS's symbols and preloads it, because MLX links a reference BLAS that is ten times slower.",
+    ),
+    "wheel_parameters": Patch(
+        "xllamacpp",
+        ".inference.llamacpp.wheel",
+        "Sets the fields of llama.cpp's internal parameter structure, which its releases rename and remove.",
     ),
     "tls_psk": Patch("pynng", ".net.nng_patches", "Sets a pre-shared key and a TLS version, which pynng cannot."),
     "endpoint_references": Patch(

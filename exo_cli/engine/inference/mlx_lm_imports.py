@@ -95,10 +95,12 @@ def import_mlx_lm_isolated(name: str) -> Any:
     """Import a self-contained `mlx_lm.<name>` without initializing mlx_lm."""
     if not patches.defer_package_init("mlx_lm"):
         raise EngineError("mlx-lm is not installed", "no_backend")
+    patches.require_pinned_version("mlx-lm")
     return import_module(f"mlx_lm.{name}")
 
 
 def import_mlx_lm_full(name: str) -> Any:
     """Import `mlx_lm.<name>`, first running the package's `__init__` if it was skipped."""
+    patches.require_pinned_version("mlx-lm")
     patches.run_package_init(import_module("mlx_lm"))
     return import_module(f"mlx_lm.{name}")

@@ -16,6 +16,7 @@ def import_mlx_vlm(name: str) -> Any:
     """Import `mlx_vlm.<name>`. Raises EngineError if the extra or a library that the module needs is missing."""
     if not patches.defer_package_init("mlx_vlm"):
         raise EngineError(f"the multimodal extra is not installed: {install_command('multimodal')}", "no_backend")
+    patches.require_pinned_version("mlx-vlm")
     os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")  # Otherwise transformers warns that PyTorch is missing.
     try:
         return import_module(f"mlx_vlm.{name}")

@@ -8,6 +8,10 @@ from importlib.util import find_spec, module_from_spec
 from types import ModuleType
 from typing import Any, cast
 
+from exo_cli.engine.core.errors import FailedError
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.system.software.pins import check_pinned_version
+
 Method = Callable[..., Any]
 """A bound method."""
 Override = Callable[..., Any]
@@ -15,6 +19,14 @@ Override = Callable[..., Any]
 
 _MODEL_PACKAGES = ("mlx_lm.", "mlx_vlm.")
 _originals: dict[tuple[object, str], Callable[..., Any]] = {}
+
+
+def require_pinned_version(package: str) -> None:
+    """Raise a permanent EngineError unless a library has the version that its patches are written for."""
+    try:
+        check_pinned_version(package)
+    except FailedError as error:
+        raise EngineError(f"{error.message}: {error.hints[0]}", "no_backend") from None
 
 
 def get_original(owner: object, name: str) -> Callable[..., Any]:

@@ -12,8 +12,9 @@ import pynng
 from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.system.software.installation import pip_command
+from exo_cli.engine.system.software.pins import PINNED_VERSIONS
 
-PYNNG_REQUIREMENT = "pynng>=0.9,<0.10"  # as in pyproject.toml
+PYNNG_REQUIREMENT = f"pynng=={PINNED_VERSIONS['pynng']}"
 _PSK_IDENTITY = b"exo"  # required by TLS and sent in cleartext
 # Time for a preempted nng thread to finish with a closed endpoint. The shorter one applies where the caller waits.
 GRACE_SECONDS = 0.25

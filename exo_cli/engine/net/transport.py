@@ -53,6 +53,7 @@ from exo_cli.engine.net.nng import (
 )
 from exo_cli.engine.net.nng_patches import PYNNG_REQUIREMENT
 from exo_cli.engine.system.software.installation import pip_command
+from exo_cli.engine.system.software.pins import check_pinned_version
 
 WaitReadable = Callable[[int], Awaitable[None]]
 
@@ -310,8 +311,9 @@ class NngTransport:
         Raises:
             UsageError: `host` is not local, or is not loopback and there is no secret.
             ConflictError: a port is in use; the message names the owning process if known.
-            FailedError: the installed pynng does not support TLS-PSK.
+            FailedError: the installed pynng is not the pinned one, or does not support TLS-PSK.
         """
+        check_pinned_version("pynng")
         ip = await _resolve_bind_ip(host, port, secret)
         address = advertised or join_address(default_host() if is_unspecified(ip) else ip, port)
         transport = cls(ip, port, address, limits or TransportLimits(), secret, wait_readable)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.placement.gguf_drafts import LOOKUP_DRAFT_TOKENS, count_draft_tokens
-from exo_cli.engine.inference import Cancelled, EngineError
+from exo_cli.engine.inference import Cancelled, EngineError, patches
 from exo_cli.engine.inference.llamacpp import settings as constants
 from exo_cli.engine.inference.llamacpp.backend import Backend
 from exo_cli.engine.inference.llamacpp.process import build_abort_environment
@@ -36,6 +36,7 @@ class WheelBackend(Backend):
             import xllamacpp
         except ImportError as error:
             raise EngineError(f"llama.cpp is missing ({error}): exo engine install", "no_backend") from error
+        patches.require_pinned_version("xllamacpp")
         params = build_params(self.settings)
         params.hostnames = [str(self.folder.socket_path)]
         params.slot_save_path = f"{self.folder.path}/"
