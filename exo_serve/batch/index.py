@@ -40,8 +40,11 @@ ORDER BY rowid
 
 def build_record_id(key: str, token_limit: int, ends: Sequence[ChoiceResult]) -> str:
     """Return the ID of a row's result."""
-    if any(end.item.get("finish_reason") == "length" for end in ends):
-        return f"{key}_cut{token_limit}"
+    for end in ends:
+        usage = end.item["usage"]
+        was_reasoning_cut = usage.get("reasoning_tokens") and usage.get("warning")
+        if was_reasoning_cut or end.item.get("finish_reason") == "length":
+            return f"{key}_cut{token_limit}"
     n_tokens = 1 + max((end.item["usage"]["tokens"] for end in ends), default=0)  # With the stop token.
     return f"{key}_min{min(n_tokens, token_limit or n_tokens)}"
 

@@ -1,6 +1,7 @@
 """Contract tests for inference engines, each run inside a real runner process."""
 
 import json
+from bisect import bisect_left
 from copy import deepcopy
 
 import psutil
@@ -337,6 +338,21 @@ def test_reasoning_ends_at_its_budget(child, budget, reasoning):
     assert "".join(text.text for text in texts) == reasoning + "Yes."
     assert [text.call.name for text in texts if text.call] == ["look"]
     assert (done.reason, done.usage.reasoning_tokens) == ("stop", budget + 1)
+    assert done.usage.warning is None
+
+
+@pytest.mark.long
+@every_real_engine
+@pytest.mark.parametrize("max_tokens", [60, None])
+def test_endless_reasoning_leaves_a_quarter_of_the_room_for_an_answer(child, max_tokens):
+    question = ChatMessage(role="user", content="x" * (CONTEXT - 150))
+    messages = (question, ChatMessage(role="assistant", content="<think>x"))
+    bias = ((GGUF_VOCAB.index("x"), 100),)
+    done, texts = generate(child, messages, logit_bias=bias, sampling={"max_tokens": max_tokens})
+    room = max_tokens or CONTEXT - done.usage.prompt_tokens
+    assert "".join(text.text for text in texts if text.kind == "reasoning") == "x" * (room - room // 4)
+    assert "".join(text.text for text in texts if text.kind == "text")
+    assert "cut short" in done.usage.warning
 
 
 @pytest.mark.long
@@ -422,6 +438,23 @@ def test_only_repetition_penalty_counts_prompt_tokens(child):
     assert set(generate_text(frequency_penalty=2)) == {"a", "b"}
     assert generate_text(frequency_penalty=2, presence_penalty=2, max_tokens=1) == "a"
     assert generate_text(repetition_penalty=2, max_tokens=1) == "b"
+
+
+@pytest.mark.long
+@every_real_engine
+def test_a_sampled_presence_penalty_counts_the_output_and_not_the_prompt(child):
+    """After `a`, a bias makes `a` lead `b` by about one, so a penalty of two decides."""
+    a, b = GGUF_VOCAB.index("a"), GGUF_VOCAB.index("b")
+
+    def generate_text(prompt, lead, **sampling):
+        messages, bias = (ChatMessage(role="user", content=prompt),), ((a, 70.0 + lead), (b, 70.0))
+        sampling |= {"temperature": 1, "top_k": 1}
+        return "".join(text.text for text in generate(child, messages, raw=True, logit_bias=bias, sampling=sampling)[1])
+
+    prompt = "a" * 100
+    lead = bisect_left(range(-20, 20), True, key=lambda lead: generate_text(prompt, lead, max_tokens=1) == "a") - 19.5
+    assert generate_text(prompt, lead, max_tokens=2) == "aa"
+    assert generate_text(prompt, lead, max_tokens=2, presence_penalty=2) == "ab"
 
 
 @pytest.mark.long
@@ -528,6 +561,7 @@ RESUME_CASES = {
     "greedy": {"sampling": {"repetition_penalty": 1.3}},
     "seed": {"sampling": {"temperature": 1.5, "seed": 7}},
     "drawn seed and penalties": {"sampling": {"temperature": 1.5, "frequency_penalty": 1.5}, "top_logprobs": 1},
+    "seed and presence penalty": {"sampling": {"temperature": 1.5, "seed": 7, "presence_penalty": 1.5}},
     "reasoning and call": {"tools": (LOOK_TOOL,), "sampling": {"max_tokens": 40}, "top_logprobs": 0},
     "strict call": {"tools": (STRICT_TOOL,), "sampling": {"max_tokens": 150}},
     "schema": {"json_schema": '{"enum": ["no", "yes"]}'},

@@ -6,6 +6,7 @@ slot. So one loop sends the prompt and the output so far again whenever:
 - the prefill reaches a position at which the slot is saved, ends a chunk, or pauses for another client;
 - the output has used the KV cache that was reserved for it;
 - a token changes the presence and frequency penalties, which llama.cpp would also apply to the prompt's tokens;
+- the output has doubled, and with it the window of a presence penalty that the server applies;
 - a token breaks a grammar that the server does not enforce;
 - a token lacks the requested logprobs, which most builds omit when they verify a draft;
 - a token keeps repeating or the output is empty, which are the server's only signs of NaN logits.
@@ -67,10 +68,13 @@ class Completion:
         self._on_chunk = on_chunk
         self._gate = gate
         self._prefill = prefill
-        self._penalties = [payload[name] for name in PENALTIES if name in payload]
+        # If the server applies the presence penalty, this says how many of the prompt's last tokens are earlier output.
+        self._n_penalized_prompt_tokens: int | None = payload.get("penalized_prompt_tokens")
+        local_penalties = PENALTIES if self._n_penalized_prompt_tokens is None else ()
+        self._penalties = [payload[name] for name in local_penalties if name in payload]
         self._drafts_may_lack_logprobs = "n_probs" in payload and backend.settings.speculates
         self._local_grammar = self._create_local_grammar(payload)
-        fields_handled_here = {*PENALTIES, "prompt_tokens"}
+        fields_handled_here = {*local_penalties, "penalized_prompt_tokens", "prompt_tokens"}
         if self._local_grammar is not None:
             fields_handled_here |= {"grammar", "grammar_prefix"}
         self._request_template = {name: value for name, value in payload.items() if name not in fields_handled_here}
@@ -108,7 +112,7 @@ class Completion:
         """Return a local grammar if the payload has a grammar that the server cannot enforce, or else None."""
         # The server applies a grammar from its start in every request, so it cannot continue text that has begun.
         prompt_ends_mid_grammar = "grammar_prefix" in payload
-        may_take_several_requests = bool(self._penalties) or self._drafts_may_lack_logprobs
+        may_take_several_requests = any(name in payload for name in PENALTIES) or self._drafts_may_lack_logprobs
         may_start_mid_grammar = prompt_ends_mid_grammar or may_take_several_requests
         if "grammar" in payload and (may_start_mid_grammar or not self._backend.enforces_grammars):
             return Guide(self._backend.vocabulary, payload["grammar"], prefix=payload.get("grammar_prefix", ""))
@@ -188,6 +192,8 @@ class Completion:
             limit = _MAX_TOKENS_WITHOUT_DRAFT
         else:
             limit = usual_limit
+        if self._n_penalized_prompt_tokens is not None:  # The window slides, so widen it before it loses too much.
+            limit = min(limit, max(1, self._n_penalized_prompt_tokens + self._n_output_tokens))
         # The server sends no text for an incomplete UTF-8 character, so a short request can come back empty.
         # Raise the limit after each consecutive empty request, until the whole character fits.
         return limit * (1 + self._n_empty_requests)
@@ -251,6 +257,8 @@ class Completion:
             request["prompt"] = [*self._request_template["prompt"], *self._tokens[self._prompt_length :]]
         if self._penalties:
             request["logit_bias"] = self._compute_penalized_biases()
+        if self._n_penalized_prompt_tokens is not None:  # A wider window would penalize the prompt, and so EOS.
+            request["repeat_last_n"] = self._n_penalized_prompt_tokens + self._n_output_tokens
         self._vary_seed(request)
         self._bypass_cache_if_unsafe(request)
         return request

@@ -146,7 +146,7 @@ class LlamaCppEngine:
         program = _find_program()  # Without a `llama-server` program, the server runs from the xllamacpp wheel.
         config = self._config
         headers_by_file = read_gguf_headers(model_path)
-        metadata = TokenizerMetadata(model_path)
+        metadata = TokenizerMetadata(model_path, config.instance.model_card.model_id)
         files = [*headers_by_file, *self._list_companion_files(model_path)]
         card = config.instance.model_card
         if card.gguf_layout is None:  # Older releases of exo did not record the layout in the model card.

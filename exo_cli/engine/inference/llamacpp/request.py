@@ -22,7 +22,7 @@ from exo_cli.engine.core.chunks import (
 from exo_cli.engine.core.lib.schema_refs import max_ref_depth
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS, MAX_DEPTH, MIN_SAMPLING_VALUE
 from exo_cli.engine.core.prompt_checksums import checksum_prompt
-from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import (
     SAMPLING_RANGE,
@@ -108,8 +108,6 @@ class Request:
         self._cancelled = cancelled
         self._context_tokens = context_tokens
         self.counts_only = bool(params.count_only)
-        sampling = params.sampling.with_defaults(tokenizer_metadata.default_sampling).with_defaults(DEFAULT_SAMPLING)
-        self._sampling = _clamp_sampling(sampling, context_tokens, tokenizer_metadata.vocab_size)
         self._seed = resolve_seed(params)
         _validate_params(params, tokenizer_metadata.vocab_size)
 
@@ -119,6 +117,8 @@ class Request:
         prompt, self._parser = prepare_prompt(task_id, self._params_with_image_markers, tokenizer_metadata)
         if not prompt.content:
             raise EngineError("the prompt is empty", "bad_request")
+        sampling = tokenizer_metadata.sampling_defaults.resolve(params, may_reason=self._parser.may_reason)
+        self._sampling = _clamp_sampling(sampling, context_tokens, tokenizer_metadata.vocab_size)
         self._prompt_text = str(prompt.content)
         # Checksums show where two requests' prompts diverge. They omit the image markers, which are random.
         self._checksums = checksum_prompt(IMAGE_MARKER.sub("", self._prompt_text))
@@ -202,6 +202,7 @@ class Request:
         if checkpoint is None or not checkpoint.tokens:
             return outputs
         self._record_prompt_usage(checkpoint.prompt_tokens, cached_tokens=0)
+        self._parser.reserve_answer(self._context_tokens - checkpoint.prompt_tokens, self._sampling.max_tokens)
         for token in checkpoint.tokens:
             self._start_segment_if_needed()
             logprobs = (token.logprob,) if token.logprob else ()
@@ -267,7 +268,7 @@ class Request:
         return self.segment.copy() if self._passes_segment_separately() else ()
 
     def _passes_segment_separately(self) -> bool:
-        return self._server_constraint is None and _has_occurrence_penalty(self._sampling)
+        return self._server_constraint is None and _needs_penalty_biases(self._sampling)
 
     def count_prompt(self, backend: Backend) -> None:
         """Finish the request with only its prompt's length."""
@@ -289,6 +290,7 @@ class Request:
         tokens = backend.tokenize({"prompt": as_single_prompt(self._prompt), "images": self._images})
         self._prompt_token_ids = tokens
         self._n_prompt_tokens = len(tokens)
+        self._parser.reserve_answer(self._context_tokens - len(tokens), self._sampling.max_tokens)
         save_positions = find_turn_boundaries(params, self._prompt_text, self._metadata, encode_suffix, len(tokens))
         ends_with_user_message = not params.raw and params.messages[-1].role == "user"
         last_batch_start = len(tokens) - backend.settings.plan.batch_tokens
@@ -347,8 +349,10 @@ class Request:
                 payload["grammar_prefix"] = self._parser.step_text
             elif _needs_large_stack(self._server_constraint):
                 payload["grammar_prefix"] = ""  # exo enforces every grammar that has a prefix itself.
-        if _has_occurrence_penalty(sampling):
+        if _needs_penalty_biases(sampling):
             payload |= {name: getattr(sampling, name) for name in PENALTIES}
+        elif sampling.presence_penalty:
+            payload |= {"presence_penalty": sampling.presence_penalty, "penalized_prompt_tokens": start_position}
         return payload
 
     def process_chunk(self, chunk: Chunk) -> Sequence[ParsedOutput]:
@@ -631,8 +635,14 @@ def _clamp_sampling(sampling: Sampling, context_tokens: int, vocab_size: int) ->
     return sampling.model_copy(update=values)
 
 
-def _has_occurrence_penalty(sampling: Sampling) -> bool:
-    return any(getattr(sampling, name) for name in PENALTIES)
+def _needs_penalty_biases(sampling: Sampling) -> bool:
+    """Whether the penalties must be sent as logit biases, which is exact but takes one request for each token.
+
+    A presence penalty alone is many models' default, so the server applies it when sampling, and can still draft.
+    """
+    is_window_taken = sampling.repetition_penalty != 1  # The server has one window for all penalties.
+    is_greedy = not sampling.temperature
+    return bool(sampling.frequency_penalty or (sampling.presence_penalty and (is_window_taken or is_greedy)))
 
 
 def _validate_params(params: ChatParams, vocab_size: int) -> None:

@@ -8,13 +8,13 @@ from typing import Any, cast
 from exo_cli.engine.core.models.gguf_header import CONTROL, USER_DEFINED, parse_gguf_metadata
 from exo_cli.engine.core.models.gguf_vocabulary import BYTE_LEVEL, SENTENCEPIECE, read_template_tokens, read_token_ids
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_defaults
+from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.control_tokens import BREAK, ControlTokens
 from exo_cli.engine.inference.text.deepseek_template import create_deepseek_template
-from exo_cli.engine.inference.text.generation_config import parse_gguf_sampling
 from exo_cli.engine.inference.text.infill import detect_infill_format
 from exo_cli.engine.inference.text.output_parser import detect_reasoning_markers
 from exo_cli.engine.inference.text.structured_output import UNICODE_TO_BYTE
+from exo_cli.engine.store.sampling_defaults import find_sampling_defaults, parse_gguf_sampling
 
 _TOKENS_KEY, _TOKEN_TYPES_KEY = "tokenizer.ggml.tokens", "tokenizer.ggml.token_type"
 _EOS_TOKEN_NAMES = ("eos", "eot", "eom")
@@ -34,13 +34,13 @@ class TokenizerMetadata:
 
     supports_grammar = True
 
-    def __init__(self, file: Path) -> None:
+    def __init__(self, file: Path, model_id: str = "") -> None:
         """Read the GGUF header. Raises EngineError if the file is invalid."""
         metadata = _read_metadata(file)
         tokens = _get_list(metadata, _TOKENS_KEY)
         token_types = _get_list(metadata, _TOKEN_TYPES_KEY)
         has_token = frozenset(tokens).__contains__
-        self.default_sampling = parse_gguf_sampling(metadata)
+        self.sampling_defaults = find_sampling_defaults(model_id, parse_gguf_sampling(metadata))
 
         # The vocabulary. SentencePiece has a token for each byte, starting with `<0x00>`.
         self.vocab_size = len(tokens)
@@ -64,7 +64,7 @@ class TokenizerMetadata:
         tool_template = _get_string(metadata, "tokenizer.chat_template.tool_use")
         self.reasoning_markers = detect_reasoning_markers(has_token, template_source)
         self.infill_format = detect_infill_format(has_token)
-        self.template = ChatTemplate(template_source, variables | thinking_defaults(has_token), tool_template)
+        self.template = ChatTemplate(template_source, variables, tool_template)
         if metadata.get("general.architecture") == "deepseek32" and not self.template.source:
             self.template = create_deepseek_template()  # DeepSeek V3.2 was published without a chat template.
         self.control_tokens = _build_control_tokens(tokens, token_types, variables, template_source + tool_template)

@@ -210,7 +210,7 @@ class MlxEngine:
                 raise EngineError(
                     f"the mlx engine does not support {CAPABILITY_LABELS[params.capability]}", "unsupported"
                 )
-            resolved_params = self._apply_model_defaults(params)
+            resolved_params = self._ban_suppressed_tokens(params)
             if params.tokenizer_query is not None:  # It needs no forward pass. The next `step` yields the answer.
                 answer = answer_tokenizer_query(params, self._loaded.tokenizer, self._config.instance.context_tokens)
                 self._tokenizer_answers += ((task_id, output) for output in answer)
@@ -224,11 +224,9 @@ class MlxEngine:
         finally:  # The other ranks follow every task, even one that was refused or needs no forward pass.
             self._release_ranks_if_idle()
 
-    def _apply_model_defaults(self, params: ChatParams) -> ChatParams:
-        """Fill in the model's default sampling settings, and ban the tokens that it suppresses."""
-        sampling = params.sampling.with_defaults(self._loaded.default_sampling)
+    def _ban_suppressed_tokens(self, params: ChatParams) -> ChatParams:
         suppression = [(token, -math.inf) for token in self._loaded.suppressed_tokens]
-        return params.model_copy(update={"sampling": sampling, "logit_bias": (*params.logit_bias, *suppression)})
+        return params.model_copy(update={"logit_bias": (*params.logit_bias, *suppression)})
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Run one scheduler step and yield (task ID, output) pairs."""

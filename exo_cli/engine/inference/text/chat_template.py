@@ -134,13 +134,6 @@ def _render_accepted_form(render: RenderFunction, variables: dict[str, Any], mes
         return render({**variables, "messages": with_string_arguments(messages)})
 
 
-def thinking_defaults(
-    has_token: Callable[[str], bool], start: str = "<think>", end: str = "</think>"
-) -> dict[str, bool]:
-    """Like mlx-lm, enable reasoning by default for a model with thinking tokens."""
-    return {"enable_thinking": True} if has_token(start) and has_token(end) else {}
-
-
 def is_valid_template(source: str) -> bool:
     """Check that a template exists and parses. Unlike compiling, this evaluates none of its expressions."""
     try:

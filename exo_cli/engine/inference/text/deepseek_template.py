@@ -10,7 +10,7 @@ DEEPSEEK_V32 = "deepseek_v32"
 
 
 def create_deepseek_template() -> ChatTemplate:
-    """Return the template, with reasoning on by default."""
+    """Return the template, with reasoning on by default, since the encoder needs a mode."""
     return ChatTemplate("", {"enable_thinking": True}, override=_render)
 
 

@@ -196,6 +196,9 @@ _UP_TO_FOUR_NON_SPACES = r"\S{0,4}"
 """What may lie between a quoted end of reasoning and the closing quote, as in the pattern `"</think>\\s*"`."""
 _NO_TOKENS = 0
 """The token count of a new delta. `annotate_last_delta` adds the real count later."""
+_MIN_ANSWER_TOKENS = 8
+"""A smaller reserve would hold little more than the end of the reasoning."""
+_MAX_ANSWER_TOKENS = 8192
 
 
 class OutputParser:
@@ -246,11 +249,11 @@ class OutputParser:
             self._content_constraint = Choice(literals=tool_parser.start_markers, schema=json_schema)
         self._finders = _create_marker_finders(reasoning_markers, tool_parser)
 
-        # Reasoning. `limit_reasoning` and `expect_reasoning` may change these defaults.
+        # Reasoning. `limit_reasoning`, `reserve_answer` and `expect_reasoning` may change these defaults.
         self.reasoning_tokens = 0
         self._reasoning_budget: int | None = None
         self._end_of_reasoning: Choice | None = None
-        self._is_over_reasoning_budget = False
+        self._is_over_reasoning_budget = self._is_budget_automatic = self._was_reasoning_cut = False
         self._explain_missing_reasoning: Callable[[], str | None] = lambda: None  # This supplies `warning`.
 
         # The progress of the response.
@@ -275,11 +278,28 @@ class OutputParser:
             # Run the parser once without text, so that the guide sets the grammar for the first token.
             list(self._parse(""))
 
-    def limit_reasoning(self, tokens: int, end_marker: str) -> None:
-        """Force the model to emit `end_marker` once it has reasoned for `tokens` tokens."""
+    def limit_reasoning(self, tokens: int | None, end_marker: str) -> None:
+        """Force the model to emit `end_marker` after `tokens` tokens of reasoning, or as `reserve_answer` decides."""
         self._reasoning_budget = tokens
         self._end_of_reasoning = Choice((end_marker,))
-        self._is_over_reasoning_budget = not tokens
+        self._is_over_reasoning_budget = tokens == 0
+
+    def reserve_answer(self, free_context_tokens: int, max_tokens: int | None) -> None:
+        """Keep a quarter of the output's room for the answer. A request's own budget yields only to the context."""
+        room = free_context_tokens
+        if self._reasoning_budget is None and max_tokens is not None:
+            room = min(room, max_tokens)
+        n_reserved = min(room // 4, _MAX_ANSWER_TOKENS)
+        if self._end_of_reasoning is None or n_reserved < _MIN_ANSWER_TOKENS:
+            return
+        if self._reasoning_budget is None or room - n_reserved < self._reasoning_budget:
+            self._reasoning_budget = room - n_reserved
+            self._is_budget_automatic = True
+
+    @property
+    def may_reason(self) -> bool:
+        """Before any output, whether the prompt has opened the reasoning or leaves that to the model."""
+        return self._is_reasoning or (self._markers is not None and self._may_start_reasoning)
 
     def expect_reasoning(self, explain: Callable[[], str | None]) -> None:
         """Note that the request asked for reasoning. If none comes, `explain` supplies the `warning`."""
@@ -288,6 +308,8 @@ class OutputParser:
     @property
     def warning(self) -> str | None:
         """What a finished response lacks that the request asked for."""
+        if self._was_reasoning_cut and self._is_budget_automatic:
+            return "the reasoning was cut short to leave room for an answer; raise the token limit or the context"
         return None if self.reasoning_tokens else self._explain_missing_reasoning()
 
     @property
@@ -346,6 +368,11 @@ class OutputParser:
             if text and self._reasoning_budget is not None:
                 self._is_over_reasoning_budget = self.reasoning_tokens >= self._reasoning_budget
         yield from self._parse(text)
+        if self._is_over_reasoning_budget and self._is_reasoning and self._end_of_reasoning:
+            self._was_reasoning_cut = True
+            # A response that resumes in a smaller context replays reasoning beyond its budget. Start the grammar anew.
+            if text and not self._pending:
+                self._end_of_reasoning = Choice(self._end_of_reasoning.literals)
         is_in_call = self._state == "call" and not self.is_finished
         if self._call_streamer and is_in_call:
             # A guide's `preview` is the text of the open call, or None if that text cannot be streamed yet.

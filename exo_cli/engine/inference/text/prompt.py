@@ -85,7 +85,7 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     text = render(inline_reasoning(escaped_params, markers, render), has_assistant_prefill=has_prefill)
 
     prompt_suffix, parser = _create_parser(task_id, params, escaped_params, formats, prompt=text)
-    if markers and params.reasoning_budget is not None and formats.supports_grammar:
+    if markers and formats.supports_grammar and not params.benchmark:
         parser.limit_reasoning(params.reasoning_budget, markers.end)
     if params.think and not params.count_only:
         build_warning = partial(explain_missing_reasoning, escaped_params, markers, render, has_prefill=has_prefill)

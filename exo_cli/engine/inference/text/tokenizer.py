@@ -18,7 +18,7 @@ from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference import EngineError, model_files, patches
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
 from exo_cli.engine.inference.model_files import load_optional_model_json
-from exo_cli.engine.inference.text.chat_template import ChatTemplate, thinking_defaults
+from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.control_tokens import ControlTokens, encode_escaped
 from exo_cli.engine.inference.text.deepseek_template import DEEPSEEK_V32, create_deepseek_template
 from exo_cli.engine.inference.text.infill import InfillFormat, detect_infill_format
@@ -33,6 +33,7 @@ from exo_cli.engine.inference.text.structured_output import (
 )
 from exo_cli.engine.inference.text.token_cache import TokenCache
 from exo_cli.engine.inference.text.tool_grammar import validate_strict_tools
+from exo_cli.engine.store.sampling_defaults import SamplingDefaults
 
 _SPECIAL_TOKEN_KEYS = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
 _REPLACEMENT_CHARACTER = "\N{REPLACEMENT CHARACTER}"
@@ -48,7 +49,7 @@ class TextEncoder(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ModelTokenizer:
-    """A model's tokenizer, chat template and output formats.
+    """A model's tokenizer, chat template, output formats and sampling defaults.
 
     `grammar_compiler` is None unless the tokenizer is built on `tokenizers` or tiktoken. `vocab_size` comes from the
     model config and may differ from the tokenizer's.
@@ -63,6 +64,7 @@ class ModelTokenizer:
     infill_format: InfillFormat | None = None
     control_tokens: ControlTokens = field(default_factory=ControlTokens)
     vocab_size: int | None = None
+    sampling_defaults: SamplingDefaults = field(default_factory=SamplingDefaults)
 
     @property
     def supports_grammar(self) -> bool:
@@ -155,16 +157,15 @@ def load_tokenizer(folder: Path, config: dict[str, Any], *, trusts_code: bool = 
         model_files.check_remote_code(
             folder, tokenizer_config["auto_map"], config.get("auto_map"), trusts_code=trusts_code
         )
-    eos_token_ids = _to_id_set(config.get("eos_token_id"))
     # `chat_template_type` names a template that is Python code in mlx-lm. exo has its own version of DeepSeek's.
     is_deepseek = uses_deepseek_template(folder, config, tokenizer_config)
     has_python_template = "chat_template_type" in tokenizer_config and not is_deepseek
     needs_mlx_lm = has_remote_code or has_python_template or not is_known_architecture(config)
     if not needs_mlx_lm and (folder / "tokenizer.json").is_file():
-        tokenizer = _load_tokenizer_json(folder, tokenizer_config, eos_token_ids)
+        tokenizer = _load_tokenizer_json(folder, tokenizer_config, config)
     else:  # Untrusted remote code has already been refused above.
         tokenizer = _load_with_mlx_lm(
-            folder, eos_token_ids, trust_remote_code=has_remote_code, has_python_template=has_python_template
+            folder, config, trust_remote_code=has_remote_code, has_python_template=has_python_template
         )
     if is_deepseek:
         tokenizer = replace(tokenizer, template=create_deepseek_template())
@@ -225,10 +226,12 @@ def _read_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any]) -> Any:
     return tokenizer
 
 
-def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_token_ids: set[int]) -> ModelTokenizer:
-    """Build a model's tokenizer without transformers. The tokenizer's EOS token is added to `eos_token_ids`."""
+def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], config: dict[str, Any]) -> ModelTokenizer:
+    """Build a model's tokenizer without transformers."""
     tokenizer = _read_tokenizer_json(folder, tokenizer_config)
     special_tokens = _read_special_tokens(folder, tokenizer_config)
+    added_tokens = tokenizer.get_added_tokens_decoder()
+    eos_token_ids = _collect_eos_ids(folder, config, added_tokens)
     eos_token_id = tokenizer.token_to_id(special_tokens["eos_token"]) if "eos_token" in special_tokens else None
     if eos_token_id is not None:
         eos_token_ids.add(eos_token_id)
@@ -243,11 +246,8 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
         return str(tokenizer.decode(tokens, skip_special_tokens=False))
 
     default_jinja, tool_use_jinja = read_chat_templates(folder, tokenizer_config)
-    # Thinking is on by default if the vocabulary has either pair of markers: `<think>` or the channel tags.
-    defaults = thinking_defaults(has_token) | thinking_defaults(has_token, start="<|channel>", end="<channel|>")
-    template = ChatTemplate(default_jinja, variables={**special_tokens, **defaults}, tool_source=tool_use_jinja)
-    added_tokens = tokenizer.get_added_tokens_decoder().values()
-    control_tokens = _find_control_tokens(added_tokens, special_tokens.values(), template)
+    template = ChatTemplate(default_jinja, variables=special_tokens, tool_source=tool_use_jinja)
+    control_tokens = _find_control_tokens(added_tokens.values(), special_tokens.values(), template)
     return ModelTokenizer(
         template=template,
         encode=_create_encoder(encode, special_tokens.get("bos_token"), control_tokens),
@@ -261,24 +261,34 @@ def _load_tokenizer_json(folder: Path, tokenizer_config: dict[str, Any], eos_tok
     )
 
 
+def _collect_eos_ids(folder: Path, config: dict[str, Any], added_ids: Collection[int]) -> set[int]:
+    """Return the stop tokens of `config`, which are those of any generation_config.json, and those that they override.
+
+    An overridden ID can be a config class's default that is ordinary text here, so it counts only as an added token.
+    """
+    overridden = _to_id_set(load_optional_model_json(folder, "config.json").get("eos_token_id"))
+    overridden |= _to_id_set(get_text_config(config).get("eos_token_id"))
+    return _to_id_set(config.get("eos_token_id")) | overridden.intersection(added_ids)
+
+
 def _read_special_tokens(folder: Path, tokenizer_config: dict[str, Any]) -> dict[str, str]:
     token_config = load_optional_model_json(folder, "special_tokens_map.json") | tokenizer_config
     return {name: _token_content(token_config[name]) for name in _SPECIAL_TOKEN_KEYS if token_config.get(name)}
 
 
 def _load_with_mlx_lm(
-    folder: Path, eos_token_ids: set[int], *, trust_remote_code: bool, has_python_template: bool
+    folder: Path, config: dict[str, Any], *, trust_remote_code: bool, has_python_template: bool
 ) -> ModelTokenizer:
     """Load a tokenizer with mlx-lm and transformers. Unlike the fast path, this supports models with Python code."""
     if trust_remote_code:
         _prepare_for_remote_code()
     # Always pass this option, or transformers prompts on the terminal.
     trust = {"trust_remote_code": trust_remote_code}
-    tokenizer = import_mlx_lm_full("utils").load_tokenizer(folder, trust, eos_token_ids=list(eos_token_ids) or None)
+    tokenizer = import_mlx_lm_full("utils").load_tokenizer(folder, trust)
     template = _create_mlx_lm_template(tokenizer, has_python_code=trust_remote_code or has_python_template)
 
     has_token = tokenizer.get_vocab().__contains__
-    all_eos_ids = frozenset(tokenizer.eos_token_ids)
+    all_eos_ids = frozenset(tokenizer.eos_token_ids) | _collect_eos_ids(folder, config, tokenizer.added_tokens_decoder)
     special_tokens = list(tokenizer.all_special_tokens)
     # Grammars need a vocabulary exported from either `tokenizers` (the backend) or tiktoken.
     # An exported vocabulary names only one EOS token, so it gets the lowest ID. The compiler gets all EOS IDs.
@@ -307,14 +317,16 @@ def _create_mlx_lm_template(tokenizer: Any, *, has_python_code: bool) -> ChatTem
     def render_with_mlx_lm(variables: dict[str, Any]) -> str:
         # exo sets both `thinking` and `enable_thinking`. mlx-lm needs only the latter, and renames it for the model.
         variables.pop("thinking", None)
-        return str(tokenizer.apply_chat_template(variables.pop("messages"), tokenize=False, **variables))
+        # Without that variable, mlx-lm's wrapper would override the template's default.
+        needs_wrapper = "enable_thinking" in variables or tokenizer._chat_template is not None
+        renderer = tokenizer if needs_wrapper else tokenizer._tokenizer
+        return str(renderer.apply_chat_template(variables.pop("messages"), tokenize=False, **variables))
 
     source, tool_source = _select_templates(tokenizer.chat_template)
     may_need_python = has_python_code or not source  # A template that has no Jinja source is a Python function.
     if tokenizer.has_chat_template and may_need_python:
         return ChatTemplate(source, variables={}, tool_source=tool_source, override=render_with_mlx_lm)
-    defaults = {"enable_thinking": True} if tokenizer.has_thinking else {}
-    return ChatTemplate(source, variables=tokenizer.special_tokens_map | defaults, tool_source=tool_source)
+    return ChatTemplate(source, variables=tokenizer.special_tokens_map, tool_source=tool_source)
 
 
 def _find_tiktoken_encoding(tokenizer: object) -> Any:
@@ -359,6 +371,5 @@ def _token_content(token: Any) -> str:
 
 
 def _to_id_set(value: Any) -> set[int]:
-    if value is None:
-        return set()
-    return set(value) if isinstance(value, list) else {value}
+    values = value if isinstance(value, list) else [value]
+    return {token for token in values if isinstance(token, int)}

@@ -66,6 +66,14 @@ def test_degenerate_output_fails_only_if_its_logits_are_nan(monkeypatch, text, m
         run(text, max_tokens)
 
 
+@pytest.mark.parametrize(("n_earlier", "windows"), [(0, [0, 1, 2, 4, 8, 16]), (5, [5, 10, 20])])
+def test_the_servers_presence_penalty_gets_a_window_that_doubles_with_the_output(n_earlier, windows):
+    payloads, deltas, _ = run("abc" * 8, presence_penalty=1.5, penalized_prompt_tokens=n_earlier)
+    assert "".join(text for text, _ in deltas) == "abc" * 8
+    assert [payload["repeat_last_n"] for payload in payloads] == windows
+    assert {(payload["presence_penalty"], payload["logit_bias"]) for payload in payloads} == {(1.5, ((97, 1.0),))}
+
+
 def test_steps_stop_at_limits_and_on_cancel():
     assert run("abcdef", 3, **PENALTIES)[1:] == ([("a", 1), ("b", 2), ("c", 3), ("", 3)], "length")
     assert run("ab\u00e9", 3, **PENALTIES)[1:] == ([("a", 1), ("b", 2), ("", 3)], "length")

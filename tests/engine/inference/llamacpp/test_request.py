@@ -191,6 +191,15 @@ def test_missing_finish_reason_is_an_error(make_request):
         feed_chunks(make_request(), make_text_chunk("a", 1))
 
 
+@pytest.mark.parametrize(("prefill", "temperature"), [("<think>So", 1.0), ("So", 0.7)])
+def test_the_makers_settings_follow_the_mode_and_the_server_applies_their_penalty(tmp_path, prefill, temperature):
+    metadata = TokenizerMetadata(write_gguf_model(tmp_path / "m.gguf"), "unsloth/Qwen3.5-9B-GGUF:Q4_K_M")
+    params = ChatParams(messages=(*HELLO, ChatMessage(role="assistant", content=prefill)))
+    payload = Request("t-1", params, lambda: False, CONTEXT, metadata).build_payload()
+    expected = {"temperature": temperature, "top_k": 20, "presence_penalty": 1.5, "penalized_prompt_tokens": 0}
+    assert {name: payload[name] for name in expected} == expected
+
+
 def test_default_sampling_matches_other_engines(make_request):
     payload = make_request().build_payload()
     names = ("temperature", "top_k", "top_p", "min_p", "repeat_penalty", "n_predict")

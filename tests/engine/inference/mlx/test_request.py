@@ -8,13 +8,15 @@ import mlx.core as mx
 import pytest
 from tokenizers import Tokenizer
 
+from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, PartialResponse
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
 from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.inference.text.tool_formats import detect_tool_format
+from exo_cli.engine.store.sampling_defaults import find_sampling_defaults
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
 
 TEMPLATE = """\
@@ -23,7 +25,7 @@ TEMPLATE = """\
 {% for message in messages %}[{{ message.role }}{{ " of " + message.name if message.name }}]{{ message.content }}
 {%- for call in message.tool_calls or () %}<tool_call>{{ call.function | tojson }}</tool_call>{{ call.id }}
 {%- endfor %}{{ message.tool_call_id }}
-{%- endfor %}[assistant]{% if enable_thinking %}<think>
+{%- endfor %}[assistant]{% if enable_thinking is not false %}<think>
 {% endif %}"""
 HELLO = ChatMessage(role="user", content="hello <think>")
 WEATHER = Tool(name="weather", parameters={"type": "object"})
@@ -97,7 +99,7 @@ def run_request(tokenizer, text, *messages, max_tokens=None, **params):
     )
 
 
-def test_reasoning_is_enabled_by_default(generate):
+def test_reasoning_follows_the_templates_default(generate):
     prompt, texts, _, result = generate("hm</think>\n\nyes")
     assert prompt.endswith("[user]hello <think>[assistant]<think>\n")
     assert texts == {"reasoning": "hm", "text": "yes"}
@@ -331,6 +333,26 @@ def test_reasoning_budget_forces_the_end_marker_between_characters(model_tokeniz
     assert "".join(output.text for output in outputs if output.kind == "reasoning") == reasoning
     assert "".join(output.text for output in outputs if output.kind == "text").endswith("bbb")
     assert result.usage.reasoning_tokens == len(reasoning.encode()) + 1
+
+
+def test_reasoning_that_resumes_in_a_smaller_context_ends_at_once(model_tokenizer):
+    tokens = tuple(GeneratedToken(token, None) for token in model_tokenizer.encode("a" * 60))
+    checkpoint = PartialResponse(request_id="t-1", seed=1, tokens=tokens)
+    params = ChatParams(messages=(HELLO,), sampling=Sampling(temperature=0), checkpoint=checkpoint)
+    request = Request("t-2", params, lambda: False, model_tokenizer, 100)
+    [end] = model_tokenizer.encode("</think>")
+    logits = mx.zeros((1, 260)).at[0, tokens[0].token_id].add(2).at[0, end].add(1)
+    assert request.sampler.sample(logits, 60)[0].item() == end
+
+
+@pytest.mark.parametrize(("think", "expected"), [(None, 0), (False, 1)])
+def test_the_makers_penalty_follows_the_mode(model_tokenizer, think, expected):
+    tokenizer = replace(
+        model_tokenizer, sampling_defaults=find_sampling_defaults("Qwen/Qwen3.8-27B", Sampling(top_k=1))
+    )
+    request = Request("t-1", ChatParams(messages=(HELLO,), think=think), lambda: False, tokenizer, 100)
+    request.append_token(0)
+    assert request.sampler.sample(mx.zeros((1, 260)).at[0, 0].add(2).at[0, 1].add(1), 1)[0].item() == expected
 
 
 def test_logprobs_of_partial_characters_have_their_bytes(model_tokenizer):

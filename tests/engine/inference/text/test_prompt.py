@@ -99,6 +99,39 @@ def test_a_thinking_mode_reaches_the_template_unless_reasoning_is_off(load, thin
     assert render(tokenizer, think=think, template_kwargs={"thinking": "adaptive"}) == expected
 
 
+def test_reasoning_tokens_do_not_override_the_templates_default(load):
+    tokenizer = load("{{ '<think>' if enable_thinking else '<think></think>' }}", ["<think>", "</think>"])
+    assert [render(tokenizer, think=think) for think in (None, True)] == ["<think></think>", "<think>"]
+
+
+def test_overridden_stop_tokens_count_unless_they_are_ordinary_text(load, tmp_path):
+    outer, inner = load(tokens=["<a>", "<b>"]).encode("<a><b>")
+    (tmp_path / "config.json").write_text(json.dumps({"eos_token_id": [2, outer]}))
+    config = CONFIGS["gemma3"] | {"text_config": CONFIGS["gemma3"]["text_config"] | {"eos_token_id": inner}}
+    assert load_tokenizer(tmp_path, config).eos_token_ids == {255, outer, inner}
+
+
+@pytest.mark.parametrize(
+    ("free_tokens", "max_tokens", "budget", "expected"),
+    [
+        (400, None, None, 300),
+        (400, 100, None, 75),
+        (400, 100, 99, 99),
+        (400, 900, 899, 300),
+        (50_000, None, None, 41_808),
+    ],
+)
+def test_reasoning_leaves_room_for_an_answer(load, free_tokens, max_tokens, budget, expected):
+    params = ChatParams(messages=make_conversation("u"), reasoning_budget=budget)
+    _, parser = prepare_prompt("t", params, load("<think>", ["<think>", "</think>"]))
+    parser.reserve_answer(free_tokens, max_tokens)
+    list(parser.feed("a", expected - 1))
+    assert (parser.constraint, parser.warning) == (None, None)
+    list(parser.feed("a", 1))
+    assert parser.constraint.literals == ("</think>",)
+    assert bool(parser.warning) == (expected != budget)
+
+
 def test_template_variables_are_passed_through(load):
     tokenizer = load(
         "{{ raise_exception('no') if reasoning_effort == 'max' }}{{ reasoning_effort }}|{{ enable_thinking }}"

@@ -73,6 +73,7 @@ class Request:
             self._max_tokens = 0
         else:
             self._max_tokens = _max_output_tokens(len(self.prompt), context_tokens, params.sampling.max_tokens)
+            self._parser.reserve_answer(context_tokens - len(self.prompt), params.sampling.max_tokens)
         self.scorer = _create_scorer(params, self.prompt, tokenizer, context_tokens)  # Computes prompt logprobs.
         self._init_sampling(params, tokenizer)
         self._init_output(params, tokenizer, context_tokens, continues_text=rendered.continues_text)
@@ -96,6 +97,7 @@ class Request:
             check_tokens("the prompt", self.prompt, tokenizer.vocab_size)
 
     def _init_sampling(self, params: ChatParams, tokenizer: ModelTokenizer) -> None:
+        sampling = tokenizer.sampling_defaults.resolve(params, may_reason=self._parser.may_reason)
         self._seed = resolve_seed(params)
         self._logprobs = (
             None if params.top_logprobs is None else LogprobCollector(params.top_logprobs, tokenizer.decode_token)
@@ -104,11 +106,11 @@ class Request:
         self._vocabulary = tokenizer.grammar_compiler  # The compiler is kept only to look up the bytes of tokens.
         self._constraint: Constraint | None = None  # The format that the output must follow, such as a JSON schema.
         self._grammar: Grammar | None = None  # The compiled form of `_constraint`, which masks the logits.
-        self._processors = make_logits_processors(params.sampling, params.logit_bias, self.prompt, self.output_tokens)
+        self._processors = make_logits_processors(sampling, params.logit_bias, self.prompt, self.output_tokens)
         self._update_grammar()  # If the output is constrained from the start, this adds a mask to the processors.
-        self.sampler = Sampler(params.sampling, self._seed, self._processors, self._logprobs)
+        self.sampler = Sampler(sampling, self._seed, self._processors, self._logprobs)
         # Sharing the seed gives a draft model the same Gumbel noise, so that similar logits yield the same token.
-        self.draft_sampler = Sampler(params.sampling, self._seed)
+        self.draft_sampler = Sampler(sampling, self._seed)
 
     def _init_output(
         self, params: ChatParams, tokenizer: ModelTokenizer, context_tokens: int, *, continues_text: bool

@@ -38,7 +38,7 @@ from exo_cli.engine.inference.mlx_lm_imports import (
     import_model_module,
 )
 from exo_cli.engine.inference.model_files import load_model_config, load_optional_model_json
-from exo_cli.engine.inference.text.generation_config import parse_generation_config, parse_gguf_sampling
+from exo_cli.engine.store.sampling_defaults import parse_generation_config, parse_gguf_sampling
 from exo_cli.engine.system.node_options import emulates_gpu
 from exo_cli.engine.system.software.installation import cpu_kernels_install_command
 

@@ -18,7 +18,6 @@ from exo_cli.engine.core.models.sharding import is_splittable
 from exo_cli.engine.core.models.vision import supports_image_input
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
-from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.strategies import STRATEGIES
 from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Progress
 from exo_cli.engine.inference.cache_files import CacheFiles
@@ -52,6 +51,7 @@ from exo_cli.engine.inference.mlx.spec_decode.speculation import SpeculationConf
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer, load_tokenizer
+from exo_cli.engine.store.sampling_defaults import find_sampling_defaults
 from exo_cli.engine.system.filesystem.file_identity import identify_file
 from exo_cli.engine.system.machine.cpu_threads import rank_thread_count
 from exo_cli.engine.system.software.model_libraries import runs_on_mlx_vlm
@@ -73,7 +73,6 @@ class LeaderShard:
     model_runner: ModelRunner
     tokenizer: ModelTokenizer
     scheduler_config: SchedulerConfig
-    default_sampling: Sampling
     supports_batching: bool | None
     profiler: RankProfiler | None
     legacy_prefixes: Iterable[tuple[list[int], PromptCache]]
@@ -262,11 +261,11 @@ class ShardLoader:
             legacy_prefixes = read_legacy_prefixes(
                 config.prefixes_folder, folder.path, self._compute_mode, config.resources.adapter_path
             )
+        sampling_defaults = find_sampling_defaults(config.instance.model_card.model_id, folder.sampling)
         return LeaderShard(
             model_runner=runner,
-            tokenizer=self._tokenizer,
+            tokenizer=replace(self._tokenizer, sampling_defaults=sampling_defaults),
             scheduler_config=self._create_scheduler_config(runner, speculation, vision),
-            default_sampling=folder.sampling,
             supports_batching=self._supports_batching,
             profiler=profiler,
             legacy_prefixes=legacy_prefixes,

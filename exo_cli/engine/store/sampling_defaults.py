@@ -1,0 +1,109 @@
+"""A model's sampling defaults: those in its own files, then its maker's recommendations, then exo's.
+
+`max_new_tokens` and `max_length` are ignored, because they would truncate responses that the client did not limit.
+
+Each row of `maker_sampling.json` has patterns for catalog names, the maker's document (`source`), where that was read
+if at second hand (`via`), and settings by mode. A missing mode has the settings of the one before it.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from importlib.resources import files
+
+from pydantic import ValidationError
+
+from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
+from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.store.catalogue import load_builtin_catalog
+
+MODES = ("chat", "reasoning", "agent")
+"""A response without reasoning, one with reasoning, and one with reasoning and tools."""
+_FORMAT_SUFFIX = re.compile(r"(?:[-.](?:gguf|mlx|mtp|dwq|ud|\d+bit|(?:bf|f|fp|mxfp|nvfp)\d+|i?q\d\w*|\d+-of-\d+))+$")
+_MAKER_PREFIX = re.compile(r"^(?:[a-z-]+_|meta-|nvidia-)")
+_CONFIG_KEYS = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "presence_penalty", "frequency_penalty")
+_GGUF_KEYS = {
+    "temperature": "temp",
+    "top_p": "top_p",
+    "top_k": "top_k",
+    "min_p": "min_p",
+    "repetition_penalty": "penalty_repeat",
+    "repetition_context": "penalty_last_n",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class SamplingDefaults:
+    """The settings in a model's files, and those that its maker recommends for each mode."""
+
+    repository: Sampling = field(default_factory=Sampling)
+    maker: Mapping[str, Sampling] = field(default_factory=dict)
+    maker_source: str | None = None
+
+    def resolve(self, params: ChatParams, *, may_reason: bool) -> Sampling:
+        """Return a request's sampling settings with every default filled in."""
+        sampling = params.sampling.with_defaults(self.repository)
+        # Makers give their settings for sampled chats. A penalty would change what greedy decoding returns.
+        if self.maker and not params.raw and sampling.temperature != 0:
+            mode = "chat"
+            if may_reason and params.think is not False:
+                mode = "agent" if params.enabled_tools else "reasoning"
+            recommended = self.maker[mode]
+            if params.json_schema is not None or params.must_call:  # Structured output has to repeat its syntax.
+                recommended = recommended.model_copy(update={"presence_penalty": None, "repetition_penalty": None})
+            sampling = sampling.with_defaults(recommended)
+        return sampling.with_defaults(DEFAULT_SAMPLING)
+
+    def describe(self, preset: Sampling) -> dict[str, dict[str, str | float]]:
+        """Return each setting's `source`, and its value in each mode."""
+        is_greedy = preset.with_defaults(self.repository).temperature == 0
+        settings: dict[str, dict[str, str | float]] = {}
+        for mode in MODES:
+            recommended = self.maker[mode] if self.maker and not is_greedy else Sampling()
+            layers = {"exo": DEFAULT_SAMPLING, "maker": recommended, "repository": self.repository, "preset": preset}
+            for source, sampling in layers.items():
+                for name, value in sampling.model_dump(exclude_none=True).items():
+                    settings.setdefault(name, {}).update({"source": source, mode: value})
+        return settings
+
+
+def find_sampling_defaults(model_id: str, repository: Sampling) -> SamplingDefaults:
+    """Add the maker's settings to those of the `repository`, if the model is a catalog model in any format."""
+    stem = _strip_packaging(model_id)
+    names = [name for name, entry in load_builtin_catalog().items() if stem in map(_strip_packaging, entry.model_ids)]
+    for row in json.loads((files(__package__) / "maker_sampling.json").read_bytes()):
+        if any(fnmatchcase(name, pattern) for name in names for pattern in row["models"]):
+            row.setdefault("reasoning", row["chat"])
+            row.setdefault("agent", row["reasoning"])
+            source = f"{row['source']}, via {row['via']}" if "via" in row else row["source"]
+            return SamplingDefaults(repository, {mode: Sampling(**row[mode]) for mode in MODES}, source)
+    return SamplingDefaults(repository)
+
+
+def _strip_packaging(model_id: str) -> str:
+    """Remove a name's owner, format and revision: `bartowski/Qwen_Qwen3-4B-GGUF:Q8_0` gives `qwen3-4b`."""
+    name = re.split("[:@]", model_id.lower())[0].rpartition("/")[2]
+    return _MAKER_PREFIX.sub("", _FORMAT_SUFFIX.sub("", name))
+
+
+def parse_generation_config(config: Mapping[str, object]) -> Sampling:
+    """Return the defaults in generation_config.json. `do_sample: false` means greedy decoding."""
+    values = {name: config.get(name) for name in _CONFIG_KEYS}
+    return _keep_valid(values | {"temperature": 0.0} if config.get("do_sample") is False else values)
+
+
+def parse_gguf_sampling(metadata: Mapping[str, object]) -> Sampling:
+    """Return the defaults that llama.cpp's converter copies from generation_config.json."""
+    return _keep_valid({name: metadata.get(f"general.sampling.{key}") for name, key in _GGUF_KEYS.items()})
+
+
+def _keep_valid(values: Mapping[str, object]) -> Sampling:
+    """Build a `Sampling` from the values that pass validation, ignoring the others."""
+    sampling = Sampling()
+    for name, value in values.items():
+        with suppress(ValidationError):
+            sampling = sampling.with_defaults(Sampling.model_validate({name: value}))
+    return sampling
