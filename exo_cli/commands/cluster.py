@@ -503,7 +503,7 @@ def join(
             options = _build_join_options(host, listen, client=client)
             if listen is not None:
                 check_can_listen(listen)
-            secret, peers = _redeem_join_code(code, addresses)
+            secret, peers = _redeem_join_code(host, code, addresses)
         else:
             peers = tuple(peer or ())
             secret = _load_secret_file(secret_file, peers)
@@ -576,13 +576,13 @@ def _count_logged_peers(log: Path) -> int:
     return max(0, len(builder.state.nodes) - 1)
 
 
-def _redeem_join_code(code: JoinCode, addresses: list[tuple[str, int]]) -> tuple[Secret, tuple[str, ...]]:
+def _redeem_join_code(host: Host, code: JoinCode, addresses: list[tuple[str, int]]) -> tuple[Secret, tuple[str, ...]]:
     """Exchange a join code for the cluster secret and the peer addresses, with the inviting node first."""
     from exo_cli.engine.client.pairing import redeem_at_any
     from exo_cli.engine.net.addresses import join_address
 
-    host, grant = redeem_at_any(addresses, code)
-    inviter = join_address(host, grant.port)
+    address, grant = redeem_at_any(addresses, code, host.console.info)
+    inviter = join_address(address, grant.port)
     peers = tuple(dict.fromkeys((inviter, *grant.addresses)))
     return parse_secret(grant.secret), peers
 

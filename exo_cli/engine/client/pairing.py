@@ -3,7 +3,7 @@
 import json
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from exo_cli.engine.core.errors import AuthError, UnavailableError
@@ -19,12 +19,18 @@ from exo_cli.engine.core.protocol.invitation import (
     PairingRequest,
 )
 from exo_cli.engine.net.addresses import is_local_ip, join_address
-from exo_cli.engine.net.local_network import describe_network_error
+from exo_cli.engine.net.local_network import (
+    PRIVACY_NOTE,
+    PRIVACY_SETTING,
+    describe_network_error,
+    find_restricted_terminal,
+)
 from exo_cli.engine.net.pake import KeyExchange
 from exo_cli.engine.system.waits import waiting_for
 
 CONNECT_TIMEOUT_SECONDS = 4.0
 PAIRING_TIMEOUT_SECONDS = 15.0
+PERMISSION_WAIT_SECONDS = 30
 _MAX_LINE_BYTES = 1 << 16
 _INVITE_HINT = Hint("exo cluster invite", "on the machine that issued the code")
 _REJECTION_MESSAGES = {
@@ -36,21 +42,41 @@ _MessageT = TypeVar("_MessageT", bound=FrozenModel)
 
 
 @waiting_for("the other machine to accept the join code")
-def redeem_at_any(addresses: Sequence[tuple[str, int]], code: JoinCode) -> tuple[str, ClusterCredentials]:
+def redeem_at_any(
+    addresses: Sequence[tuple[str, int]], code: JoinCode, report: Callable[[str], None] | None = None
+) -> tuple[str, ClusterCredentials]:
     """Redeem a join code at the first of the inviter's addresses that answers. Return that host and the credentials.
 
     Addresses that this machine also has, such as a VPN's, are skipped, unless all are local because the inviter runs
-    here. Raises the errors of `redeem_join_code`.
+    here. macOS denies connections while its Local Network alert is open, so those are retried, after a notice to
+    `report`. Raises the errors of `redeem_join_code`.
     """
-    failures = list[str]()
+    failures = dict[tuple[str, int], str]()
     remote_addresses = [(host, port) for host, port in addresses if not is_local_ip(host)]
     candidates = remote_addresses or addresses
-    for host, port in candidates:
-        try:
-            return host, redeem_join_code(host, port, code)
-        except UnavailableError as error:
-            failures.append(error.message)
-    raise UnavailableError("\n  ".join(failures), _INVITE_HINT)
+    terminal = find_restricted_terminal()
+    deadline: float | None = None
+    while True:
+        for host, port in candidates:
+            try:
+                return host, redeem_join_code(host, port, code)
+            except UnavailableError as error:
+                failures[host, port] = error.message
+        message = "\n  ".join(failures.values())
+        candidates = [address for address, failure in failures.items() if PRIVACY_NOTE in failure]
+        if not candidates or terminal is None:
+            raise UnavailableError(message, _INVITE_HINT)
+        if deadline is None:
+            deadline = time.monotonic() + PERMISSION_WAIT_SECONDS
+            if report:
+                report(f"if macOS asks, let {terminal} use the local network; retrying for {PERMISSION_WAIT_SECONDS} s")
+        elif time.monotonic() >= deadline:
+            raise UnavailableError(
+                message,
+                Hint.advice(f"allow {terminal} in {PRIVACY_SETTING}, and repeat this command"),
+                Hint.advice("or run it in Apple's Terminal, which needs no permission"),
+            )
+        time.sleep(1)
 
 
 def redeem_join_code(host: str, port: int, code: JoinCode) -> ClusterCredentials:

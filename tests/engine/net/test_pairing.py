@@ -1,16 +1,20 @@
 """The pairing server, over real loopback connections."""
 
+import errno
 import json
 import socket
 from collections import Counter
 from contextlib import closing, suppress
+from types import SimpleNamespace
 
 import pytest
 import trio
 
+from exo_cli.engine.client import pairing as pairing_client
 from exo_cli.engine.client.pairing import redeem_at_any, redeem_join_code
 from exo_cli.engine.core.errors import AuthError, UnavailableError
 from exo_cli.engine.core.protocol.invitation import ClusterCredentials, JoinCode, KeyConfirmation, PairingRequest
+from exo_cli.engine.net.local_network import describe_network_error
 from exo_cli.engine.net.pairing import MAX_IDLE_CONNECTIONS, PairingServer
 from exo_cli.engine.net.pake import KeyExchange
 
@@ -197,3 +201,28 @@ async def test_client_rejects_impostor_server(nursery):
     port = listener.socket.getsockname()[1]
     with pytest.raises(AuthError, match="does not know the join code"):
         await trio.to_thread.run_sync(redeem_join_code, HOST, port, CODE)
+
+
+@pytest.mark.parametrize(
+    ("terminal", "n_waits", "hint"),
+    [("ghostty", 5, None), ("iTerm.app", 30, "allow iTerm in"), ("Apple_Terminal", 0, "exo cluster invite")],
+)
+def test_joining_waits_for_the_local_network_permission(monkeypatch, terminal, n_waits, hint):
+    waits, notices = [], []
+
+    def redeem(*_):
+        if hint or len(waits) < n_waits:
+            raise UnavailableError(describe_network_error(OSError(errno.EHOSTUNREACH, "No route to host"), "darwin"))
+        return CREDENTIALS
+
+    monkeypatch.setenv("TERM_PROGRAM", terminal)
+    monkeypatch.delenv("SSH_CONNECTION", raising=False)
+    monkeypatch.setattr(pairing_client, "redeem_join_code", redeem)
+    monkeypatch.setattr(pairing_client, "time", SimpleNamespace(sleep=waits.append, monotonic=lambda: sum(waits)))
+    if hint:
+        with pytest.raises(UnavailableError) as raised:
+            redeem_at_any([(HOST, 1)], CODE, notices.append)
+        assert hint in raised.value.hints[0]
+    else:
+        assert redeem_at_any([(HOST, 1)], CODE, notices.append) == (HOST, CREDENTIALS)
+    assert (len(waits), len(notices)) == (n_waits, min(n_waits, 1))
