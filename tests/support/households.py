@@ -2,6 +2,7 @@
 
 `tools/compare_plans.py` runs this module against older commits, so it imports only the core's value types. A node's ID
 is its name, and the first node is the master. Bandwidths and speeds are plausible, not measured.
+A machine runs only its system, unless it has one of `MAC_READINGS`.
 """
 
 from itertools import permutations
@@ -33,6 +34,29 @@ class Link(NamedTuple):
 
 LOOPBACK, THUNDERBOLT = Link(4e-5, 3_000_000_000), Link(1.5e-4, 2_000_000_000)
 ETHERNET, WIFI = Link(3e-4, 117_000_000), Link(4e-3, 25_000_000)
+
+
+class MacReading(NamedTuple):
+    """The memory of a Mac in daily use. `used_gib` is what Activity Monitor calls Memory Used."""
+
+    ram_gib: int
+    used_gib: float
+    wired_gib: float
+
+
+MAC_READINGS = {
+    # livesamarthgupta, github.com/exelban/stats/issues/614: an M1 MacBook Air, whose size we infer.
+    "air-8": MacReading(8, 6.27, 1.15),
+    # mikeburgh, github.com/njzydark/vscode-stats-bar/issues/2
+    "m1-16": MacReading(16, 11.75, 1.88),
+    # junmo-kim, github.com/tiann/hapi/pull/990: `vm_stat` has 191,522 free, file-backed or purgeable pages of 16 KiB.
+    "mini-16": MacReading(16, 13.08, 1.91),
+    # eneskirca, github.com/eneskirca/nodeterm/pull/135
+    "mac-24": MacReading(24, 19.73, 2.95),
+    # jondkinney, github.com/kemalandic/edgecontrol/pull/17: wired and compressed memory together are 5%.
+    "mac-128": MacReading(128, 83, 6.4),
+}
+"""Published readings. The last three authors report low memory pressure, and we assume it for the others."""
 
 
 # Nodes
@@ -81,6 +105,18 @@ def make_mac(name, ram_gib, gigabytes_per_second=100, **overrides):
         "model_memory_bytes": available_bytes,
     }
     return _make_facts(name, ram_gib, (gpu,), ("mlx_metal", "mlx_cpu"), facts | overrides)
+
+
+def make_mac_in_use(name, reading, gigabytes_per_second=100, *, is_under_pressure=False):
+    """Build a Mac with one of `MAC_READINGS`."""
+    ram_gib, used_gib, wired_gib = MAC_READINGS[reading]
+    facts = make_mac(name, ram_gib, gigabytes_per_second)
+    free_bytes = int((ram_gib - used_gib) * GIB)
+    host = {"host_id": name, "free_bytes": free_bytes}
+    if "overcommit_limit_bytes" in Host.model_fields and not is_under_pressure:  # Since format 8.
+        host["overcommit_limit_bytes"] = min(facts.gpu_limit_bytes, int((ram_gib - wired_gib - 2) * GIB))
+    usage = {"host": Host(**host), "memory_available_bytes": free_bytes, "model_memory_bytes": free_bytes}
+    return facts.model_copy(update=usage)
 
 
 def make_client(name, ram_gib=16):
@@ -264,6 +300,13 @@ HOUSEHOLDS = {
     "mac-24": lambda: make_household(make_mac("mac", 24)),
     "mac-64": lambda: make_household(make_mac("mac", 64, 350)),
     "mac-512": lambda: make_household(make_mac("mac", 512, 700)),
+    "mac-8-in-use": lambda: make_household(make_mac_in_use("mac", "air-8", 60)),
+    "mac-16-in-use": lambda: make_household(make_mac_in_use("mac", "mini-16")),
+    "mac-24-in-use": lambda: make_household(make_mac_in_use("mac", "mac-24")),
+    "mac-128-in-use": lambda: make_household(make_mac_in_use("mac", "mac-128", 450)),
+    "mac-in-use-and-pc": lambda: make_household(
+        with_speed(make_mac_in_use("mac", "m1-16", 60)), with_speed(_make_nvidia_pc())
+    ),
     "max-memory": lambda: make_household(_make_nvidia_pc(max_memory_bytes=16 * GIB)),
     "mac-and-client": lambda: make_household(make_mac("mac", 48, 240), make_client("client"), link=WIFI),
     "two-macs": lambda: make_household(
