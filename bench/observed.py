@@ -9,14 +9,15 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from bench.measure import Measurement
 from bench.speed import create_cpu_quota, supports_cpu_quota
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
-from exo_cli.engine.core.state import load
+from exo_cli.engine.core.placement.workloads import RequestSize
+from exo_cli.engine.core.state import State, load
 from tests.e2e.cluster import Home, Item, wait_until
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.models.model_cache import ModelCache
@@ -62,23 +63,28 @@ def plan(home: Home, model: Path, engine: str, *options: str) -> Item:
     return home.exo("place", model, "--engine", engine, "--new", "--dry-run", "-o", "json", *options).ok().item
 
 
+def read_settled_state(home: Home) -> State:
+    wait_until(lambda: not home.call("state")["item"]["tasks"], "the last request to be logged")
+    return load(home.call("state")["item"])
+
+
 def compare_rates(home: Home, model: Path, engine: str, node: str) -> Iterator[Measurement]:
     label, before = f"{engine}, {node}", plan(home, model, engine, "--nodes", node)["tokens_per_second"]
     instance_id = home.exo("place", model, "--engine", engine, "--nodes", node, "-o", "json").ok().item["instance_id"]
     for _ in range(N_REQUESTS):
         send_request(home, instance_id)
-    wait_until(lambda: not home.call("state")["item"]["tasks"], "the last request to be logged")
-    state = load(home.call("state")["item"])
+    state = read_settled_state(home)
     instance = state.instances[instance_id]
     speed_model = create_speed_model(state, instance)
     shown = plan(home, model, engine, "--nodes", node)
-    assert (shown["speed_source"], speed_model.find_prefill_source(instance.shards)) == ("observed", "observed")
+    assert shown["speed_source"] == "observed"
     samples = [send_request(home, instance_id) for _ in range(N_CHECKS)]
     prefill, decode, context_tokens = map(statistics.median_low, zip(*samples, strict=True))
+    token_seconds = speed_model.estimate(instance.shards, RequestSize(1, 0, context_tokens)).prefill_seconds
     for phase, predicted, rate, bar in (
         ("decode at first", before, decode, None),
         ("decode", shown["tokens_per_second"], decode, MAX_ERROR_PERCENT),
-        ("prefill", 1 / speed_model.prefill_seconds(instance.shards, context_tokens), prefill, MAX_ERROR_PERCENT),
+        ("prefill", 1 / token_seconds, prefill, MAX_ERROR_PERCENT),
     ):
         name = f"{label}, {phase}: {predicted:.3g} for {rate:.3g}"
         yield Measurement(name, 100 * abs(predicted / rate - 1), bar, at_least=False, unit="% off")
@@ -105,22 +111,29 @@ def disturb(home: Home, model: Path, engine: str, fast_group: Path) -> Iterator[
     yield Measurement(f"{engine}, change of the plan's speed", change, 0, at_least=False, unit="%")
 
 
-def run(engines: tuple[str, ...] = ("llamacpp", "mlx")) -> Iterator[Measurement]:
-    if sys.platform != "linux" or not supports_cpu_quota():
-        print("observed: not run, because this process cannot create a cgroup with a CPU quota")
-        return
-    cache = ModelCache()
-    models = {"llamacpp": cache.gguf("135m", "Q4_K_M"), "mlx": cache.checkpoint("135m")}
+@contextmanager
+def start_nodes(engines: tuple[str, ...], quotas: dict[str, float]) -> Iterator[tuple[Home, Path]]:
+    """Start a node for each quota. Yield the fast one, and the process list of its cgroup."""
     with ExitStack() as stack:
         root, homes = Path(stack.enter_context(tempfile.TemporaryDirectory())), dict[str, Home]()
-        groups = {name: stack.enter_context(create_cpu_quota(share, name)) for name, share in QUOTAS.items()}
+        groups = {name: stack.enter_context(create_cpu_quota(share, name)) for name, share in quotas.items()}
         for name, group in groups.items():
             home = stack.enter_context(closing(Home(root / name, root / f"{name}-scratch")))
             home.environment |= require_llamacpp_env() if "llamacpp" in engines else {}
             home.start("--threads", 1, name=name, peer=homes.get("slow"))
             group.write_text(str(home.pid))
             homes[name] = home
+        yield homes["fast"], groups["fast"]
+
+
+def run(engines: tuple[str, ...] = ("llamacpp", "mlx")) -> Iterator[Measurement]:
+    if sys.platform != "linux" or not supports_cpu_quota():
+        print("observed: not run, because this process cannot create a cgroup with a CPU quota")
+        return
+    cache = ModelCache()
+    models = {"llamacpp": cache.gguf("135m", "Q4_K_M"), "mlx": cache.checkpoint("135m")}
+    with start_nodes(engines, QUOTAS) as (home, fast_group):
         for engine in engines:
             for node in QUOTAS:
-                yield from compare_rates(homes["fast"], models[engine], engine, node)
-            yield from disturb(homes["fast"], models[engine], engine, groups["fast"])
+                yield from compare_rates(home, models[engine], engine, node)
+            yield from disturb(home, models[engine], engine, fast_group)

@@ -17,6 +17,7 @@ from exo_cli.engine.core.devices import DeviceReservation, DeviceSpeed, OffloadP
 from exo_cli.engine.core.models.gguf_estimate import estimate_gguf_card
 from exo_cli.engine.core.placement import speed
 from exo_cli.engine.core.placement.ledger import Ledger
+from exo_cli.engine.core.placement.workloads import RequestSize
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.store.catalogue import load_catalog
@@ -77,8 +78,9 @@ def predict_seconds(device: Table, row: Table, phase: str, rate: int) -> float:
     model = speed.SpeedModel(state, PlaceInstance(model_card=card, engine=engine), Ledger(state))
     depth = row.get("depth", 0)
     if phase == "prefill":
-        return model.prefill_seconds([rank], depth + row.get("prompt", 512) // 2)
-    return model.step_seconds([rank]) + model.attention_seconds([rank], depth)
+        n_tokens = row.get("prompt", 512)
+        return model.estimate([rank], RequestSize(n_tokens, 0, depth)).prefill_seconds / n_tokens
+    return model.estimate([rank], RequestSize(0, 1, depth)).decode_seconds
 
 
 def list_predictions(phase: str, *, held_out: bool) -> list[Prediction]:

@@ -2,8 +2,12 @@
 
 The node that admitted a request logs how much slower it was than the speed model's prediction. The reducer only
 collects those ratios, so a change of the model never changes the state that an older log produces.
+
+An engine's attention can be several times as far off as its matmuls, so deep requests have slowdowns of their own.
+The *depth* of a phase is the mean length of the context during it.
 """
 
+from collections.abc import Callable
 from datetime import datetime, timedelta
 from statistics import median_low
 from typing import Annotated, Self
@@ -17,9 +21,12 @@ from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unse
 MAX_AGE = timedelta(days=14)
 MAX_ENTRIES = 64
 _MIN_SAMPLES, _MAX_SAMPLES, _TOLERANCE = 3, 9, 1.1
+MIN_DEEP_TOKENS = 4096
+_MAX_EXTRAPOLATION = 2
 
 Slowdown = Annotated[float, Field(ge=1e-6, le=1e6)]
 """The time that a phase took, divided by the predicted time."""
+Depth = Annotated[int, Field(ge=0)]
 
 
 class Processor(FrozenModel):
@@ -37,6 +44,7 @@ class ModelClass(FrozenModel):
     Attributes:
         is_small: Whether a token reads so few weights that fixed costs dominate.
         batch_tokens: The prefill batch, if it is not the default.
+        drafts_new_text: Whether a model or head drafts. The slowdown of decode then includes what that gains.
     """
 
     engine: str
@@ -45,6 +53,7 @@ class ModelClass(FrozenModel):
     is_small: bool = omitted_if_unset(False)
     batch_tokens: int | None = Field(default=None, exclude_if=is_none)
     has_expert_cache: bool = omitted_if_unset(False)
+    drafts_new_text: bool = omitted_if_unset(False)
 
 
 class SpeedBasis(FrozenModel):
@@ -73,20 +82,23 @@ class SpeedBasis(FrozenModel):
 
 
 class SpeedSample(FrozenModel):
-    """The slowdown of each phase of one request that was long enough to time."""
+    """The slowdown of each phase of one request that was long enough to time, and from format 8 its depth."""
 
     basis: SpeedBasis
     prefill: Slowdown | None = omitted_if_unset(None)
     decode: Slowdown | None = omitted_if_unset(None)
+    prefill_depth: Depth = omitted_if_unset(0)
+    decode_depth: Depth = omitted_if_unset(0)
 
 
 class SlowdownEstimate(FrozenModel):
-    """The slowdown of one phase, once there are enough samples, and the latest of those."""
+    """The slowdown of one phase, once there are enough samples, and the latest of those with their depths."""
 
     value: Slowdown | None = None
     samples: tuple[Slowdown, ...] = ()
+    depths: tuple[Depth, ...] = omitted_if_unset(())
 
-    def add(self, sample: float | None) -> "SlowdownEstimate":
+    def add(self, sample: float | None, depth: int = 0) -> Self:
         """Return the estimate with one more sample, or unchanged for None.
 
         `value` becomes the median of the recent samples once there are enough. After that it moves only when the median
@@ -96,27 +108,72 @@ class SlowdownEstimate(FrozenModel):
             return self
         samples = (*self.samples, sample)[-_MAX_SAMPLES:]
         median = median_low(samples)
+        depths = (*self.depths, depth)[-_MAX_SAMPLES:] if depth else self.depths
         if self.value is None:
-            return SlowdownEstimate(value=median if len(samples) >= _MIN_SAMPLES else None, samples=samples)
-        is_faster = median < self.value / _TOLERANCE
-        # The last two samples must be slow too, so that a single slow request cannot tip the median.
-        slow_threshold = self.value * _TOLERANCE
-        is_slower = median > slow_threshold and all(recent > slow_threshold for recent in samples[-2:])
-        return SlowdownEstimate(value=median if is_faster or is_slower else self.value, samples=samples)
+            value = median if len(samples) >= _MIN_SAMPLES else None
+        else:
+            is_faster = median < self.value / _TOLERANCE
+            # The last two samples must be slow too, so that a single slow request cannot tip the median.
+            slow_threshold = self.value * _TOLERANCE
+            is_slower = median > slow_threshold and all(recent > slow_threshold for recent in samples[-2:])
+            value = median if is_faster or is_slower else self.value
+        return self.model_copy(update={"value": value, "samples": samples, "depths": depths})
+
+
+class PhaseSlowdown(SlowdownEstimate):
+    """The estimate for shallow requests, with another for deep ones."""
+
+    deep: SlowdownEstimate | None = omitted_if_unset(None)
+
+    def add(self, sample: float | None, depth: int = 0) -> Self:
+        if sample is None or depth < MIN_DEEP_TOKENS:
+            return super().add(sample, depth)
+        return self.model_copy(update={"deep": (self.deep or SlowdownEstimate()).add(sample, depth)})
+
+    @property
+    def shallowest_value(self) -> float | None:
+        return self.value or (self.deep.value if self.deep else None)
+
+    def correct(self, predict_seconds: Callable[[int], float], depth: int) -> float:
+        """Return `predict_seconds(depth)` times the slowdown at that depth.
+
+        If attention and the rest each have a constant slowdown, that of their sum is linear in the predicted rate.
+        """
+        seconds = predict_seconds(depth)
+        if not (seconds and self.deep and self.deep.value):
+            return seconds * (self.value or 1)
+        # The median of all samples would lag behind a growing conversation.
+        newest_first = zip(reversed(self.deep.depths), reversed(self.deep.samples), strict=True)
+        nearest = sorted(newest_first, key=lambda pair: abs(pair[0] - depth))[:_MIN_SAMPLES]
+        deep_slowdown = median_low(sample for _, sample in nearest)
+        if self.value is None:
+            return seconds * deep_slowdown
+        shallow_rate = 1 / predict_seconds(median_low(self.depths or [0]))
+        deep_rate = 1 / predict_seconds(median_low(sample_depth for sample_depth, _ in nearest))
+        if shallow_rate == deep_rate:  # The model's cache does not grow.
+            return seconds * self.value
+        position = (shallow_rate - 1 / seconds) / (shallow_rate - deep_rate)
+        # Extrapolation magnifies noise, and a falling line would reach zero.
+        max_position = _MAX_EXTRAPOLATION if deep_slowdown > self.value else 1
+        return seconds * (self.value + (deep_slowdown - self.value) * min(max(position, 0), max_position))
 
 
 class ObservedSpeed(FrozenModel):
     """What the requests with one basis have shown. `last_at` is the time of the latest."""
 
     basis: SpeedBasis
-    prefill: SlowdownEstimate = SlowdownEstimate()
-    decode: SlowdownEstimate = SlowdownEstimate()
+    prefill: PhaseSlowdown = PhaseSlowdown()
+    decode: PhaseSlowdown = PhaseSlowdown()
     last_at: datetime
 
     @property
     def prefill_slowdown(self) -> float | None:
         """The slowdown of prefill, unless an older release timed it against a prediction that cannot be repeated."""
-        return self.prefill.value if self.basis.prefill_weights_per_second else None
+        return self.prefill.shallowest_value if self.basis.prefill_weights_per_second else None
+
+    @property
+    def decode_slowdown(self) -> float | None:
+        return self.decode.shallowest_value
 
 
 def add_sample(speeds: tuple[ObservedSpeed, ...], sample: SpeedSample, at: datetime) -> tuple[ObservedSpeed, ...]:
@@ -132,8 +189,8 @@ def add_sample(speeds: tuple[ObservedSpeed, ...], sample: SpeedSample, at: datet
             others.append(speed)
         elif speed.basis == sample.basis:
             entry = speed
-    prefill = entry.prefill.add(sample.prefill)
-    decode = entry.decode.add(sample.decode)
+    prefill = entry.prefill.add(sample.prefill, sample.prefill_depth)
+    decode = entry.decode.add(sample.decode, sample.decode_depth)
     updated = ObservedSpeed(basis=sample.basis, prefill=prefill, decode=decode, last_at=at)
     return (*others, updated)[-MAX_ENTRIES:]
 

@@ -23,9 +23,7 @@ from exo_cli.engine.system.gpu.idle_gpus import advise, may_be_slow
 LAUNCH_CONTEXT_TOKENS, MIN_AGENT_CONTEXT_TOKENS = 65_536, 40_960
 """What `exo launch` asks for by default, and the least with which all of its agents work."""
 _MIN_CHAT_CONTEXT_TOKENS = 8192
-_MIN_TOKENS_PER_SECOND = 12
-"""About twice the speed of reading, which leaves room for the error of the estimate."""
-_SMALL_MODEL_BYTES, _MIN_SMALL_TOKENS_PER_SECOND = 4 << 30, 5
+_SMALL_MODEL_BYTES = 4 << 30
 """Below this size, answers get worse so quickly that a slower model is the better choice."""
 _SECOND_NODE_ID = "another-machine"
 
@@ -36,12 +34,18 @@ class _Options(NamedTuple):
 
 
 class _Purpose(NamedTuple):
-    """What a purpose needs, its command, and the models and options to try for it, best first."""
+    """What a purpose needs, its command, and the models and options to try for it, best first.
+
+    A model is fast enough if a request takes up to `max_seconds`, which is about 12 tokens per second on a Mac.
+    A small model may take `max_small_seconds`, which is about 5 on a CPU.
+    """
 
     capability: Capability
     command: str
     candidates: tuple[tuple[str, _Options], ...]
     min_context_tokens: int = _MIN_CHAT_CONTEXT_TOKENS
+    max_seconds: float = 30
+    max_small_seconds: float = 90
 
 
 # Each order prefers newer and larger models. It is a judgement, not a measurement.
@@ -58,6 +62,8 @@ PURPOSES = {
         "completion",
         "exo launch claude -m {}",
         (*product(_AGENT_MODELS, _ROOMY), *product(_AGENT_MODELS, _TIGHT), *product(["qwen3.5-2b"], _ROOMY + _TIGHT)),
+        max_seconds=90,
+        max_small_seconds=400,
     ),
     "vision": _Purpose("vision", "exo chat -m {} --image photo.jpg", (*product(_GENERAL_MODELS, _DEFAULT),)),
     "embedding": _Purpose(
@@ -84,9 +90,10 @@ class Recommender:
         slow = list[rpc.Recommendation]()
         for item in self._list_fitting(purpose):
             if not _is_slow(item):
-                return item
+                # A small model may be slow, but not slower than a better one.
+                return next((better for better in slow if _get_seconds(better) <= _get_seconds(item)), item)
             slow.append(item)
-        return max(slow, key=lambda item: item["tokens_per_second"] or 0, default=None)
+        return min(slow, key=_get_seconds, default=None)
 
     def list_choices(self, purpose: str) -> list[rpc.Recommendation]:
         """Return the best model, and the best one of at most half its size."""
@@ -216,6 +223,7 @@ class Recommender:
             "context_tokens": plan.context_tokens,
             "tokens_per_second": plan.tokens_per_second,
             "speed_source": plan.speed_source if plan.tokens_per_second else None,
+            "request_seconds": float(f"{plan.expected_seconds:.3g}") if plan.tokens_per_second else None,
             "options": non_default_settings,
             "command": command,
             "caveat": _find_agent_caveat(plan) if purpose == "agent" else None,
@@ -231,12 +239,14 @@ def _find_agent_caveat(plan: Plan) -> str | None:
     return None
 
 
+def _get_seconds(item: rpc.Recommendation) -> float:
+    return item.get("request_seconds") or 0  # An unknown speed does not count as slow.
+
+
 def _is_slow(item: rpc.Recommendation) -> bool:
-    minimum = _MIN_SMALL_TOKENS_PER_SECOND if item["total_bytes"] < _SMALL_MODEL_BYTES else _MIN_TOKENS_PER_SECOND
-    speed = item["tokens_per_second"]
-    if not speed:  # An unknown speed does not count as slow.
-        return False
-    return speed < minimum
+    purpose = PURPOSES[item["purpose"]]
+    is_small = item["total_bytes"] < _SMALL_MODEL_BYTES
+    return _get_seconds(item) > (purpose.max_small_seconds if is_small else purpose.max_seconds)
 
 
 def _is_better(new: rpc.Recommendation, old: rpc.Recommendation | None) -> bool:

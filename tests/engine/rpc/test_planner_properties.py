@@ -9,6 +9,7 @@ import pytest
 from exo_cli.engine.core.errors import InfeasibleError, UsageError
 from exo_cli.engine.core.placement import Plan, choose_plan
 from exo_cli.engine.core.placement.impairments import list_impairments
+from exo_cli.engine.core.placement.workloads import RequestSize
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.placement_request import list_variants, plan_request
 from exo_cli.engine.rpc.catalog_names import build_entry_request
@@ -198,8 +199,9 @@ def test_no_estimate_has_a_negative_term(seeds):
             for has_head in (False, True):
                 assert min(speed._count_reads(shard, has_head=has_head)) >= 0, seed
             assert 0 < speed.stage_seconds(shard) <= speed.stage_seconds(shard, has_head=True), seed
-            assert 0 < speed.prefill_seconds([shard], 0) <= speed.prefill_seconds([shard], 4096), seed
-            assert speed.attention_seconds([shard], 4096) >= 0, seed
+        shallow, deep = (speed.estimate(plan.shards, RequestSize(512, 8, depth)) for depth in (0, 4096))
+        assert 0 < shallow.prefill_seconds <= deep.prefill_seconds, seed
+        assert 0 < shallow.decode_seconds <= deep.decode_seconds, seed
 
 
 def test_integrated_gpu_is_filled_before_ram_of_the_same_speed():

@@ -19,7 +19,7 @@ from exo_cli.engine.system.gpu.gpus import Gpu
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.node_options import NodeOptions
 from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
-from tests.support.households import make_gpu, make_household, make_pc
+from tests.support.households import make_gpu, make_household, make_mac, make_pc
 from tests.support.stand_in_node import StandInNode
 from tests.support.tiers import sample_first
 
@@ -74,6 +74,11 @@ async def test_each_device_is_measured_once_per_configuration(jobs, change, repe
     assert (facts.speed, [speed.device_id for speed in facts.llamacpp_speeds]) == (SPEED, ["nvidia0", "cpu"])
     await start_twice(**change)
     assert jobs.started == ["nvidia0", "cpu", "mlx", *repeated]
+
+
+async def test_mac_measures_mlx_first(jobs):
+    await start_twice(make_mac("mac", 64))
+    assert (jobs.started[0], len(jobs.started)) == ("mlx", 3)
 
 
 async def test_speeds_of_an_overloaded_machine_are_not_kept(jobs, monkeypatch):

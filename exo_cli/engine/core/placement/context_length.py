@@ -13,9 +13,8 @@ from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.proposers import create_proposer
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT, CONTEXT_STEP, Layout
 from exo_cli.engine.core.placement.score import AUTO_TOLERANCE, keeps_safeguards
+from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 
-AGENT_CONTEXT_TOKENS = 32_768
-"""The first request of a coding agent has 10,000 to 20,000 tokens."""
 _STEP_TOKENS = 4096
 _SLACK_DIVISOR, _MAX_CUT_DIVISOR = 16, 8
 
@@ -122,7 +121,7 @@ def _is_as_good(longer: Plan, plan: Plan) -> bool:
     if _summarize_layout(longer) != _summarize_layout(plan) or not keeps_safeguards(longer, plan):
         return False
     if plan.problem.is_auto and {*longer.node_ids} != {*plan.node_ids}:
-        return longer.token_seconds <= AUTO_TOLERANCE * plan.token_seconds
+        return longer.expected_seconds <= AUTO_TOLERANCE * plan.expected_seconds
     return True
 
 

@@ -1,13 +1,12 @@
-"""The speed model applied to a placed instance: its predicted rates, and what a finished request says about them."""
-
-from typing import NamedTuple
+"""The speed model applied to a placed instance, and what a finished request says about its speed."""
 
 from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.observed_speeds import SpeedSample
+from exo_cli.engine.core.observed_speeds import MIN_DEEP_TOKENS, SpeedSample
 from exo_cli.engine.core.placement.ledger import Ledger
-from exo_cli.engine.core.placement.speed import SpeedModel, SpeedSource
+from exo_cli.engine.core.placement.speed import SpeedModel
+from exo_cli.engine.core.placement.workloads import RequestSize
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
@@ -16,16 +15,7 @@ from exo_cli.engine.core.tasks import RequestTiming
 # Fixed costs and the rounding of times dominate a shorter phase.
 _MIN_PREFILL_TOKENS, _MIN_DECODE_STEPS, _MIN_SECONDS = 128, 8, 0.02
 _MAX_DRAFTS_PER_STEP = 0.5
-"""The cost of a draft token is a guess, so a request with more would say little about the processors."""
-
-
-class InstanceRates(NamedTuple):
-    """The tokens per second of one request that runs alone with a short context, and what each figure rests on."""
-
-    prefill_tokens_per_second: float
-    decode_tokens_per_second: float
-    prefill_source: SpeedSource
-    decode_source: SpeedSource
+"""The cost of a looked-up draft token is a guess, so a request with more would say little about the processors."""
 
 
 def create_speed_model(state: State, instance: Instance) -> SpeedModel:
@@ -34,21 +24,8 @@ def create_speed_model(state: State, instance: Instance) -> SpeedModel:
     if instance.is_adopted:  # Its size is unknown. Observed requests scale the prediction, so any size will do.
         card = copy_with(card, {"storage_bytes": 1 << 30})
     command = PlaceInstance(model_card=card, engine=instance.engine)
-    return SpeedModel(state, copy_with(command, option_values(instance, InstanceOptions)), Ledger(state))
-
-
-def predict_rates(state: State, instance: Instance) -> InstanceRates | None:
-    """Return the prefill and decode rates of an instance on any engine, or None if it has lost a node."""
-    if not state.nodes.keys() >= {*instance.node_ids}:
-        return None
-    model = create_speed_model(state, instance)
-    ranks = instance.shards
-    return InstanceRates(
-        prefill_tokens_per_second=1 / model.prefill_seconds(ranks),
-        decode_tokens_per_second=1 / model.step_seconds(ranks),
-        prefill_source=model.find_prefill_source(ranks),
-        decode_source=model.find_source(ranks),
-    )
+    options = option_values(instance, InstanceOptions) | {"draft": instance.effective_draft}
+    return SpeedModel(state, copy_with(command, options), Ledger(state))
 
 
 def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage: Usage) -> SpeedSample | None:
@@ -61,31 +38,32 @@ def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage:
     reads_disk = any(rank.offload and rank.offload.mapped_bytes for rank in ranks)
     if has_lost_node or reads_disk:
         return None
+    model = create_speed_model(state, instance)
+    basis = model.find_basis(ranks)
     n_prefilled = timing.prompt_tokens - timing.cached_tokens
     n_steps = usage.tokens - usage.accepted_draft_tokens - 1  # Accepted drafts and the first token take no decode step.
+    n_drafts = usage.draft_tokens
+    # A head drafts in every step, and an agent copies in most requests. Their speed is that of their output.
+    if basis.model_class.drafts_new_text or timing.prompt_tokens >= MIN_DEEP_TOKENS:
+        n_steps, n_drafts = usage.tokens - 1, 0
     can_time_prefill = n_prefilled >= _MIN_PREFILL_TOKENS and timing.prefill_seconds >= _MIN_SECONDS
-    has_few_drafts = usage.draft_tokens <= _MAX_DRAFTS_PER_STEP * n_steps
+    has_few_drafts = n_drafts <= _MAX_DRAFTS_PER_STEP * n_steps
     can_time_decode = n_steps >= _MIN_DECODE_STEPS and timing.decode_seconds >= _MIN_SECONDS and has_few_drafts
     if not can_time_prefill and not can_time_decode:
         return None
 
     # Predict from the same processor rates (the basis) as earlier samples, so that the slowdowns are comparable.
-    model = create_speed_model(state, instance)
-    basis = model.find_basis(ranks)
     model = model.with_basis(basis)
-    prefill_slowdown = None
-    decode_slowdown = None
-    if can_time_prefill:
-        mean_context = timing.cached_tokens + n_prefilled // 2
-        token_seconds = model.prefill_seconds(ranks, context_tokens=mean_context)
-        prefill_slowdown = _compute_slowdown(timing.prefill_seconds, n_prefilled * token_seconds)
-    if can_time_decode:
-        drafts_per_step = usage.draft_tokens / n_steps  # A step verifies these along with its own token.
-        step_seconds = model.step_seconds(ranks, n_positions=1 + drafts_per_step)
-        mean_context = timing.prompt_tokens + usage.tokens // 2
-        step_seconds += model.attention_seconds(ranks, context_tokens=mean_context)
-        decode_slowdown = _compute_slowdown(timing.decode_seconds, n_steps * step_seconds)
-    return SpeedSample(basis=basis, prefill=prefill_slowdown, decode=decode_slowdown)
+    request = RequestSize(new_tokens=n_prefilled, output_tokens=n_steps, cached_tokens=timing.cached_tokens)
+    drafts_per_step = n_drafts / max(1, n_steps)  # A step verifies these along with its own token.
+    predicted = model.estimate(ranks, request, n_positions=1 + drafts_per_step)
+    return SpeedSample(
+        basis=basis,
+        prefill=_compute_slowdown(timing.prefill_seconds, predicted.prefill_seconds) if can_time_prefill else None,
+        decode=_compute_slowdown(timing.decode_seconds, predicted.decode_seconds) if can_time_decode else None,
+        prefill_depth=request.prefill_depth if can_time_prefill else 0,
+        decode_depth=request.decode_depth if can_time_decode else 0,
+    )
 
 
 def _compute_slowdown(seconds: float, predicted_seconds: float) -> float:

@@ -19,6 +19,7 @@ from exo_cli.engine.core.placement.engines import is_offloaded
 from exo_cli.engine.core.placement.ledger import Budget, Claim, Ledger
 from exo_cli.engine.core.placement.replicas import ReplicaCounter, Sharing
 from exo_cli.engine.core.placement.speed import SpeedModel, SpeedSource
+from exo_cli.engine.core.placement.workloads import choose_workload
 from exo_cli.engine.core.placement_options import InstanceOptions, option_values
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
@@ -64,6 +65,7 @@ class PlacementProblem:
         self.is_auto = command.strategy == AUTO_STRATEGY
         self.ledger = ledger = Ledger(state, self.card.model_id)
         self.speed = SpeedModel(state, command, ledger)
+        self.workload = choose_workload(command.context_tokens, is_default_context=command.is_default_context)
         self.memory = {node_id: ledger.for_engine(node_id, command.engine, self.card) for node_id in node_ids}
         self.pools = {node_id: self._list_pools(node_id) for node_id in node_ids}
         self.node_ids = node_ids if command.nodes else tuple(sorted(node_ids, key=self._node_sort_key))
@@ -167,20 +169,19 @@ class Plan:
         return 4 * self.gpu_fraction >= 1
 
     @cached_property
-    def token_seconds(self) -> float:
-        """The predicted time to decode one token."""
-        return self.problem.speed.step_seconds(self.shards)
-
-    @cached_property
     def expected_seconds(self) -> float:
-        """The time per token by which plans are compared. With `--strategy auto`, it includes speculation."""
-        return self.problem.speed.speculative_seconds(self.shards) if self.problem.is_auto else self.token_seconds
+        """The mean time of a request, by which plans are compared. With `--strategy auto`, it includes speculation."""
+        return self._estimate_seconds(self.problem.speed)
 
     @cached_property
     def unobserved_seconds(self) -> float:
         """What `expected_seconds` would be if no request had ever finished."""
-        speed = self.problem.speed.with_basis(None)
-        return speed.speculative_seconds(self.shards) if self.problem.is_auto else speed.step_seconds(self.shards)
+        return self._estimate_seconds(self.problem.speed.with_basis(None))
+
+    def _estimate_seconds(self, speed: SpeedModel) -> float:
+        time = speed.estimate_mean(self.shards, self.problem.workload)
+        speedup = speed.estimate_draft_speedup(self.shards) if self.problem.is_auto else 1
+        return time.prefill_seconds + time.decode_seconds / speedup
 
     @cached_property
     def speed_source(self) -> SpeedSource:

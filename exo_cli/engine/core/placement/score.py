@@ -7,7 +7,7 @@ A format is one published version of a model's weights, such as a GGUF file. A s
 A split is a plan on several nodes. `is_auto` means `--strategy auto`, with which the user asks for the fastest plan.
 
 A plan is "observed" if real requests have been timed on its hardware. A plan's `unobserved_seconds` is its predicted
-time per token without any such timings, and its `expected_seconds` is the prediction after correction by the timings.
+time per request without any such timings, and its `expected_seconds` is the prediction as the timings correct it.
 """
 
 from collections.abc import Callable, Sequence
@@ -110,7 +110,7 @@ def _measure_change(candidate: Candidate) -> tuple[float, bool]:
 
 
 def _create_time_key(candidates: Sequence[Candidate]) -> Callable[[Candidate], float]:
-    """Return a function that estimates a candidate's seconds per token, for comparison with the other candidates.
+    """Return a function that estimates a candidate's seconds per request, for comparison with the other candidates.
 
     Predictions can be optimistic, which would favor the plans that are not observed. So if every observed plan ran at
     least 1.5 times slower than predicted, for example, then the other plans are assumed to run 1.5 times slower too.
@@ -164,11 +164,11 @@ def _select_long_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
 def _select_wholly_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep only the plans that are wholly on GPUs, unless all of them are far slower than the fastest plan.
 
-    They get this margin because only decode times are compared, and prefill suffers more from any part left to a CPU.
+    They get this margin because the speed model is least certain about a model that a GPU and a CPU share.
     """
     on_gpus = [candidate for candidate in candidates if candidate.plan.gpu_fraction == 1]
-    token_seconds = _create_time_key(candidates)
-    if on_gpus and min(map(token_seconds, on_gpus)) <= _MAX_GPU_SLOWDOWN * min(map(token_seconds, candidates)):
+    estimate_seconds = _create_time_key(candidates)
+    if on_gpus and min(map(estimate_seconds, on_gpus)) <= _MAX_GPU_SLOWDOWN * min(map(estimate_seconds, candidates)):
         return on_gpus
     return list(candidates)
 
@@ -181,10 +181,10 @@ def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
     pipeline and a tensor-parallel plan on the same hardware have to compete on speed.
     """
     is_auto = candidates[0].plan.problem.is_auto
-    get_token_seconds = _create_time_key(candidates)
+    estimate_seconds = _create_time_key(candidates)
     max_slowdown = AUTO_TOLERANCE if is_auto else MIN_SPEED_RATIO  # Both are factors slightly above 1.
-    max_seconds = max_slowdown * min(map(get_token_seconds, candidates))
-    fast = [candidate for candidate in candidates if get_token_seconds(candidate) <= max_seconds]
+    max_seconds = max_slowdown * min(map(estimate_seconds, candidates))
+    fast = [candidate for candidate in candidates if estimate_seconds(candidate) <= max_seconds]
     if is_auto:
         return fast
     fast_hardware = {_identify_hardware(candidate.plan) for candidate in fast}

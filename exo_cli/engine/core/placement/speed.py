@@ -3,6 +3,7 @@
 A token reads every active weight once (Pope et al., "Efficiently Scaling Transformer Inference", 2022), and a message
 costs latency plus size over bandwidth. Pipeline stages and hops add up. Tensor-parallel ranks wait for the slowest rank
 and link. Prefill is limited by compute instead, so it counts weights and not their bytes. Other load is ignored.
+`SpeedModel.estimate` gives the time that the planner, the recommendations, the router and the tuner all compare.
 
 A processor is a CPU or GPU, and its rate is the bytes of weights that it reads per second. The source of a rate is
 "observed" (in finished requests), else "measured" (by a benchmark on synthetic weights), else "estimated".
@@ -14,7 +15,7 @@ actual time divided by the predicted time. `card` is always the model card, whic
 
 from collections.abc import Sequence
 from copy import copy
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import accumulate
 from statistics import fmean
 from typing import Literal, NamedTuple, Protocol, Self
@@ -28,6 +29,7 @@ from exo_cli.engine.core.placement.engines import engine_name, engine_profile, h
 from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.placement.memory import bits_per_weight
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS
+from exo_cli.engine.core.placement.workloads import CHAT, RequestSize, RequestTime, Workload
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Edge, NodeFacts
@@ -40,12 +42,10 @@ _MIN_ESTIMATED_RATIO = 2.5
 """The same for the speed of nodes that have not been measured."""
 MAX_SHARED_ERROR = 2
 """A prediction may be optimistic by this factor for reasons that hold on any hardware."""
-TYPICAL_PROMPT_TOKENS, TYPICAL_OUTPUT_TOKENS = 1024, 256
-"""The request by which prefill is weighed against decode."""
-_SHORT_CONTEXT_TOKENS = 256
 _SMALL_MODEL_BYTES = 1 << 30
 _KV_VALUE_BYTES = 2
 _ALL_REDUCES_PER_LAYER = 2
+_PIPELINE_CHUNK_TOKENS = 256
 
 _BASIC_GPU_SLOWDOWN = 2
 _CPU_PREFILL_COSTS = {8: 1.6, 16: 2.5, 32: 2.5}
@@ -145,13 +145,6 @@ class _Reads(NamedTuple):
     n_gpu_layers: int
 
 
-class _Calibration(NamedTuple):
-    """An observed slowdown, and the speed model whose predictions must be multiplied by that slowdown."""
-
-    slowdown: float
-    uncalibrated_model: "SpeedModel"
-
-
 class Benchmark(NamedTuple):
     """An engine on a GPU, or on the CPU if `gpu` is None."""
 
@@ -163,7 +156,10 @@ class Benchmark(NamedTuple):
 
 
 def list_missing_benchmarks(facts: NodeFacts) -> list[Benchmark]:
-    """Return what a node can run but has not measured, llama.cpp's GPUs first because their estimate is the weakest."""
+    """Return what a node can run but has not measured, in the order in which to measure it.
+
+    A menu does not wait for all. A Mac's models run on MLX. Elsewhere, llama.cpp's GPUs have the weakest estimate.
+    """
     missing = list[Benchmark]()
     measured_ids = {speed.device_id for speed in facts.llamacpp_speeds}
     if "llamacpp" in facts.engines:
@@ -172,7 +168,8 @@ def list_missing_benchmarks(facts: NodeFacts) -> list[Benchmark]:
         if CPU_ID not in measured_ids:
             missing.append(Benchmark("llamacpp", None))
     if facts.speed is None and runs_on("mlx", facts):
-        missing.append(Benchmark("mlx", next((gpu for gpu in facts.devices if gpu.runs_mlx), None)))
+        position = 0 if "mlx_metal" in facts.backends else len(missing)
+        missing.insert(position, Benchmark("mlx", next((gpu for gpu in facts.devices if gpu.runs_mlx), None)))
     return missing
 
 
@@ -191,8 +188,14 @@ def weights_per_second(facts: NodeFacts, card: ModelCard) -> float:
     return min(speed.int4, speed.int8 * 8 / bits)  # 4-bit weights are the fastest, so their throughput is the cap.
 
 
+def _find_slowest_share(ranks: Sequence[Rank], seconds: Sequence[float]) -> float:
+    """Return the time of work that tensor-parallel ranks divide, given the `seconds` that each would take alone."""
+    slowest = max(rank.share * alone for rank, alone in zip(ranks, seconds, strict=True))
+    return slowest / sum(rank.share for rank in ranks)
+
+
 class SpeedModel:
-    """The cost of one token of a command's model, on any shards in a cluster."""
+    """The time of a request to a command's model, on any shards in a cluster."""
 
     def __init__(self, state: State, command: PlaceInstance, ledger: Ledger) -> None:
         self._state = state
@@ -201,6 +204,7 @@ class SpeedModel:
         self._card = card = command.model_card
         self._uses_llamacpp = is_offloaded(command.engine, card)
         self._mlx_rate_cache = dict[tuple[str, bool], Rate]()  # The key is (node ID, whether the rate is the GPU's).
+        self._cache_prefix_sums = dict[int, list[int]]()  # The key is the length of the context.
 
         # Count the active bytes, which are the weights that one token reads. They exclude the experts that it skips.
         if self._uses_llamacpp and (gguf_layout := card.gguf_layout):
@@ -238,7 +242,7 @@ class SpeedModel:
             processor, *other_processors = observed.basis.processors  # The processors that ran the timed requests.
             if other_processors:
                 continue  # A shared slowdown cannot be attributed to one processor.
-            slowdown = observed.decode.value  # Actual time / predicted time, or None if too few requests were timed.
+            slowdown = observed.decode_slowdown  # None if too few requests were timed.
             if slowdown and self._is_processor_unchanged(processor):
                 # The slowdown applies to the whole step, so it lowers the read rate and also raises the fixed costs.
                 [assumed] = self._list_basis_rates(observed.basis)
@@ -257,6 +261,7 @@ class SpeedModel:
             is_small=self._total_active_bytes < _SMALL_MODEL_BYTES,
             batch_tokens=self._command.batch_tokens,
             has_expert_cache=bool(self._command.expert_cache),
+            drafts_new_text=self._command.draft not in (None, "none", "lookup"),
         )
 
     def _to_processor(self, node_id: str, device: Device | None) -> Processor:
@@ -294,19 +299,6 @@ class SpeedModel:
             if observed.basis.processors == processors and observed.basis.is_tensor_parallel == is_tensor_parallel:
                 return observed
         return None
-
-    def _find_calibration(self, ranks: Sequence[Rank], *, for_prefill: bool = False) -> _Calibration | None:
-        """Return the slowdown of real requests on these ranks and the speed model to apply it to, if it is known."""
-        observed = self._find_observed(ranks)
-        if observed is None:
-            return None
-        slowdown = observed.decode.value  # This also stands in for prefill, until prefill has been timed.
-        if for_prefill and observed.prefill_slowdown:
-            slowdown = observed.prefill_slowdown
-        if not slowdown:  # Too few requests have been timed.
-            return None
-        # `observed.basis` has the processor rates against which the requests were timed, so predict with those rates.
-        return _Calibration(slowdown, uncalibrated_model=self.with_basis(observed.basis))
 
     @property
     def has_observations(self) -> bool:
@@ -402,7 +394,7 @@ class SpeedModel:
         return [device for device in devices if device.is_integrated and not self._beats_cpu(node_id, device)]
 
     def _beats_cpu(self, node_id: str, device: Device) -> bool:
-        """Return whether an integrated GPU would serve a typical request faster than the node's CPU."""
+        """Return whether an integrated GPU would serve a chat request faster than the node's CPU."""
         is_usually_faster = not device.is_basic  # A "basic" GPU is of a product family that tends to lose to a CPU.
         if self.gpu_rate(node_id, device).source == "estimated":
             return is_usually_faster  # The GPU has not been timed, so go by its family.
@@ -414,11 +406,11 @@ class SpeedModel:
         return self._request_seconds(node_id, gpu=device) < cpu_seconds
 
     def _request_seconds(self, node_id: str, gpu: Device | None) -> float:
-        """Return the time of a typical request with the whole model on `gpu`, or on the node's CPU if `gpu` is None."""
+        """Return the time of a chat request with the whole model on `gpu`, or on the node's CPU if `gpu` is None."""
         # The reservation only tells the speed model which GPU to use. Its sizes are ignored.
         devices = [] if gpu is None else [DeviceReservation(device_id=gpu.device_id, memory_bytes=0, n_layers=0)]
         ranks = [_WholeModel(node_id, range(self._card.n_layers), devices)]
-        return TYPICAL_PROMPT_TOKENS * self.prefill_seconds(ranks) + TYPICAL_OUTPUT_TOKENS * self.step_seconds(ranks)
+        return self.estimate(ranks, CHAT.request).seconds
 
     def list_distinct_speeds(self, node_ids: Sequence[str]) -> list[float] | None:
         """Return each node's speed in bytes per second, or None unless some node is known to be clearly faster."""
@@ -558,8 +550,11 @@ class SpeedModel:
         return layers
 
     def _count_cache_bytes(self, rank: Rank, context_tokens: int) -> int:
-        layers = (self._layers[index] for index in rank.layers)
-        return sum(layer.kv_bytes * min(context_tokens, layer.window or context_tokens) for layer in layers)
+        if context_tokens not in self._cache_prefix_sums:
+            sizes = (layer.kv_bytes * min(context_tokens, layer.window or context_tokens) for layer in self._layers)
+            self._cache_prefix_sums[context_tokens] = list(accumulate(sizes, initial=0))
+        prefix_sums = self._cache_prefix_sums[context_tokens]
+        return prefix_sums[rank.layers.stop] - prefix_sums[rank.layers.start]
 
     def _prefill_stage_seconds(self, rank: Rank, context_tokens: int) -> float:
         """Return a rank's time per prompt token: its multiplications, and any copy of weights from RAM to a GPU."""
@@ -643,7 +638,7 @@ class SpeedModel:
 
     def find_source(self, ranks: Sequence[Rank]) -> SpeedSource:
         """Return the weakest kind of evidence (observed, measured or estimated) behind these ranks' decode time."""
-        if (observed := self._find_observed(ranks)) and observed.decode.value:
+        if (observed := self._find_observed(ranks)) and observed.decode_slowdown:
             return "observed"
         for index, rank in enumerate(ranks):
             reads = self._count_reads(rank, has_head=index == 0)
@@ -653,49 +648,70 @@ class SpeedModel:
                 return "estimated"
         return "measured"
 
-    def find_prefill_source(self, ranks: Sequence[Rank]) -> SpeedSource:
-        """Return the evidence that the prefill time rests on."""
-        observed = self._find_observed(ranks)
-        if observed and observed.prefill_slowdown:
-            return "observed"
-        return self.with_basis(None).find_source(ranks)
-
     def tokens_per_second(self, ranks: Sequence[Rank]) -> float | None:
         """Return the rate to show to users, or None for an engine, transport or plan that the model does not cover."""
         is_modeled = self._command.engine in {"mlx", "llamacpp"} and self._command.transport != "rdma"
         reads_disk = any(rank.offload and rank.offload.mapped_bytes for rank in ranks)
         if not is_modeled or reads_disk or not all(rank.node_id in self._state.nodes for rank in ranks):
             return None
-        return float(f"{1 / self.step_seconds(ranks):.3g}")
+        first_token = self.estimate(ranks, RequestSize(new_tokens=0, output_tokens=1))
+        return float(f"{1 / first_token.decode_seconds:.3g}")
 
-    def prefill_seconds(self, ranks: Sequence[Rank], context_tokens: int = _SHORT_CONTEXT_TOKENS) -> float:
-        """Return the time per token of a long prompt, corrected by any slowdown observed in real requests."""
-        if calibration := self._find_calibration(ranks, for_prefill=True):
-            return calibration.slowdown * calibration.uncalibrated_model.prefill_seconds(ranks, context_tokens)
+    def estimate(self, ranks: Sequence[Rank], request: RequestSize, *, n_positions: float = 1) -> RequestTime:
+        """Return the time of a request at its depth, corrected by any slowdown observed in real requests.
+
+        Each output token takes one forward pass over `n_positions`.
+        """
+        observed = self._find_observed(ranks)
+        if observed and not (observed.prefill_slowdown or observed.decode_slowdown):
+            observed = None
+        model = self.with_basis(observed.basis) if observed else self  # Slowdowns are relative to that basis.
+        prefill_at = partial(model._prefill_seconds, ranks, request.new_tokens)
+        step_seconds = model._step_seconds(ranks, n_positions)
+
+        def decode_at(depth: int) -> float:
+            return request.output_tokens * (step_seconds + model._attention_seconds(ranks, depth))
+
+        if observed is None:
+            return RequestTime(prefill_at(request.prefill_depth), decode_at(request.decode_depth))
+        prefill = observed.prefill if observed.prefill_slowdown else observed.decode  # Until prefill has been timed.
+        return RequestTime(
+            prefill.correct(prefill_at, request.prefill_depth), observed.decode.correct(decode_at, request.decode_depth)
+        )
+
+    def estimate_mean(self, ranks: Sequence[Rank], workload: Workload) -> RequestTime:
+        """Return the mean time of a workload's requests, including the cold ones."""
+        warm = self.estimate(ranks, workload.request)
+        if not workload.cold_fraction:
+            return warm
+        history = self.estimate(ranks, RequestSize(new_tokens=workload.request.cached_tokens, output_tokens=0))
+        return RequestTime(warm.prefill_seconds + workload.cold_fraction * history.prefill_seconds, warm.decode_seconds)
+
+    def _prefill_seconds(self, ranks: Sequence[Rank], n_tokens: int, context_tokens: int) -> float:
+        """Return the time to prefill `n_tokens` at a mean depth of `context_tokens`."""
         stage_times = [self._prefill_stage_seconds(rank, context_tokens) for rank in ranks]
         hops = self.list_hops([rank.node_id for rank in ranks])
         transfer_times = [
             self._hidden_state_bytes(source) / self.link(source, sink).bytes_per_second for source, sink in hops
         ]
-        if self._uses_llamacpp:  # Its ranks take turns, so their times add up.
-            return sum(stage_times) + sum(transfer_times)
         if self._is_tensor_parallel(ranks):
-            # Each stage time is for the whole model, but the ranks share that work. All-reduces await the slowest link.
-            return max(stage_times) / len(ranks) + _ALL_REDUCES_PER_LAYER * self._card.n_layers * max(transfer_times)
-        return max(stage_times + transfer_times)  # A full pipeline runs at the pace of its slowest part.
+            all_reduce_seconds = _ALL_REDUCES_PER_LAYER * self._card.n_layers * max(transfer_times)
+            return n_tokens * (_find_slowest_share(ranks, stage_times) + all_reduce_seconds)
+        # llama.cpp's ranks take turns. Once a chunk has filled MLX's pipeline, its slowest part sets the pace.
+        n_serial = n_tokens if self._uses_llamacpp else min(n_tokens, _PIPELINE_CHUNK_TOKENS)
+        times = stage_times + transfer_times
+        return n_serial * sum(times) + (n_tokens - n_serial) * max(times)
 
-    def attention_seconds(self, ranks: Sequence[Rank], context_tokens: int) -> float:
-        """Return what reading the cache adds to a step. Predictions leave it out, and so must samples."""
+    def _attention_seconds(self, ranks: Sequence[Rank], context_tokens: int) -> float:
+        """Return what reading the cache adds to a step."""
         seconds = [
             self._count_cache_bytes(rank, context_tokens) / self._find_main_rate(rank).bytes_per_second
             for rank in ranks
         ]
-        return max(seconds) / len(ranks) if self._is_tensor_parallel(ranks) else sum(seconds)
+        return _find_slowest_share(ranks, seconds) if self._is_tensor_parallel(ranks) else sum(seconds)
 
-    def step_seconds(self, ranks: Sequence[Rank], n_positions: float = 1) -> float:
-        """Return the time of one forward pass over `n_positions` tokens, corrected by any observed slowdown."""
-        if calibration := self._find_calibration(ranks):
-            return calibration.slowdown * calibration.uncalibrated_model.step_seconds(ranks, n_positions)
+    def _step_seconds(self, ranks: Sequence[Rank], n_positions: float = 1) -> float:
+        """Return the time of one forward pass over `n_positions` tokens with an empty cache."""
         hops = self.list_hops([rank.node_id for rank in ranks])
         hop_seconds = [_HOP_SECONDS + self._transfer_seconds(*hop, n_positions) for hop in hops]
         starts_on_gpu = ranks[0].devices or self._runs_on_gpu(ranks[0].node_id)
@@ -707,34 +723,33 @@ class SpeedModel:
             seconds += self.stage_seconds(rank, has_head=index == 0, n_positions=n_positions)
         return seconds + sum(hop_seconds)
 
-    def speculative_seconds(self, ranks: Sequence[Rank]) -> float:
-        """Return the mean time per token with speculative decoding, corrected by any observed slowdown.
+    def estimate_draft_speedup(self, ranks: Sequence[Rank]) -> float:
+        """Return how many times as fast speculative decoding should make decode.
 
         `COPIED_FRACTION` of the output is assumed to be copied from the prompt, so prompt lookup can draft that part.
         The rest is new text, which only a draft model or an MTP head can speed up.
         """
-        if calibration := self._find_calibration(ranks):
-            return calibration.slowdown * calibration.uncalibrated_model.speculative_seconds(ranks)
-        new_token_seconds = self.step_seconds(ranks)
         draft = self._command.draft or "lookup"
         if draft == "none" or self._command.engine != "mlx":
-            return new_token_seconds
-
+            return 1
+        if self._model_class.drafts_new_text and self.find_source(ranks) == "observed":
+            return 1  # The observation includes the gain.
+        plain_seconds = new_token_seconds = self._step_seconds(ranks)
         lookup_seconds = self._estimate_prompt_lookup_seconds(ranks)
         if draft != "lookup":  # With a draft model or MTP head, each step of new text verifies one draft token.
-            drafted_seconds = self.step_seconds(ranks, n_positions=2) / (1 + _MODEL_ACCEPTANCE)
+            drafted_seconds = self._step_seconds(ranks, n_positions=2) / (1 + _MODEL_ACCEPTANCE)
             new_token_seconds = min(new_token_seconds, drafted_seconds)
         copied_token_seconds = min(new_token_seconds, lookup_seconds)
-        return (1 - COPIED_FRACTION) * new_token_seconds + COPIED_FRACTION * copied_token_seconds
+        return plain_seconds / ((1 - COPIED_FRACTION) * new_token_seconds + COPIED_FRACTION * copied_token_seconds)
 
     def _estimate_prompt_lookup_seconds(self, ranks: Sequence[Rank]) -> float:
         """Return the time per token while prompt-lookup speculation copies a passage from the prompt."""
         # A window is the `_WINDOW_POSITIONS` draft tokens that one forward pass verifies.
-        first_window_seconds = self.step_seconds(ranks, _WINDOW_POSITIONS)
+        first_window_seconds = self._step_seconds(ranks, _WINDOW_POSITIONS)
         next_window_seconds = first_window_seconds
         if not self._is_tensor_parallel(ranks):
             # Windows overlap in a pipeline. Both the slowest stage and the cap on windows in flight limit the pace.
-            first_stage = self.step_seconds(ranks[:1], _WINDOW_POSITIONS)  # With the LM head and a step's fixed cost.
+            first_stage = self._step_seconds(ranks[:1], _WINDOW_POSITIONS)  # With the LM head and a step's fixed cost.
             later_stages = (self.stage_seconds(rank, n_positions=_WINDOW_POSITIONS) for rank in ranks[1:])
             next_window_seconds = max(first_stage, *later_stages, first_window_seconds / _MAX_WINDOWS_IN_FLIGHT)
         passage_seconds = first_window_seconds + (_WINDOWS_PER_PASSAGE - 1) * next_window_seconds

@@ -20,10 +20,10 @@ from exo_cli.engine.core.failure_causes import FILE_CAUSES, MEMORY_CAUSES, PASSI
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.placement import Plan, check_restart_memory, without_instances
-from exo_cli.engine.core.placement.context_length import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.placement.eligibility import find_replacement
 from exo_cli.engine.core.placement.ledger import RAM, Ledger, count_excess_bytes, find_overcommitments
 from exo_cli.engine.core.placement.score import LARGE_DOWNLOAD_BYTES
+from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX as SELF_TEST_PREFIX
 from exo_cli.engine.core.reducer import FAILURES_MAX
 from exo_cli.engine.core.runners import SERVING, RunnerFailed

@@ -1,7 +1,7 @@
 """Choose the replica on which a request is predicted to finish first.
 
 The prediction adds the wait behind other requests, the prefill of what the replica has not cached, and the decode in
-its batch. Rates come from the speed model. Every node learns from the log which replica holds which prefix.
+its batch. Times come from the speed model. Every node learns from the log which replica holds which prefix.
 A seat is one of a replica's slots for concurrent requests.
 """
 
@@ -22,8 +22,9 @@ from exo_cli.engine.core.health import Condition, ConditionKind, Impact, affects
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
-from exo_cli.engine.core.placement.instance_speed import InstanceRates, predict_rates
+from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.speed import DENSE_POSITION_COST, MIN_SPEED_RATIO
+from exo_cli.engine.core.placement.workloads import CHAT, RequestSize, RequestTime
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import (
@@ -42,9 +43,8 @@ MAX_SPEED_AGE = timedelta(days=1)
 """A replica that was found slow gets no request that could show otherwise, so it is tried again after this time."""
 _CHARS_PER_TOKEN = 4
 _DIGEST_BYTES = 6
-_DEFAULT_OUTPUT_TOKENS, _RECENT_OUTPUTS = 256, 32
+_RECENT_OUTPUTS = 32
 _RECENT_ROWS = 128
-_UNKNOWN_RATES = InstanceRates(100.0, 10.0, "estimated", "estimated")
 _EXPLORATION_BONUS = MIN_SPEED_RATIO
 """The factor by which an unmeasured replica's decode rate is overstated. It equals the error of a measurement."""
 
@@ -63,7 +63,7 @@ class _Demand(NamedTuple):
     """
 
     prompt_tokens: int
-    output_tokens: float = 0
+    output_tokens: int = 0
     prefixes: Sequence[_Prefix] = ()
     digests_to_cache: tuple[str, ...] = ()
 
@@ -80,6 +80,47 @@ def _build_load_key(instance_id: str, routing: Routing | None) -> _LoadKey:
 class _Prefill(NamedTuple):
     instance_id: str
     ends_at: datetime
+
+
+class _ReplicaSpeeds:
+    """The speed models of some replicas, optimistic about those without a recent observation so that they get tried."""
+
+    def __init__(self, state: State, replicas: Sequence[Instance], now: datetime) -> None:
+        state = replace(state, speeds=tuple(speed for speed in state.speeds if now - speed.last_at < MAX_SPEED_AGE))
+        intact = [replica for replica in replicas if state.nodes.keys() >= {*replica.node_ids}]
+        self._models = {replica.instance_id: create_speed_model(state, replica) for replica in intact}
+        self._shards = {replica.instance_id: replica.shards for replica in intact}
+        self._native_ids = {replica.instance_id for replica in intact if not replica.is_adopted}
+        self.observed_ids = {
+            key for key, model in self._models.items() if model.find_source(self._shards[key]) == "observed"
+        }
+
+    def estimate(self, instance_id: str, request: RequestSize) -> RequestTime:
+        """Return the time of a request that runs alone on a replica."""
+        if instance_id not in self._models:  # It has lost a node.
+            return RequestTime(MAX_PREDICTED_SECONDS, MAX_PREDICTED_SECONDS)
+        time = self._models[instance_id].estimate(self._shards[instance_id], request)
+        if instance_id in self.observed_ids:
+            return time
+        if instance_id in self._native_ids:
+            guesses = [self._guess_from(key, instance_id, request) for key in self.observed_ids & self._native_ids]
+        else:  # An adopted server's hardware is unknown, so it counts as the fastest replica.
+            guesses = [self.estimate(key, request) for key in self.observed_ids | self._native_ids]
+        if not guesses:
+            return time
+        return RequestTime(
+            prefill_seconds=min(guess.prefill_seconds for guess in guesses),
+            decode_seconds=min(guess.decode_seconds for guess in guesses) / _EXPLORATION_BONUS,
+        )
+
+    def _guess_from(self, observed_id: str, instance_id: str, request: RequestSize) -> RequestTime:
+        """Return a replica's time if each phase had the same slowdown as on an observed replica."""
+        observed = self.estimate(observed_id, request)
+        predicted, own = (
+            self._models[key].with_basis(None).estimate(self._shards[key], request)
+            for key in (observed_id, instance_id)
+        )
+        return own.scale(observed, predicted)
 
 
 class RoutingTable:
@@ -151,9 +192,10 @@ class RoutingTable:
         load = self._count_requests(state)
         by_id = {replica.instance_id: replica for replica in replicas}
         predictions = list[ReplicaPrediction]()
-        for replica, rates in zip(replicas, _predict_replica_rates(state, replicas, now), strict=True):
+        speeds = _ReplicaSpeeds(state, replicas, now)
+        for replica in replicas:
             n_ahead = _count_requests_ahead(load, replica, routing)
-            predictions.append(self._predict(replica, rates, demand, n_ahead, now))
+            predictions.append(self._predict(replica, speeds, demand, n_ahead, now))
 
         # Nothing predicts how well an adopted server batches, so a job's queues follow the rows that each has finished.
         follows_throughput = routing.is_background and any(replica.is_adopted for replica in replicas)
@@ -188,7 +230,7 @@ class RoutingTable:
             n_chars = sum(map(len, request.inputs))
             return _Demand(prompt_tokens=1 + n_chars // _CHARS_PER_TOKEN)  # Even the shortest input counts as a token.
         # What remains is an image request. It has no size in tokens, so all image requests get the same nominal size.
-        return _Demand(prompt_tokens=1, output_tokens=_DEFAULT_OUTPUT_TOKENS)
+        return _Demand(prompt_tokens=1, output_tokens=CHAT.request.output_tokens)
 
     def _estimate_chat_demand(self, request: ChatParams, hmac_key: bytes) -> _Demand:
         """Estimate a chat's prompt tokens from its characters, and its output tokens from recent requests."""
@@ -201,7 +243,7 @@ class RoutingTable:
 
         prompt_chars = tool_chars + sum(conversation.sizes)
         prompt_tokens = len(request.prompt_token_ids or ()) or prompt_chars // _CHARS_PER_TOKEN
-        mean_output_tokens = fmean(self._output_tokens or [_DEFAULT_OUTPUT_TOKENS])
+        mean_output_tokens = round(fmean(self._output_tokens or [CHAT.request.output_tokens]))
         return _Demand(
             prompt_tokens=1 + prompt_tokens,  # Even the shortest prompt counts as one token.
             output_tokens=min(mean_output_tokens, request.sampling.max_tokens or mean_output_tokens),
@@ -210,18 +252,19 @@ class RoutingTable:
         )
 
     def _predict(
-        self, replica: Instance, rates: InstanceRates, demand: _Demand, n_ahead: int, now: datetime
+        self, replica: Instance, speeds: _ReplicaSpeeds, demand: _Demand, n_ahead: int, now: datetime
     ) -> ReplicaPrediction:
         """Predict a request's queue, prefill and decode time on a replica that has `n_ahead` competing requests."""
         instance_id = replica.instance_id
         n_seats = _count_seats(replica)
         hits = (n_tokens for digest, n_tokens in demand.prefixes if (instance_id, digest) in self._prefixes)
         cached_tokens = min(max(hits, default=0), demand.prompt_tokens)
-        prefill_seconds = (demand.prompt_tokens - cached_tokens) / rates.prefill_tokens_per_second
+        request = RequestSize(demand.prompt_tokens - cached_tokens, demand.output_tokens, cached_tokens)
+        prefill_seconds, lone_decode_seconds = speeds.estimate(instance_id, request)
 
         n_others_in_batch = min(n_ahead, n_seats - 1)
         batch_slowdown = 1 + DENSE_POSITION_COST * n_others_in_batch
-        decode_seconds = demand.output_tokens * batch_slowdown / rates.decode_tokens_per_second
+        decode_seconds = lone_decode_seconds * batch_slowdown
 
         # Wait for a seat. If the requests ahead are like this one, `n_seats` of them end in the time that it takes.
         queue_position = max(0, n_ahead + 1 - n_seats)
@@ -236,7 +279,7 @@ class RoutingTable:
             queue_seconds=_round_seconds(queue_seconds),
             prefill_seconds=_round_seconds(prefill_seconds),
             decode_seconds=_round_seconds(decode_seconds),
-            is_observed=rates.decode_source == "observed",
+            is_observed=instance_id in speeds.observed_ids,
         )
 
 
@@ -322,48 +365,3 @@ def _count_requests_ahead(load: Counter[_LoadKey], replica: Instance, routing: R
     # A foreground request overtakes waiting background requests, and running ones always leave it one seat.
     n_background_seats = max(0, _count_seats(replica) - 1 - n_foreground)
     return n_foreground + min(n_background, n_background_seats)
-
-
-def _predict_replica_rates(state: State, replicas: Sequence[Instance], now: datetime) -> list[InstanceRates]:
-    """Return each replica's prefill and decode rates, optimistic for unmeasured replicas so that they get tried."""
-    recent_speeds = tuple(speed for speed in state.speeds if now - speed.last_at < MAX_SPEED_AGE)
-    with_recent_measurements = replace(state, speeds=recent_speeds)
-    rates = {each.instance_id: predict_rates(with_recent_measurements, each) or _UNKNOWN_RATES for each in replicas}
-    native = {replica.instance_id: replica for replica in replicas if not replica.is_adopted}
-    native_rates = [rates[instance_id] for instance_id in native]
-    if any(map(_is_measured, native_rates)) and not all(map(_is_measured, native_rates)):
-        without_measurements = replace(state, speeds=())
-        estimates = [predict_rates(without_measurements, replica) or _UNKNOWN_RATES for replica in native.values()]
-        rates |= zip(native, _boost_unmeasured_rates(native_rates, estimates), strict=True)
-
-    # An adopted server's hardware is unknown, so until it is measured, it counts as the fastest replica.
-    known = {key: rate for key, rate in rates.items() if key in native or _is_measured(rate)}
-    best = max(known.values(), key=lambda rate: rate.decode_tokens_per_second, default=_UNKNOWN_RATES)
-    decode_rate = best.decode_tokens_per_second * _EXPLORATION_BONUS
-    guess = InstanceRates(best.prefill_tokens_per_second, decode_rate, "estimated", "estimated")
-    return [known.get(instance_id, guess) for instance_id in rates]
-
-
-def _is_measured(rates: InstanceRates) -> bool:
-    return rates.decode_source == "observed"
-
-
-def _boost_unmeasured_rates(rates: list[InstanceRates], estimates: list[InstanceRates]) -> list[InstanceRates]:
-    """Return `rates`, with an optimistic guess for each unmeasured replica. `estimates` ignore all measurements.
-
-    If the best measured replica runs at twice its estimate, then an unmeasured replica is assumed to do so too.
-    """
-    pairs = list(zip(rates, estimates, strict=True))
-    measured = [(rate, estimate) for rate, estimate in pairs if _is_measured(rate)]
-    prefill_gain = max(
-        rate.prefill_tokens_per_second / estimate.prefill_tokens_per_second for rate, estimate in measured
-    )
-    decode_gain = max(rate.decode_tokens_per_second / estimate.decode_tokens_per_second for rate, estimate in measured)
-
-    def boost(estimate: InstanceRates) -> InstanceRates:
-        return estimate._replace(
-            prefill_tokens_per_second=estimate.prefill_tokens_per_second * prefill_gain,
-            decode_tokens_per_second=estimate.decode_tokens_per_second * decode_gain * _EXPLORATION_BONUS,
-        )
-
-    return [rate if _is_measured(rate) else boost(estimate) for rate, estimate in pairs]

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from statistics import median
+from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import placement_status
@@ -13,8 +14,10 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan
 from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
+from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.offload import can_cache_experts
-from exo_cli.engine.core.placement.speed import COPIED_FRACTION, TYPICAL_OUTPUT_TOKENS, TYPICAL_PROMPT_TOKENS
+from exo_cli.engine.core.placement.speed import COPIED_FRACTION
+from exo_cli.engine.core.placement.workloads import RequestSize, RequestTime, choose_workload
 from exo_cli.engine.core.protocol.commands import PlaceInstance, ReconfigureInstance, SaveTuning
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance
 from exo_cli.engine.core.scheduler.rescheduler import replace_in_place
@@ -26,8 +29,7 @@ MIN_TUNING_RUNS, _MIN_TUNING_GAIN = 3, 1.1
 _GPU_BATCH_TOKENS = (512, 1024, 2048, 4096)
 
 
-@dataclass(frozen=True, slots=True)
-class Profile:
+class RunRates(NamedTuple):
     """The tokens per second of one stream in each run: for a prompt, for new text, and for an edit of a text."""
 
     prefill: Sequence[float]
@@ -35,20 +37,15 @@ class Profile:
     edit: Sequence[float]
 
     @property
-    def rates(self) -> tuple[float, float, float]:
-        """The median of each."""
+    def medians(self) -> tuple[float, float, float]:
         return median(self.prefill), median(self.decode), median(self.edit)
 
-    @property
-    def seconds(self) -> list[float]:
-        """The time that a typical request would take at the rates of each run."""
-        # Part of a typical output is copied from the prompt, as in an edit of a text. That part runs at the edit rate.
-        n_copied_tokens = COPIED_FRACTION * TYPICAL_OUTPUT_TOKENS
-        n_new_tokens = TYPICAL_OUTPUT_TOKENS - n_copied_tokens
-        return [
-            TYPICAL_PROMPT_TOKENS / prefill_rate + n_new_tokens / decode_rate + n_copied_tokens / edit_rate
-            for prefill_rate, decode_rate, edit_rate in zip(self.prefill, self.decode, self.edit, strict=True)
-        ]
+
+@dataclass(frozen=True, slots=True)
+class Profile:
+    """The mean time that a request would take, according to each run of a trial."""
+
+    seconds: Sequence[float]
 
     @property
     def median_seconds(self) -> float:
@@ -61,6 +58,24 @@ class Profile:
     def is_clearly_faster(self, other: "Profile") -> bool:
         """Return whether every run beats every run of `other`, and the median does so by a margin."""
         return max(self.seconds) < min(other.seconds) and self.has_better_median(other)
+
+
+def estimate_profile(state: State, instance: Instance, rates: RunRates, prompt_tokens: int) -> Profile:
+    """Scale the estimate for an instance's workload by each run, whose prefill test had `prompt_tokens`."""
+    is_default_context = bool(instance.placement and instance.placement.default_context_tokens)
+    workload = choose_workload(instance.context_tokens, is_default_context=is_default_context)
+    model = create_speed_model(state, instance)
+    mean = model.estimate_mean(instance.shards, workload)
+    predicted = RequestTime(
+        model.estimate(instance.shards, RequestSize(new_tokens=prompt_tokens, output_tokens=0)).prefill_seconds,
+        model.estimate(instance.shards, RequestSize(new_tokens=0, output_tokens=1)).decode_seconds,
+    )
+    seconds = list[float]()
+    for prefill_rate, decode_rate, edit_rate in zip(*rates, strict=True):
+        # Part of a typical output is copied from the prompt, as in an edit of a text.
+        token_seconds = (1 - COPIED_FRACTION) / decode_rate + COPIED_FRACTION / edit_rate
+        seconds.append(mean.scale(RequestTime(prompt_tokens / prefill_rate, token_seconds), predicted).seconds)
+    return Profile(seconds)
 
 
 def list_trial_values(state: State, instance: Instance, key: str) -> list[object]:

@@ -18,7 +18,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.benchmark import Phase, RequestTiming, Run, Workload, summarize_runs
 from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.core.scheduler.tuning import Profile, drafts_new_text
+from exo_cli.engine.core.scheduler.tuning import RunRates, drafts_new_text
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.rpc.context import RpcContext
@@ -180,7 +180,7 @@ class BenchmarkSession:
         n_words = _estimate_word_count(prompt_tokens, short_prompt_tokens, longer_prompt_tokens)
         return _Test("prefill", partial(_create_random_prompt, n_words), max_tokens=1)
 
-    async def measure_profile(self) -> Profile:
+    async def measure_rates(self) -> RunRates:
         """Measure how fast one stream prefills a prompt, writes new text ("prose"), and edits a given text."""
         prefill = await self._calibrate_prefill_test()
         max_tokens = min(self._output_tokens, _MAX_TEXT_TOKENS)
@@ -191,7 +191,7 @@ class BenchmarkSession:
         edit = _Test("edit", lambda: _EDIT_PROMPT, max_tokens, allows_drafts=True)
         results = [await self._run_test(test) for test in (prefill, prose, edit)]
         prefill_rates, prose_rates, edit_rates = map(self._require_rates, results)
-        return Profile(prefill_rates, prose_rates, edit_rates)
+        return RunRates(prefill_rates, prose_rates, edit_rates)
 
     def _require_rates(self, result: rpc.Benchmark) -> list[float]:
         """Return the tokens per second of each run of a test. Raise BadStateError if a run could not be timed."""

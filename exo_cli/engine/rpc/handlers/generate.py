@@ -34,8 +34,8 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
-from exo_cli.engine.core.placement.context_length import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.placement.model_kind import missing_capability_error
+from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import StartGeneration

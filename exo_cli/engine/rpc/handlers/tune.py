@@ -12,7 +12,13 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.benchmark import Workload
 from exo_cli.engine.core.protocol.commands import Command, ReconfigureInstance, SaveTuning
 from exo_cli.engine.core.protocol.instance_json import instance_status
-from exo_cli.engine.core.scheduler.tuning import MIN_TUNING_RUNS, TUNED_KEYS, Profile, list_trial_values
+from exo_cli.engine.core.scheduler.tuning import (
+    MIN_TUNING_RUNS,
+    TUNED_KEYS,
+    Profile,
+    estimate_profile,
+    list_trial_values,
+)
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.benchmark import BenchmarkSession, has_requests, select_instance
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
@@ -96,7 +102,9 @@ class _TuningSession:
         self._emit = emit
         self._origin: rpc.CommandMetadata = {"client": params.get("client"), "user": params.get("user")}
         self._original = instance
-        self._workload = copy_with(workload, {"prompt_tokens": workload.prompt_tokens or self._choose_prompt_tokens()})
+        self._original_state = node.state.copy()  # Trials add observations, which must not change how they are weighed.
+        self._prompt_tokens = workload.prompt_tokens or self._choose_prompt_tokens()
+        self._workload = copy_with(workload, {"prompt_tokens": self._prompt_tokens})
         self._rows = list[rpc.TuningTrial]()
         self._baseline: Profile | None = None
 
@@ -188,13 +196,14 @@ class _TuningSession:
         # If the model fails with the changed options, `is_trial` keeps the scheduler from placing it differently.
         instance = await self._load(options, is_trial=has_changed_options)
         session = BenchmarkSession(self._node, self._generation, instance, self._workload, emit_progress)
-        profile = await session.measure_profile()
+        rates = await session.measure_rates()
         if session.was_shared:  # Another request ran during the benchmark.
             raise _busy_error()
+        profile = estimate_profile(self._original_state, self._original, rates, self._prompt_tokens)
         if self._baseline is None:
             self._baseline = profile
         row = self._add_row(options, label)
-        row["prefill_tokens_per_second"], row["decode_tokens_per_second"], row["edit_tokens_per_second"] = profile.rates
+        row["prefill_tokens_per_second"], row["decode_tokens_per_second"], row["edit_tokens_per_second"] = rates.medians
         row["speedup"] = self._baseline.median_seconds / profile.median_seconds
         speedup_of_each_run = [self._baseline.median_seconds / seconds for seconds in profile.seconds]
         row["samples"] = speedup_of_each_run

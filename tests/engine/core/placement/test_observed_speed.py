@@ -1,6 +1,7 @@
 """Predictions and plans after finished requests."""
 
 from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
 
 import pytest
 
@@ -8,7 +9,8 @@ from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.core.events import By, NodeUncordoned, Record, TaskCreated, TaskDeleted, TaskStatusUpdated
 from exo_cli.engine.core.observed_speeds import MAX_AGE, SlowdownEstimate
 from exo_cli.engine.core.placement import plan_placement
-from exo_cli.engine.core.placement.instance_speed import predict_rates, sample_speed
+from exo_cli.engine.core.placement.instance_speed import create_speed_model, sample_speed
+from exo_cli.engine.core.placement.workloads import RequestSize
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.replay.redaction import Redactor
 from exo_cli.engine.core.state import load
@@ -32,6 +34,18 @@ def plan(state, card=CARD, **options):
 
 def place(state, *nodes):
     return plan(state, nodes=nodes, min_nodes=len(nodes)).to_instance("-".join(nodes))
+
+
+class Rates(NamedTuple):
+    prefill: float
+    decode: float
+    source: str
+
+
+def predict_rates(state, instance, prompt_tokens=512):
+    model = create_speed_model(state, instance)
+    time = model.estimate(instance.shards, RequestSize(prompt_tokens, 32))
+    return Rates(prompt_tokens / time.prefill_seconds, 32 / time.decode_seconds, model.find_source(instance.shards))
 
 
 def log(state, event, at=START):
@@ -58,13 +72,11 @@ def test_three_requests_set_both_rates(nodes, rate):
     state = make_pair()
     instance = place(state, *nodes)
     finish(state, instance, rate, 7 * rate, times=2)
-    assert predict_rates(state, instance)[2:] == ("estimated", "estimated")
+    assert predict_rates(state, instance).source == "estimated"
     finish(state, instance, rate, 7 * rate)
-    expected = pytest.approx(7 * rate, rel=0.03), pytest.approx(rate, rel=0.03), "observed", "observed"
+    expected = pytest.approx(7 * rate, rel=0.03), pytest.approx(rate, rel=0.03), "observed"
     assert predict_rates(state, instance) == expected
-    assert predict_rates(state, place(state, "b")).decode_source == "estimated"
-    del state.nodes["a"]
-    assert predict_rates(state, instance) is None
+    assert predict_rates(state, place(state, "b")).source == "estimated"
 
 
 @pytest.mark.parametrize(
@@ -101,8 +113,20 @@ def test_plans_follow_observed_speeds_but_not_one_slow_request():
 @pytest.mark.parametrize(("slowdown", "node_id"), [(1.8, "a"), (3, "b")])
 def test_untried_node_wins_only_if_the_tried_one_is_far_slower_than_predicted(slowdown, node_id):
     state = make_pair()
-    finish(state, place(state, "a"), plan(state).tokens_per_second / slowdown, times=3)
+    rates = predict_rates(state, place(state, "a"))
+    finish(state, place(state, "a"), rates.decode / slowdown, rates.prefill / slowdown, times=3)
     assert plan(state).node_ids == (node_id,)
+
+
+@pytest.mark.parametrize(
+    ("context_tokens", "is_default", "node_id"), [(4096, False, "a"), (32_768, True, "a"), (32_768, False, "b")]
+)
+def test_chat_gets_the_faster_decode_and_an_agent_the_faster_prefill(context_tokens, is_default, node_id):
+    state = make_pair()
+    finish(state, place(state, "a"), 30, 120, times=3)
+    finish(state, place(state, "b"), 12, 3000, times=3)
+    command = make_place_command(CARD, context_tokens=context_tokens, is_default_context=is_default)
+    assert plan_placement(state, command).node_ids == (node_id,)
 
 
 def test_observation_applies_to_similar_models_with_the_same_threads():
@@ -126,20 +150,51 @@ def test_observation_outranks_a_later_measurement_until_it_expires():
     log(state, NodeUncordoned(node_id="a"), START + MAX_AGE)
     assert predict_rates(state, instance) == before
     log(state, NodeUncordoned(node_id="a"), START + MAX_AGE + timedelta(seconds=1))
-    assert (predict_rates(state, instance).decode_source, "speeds" in state.dump()) == ("measured", False)
+    assert (predict_rates(state, instance).source, "speeds" in state.dump()) == ("measured", False)
 
 
 def test_long_context_is_not_blamed_on_the_processor():
     state = make_pair()
     instance = place(state, "a")
     finish(state, instance, 5, prompt_tokens=30_000, times=3)  # The cache is as large as the weights.
-    assert predict_rates(state, instance).decode_tokens_per_second == pytest.approx(10, rel=0.1)
+    assert predict_rates(state, instance).decode == pytest.approx(10, rel=0.1)
+
+
+@pytest.mark.parametrize("prompt_tokens", [512, 8000, 20_000, 40_000])
+def test_slow_attention_is_learned_from_two_depths(prompt_tokens):
+    def find_rates(n_tokens):
+        return 1 / (0.1 + n_tokens * 1e-5), 1 / (0.01 + n_tokens * 2e-6)
+
+    state = make_pair()
+    instance = place(state, "a")
+    for n_tokens, times in ((20_000, 3), (128, 9)):
+        finish(state, instance, *find_rates(n_tokens), prompt_tokens=n_tokens, times=times)
+    rates = predict_rates(load(state.dump()), instance, prompt_tokens)
+    assert (rates.decode, rates.prefill) == pytest.approx(find_rates(prompt_tokens), rel=0.04)
+
+
+def test_agent_is_predicted_from_its_nearest_steps_including_their_drafts():
+    state = make_pair()
+    instance = place(state, "a")
+    for n_tokens, rate in ((30_000, 2), (5000, 20), (6000, 20)):
+        finish(state, instance, rate, prompt_tokens=n_tokens, times=3, draft_tokens=24, accepted_draft_tokens=16)
+    rates = [predict_rates(state, instance, n_tokens).decode for n_tokens in (5000, 30_000)]
+    assert rates == pytest.approx([20, 2], rel=0.01)
 
 
 def test_short_prompts_and_many_drafts_teach_nothing():
     state = make_pair()
     finish(state, place(state, "a"), 50, prompt_tokens=20, draft_tokens=24, accepted_draft_tokens=16)
     assert state.speeds == ()
+
+
+def test_replica_with_a_head_is_timed_by_its_output():
+    state = make_pair()
+    plain = place(state, "a")
+    drafting = plain.model_copy(update={"draft": "mtp"})
+    finish(state, drafting, 50, times=3, draft_tokens=32, accepted_draft_tokens=16)
+    assert predict_rates(state, drafting)[1:] == (pytest.approx(50, rel=0.01), "observed")
+    assert predict_rates(state, plain).source == "estimated"
 
 
 def test_speeds_survive_snapshots_and_redaction():
@@ -198,7 +253,7 @@ def test_prefill_slowdown_of_an_older_release_is_learned_again():
     stored = state.dump()
     del stored["speeds"][0]["basis"]["prefill_weights_per_second"]
     state = load(stored)
-    assert predict_rates(state, instance)[1:] == (pytest.approx(10, rel=0.03), "estimated", "observed")
-    assert predict_rates(state, instance).prefill_tokens_per_second > 10
+    assert predict_rates(state, instance)[1:] == (pytest.approx(10, rel=0.03), "observed")
+    assert predict_rates(state, instance).prefill > 10
     finish(state, instance, 10, 70, times=3)
     assert predict_rates(state, instance)[:2] == pytest.approx((70, 10), rel=0.03)

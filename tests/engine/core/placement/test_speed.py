@@ -10,6 +10,7 @@ from exo_cli.engine.core.placement import Plan, choose_plan, plan_placement
 from exo_cli.engine.core.placement.context_length import extend_context
 from exo_cli.engine.core.placement.score import AUTO_TOLERANCE
 from exo_cli.engine.core.placement.speed import weights_per_second
+from exo_cli.engine.core.placement.workloads import CHAT, RequestSize
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.topology import Edge, NodeSpeed
 from tests.support.builders import MIB, make_card, make_download, make_node_facts, make_place_command, make_state
@@ -27,11 +28,13 @@ def connect(state, source, sink, address="lan:1", **fields):
     state.edges[f"{source} {sink} {address}"] = Edge(source=source, sink=sink, address=address, **fields)
 
 
-def make_cluster(*rates, memory_mib=(), **link):
+def make_cluster(*rates, memory_mib=(), prefill_rate=None, **link):
     """Build a mesh of nodes a, b, ... that read the weights of `CARD` `rates` times per second."""
-    nodes = {}
+    nodes, prefill = {}, prefill_rate and prefill_rate * WEIGHTS
     for name, rate, size in zip("abcdefghij", rates, memory_mib or [LARGE] * 10, strict=False):
-        speed = rate and NodeSpeed(float16=rate * WEIGHTS, int8=rate * WEIGHTS, int4=3 * rate * WEIGHTS)
+        speed = rate and NodeSpeed(
+            float16=rate * WEIGHTS, int8=rate * WEIGHTS, int4=3 * rate * WEIGHTS, prefill=prefill
+        )
         nodes[name] = make_node_facts(name, memory_bytes=size * MIB, speed=speed)
     state = make_state(nodes=nodes)
     for pair in permutations(nodes, 2):
@@ -48,11 +51,16 @@ def layout(result):
 
 
 def seconds(result):
-    return result.token_seconds
+    return result.problem.speed.estimate(result.shards, RequestSize(0, 1)).seconds
 
 
 def speculative_seconds(result):
-    return result.problem.speed.speculative_seconds(result.shards)
+    return seconds(result) / result.problem.speed.estimate_draft_speedup(result.shards)
+
+
+def request_seconds(result):
+    prefill_seconds, decode_seconds = result.problem.speed.estimate(result.shards, CHAT.request)
+    return prefill_seconds + decode_seconds / result.problem.speed.estimate_draft_speedup(result.shards)
 
 
 @pytest.mark.parametrize(("bits", "rate"), [(3, 200), (4, 200), (5, 160), (8, 100), (16, 60)])
@@ -120,7 +128,8 @@ def test_speed_does_not_inflate_a_shortfall():
         (make_cluster(50, 51, rtt_seconds=0.02), ("pipeline", {"a": 12})),
         (make_cluster(1, 3, memory_mib=(LARGE, 12_000)), ("pipeline", {"a": 1, "b": 11})),
         (make_cluster(None, 9), ("pipeline", {"b": 12})),
-        (make_cluster(None, None, rtt_seconds=0.1), ("pipeline", {"a": 12})),
+        (make_cluster(None, None, rtt_seconds=0.1), ("pipeline", {"a": 6, "b": 6})),
+        (make_cluster(None, None, rtt_seconds=0.3), ("pipeline", {"a": 12})),
         (make_cluster(1, 1, 1, 1, 9, 1, 1, 9), ("tensor", {"e": 12, "h": 12})),
         (make_cluster(*[1] * 6, 8, 9, memory_mib=[6900] * 8, rtt_seconds=0.02), ("pipeline", {"g": 6, "h": 6})),
     ],
@@ -163,8 +172,8 @@ def test_no_explicit_plan_beats_auto(seed):
         for cuts in combinations(range(1, 12), len(order) - 1):
             layers = [end - start for start, end in pairwise((0, *cuts, 12))]
             plans.append(choose_plan(state, make_place_command(CARD, nodes=order, layers=layers)))
-    best = min(speculative_seconds(each) for each in plans if isinstance(each, Plan) and not each.missing_bytes)
-    assert best <= speculative_seconds(plan(state, strategy="auto")) <= AUTO_TOLERANCE * best
+    best = min(request_seconds(each) for each in plans if isinstance(each, Plan) and not each.missing_bytes)
+    assert best <= request_seconds(plan(state, strategy="auto")) <= AUTO_TOLERANCE * best
 
 
 @pytest.mark.parametrize("seed", sample_first(range(12)))
@@ -190,11 +199,13 @@ def test_link_is_broken_only_if_every_address_is():
     assert [link.address for link in option.links] == ["cable:1"]
 
 
-def test_auto_counts_speculation():
-    """A pipeline's stages overlap only on drafts, so only then does a second node pay where tensor cannot be used."""
-    state, card = make_cluster(1, 1, 1, 1), CARD.model_copy(update={"family": "gemma2"})
-    n_nodes = [len(plan(state, card, strategy="auto", draft=draft).shards) for draft in ("none", "lookup")]
-    assert n_nodes[0] == 1 < n_nodes[1]
+@pytest.mark.parametrize(
+    ("prefill_rate", "draft", "is_split"), [(1000, "none", False), (1000, "lookup", True), (10, "none", True)]
+)
+def test_auto_counts_speculation_and_prefill(prefill_rate, draft, is_split):
+    """A pipeline's stages overlap only on drafts and prompts, so only they pay for a node without a tensor split."""
+    state, card = make_cluster(1, 1, 1, 1, prefill_rate=prefill_rate), CARD.model_copy(update={"family": "gemma2"})
+    assert (len(plan(state, card, strategy="auto", draft=draft).shards) > 1) == is_split
 
 
 def test_speculation_pays_the_latency_of_a_link_less_often():

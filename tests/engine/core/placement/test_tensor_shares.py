@@ -98,7 +98,7 @@ def test_prediction_and_auto_use_the_shares():
     assert (auto.node_ids, auto.shares) == (("a", "b"), (3, 1))
     fixed_seconds, billions = 0.525 / 3 + 0.045, 6.98  # The LM head and the messages; the weights of the layers.
     for result, seconds in ((auto, billions / 4), (even, billions / 2)):
-        assert result.token_seconds == pytest.approx(fixed_seconds + seconds, rel=0.02)
+        assert 1 / result.tokens_per_second == pytest.approx(fixed_seconds + seconds, rel=0.02)
 
 
 def test_explicit_shares_are_reused_and_rescheduled():

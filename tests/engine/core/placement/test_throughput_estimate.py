@@ -32,5 +32,5 @@ def test_pipeline_stages_are_estimated_sequentially():
 def test_cpu_estimate_follows_the_width_that_it_unpacks(bits, cpu_bits):
     card = CARD.model_copy(update={"bits": bits})
     on_gpu, on_cpu = (make_plan(10 * MIB, backend=backend, card=card) for backend in ("mlx_metal", "mlx_cpu"))
-    expected = on_gpu.token_seconds * cpu_bits / (bits + 0.5 if bits else 16)
-    assert on_cpu.token_seconds == pytest.approx(expected, rel=0.01)
+    expected = 1 / on_gpu.tokens_per_second * cpu_bits / (bits + 0.5 if bits else 16)
+    assert 1 / on_cpu.tokens_per_second == pytest.approx(expected, rel=0.01)

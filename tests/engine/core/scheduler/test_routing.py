@@ -114,6 +114,24 @@ def test_conversation_moves_only_if_that_is_quicker():
     assert cluster.choose(follow_up) == "j", "a restart loses the cache"
 
 
+def test_prefill_and_decode_are_priced_at_their_depth():
+    def predict(history):
+        cluster = Cluster(i=1, j=1)
+        cluster.log_request("i", make_chat(history))
+        assert cluster.choose(make_chat(history, "hello", "word " * 1000)) == "i"
+        return cluster.routing.predictions[0]
+
+    shallow, deep = predict("word " * 200), predict(LONG_TEXT)
+    assert deep.prefill_seconds > shallow.prefill_seconds
+    assert deep.decode_seconds > shallow.decode_seconds
+
+
+def test_replica_that_lost_a_node_comes_last():
+    cluster = Cluster(i=1, j=9)
+    del cluster.state.nodes["a"]
+    assert cluster.choose(make_chat("hi")) == "j"
+
+
 def test_new_conversation_follows_a_long_system_prompt():
     def start(question):
         messages = ChatMessage(role="system", content=LONG_TEXT), ChatMessage(role="user", content=question)

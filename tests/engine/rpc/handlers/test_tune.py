@@ -10,7 +10,7 @@ from exo_cli.engine.core.errors import BadStateError, InfeasibleError, UsageErro
 from exo_cli.engine.core.instance import TunableOptions
 from exo_cli.engine.core.protocol.commands import DeleteInstance
 from exo_cli.engine.core.scheduler.drainer import plan_replacement
-from exo_cli.engine.core.scheduler.tuning import Profile, list_trial_values
+from exo_cli.engine.core.scheduler.tuning import RunRates, estimate_profile, list_trial_values
 from exo_cli.engine.rpc.handlers import tune
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.store.catalogue import load_catalog
@@ -45,11 +45,11 @@ def run_tune(monkeypatch):
             await trio.lowlevel.checkpoint()
 
         def create_session(_node, _generation, instance, *_):
-            async def measure_profile():
+            async def measure_rates():
                 rates = rate if isinstance(rate := speed(instance), list) else [rate] * 3
-                return Profile(rates, rates, rates)
+                return RunRates(rates, rates, rates)
 
-            return SimpleNamespace(measure_profile=measure_profile, was_shared=is_shared(instance))
+            return SimpleNamespace(measure_rates=measure_rates, was_shared=is_shared(instance))
 
         monkeypatch.setattr(tune, "select_instance", select_instance)
         monkeypatch.setattr(tune, "has_requests", ignore)
@@ -203,3 +203,14 @@ def test_replacement_on_a_smaller_machine_drops_too_many_threads(threads, kept):
     instance = find_instance(node)
     del node.state.nodes["pc"]
     assert plan_replacement(node.state, instance).to_instance("x", instance).threads == kept
+
+
+@pytest.mark.parametrize(("context_tokens", "is_faster"), [(8192, False), (32_768, True)])
+def test_only_an_agent_trades_decode_for_prefill(context_tokens, is_faster):
+    node = make_node(make_gpu(12, llamacpp="cuda"))
+    node.place(MOE, context_tokens=context_tokens)
+    original, trial = (
+        estimate_profile(node.state, find_instance(node), RunRates([prefill], [decode], [decode]), 512)
+        for prefill, decode in ((200, 30), (600, 21))
+    )
+    assert trial.is_clearly_faster(original) == is_faster

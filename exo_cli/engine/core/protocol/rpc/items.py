@@ -642,6 +642,7 @@ class Recommendation(TypedDict):
     n_nodes: int
     context_tokens: int
     tokens_per_second: float | None
+    request_seconds: NotRequired[float | None]
     options: ContextLimit | None
     command: str
     caveat: str | None
