@@ -26,9 +26,8 @@ from gguf import GGMLQuantizationType
 
 from bench.architectures import MODELS_DIR, build_llamacpp
 from bench.gguf_models import post
-from bench.llama_server import count_cpu_seconds, start_baseline
 from bench.measure import Measurement, median_ratio, relative_spread
-from bench.servers import EXO
+from bench.servers import EXO, count_cpu_seconds, llama_server
 from exo_cli.engine.core.models.gguf_header import parse_gguf_metadata
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
 from exo_cli.engine.system.home.cluster_files import write_secret
@@ -74,7 +73,11 @@ class Timing(NamedTuple):
     cached_tokens: float
 
 
-def write_model(file: Path) -> None:
+def write_model() -> Path:
+    """Return the model's file, which is written only once."""
+    file = MODELS_DIR.resolve() / "agent-turns.gguf"
+    if file.exists():
+        return file
     script = Path(__file__).parent.parent / "tools" / "llamacpp-native.sh"
     source = Path(subprocess.check_output(["sh", script, "--source"], text=True).strip(), "models")
     data = (source / "ggml-vocab-qwen2.gguf").read_bytes()
@@ -114,7 +117,7 @@ def write_model(file: Path) -> None:
         tensors |= {f"blk.{layer}.{name}": tensor for name, tensor in block.items()}
     file.parent.mkdir(parents=True, exist_ok=True)
     weights = {f"{name}.weight": tensor for name, tensor in tensors.items()}
-    write_gguf(file.with_suffix(".partial"), "qwen3", metadata, weights).rename(file)
+    return write_gguf(file.with_suffix(".partial"), "qwen3", metadata, weights).rename(file)
 
 
 def read_results(n_tokens: int) -> list[str]:
@@ -188,7 +191,7 @@ def time_round(side: Side, route: str, history: Sequence[str]) -> Timing:
 
 
 def start_exo(
-    stack: ExitStack, file: Path, program: Path, engine: str, context: int, entry_nodes: Sequence[str]
+    stack: ExitStack, file: Path, program: Path, engine: str, entry_nodes: Sequence[str], *options: object
 ) -> dict[str, Side]:
     """Place the model on the `local` node. The `remote` node holds nothing, and forwards its requests."""
     secret, nodes, sides = Secret(os.urandom(SECRET_BYTES)), list[Node](), {}
@@ -198,8 +201,7 @@ def start_exo(
         node = stack.enter_context(Node(EXO, home, {}, *nodes, options=("--llama-server", program)))
         nodes.append(node)
         if name == "local":
-            options = ("--engine", engine, "--context", context, "--cpu-threads", 1, "--timeout", "10m")
-            model = node.exo("place", file, *options)["model"]
+            model = node.exo("place", file, "--engine", engine, "--timeout", "10m", *options)["model"]
             children = node.process.children(recursive=True)
             candidates = filter_by_argument(children, "--kv-unified") or children
             engine_process = max(candidates, key=lambda process: process.memory_info().rss)
@@ -237,17 +239,13 @@ def run(
     nodes: Sequence[str] = NODES,
     rounds: int = ROUNDS,
 ) -> Iterator[Measurement]:
-    program, file = build_llamacpp("llama-server"), MODELS_DIR.resolve() / "agent-turns.gguf"
-    if not file.exists():
-        write_model(file)
+    program, file = build_llamacpp("llama-server"), write_model()
     context = max(tokens) + SPARE_TOKENS
     with ExitStack() as stack:
-        command = [program, "--model", file, "--ctx-size", context, "--threads", 1, "--jinja", "--log-disable"]
-        url = stack.enter_context(start_baseline([*map(str, command), "--host", ""], dict(os.environ)))
-        [server] = filter_by_argument(psutil.Process().children(), "--jinja")
-        sides = {BASELINE: Side(url, file.name, server)}
+        server = stack.enter_context(llama_server(program, file, "--ctx-size", context, "--threads", 1, "--jinja"))
+        sides = {BASELINE: Side(server.url, server.model, *server.processes)}
         for engine in engines:
-            sides |= start_exo(stack, file, program, engine, context, nodes)
+            sides |= start_exo(stack, file, program, engine, nodes, "--context", context, "--cpu-threads", 1)
         for n_tokens, route in product(sorted(tokens), routes):
             history = read_results(n_tokens)
             timings = {name: list[Timing]() for name in sides}

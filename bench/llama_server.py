@@ -1,128 +1,200 @@
-"""Benchmark `exo serve` on a `llama-server` against the same program at its own defaults.
+"""Compare exo's default options, on both engines, with the fastest `llama-server` settings that a search finds.
 
-The baseline gets only the file, the context, exo's thread count and a port. Both sides receive the same completion
-requests in interleaved rounds, and sample with their own defaults. `BENCH_GGUF` names a model in place of the two
-Granite files, and `BENCH_ROUNDS` sets the number of rounds.
+For each workload, the search starts at the server's own defaults, tries each of `CHOICES` in turn, and keeps those that
+save time. It never sees exo's arguments. The winner then meets both engines in new, interleaved rounds. All sides get
+the same chat requests over HTTP, and whole requests are timed.
 """
 
+import argparse
 import json
-import os
-import random
-import re
+import signal
 import statistics
-import subprocess
-import tempfile
 import time
-import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
+from itertools import count, islice
 from pathlib import Path
+from typing import NamedTuple
 
-import psutil
+import numpy as np
 
+from bench.agent_turns import BASELINE, ENGINES, SYSTEM, Side, read_results, start_exo, write_model
 from bench.architectures import build_llamacpp
-from bench.gguf_models import GRANITE_SIZES
-from bench.measure import Measurement, median_ratio, relative_spread
-from bench.servers import EXO
-from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
-from tests.e2e.cluster import filter_by_argument, wait_until
+from bench.gguf_models import post
+from bench.measure import ROUNDS, Measurement
+from bench.servers import count_cpu_seconds, llama_server
 from tests.models.model_cache import ModelCache
-from tests.models.nodes import Node
-from tests.support.ports import free_port
 
-TARGET, CONTEXT_TOKENS = 0.95, 4096
-_EOS = re.compile("end|eo[mst]|</s>|return|call|turn")
-_WORDS = ("red", "old", "big", "ship", "bird", "town", "road", "sees", "finds", "near", "under", "and", "the", "a")
-WORKLOADS = {"prefill": (1, 1200, 1), "decode": (1, 0, 48), "4 streams": (4, 0, 24)}
-"""Concurrent requests, random words per prompt and tokens per response."""
-
-
-def complete(url: str, options: dict[str, object], prompt: str, max_tokens: int) -> None:
-    """Stream exactly `max_tokens` tokens."""
-    body = {**options, "prompt": prompt, "max_tokens": max_tokens, "stream": True}
-    body["stream_options"] = {"include_usage": True}
-    headers = {"Content-Type": "application/json"}
-    request = urllib.request.Request(f"{url}/v1/completions", json.dumps(body).encode(), headers)
-    with urllib.request.urlopen(request, timeout=900) as response:
-        *_, last = (json.loads(line[6:]) for line in response if line.startswith(b"data: {"))
-    assert last["usage"]["completion_tokens"] == max_tokens, last
+TARGET, TRIALS = 0.95, 2
+STREAMS = {"one": 1, "four": 4, "agent": 1}
+CHOICES = (
+    "--flash-attn off",
+    "--parallel {streams} --no-kv-unified --cache-ram 0",
+    "--backend-sampling",
+    "--spec-default",
+    "--spec-type ngram-map-k --spec-ngram-map-k-size-n 8 --spec-ngram-map-k-size-m 16",
+)
+_CHARS_PER_TOKEN = 4
+_TASKS = ("Write a long story about", "Write an essay on", "Explain to a child", "Write a Python program about")
+_TOPICS = ("lighthouses", "the printing press", "volcanoes", "chess", "bees", "railways", "the tides")
 
 
-def time_round(url: str, options: dict[str, object], workload: str, round_index: int) -> float:
-    """Return the seconds for one round. Prompts start differently to miss the cache."""
-    count, words, max_tokens = WORKLOADS[workload]
-    text = " ".join(random.Random(round_index).choices(_WORDS, k=words))  # Lookup finds little to copy in this.
-    prompts = [f"{round_index}.{index} {workload}: {text} Once upon a time" for index in range(count)]
-    start = time.perf_counter()
-    with ThreadPoolExecutor(count) as pool:
-        list(pool.map(lambda prompt: complete(url, options, prompt, max_tokens), prompts))
-    return time.perf_counter() - start
+class Model(NamedTuple):
+    """How a model is run. An agent's step adds `step_tokens` to its history, and gets an answer of `answer_tokens`."""
+
+    chat_tokens: int
+    history_tokens: int
+    step_tokens: int
+    answer_tokens: int
+    request: Mapping[str, object]
+    server_options: str
+    exo_options: str = ""
+
+
+MODELS = {
+    # An eighth of an agent's mean step. The biases suppress the end of an answer.
+    "real": Model(96, 600, 156, 65, {"logit_bias": {"0": -100, "2": -100}}, "--ctx-size 8192"),
+    # One thread stands for the GPU, and leaves the other cores to whatever surrounds the engine.
+    "gpu-pace": Model(200, 6000, 1250, 520, {}, "--ctx-size 32768 --threads 1", "--context 32768 --cpu-threads 1"),
+}
+
+
+class Timing(NamedTuple):
+    """A round's milliseconds per output token."""
+
+    wall_ms: float
+    engine_cpu_ms: float
+    other_cpu_ms: float
+
+
+def chat(side: Side, model: Model, messages: Sequence[Mapping[str, str]], n_tokens: int) -> str:
+    """Stream an answer of exactly `n_tokens`. Only the temperature is set, since it decides how often text repeats."""
+    body = {"model": side.model, "messages": messages, "max_tokens": n_tokens, "temperature": 0.7, **model.request}
+    body |= {"stream": True, "stream_options": {"include_usage": True}}
+    with post(f"{side.url}/v1/chat/completions", body) as response:
+        chunks = [json.loads(line[6:]) for line in response if line.startswith(b"data: {")]
+    assert chunks[-1].get("usage", {}).get("completion_tokens") == n_tokens, chunks[-1]
+    return "".join(choice["delta"].get("content") or "" for chunk in chunks for choice in chunk["choices"])
+
+
+def run_streams(side: Side, model: Model, n_streams: int) -> Iterator[int]:
+    """Run rounds of concurrent chats, and yield the output tokens of each. The first only warms up."""
+    prompts = (f"{_TASKS[index % len(_TASKS)]} {_TOPICS[index % len(_TOPICS)]}." for index in count())
+    for round_index in count():
+        n_tokens = model.chat_tokens if round_index else 8
+        with ThreadPoolExecutor(n_streams) as pool:
+            chats = [[{"role": "user", "content": prompt}] for prompt in islice(prompts, n_streams)]
+            for answer in [pool.submit(chat, side, model, messages, n_tokens) for messages in chats]:
+                answer.result()
+        yield n_streams * n_tokens
+
+
+def run_agent(side: Side, model: Model) -> Iterator[int]:
+    """Run the steps of a conversation about source code, and yield their output tokens. The first fills the cache."""
+    source = iter("".join(read_results(100_000)))
+    messages = [{"role": "system", "content": SYSTEM}]
+    n_new, n_answer = model.history_tokens, 8
+    while True:
+        code = "".join(islice(source, n_new * _CHARS_PER_TOKEN))
+        messages.append({"role": "user", "content": f"```python\n{code}\n```\nFix any bug in this part."})
+        messages.append({"role": "assistant", "content": chat(side, model, messages, n_answer)})
+        yield n_answer
+        n_new, n_answer = model.step_tokens, model.answer_tokens
+
+
+def time_rounds(side: Side, model: Model, workload: str) -> Iterator[Timing]:
+    """Warm up, and then run a round whenever a timing is requested."""
+
+    def read_clocks() -> np.ndarray:
+        return 1000 * np.array([time.perf_counter(), count_cpu_seconds([side.engine]), count_cpu_seconds(side.others)])
+
+    rounds = run_agent(side, model) if workload == "agent" else run_streams(side, model, STREAMS[workload])
+    next(rounds)
+    while True:
+        start = read_clocks()
+        n_tokens = next(rounds)
+        yield Timing(*((read_clocks() - start) / n_tokens).tolist())
 
 
 @contextmanager
-def start_baseline(command: Sequence[str], environment: dict[str, str]) -> Iterator[str]:
-    """Run a server's command on a TCP port, and yield its URL."""
-    port, host_index = free_port(), command.index("--host")
-    command = [*command[:host_index], *command[host_index + 2 :], "--host", "127.0.0.1", "--port", str(port)]
-    url = f"http://127.0.0.1:{port}"
-    with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:
-
-        def is_ready() -> bool:
-            assert process.poll() is None, "llama-server exited"
-            with suppress(OSError), urllib.request.urlopen(f"{url}/health", timeout=60):
-                return True
-            return False
-
-        try:
-            wait_until(is_ready, "llama-server", 600)
-            yield url
-        finally:
-            process.kill()
+def start_baseline(program: Path, file: Path, model: Model, flags: str) -> Iterator[Side]:
+    with llama_server(program, file, *model.server_options.split(), *flags.split()) as server:
+        yield Side(server.url, server.model, *server.processes)
 
 
-def count_cpu_seconds(processes: Sequence[psutil.Process]) -> float:
-    return sum(times.user + times.system for times in (process.cpu_times() for process in processes))
+def search_flags(
+    label: str, program: Path, file: Path, model: Model, workload: str
+) -> Generator[Measurement, None, str]:
+    """Yield the rate of each trial, and return the fastest flags."""
+    best_flags, best_rate = "", 0.0
+    for template in ("", *CHOICES):
+        choice = template.format(streams=STREAMS[workload])
+        flags = f"{best_flags} {choice}"
+        with start_baseline(program, file, model, flags) as side:
+            rate = 1000 / min(timing.wall_ms for timing in islice(time_rounds(side, model, workload), TRIALS))
+        outcome = "kept" if rate > best_rate else "dropped"
+        yield Measurement(f"{label}: {outcome} {choice or 'the defaults'}", rate, unit="tok/s")
+        if rate > best_rate:
+            best_flags, best_rate = flags, rate
+    return best_flags
 
 
-def measure(model: Path, program: Path, n_rounds: int) -> Iterator[Measurement]:
-    """Measure each workload's speed through exo relative to the baseline, and the CPU time of both."""
-    with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
-        node = stack.enter_context(Node(EXO, Path(home), {}, options=("--llama-server", program)))
-        place = ("place", model, "--engine", "llamacpp", "--context", CONTEXT_TOKENS, "--timeout", "10m")
-        name, special_ids = node.exo(*place)["model"], TokenizerMetadata(model).special_token_ids
-        options = {"model": name, "logit_bias": {special_ids[text]: -100 for text in filter(_EOS.search, special_ids)}}
-        [server] = filter_by_argument(node.process.children(recursive=True), "--kv-unified")
-        threads = server.cmdline()[server.cmdline().index("--threads") + 1]
-        command = [str(program), "--model", str(model), "--ctx-size", str(CONTEXT_TOKENS), "--threads", threads]
-        exo_url = stack.enter_context(node.serve())
-        baseline_url = stack.enter_context(start_baseline([*command, "--log-disable", "--host", ""], server.environ()))
-        children = psutil.Process().children()
-        own = [node.process, *node.process.children(recursive=True), *filter_by_argument(children, "serve")]
-        groups = {
-            "exo's server": [server],
-            "rest of exo": [process for process in own if process != server],
-            "baseline": filter_by_argument(children, "--log-disable"),
-        }
-        for workload, (count, words, max_tokens) in WORKLOADS.items():
-            timings = {url: list[float]() for url in (exo_url, baseline_url)}
-            for url in timings:
-                complete(url, options, f"Warm up for {workload}.", 2)
-            before = {label: count_cpu_seconds(processes) for label, processes in groups.items()}
-            for round_index in range(n_rounds):
-                for url in timings if round_index % 2 else reversed(timings):
-                    timings[url].append(time_round(url, options, workload, round_index))
-            (exo, baseline), n_tokens = timings.values(), count * (words + max_tokens)
-            ratio, spread = median_ratio(baseline, exo), relative_spread(baseline)
-            yield Measurement(f"{model.stem}, {workload}, exo serve / llama-server", ratio, TARGET, spread=spread)
-            yield Measurement("  llama-server", n_tokens / statistics.median(baseline), unit="tok/s")
-            for label, processes in groups.items():
-                seconds = count_cpu_seconds(processes) - before[label]
-                yield Measurement(f"  CPU time per token, {label}", 1000 * seconds / n_rounds / n_tokens, unit="ms")
+def compare(label: str, sides: Mapping[str, Side], model: Model, workload: str, rounds: int) -> Iterator[Measurement]:
+    timers = {name: time_rounds(side, model, workload) for name, side in sides.items()}
+    timings = {name: list[Timing]() for name in sides}
+    for index in range(rounds):
+        for name in reversed(sides) if index % 2 else sides:
+            timings[name].append(next(timers[name]))
+    for name in sides:
+        median = Timing(*map(statistics.median, zip(*timings[name], strict=True)))
+        if name == BASELINE:
+            yield Measurement(f"{label}: best {BASELINE}", 1000 / median.wall_ms, unit="tok/s")
+        else:
+            pairs = zip(timings[BASELINE], timings[name], strict=True)
+            ratios = [theirs.wall_ms / ours.wall_ms for theirs, ours in pairs]
+            yield Measurement(f"{label}: {name} / best {BASELINE}", statistics.median(ratios), TARGET)
+            yield Measurement("  range of the rounds' ratios", max(ratios) - min(ratios))
+            yield Measurement("  CPU per token, rest of exo", median.other_cpu_ms, unit="ms")
+        yield Measurement("  CPU per token, engine", median.engine_cpu_ms, unit="ms")
 
 
-def run() -> Iterator[Measurement]:
+def run(
+    models: Sequence[str] = tuple(MODELS),
+    workloads: Sequence[str] = tuple(STREAMS),
+    engines: Sequence[str] = ENGINES,
+    rounds: int = ROUNDS,
+    flags: str | None = None,
+) -> Iterator[Measurement]:
     program = build_llamacpp("llama-server")
-    cache, file = ModelCache(), os.environ.get("BENCH_GGUF")
-    for model in [Path(file).absolute()] if file else (cache.gguf(size, "Q4_K_M") for size in GRANITE_SIZES):
-        yield from measure(model, program, int(os.environ.get("BENCH_ROUNDS", "3")))
+    for name in models:
+        model = MODELS[name]
+        file = ModelCache().gguf("135m", "Q8_0").resolve() if name == "real" else write_model()
+        with ExitStack() as stack:
+            sides = {}
+            for engine in engines:
+                [sides[engine]] = start_exo(
+                    stack, file, program, engine, ["local"], *model.exo_options.split()
+                ).values()
+            for workload in workloads:
+                label, best_flags = f"{name}, {workload}", flags
+                if best_flags is None:
+                    best_flags = yield from search_flags(label, program, file, model, workload)
+                with start_baseline(program, file, model, best_flags) as baseline:
+                    yield from compare(label, {BASELINE: baseline, **sides}, model, workload, rounds)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.llama_server", description=__doc__)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=tuple(MODELS))
+    parser.add_argument("--workloads", nargs="+", choices=STREAMS, default=tuple(STREAMS))
+    parser.add_argument("--engines", nargs="+", choices=ENGINES, default=ENGINES)
+    parser.add_argument("--rounds", type=int, choices=range(1, 11), default=ROUNDS, metavar="N")
+    parser.add_argument("--flags", help="skip the search and give llama-server these, as in --flags='-fa off'")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the nodes too, which are daemons.
+    for row in run(**vars(parser.parse_args())):
+        print(f"{row.value:10,.2f} {row.unit:6} {row.verdict:6} {row.what}", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,7 +1,7 @@
-"""Benchmark `exo serve` against the node's RPC socket and against other inference servers.
+"""Benchmark `exo serve` against the node's RPC socket and against `mlx_lm.server`.
 
 The RPC comparison uses the unthrottled scripted engine to isolate transport overhead. `mlx_lm.server` (with exo's BLAS)
-and llama.cpp's server run the same model as exo, in interleaved rounds at increasing concurrency. With
+runs the same model as exo, in interleaved rounds at increasing concurrency. With
 `--baseline`, the comparison is with another installation of exo instead.
 """
 
@@ -23,13 +23,10 @@ from typing import NamedTuple
 import psutil
 
 from bench.inference import make_model_without_eos
-from bench.llamacpp import start_llamacpp_server
 from bench.measure import Measurement, median_ratio, relative_spread
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 from tests.e2e.cluster import PROGRAM, Home, wait_until
-from tests.engine.inference.llamacpp_env import LLAMACPP_DIR, require_llamacpp_env
-from tests.engine.inference.smollm import gguf_file
 from tests.support.ports import free_port
 
 ROUNDS, TOKENS, TOKEN = 20, 2000, "word"
@@ -187,43 +184,12 @@ def _is_server_ready(port: int) -> bool:
         connection.close()
 
 
-@contextmanager
-def spawn_llamacpp_server() -> Iterator[BenchServer]:
-    """Run llama.cpp's server in a subprocess, with the same slot count as exo's engine."""
-    command = [sys.executable, "-m", "bench.serve"]
-    environment = os.environ | {"PYTHONPATH": str(LLAMACPP_DIR)}
-    with subprocess.Popen(
-        command, env=environment, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-    ) as process:
-        assert process.stdin is not None
-        assert process.stdout is not None
-        port = next(int(line.rpartition(":")[2]) for line in process.stdout if line.startswith("http://"))
-        yield BenchServer(port, "any", (process.pid,))
-        process.stdin.close()
-
-
-def run_llamacpp_worker() -> None:
-    """Start llama.cpp's server, print its address, and serve until stdin closes."""
-    server = start_llamacpp_server()
-    print(server.listening_address, flush=True)
-    sys.stdin.read()
-
-
 def compare_with_mlx_lm(home: Home, folder: Path) -> list[Measurement]:
     """Compare `exo serve` with `mlx_lm.server` on the same weights."""
     model = make_model_without_eos(folder)
     return _compare_servers(
         home, "mlx_lm.server", spawn_mlx_lm_server(convert_to_float32(model), folder), model=str(model), engine="mlx"
     )
-
-
-def compare_with_llamacpp(home: Home, _folder: Path) -> list[Measurement]:
-    """Compare `exo serve` with llama.cpp's server on the same GGUF file, if the library is installed."""
-    if not LLAMACPP_DIR.is_dir():
-        return []
-    home.environment |= require_llamacpp_env()
-    baseline = spawn_llamacpp_server()
-    return _compare_servers(home, "llama.cpp's server", baseline, model=str(gguf_file()), engine="llamacpp")
 
 
 def place_and_wait(home: Home, **placement: str) -> str:
@@ -345,13 +311,9 @@ def run(baseline: Path | None = None) -> list[Measurement]:
         with tempfile.TemporaryDirectory() as name:
             return compare_with_installation(baseline, Path(name))
     rows = list[Measurement]()
-    for compare in (compare_with_rpc, compare_with_mlx_lm, compare_with_llamacpp):
+    for compare in (compare_with_rpc, compare_with_mlx_lm):
         with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
             home = Home(Path(name) / "home", Path(name) / "scratch")
             stack.callback(home.close)
             rows += compare(home, Path(name))
     return rows
-
-
-if __name__ == "__main__":
-    run_llamacpp_worker()

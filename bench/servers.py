@@ -9,7 +9,7 @@ import tempfile
 import time
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -43,6 +43,10 @@ class Completion:
     @property
     def decode_rate(self) -> float:
         return (self.completion_tokens - 1) / (self.end - self.first_token)
+
+
+def count_cpu_seconds(processes: Sequence[psutil.Process]) -> float:
+    return sum(times.user + times.system for times in (process.cpu_times() for process in processes))
 
 
 def count_cached_tokens(usage: dict) -> int:
@@ -106,16 +110,12 @@ def exo_server(
 
 
 @contextmanager
-def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS) -> Iterator[Server]:
-    """Run the server of the xllamacpp wheel, an AVX2 build on x86-64, on all cores."""
-    port = free_port()
-    command = [sys.executable, "-m", "bench.servers", str(gguf), str(port), str(context)]
-    environment = {**os.environ, "PYTHONPATH": str(LLAMACPP_DIR)}
-    with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
-        url = f"http://127.0.0.1:{port}"
+def _run_server(command: Sequence[object], port: int, gguf: Path, **env: str) -> Iterator[Server]:
+    url, argv = f"http://127.0.0.1:{port}", list(map(str, command))
+    with subprocess.Popen(argv, env=os.environ | env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
 
         def is_ready() -> bool:
-            assert process.poll() is None, "llama.cpp exited: run make llamacpp"
+            assert process.poll() is None, f"llama.cpp exited: {' '.join(argv)}"
             try:
                 urllib.request.urlopen(f"{url}/health", timeout=60).close()
             except OSError:
@@ -123,10 +123,24 @@ def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS) -> Iterator[Serve
             return True
 
         try:
-            wait_until(is_ready, "llama.cpp", 300)
+            wait_until(is_ready, "llama.cpp", 600)
             yield Server(url, gguf.name, [psutil.Process(process.pid)])
         finally:
             process.kill()
+
+
+def llama_server(program: Path, gguf: Path, *options: object) -> AbstractContextManager[Server]:
+    """Run a `llama-server` program at its own defaults, except for `options`."""
+    port = free_port()
+    command = [program, "--model", gguf, "--host", "127.0.0.1", "--port", port, "--log-disable", *options]
+    return _run_server(command, port, gguf)
+
+
+def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS) -> AbstractContextManager[Server]:
+    """Run the server of the xllamacpp wheel, an AVX2 build on x86-64, on all cores. It needs `make llamacpp`."""
+    port = free_port()
+    command = [sys.executable, "-m", "bench.servers", gguf, port, context]
+    return _run_server(command, port, gguf, PYTHONPATH=str(LLAMACPP_DIR))
 
 
 def run_llamacpp(gguf: str, port: str, context: str) -> None:

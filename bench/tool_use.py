@@ -7,7 +7,6 @@ answered.
 
 import argparse
 import json
-import os
 import re
 import sys
 import tempfile
@@ -20,8 +19,7 @@ from pathlib import Path
 
 import jsonschema_rs
 
-from bench.llama_server import start_baseline
-from bench.servers import EXO, STREAMS, llamacpp_server
+from bench.servers import EXO, STREAMS, llama_server, llamacpp_server
 from bench.tool_use_cases import CASES, TOOLS, Case
 from tests.engine.inference.llamacpp_env import LLAMACPP_DIR, find_program
 from tests.models.nodes import Node
@@ -71,9 +69,8 @@ def start_server(server: str, options: argparse.Namespace) -> Iterator[tuple[str
             yield baseline.url, baseline.model
         return
     if server == "llama-server":
-        command = [program, "-m", options.model, "--jinja", "-c", str(CONTEXT_TOKENS), "-np", "1", "--host", ""]
-        with start_baseline([*map(str, command), "--log-disable"], dict(os.environ)) as url:
-            yield url, options.model.name
+        with llama_server(program, options.model, "--jinja", "-c", CONTEXT_TOKENS, "-np", 1) as baseline:
+            yield baseline.url, baseline.model
         return
     environment = {"PYTHONPATH": str(LLAMACPP_DIR)}
     with (
