@@ -68,6 +68,7 @@ from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
 _MAX_SEED = 2**32 - 2
 """llama.cpp treats 2**32 - 1 as a request for a random seed."""
 _UNKNOWN_TOKEN_ID = -1
+_MAX_TOP_P_ERROR = 1e-3
 
 
 class _HeldToken(NamedTuple):
@@ -325,8 +326,7 @@ class Request:
             "temperature": sampling.temperature,
             "top_k": sampling.top_k,
             "top_p": sampling.top_p,
-            "min_p": sampling.min_p,
-            "samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"],
+            **_plan_samplers(sampling, self._metadata.vocab_size),
             "seed": min(completion_seed, _MAX_SEED),
             "n_predict": -1 if sampling.max_tokens is None else sampling.max_tokens - start_position,
             "stream": True,
@@ -628,11 +628,25 @@ def _clamp_sampling(sampling: Sampling, context_tokens: int, vocab_size: int) ->
         values[name] = max(values[name], MIN_SAMPLING_VALUE)
     if values["temperature"] < MIN_SAMPLING_VALUE:
         values["temperature"] = 0.0
-    # Without any filter, the server would compute a softmax over the whole vocabulary for each token, so `min_p` gets a
-    # floor. The server applies `min_p` before the temperature. The floor thus drops only the logits that are more than
-    # `SAMPLING_RANGE * temperature` below the best, whose probability after the temperature is negligible.
-    values["min_p"] = max(values["min_p"], math.exp(-SAMPLING_RANGE * values["temperature"]))
     return sampling.model_copy(update=values)
+
+
+def _plan_samplers(sampling: Sampling, vocab_size: int) -> Payload:
+    """Return the server's `samplers` in order, and its `min_p`.
+
+    A softmax, top-p or a penalty takes the server milliseconds for a whole vocabulary. So `min_p` gets a floor that
+    drops the tokens that cannot be drawn, and it runs before those samplers unless the request needs it after them.
+    """
+    floor = math.exp(-SAMPLING_RANGE * (sampling.temperature or 0))  # The temperature is applied last.
+    is_top_k_first = bool(sampling.top_k) and not sampling.presence_penalty  # That is the cheapest filter.
+    if sampling.min_p or sampling.repetition_penalty != 1 or is_top_k_first:
+        samplers = ["penalties", "top_k", "top_p", "min_p", "temperature"]
+        return {"samplers": samplers, "min_p": max(sampling.min_p or 0, floor)}
+    tail_mass = 1 - (sampling.top_p or 1)
+    if tail_mass and sampling.temperature:  # Top-p needs the total probability, so the floor must hardly change that.
+        floor = min(tail_mass, _MAX_TOP_P_ERROR) / (sampling.top_k or vocab_size)
+    floor *= math.exp(-abs(sampling.presence_penalty or 0))  # The penalty moves a token this much closer to the best.
+    return {"samplers": ["min_p", "penalties", "top_k", "top_p", "temperature"], "min_p": floor}
 
 
 def _needs_penalty_biases(sampling: Sampling) -> bool:

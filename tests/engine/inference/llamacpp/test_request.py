@@ -3,6 +3,7 @@
 import math
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from exo_cli.engine.core.placement.offload import MAX_SLOTS
@@ -207,6 +208,42 @@ def test_default_sampling_matches_other_engines(make_request):
     assert make_request(sampling={"seed": 2**32 - 1}).build_payload()["seed"] != 2**32 - 1, (
         "llama.cpp treats this value as a request for a random seed"
     )
+
+
+def run_samplers(logits, payload):
+    """Return the probabilities that a payload's samplers leave, if the three likeliest tokens have occurred before."""
+    weights = np.exp(np.sort(logits)[::-1])
+    for name in payload["samplers"]:
+        order = np.argsort(-weights)
+        if name == "penalties":
+            weights[:3] /= math.exp(payload.get("presence_penalty", 0))
+        elif name == "top_k" and payload[name]:
+            weights[order[payload[name] :]] = 0
+        elif name == "top_p" and payload[name] < 1:
+            weights[order[1:][weights[order].cumsum()[:-1] >= payload[name] * weights.sum()]] = 0
+        elif name == "min_p":
+            weights[weights < payload[name] * weights.max()] = 0
+        elif name == "temperature":
+            weights **= 1 / payload[name]
+    return weights / weights.sum()
+
+
+@pytest.mark.parametrize(
+    ("sampling", "first"),
+    [
+        ({"top_p": 0.9}, "min_p"),
+        ({"presence_penalty": 2}, "min_p"),
+        ({"presence_penalty": 1.5, "top_k": 20, "top_p": 0.95}, "min_p"),
+        ({"presence_penalty": 1.5, "min_p": 0.1, "top_p": 0.9}, "penalties"),
+    ],
+)
+def test_filtering_before_the_slow_samplers_keeps_the_distribution(make_request, sampling, first):
+    for temperature in (0.05, 0.7, 2):
+        payload = make_request(sampling=sampling | {"temperature": temperature}).build_payload()
+        plain = payload | {"samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"], "min_p": 0} | sampling
+        assert payload["samplers"][0] == first
+        for logits in np.random.default_rng(0).normal(0, 4, (10, 200)):
+            np.testing.assert_allclose(run_samplers(logits, payload), run_samplers(logits, plain), atol=1e-6)
 
 
 def test_leading_special_token_prevents_duplicate_bos(tokenizer_metadata):

@@ -16,7 +16,7 @@ from exo_cli.engine.core.chunks import SampledTokenLogprob, TokenLogprob
 from exo_cli.engine.core.limits import MIN_SAMPLING_VALUE
 from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
 from exo_cli.engine.core.tasks import Bias
-from exo_cli.engine.inference import check_tokens
+from exo_cli.engine.inference import SAMPLING_RANGE, check_tokens
 from exo_cli.engine.inference.mlx.generation import sampling_ops
 from exo_cli.engine.inference.mlx.generation.sampling_ops import Array, localize, namespace, to_mlx
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
@@ -148,7 +148,9 @@ class Sampler:
         self._top_k = sampling.top_k
         self._filters: list[LogitsProcessor] = []
         top_p = sampling.top_p or 1.0
+        self._logit_range = SAMPLING_RANGE * temperature  # A token further below the best cannot be drawn.
         if top_p < 1:
+            self._logit_range = max(self._logit_range, SAMPLING_RANGE)  # Its mass must be negligible too.
             self._filters.append(lambda logprobs: _apply_top_p(logprobs, max(top_p, MIN_SAMPLING_VALUE)))
         if min_p := sampling.min_p:
             self._filters.append(lambda logprobs: _apply_min_p(logprobs, min_p))
@@ -187,6 +189,9 @@ class Sampler:
         token_ids = None
         if self._top_k and self._top_k < vocab_size:
             logits, token_ids = _apply_top_k(logits, self._top_k)
+        elif isinstance(logits, np.ndarray):  # Spare a CPU the further passes over the whole vocabulary.
+            token_ids = np.flatnonzero(~(logits < logits.max() - self._logit_range))  # Unlike `>=`, this keeps NaNs.
+            logits = logits.take(token_ids, axis=-1)
         # The filters and the noise need logprobs only up to a constant. Subtracting the maximum avoids underflow.
         logprobs = logits - logits.max(axis=-1, keepdims=True)
         for apply_filter in self._filters:
