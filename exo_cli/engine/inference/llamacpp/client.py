@@ -1,7 +1,10 @@
 """An HTTP client for a llama.cpp server on a Unix socket."""
 
 import http.client
+import select
 import socket
+import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -11,15 +14,37 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.system.json_http import parse_object, send_request
 
 _DRAIN_BYTES = 1 << 15
+_BURST_SECONDS = 0.1
+_MAX_LAG_FRACTION = 0.25
+"""Of a stream's age. What the server generates during the lag is wasted if a stop string or grammar ends the stream."""
+
+
+class _BurstSocket(socket.socket):
+    """Lets a stream's events accumulate between reads, once `first_token_at` is set. Its end is never delayed."""
+
+    first_token_at: float | None = None
+
+    def recv_into(self, *args: Any, **kwargs: Any) -> int:
+        if sys.platform == "linux" and self.first_token_at is not None:  # Only Linux can wait for a hang-up alone.
+            poller = select.poll()
+            poller.register(self, select.POLLIN)
+            if not poller.poll(0):
+                now = time.monotonic()
+                seconds_to_tick = _BURST_SECONDS - now % _BURST_SECONDS  # All streams wake up together.
+                poller.modify(self, select.POLLRDHUP)
+                poller.poll(1000 * min(seconds_to_tick, _MAX_LAG_FRACTION * (now - self.first_token_at)))
+        return super().recv_into(*args, **kwargs)
 
 
 class ServerClient:
     """Sends each request on its own connection, since only closing one cancels its request. Thread-safe.
 
     Methods raise ConnectionError if the server is unreachable or its response is incomplete.
+    Set `reads_in_bursts` if the server computes on every CPU, where each wake-up for a token stalls all its threads.
     """
 
     def __init__(self, socket_path: Path) -> None:
+        self.reads_in_bursts = False
         self._socket_path = socket_path
         self._probe: socket.socket | None = None
 
@@ -76,8 +101,12 @@ class ServerClient:
             for line in response:
                 if not line.startswith(b"data: "):
                     continue
-                is_done = on_event(parse_object(line.removeprefix(b"data: ")))
+                event = parse_object(line.removeprefix(b"data: "))
+                if self.reads_in_bursts and connection.first_token_at is None and "prompt_progress" not in event:
+                    connection.first_token_at = time.monotonic()
+                is_done = on_event(event)
                 if is_done:
+                    connection.first_token_at = None
                     # Hang up, which cancels the request, and block on a read until the server has reacted.
                     with suppress(OSError, http.client.HTTPException):
                         connection.shutdown(socket.SHUT_WR)
@@ -105,13 +134,13 @@ class ServerClient:
     @contextmanager
     def _request(
         self, route: str, body: Mapping[str, object] | None
-    ) -> Iterator[tuple[http.client.HTTPResponse, socket.socket]]:
+    ) -> Iterator[tuple[http.client.HTTPResponse, _BurstSocket]]:
         """POST `body`, or else GET, on a new connection. Yield the response and the socket, for hanging up early."""
         try:
-            with socket.socket(socket.AF_UNIX) as connection:
+            with _BurstSocket(socket.AF_UNIX) as connection:
                 connection.connect(str(self._socket_path))
                 client = http.client.HTTPConnection("localhost")
-                client.sock = connection.dup()  # The client closes its socket when the response starts.
+                client.sock = connection  # The client closes it early, but that waits for the response to close too.
                 with send_request(client, route, body) as response:
                     yield response, connection
         except OSError as error:

@@ -51,7 +51,7 @@ from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetada
 from exo_cli.engine.inference.llamacpp.wheel import WheelBackend
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
-from exo_cli.engine.system.machine.resources import memory_bytes
+from exo_cli.engine.system.machine.resources import memory_bytes, usable_cpu_count
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV
 from exo_cli.engine.system.private_network import SharedNetwork
 from exo_cli.engine.system.software.llama_server import find_llama_server
@@ -170,6 +170,7 @@ class LlamaCppEngine:
             self._backend = ProgramBackend(settings, metadata, program, self._report_loss, rpc_network)
         else:
             self._backend = WheelBackend(settings, metadata)
+        self._backend.client.reads_in_bursts = config.shard.uses_cpu and config.threads >= usable_cpu_count()
 
         other_shards = config.instance.shards[1:]  # This engine is rank 0.
         remote_bytes = sum(count_weight_bytes(card, other.layers) for other in other_shards)
