@@ -242,6 +242,15 @@ class Host(OutputPrinter):
             return None
         return choice._replace(name=normalize_model_name(choice.name))
 
+    def offer_overcommit(self, refusal: ExoError) -> bool:
+        """On a terminal, ask whether to repeat a refused placement with `overcommit`, if that would make it fit."""
+        offer = refusal.details.get("overcommit_offer")
+        if not (offer and self.console.can_ask and self.console.out.isatty()) or "in_use" in refusal.details:
+            return False
+        self.console.note(str(offer))
+        self.console.note("macOS can compress or swap them, which may slow or even freeze the Mac.")
+        return self.console.ask("Load it anyway? [y/N]").strip().lower() in {"y", "yes"}
+
     def plan(self, client: Client, params: rpc.PlaceParams) -> rpc.Instance:
         """Return the instance that `place` would create or reuse, without changing anything."""
         from exo_cli.engine.client.placement import call_place

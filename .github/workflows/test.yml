@@ -77,7 +77,9 @@ jobs:
 
       - name: Check the machine
         timeout-minutes: 5
-        run: exo doctor 2>&1 | tee evidence/doctor.txt
+        run: |
+          { vm_stat; sysctl hw.memsize kern.memorystatus_vm_pressure_level; } | tee evidence/memory.txt
+          exo doctor 2>&1 | tee evidence/doctor.txt
       - name: Start a node, so that the report has its hardware and event log
         if: steps.install.outcome == 'success' && !cancelled()
         timeout-minutes: 5
@@ -93,6 +95,7 @@ jobs:
           exec 2> >(tee evidence/chat-stderr.txt >&2)
           exo models fit --recommended -o json | tee evidence/recommended.json
           model=$(jq -er 'first(.items[] | select(.purpose == "chat" and .with_node_like == null)).name' evidence/recommended.json)
+          exo place "$model" --overcommit # as a user who accepts the offer, which needs a terminal
           exo chat -m "$model" --stats "What is the capital of France? Answer in one sentence." | tee evidence/answer.txt
           grep -q Paris evidence/answer.txt
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from exo_cli import __version__
-from exo_cli.api import Client, ExoError, FailedError, HeadersOption, Host, OutputOption, UsageError
+from exo_cli.api import Client, ExoError, FailedError, HeadersOption, Host, OutputOption, UsageError, call_model_rpc
 from exo_cli.cmdutil.check_result import FAILED, OK, WARNING, CheckResult
 from exo_cli.cmdutil.link_conditions import confirm_link_conditions
 from exo_cli.config.settings import get_settings
@@ -26,7 +26,7 @@ from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS
-from exo_cli.engine.net.local_network import PRIVACY_NOTE
+from exo_cli.engine.net.local_network import PRIVACY_NOTE, PRIVACY_SETTING, find_restricted_terminal
 from exo_cli.engine.system.software.installation import upgrade_command
 from exo_cli.engine.system.waits import waiting_for
 from exo_cli.ui import views
@@ -381,6 +381,17 @@ def check_memory() -> Iterator[CheckResult]:
     yield CheckResult("memory", WARNING if is_low else OK, detail, "exo models fit" if is_low else None)
 
 
+def check_other_programs(host: Host) -> Iterator[CheckResult]:
+    """On a Mac, where idle programs fill the RAM, warn if a better model would fit without them."""
+    from exo_cli.engine.system.machine.macos_memory import pressure_level
+
+    if (pressure := pressure_level()) is None:
+        return
+    with suppress(ExoError):  # The node's own check reports why it does not answer.
+        if note := call_model_rpc(host, rpc.recommend_models(purpose="chat")).get("note"):
+            yield CheckResult("memory", WARNING, f"{note} (memory pressure here: {pressure})", "exo models fit")
+
+
 def check_disk(host: Host) -> Iterator[CheckResult]:
     """Check that the model and event log directories are writable and have free space."""
     from exo_cli.engine.store.locations import list_download_locations, model_locations
@@ -515,12 +526,13 @@ def check_local_network(client: Client) -> Iterator[CheckResult]:
 
     addresses = _filter_valid_addresses(blocked_addresses)
     reachable = next((address for address in addresses if diagnose_address(address) == ""), None)  # "" means no error
+    terminal = find_restricted_terminal() or "the terminal that started the node"
     evidence = f"{reachable} is reachable from here, but the node" if reachable else "the node"
     yield CheckResult(
         "network",
         FAILED if reachable else WARNING,
-        f"{evidence} gets 'No route to host': {PRIVACY_NOTE}. Allow Python in System Settings > Privacy & Security > "
-        "Local Network, or run the node as a launchd daemon",
+        f"{evidence} gets 'No route to host': {PRIVACY_NOTE}. In {PRIVACY_SETTING}, allow {terminal}, or Python for a "
+        "service. Or stop the node and start it from Apple's Terminal, or run it as a launchd daemon",
         "exo node stop; exo node service uninstall && exo node service install --system",
     )
 
@@ -678,6 +690,7 @@ def _run_all_checks(host: Host) -> Iterator[CheckResult]:
     yield from run_check("manual", check_manual)
     yield from run_check("engine", partial(check_hardware, host))
     yield from run_check("memory", check_memory)
+    yield from run_check("memory", partial(check_other_programs, host))
     yield from run_check("disk", partial(check_disk, host))
     yield from run_check("models", partial(check_models, host))
     try:

@@ -460,7 +460,7 @@ def _print_fits(host: Host, words: Sequence[str], *, only_best_matches: bool) ->
         host.show_list(views.MODEL_FIT, reply, "no models fit")
     for note in reply.get("note", "").splitlines():
         if not only_best_matches or note.startswith("warning:"):
-            host.console.info(note)
+            host.console.note(note)
 
 
 def _report_no_match(host: Host, words: Sequence[str]) -> None:

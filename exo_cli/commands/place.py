@@ -12,7 +12,7 @@ from exo_cli.config.input_files import load_json
 from exo_cli.config.settings import implicit_options
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.placement import call_place
-from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.errors import ExoError, InfeasibleError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
@@ -150,7 +150,13 @@ def place(
             else:
                 _show_chosen_plan(host, reply)
             return
-        reply = call_place(client, rpc.place(**params, **host.command_metadata()), host.console.info)
+        try:
+            reply = call_place(client, rpc.place(**params, **host.command_metadata()), host.console.info)
+        except InfeasibleError as refusal:
+            if host.format in MACHINE_FORMATS or not host.offer_overcommit(refusal):
+                raise
+            params["overcommit"] = True
+            reply = call_place(client, rpc.place(**params, **host.command_metadata()), host.console.info)
         is_no_reschedule_ignored = not flags["reschedule"] and reply["item"].get("reschedule")
         if is_no_reschedule_ignored:
             host.console.info("warning: --no-reschedule does not change an existing placement; delete it first")

@@ -277,6 +277,11 @@ class Console:
         self._clear_progress()
         print(sanitize(line), file=self.err, flush=True)
 
+    def note(self, line: str) -> None:
+        """Like `info`, but on a terminal wrap the line between words."""
+        for part in wrap_prose(line, self._terminal_width()) if self.can_redraw else [line]:
+            self.info(part)
+
     def ask(self, question: str) -> str:
         """Print a question to stderr, and return the line that answers it, which is empty at the end of input."""
         self._clear_progress()

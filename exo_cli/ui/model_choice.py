@@ -11,11 +11,12 @@ from exo_cli.engine.core.errors import ExoError, UsageError
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.console import Console
 from exo_cli.ui.display_names import shorten_model_name
-from exo_cli.ui.recommendations import describe_recommendation
+from exo_cli.ui.recommendations import OVERCOMMIT_NOTE, describe_recommendation
 from exo_cli.ui.table import align_rows
 
 _MAX_STORED_CHOICES = 5
 _DEADLINE_SECONDS = 60
+_FOOTNOTE_MARK = " *"
 
 
 class ModelChoice(NamedTuple):
@@ -65,12 +66,14 @@ def _is_stored(client: Client, model: str) -> bool:
 def _list_choices(console: Console, client: Client, purpose: str) -> list[ModelChoice]:
     """List the recommended models, then the latest suitable downloads, and for chat a tiny model to try."""
     reply = client.call(rpc.recommend_models(purpose=purpose, measure_speeds=True), deadline_seconds=_DEADLINE_SECONDS)
+    if not reply["items"]:
+        console.info("no recommended model fits")
     for note in reply.get("note", "").splitlines():
-        console.info(note)
-    choices = {
-        item["name"]: ModelChoice(item["name"], describe_recommendation(item), item["options"])
-        for item in reply["items"]
-    }
+        console.note(note)
+    choices = dict[str, ModelChoice]()
+    for item in reply["items"]:
+        description = describe_recommendation(item) + (_FOOTNOTE_MARK if item.get("overcommits") else "")
+        choices[item["name"]] = ModelChoice(item["name"], description, item["options"])
     for name in _list_latest_downloads(client, capability="vision" if purpose == "vision" else "completion"):
         choices.setdefault(name, ModelChoice(name, "downloaded"))
     if purpose == "chat":
@@ -93,6 +96,8 @@ def _ask(console: Console, choices: Sequence[ModelChoice]) -> ModelChoice:
     rows = [(f"  {number}", choice.name, choice.description) for number, choice in by_number.items()]
     for line in align_rows(rows):
         console.info(line)
+    if any(choice.description.endswith(_FOOTNOTE_MARK) for choice in choices):
+        console.info(f" {_FOOTNOTE_MARK}  {OVERCOMMIT_NOTE}")
     while True:
         line = console.ask("Number, model name or q to quit:")
         answer = line.strip()

@@ -9,6 +9,7 @@ from exo_cli.ui.table import Role
 from exo_cli.ui.views import SPEED_SOURCE, Column, Kind, field_formatter, size_formatter
 
 PURPOSE_LABELS = {"chat": "Chat", "agent": "Coding agent", "vision": "Vision", "embedding": "Embeddings"}
+OVERCOMMIT_NOTE = "needs memory that other programs use; exo asks before loading it"
 _MAX_ROWS, _USABLE_TOKENS_PER_SECOND = 14, 5
 RECOMMENDATION = Kind(
     "Recommendation",
@@ -79,6 +80,8 @@ def format_recommendation(item: rpc.Recommendation) -> Iterator[str]:
     """Yield the purpose with its model, then the command and any caveat."""
     yield sanitize(f"{PURPOSE_LABELS.get(item['purpose'])}: {item['name']} ({describe_recommendation(item)})")
     yield from (sanitize(f"  {line}") for line in (item["command"], item["caveat"]) if line)
+    if item.get("overcommits"):
+        yield f"  {OVERCOMMIT_NOTE}"
 
 
 def format_recommendations(items: Sequence[rpc.Recommendation]) -> Iterator[str]:

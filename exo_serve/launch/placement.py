@@ -40,6 +40,7 @@ class ModelRequest:
         context_tokens: The minimum context length from `--context`, if given.
         other_options: The command-line options that do not affect placement, for suggested commands to repeat.
         arguments: The arguments for the agent.
+        overcommit: Whether the user has agreed to take memory from other programs.
     """
 
     agent: Agent
@@ -48,6 +49,7 @@ class ModelRequest:
     kv_bits: int | None = None
     other_options: tuple[str, ...] = ()
     arguments: tuple[str, ...] = ()
+    overcommit: bool = False
 
     @property
     def wanted_tokens(self) -> int:
@@ -175,7 +177,7 @@ def _place_best(host: Host, client: Client, request: ModelRequest, existing: rpc
     """Place the model with the wanted limit (a context length and a KV cache precision), or with a smaller one.
 
     When the node refuses a limit, it reports the limits that would fit. The best of those is tried next, unless the
-    user gave `--context`. If no limit is left to try, the node's error is raised.
+    user gave `--context`. If no limit is left to try, the user may overcommit, or else the node's error is raised.
 
     `existing` is a placed instance that is usable but has less context than wanted. After a refusal, `existing` is
     returned instead, unless the next limit has a much longer context.
@@ -197,6 +199,12 @@ def _place_best(host: Host, client: Client, request: ModelRequest, existing: rpc
             existing_label = f"{existing['instance_id']}, with {existing['context_tokens']}"
             host.console.info(f"warning: {refusal.cause}; using {existing_label}")
             return existing
+        if next_limit is None and host.offer_overcommit(refusal.error):
+            request = replace(request, overcommit=True)
+            continue
+        if next_limit is None and not has_explicit_context:  # A smaller limit may get that offer.
+            overcommit_limits = cast("list[rpc.ContextLimit]", refusal.error.details.get("overcommit_contexts", []))
+            next_limit = _choose_limit(request, [other for other in overcommit_limits if other != limit])
         if next_limit is None:
             raise _explain_refusal(refusal.error, request, refusal.feasible_limits)
         _warn_of_limit(host, refusal.cause, next_limit)
@@ -236,6 +244,8 @@ def _is_worth_reloading(existing: rpc.Instance, limit: rpc.ContextLimit | None) 
 def _build_params(request: ModelRequest, limit: rpc.ContextLimit) -> rpc.PlaceParams:
     params: rpc.PlaceParams = {"model": request.model, "context_tokens": limit["context_tokens"]}
     params |= {"evict": True, "again": True}
+    if request.overcommit:
+        params["overcommit"] = True
     if limit["kv_bits"]:  # An explicit None would override a preset's `kv_bits`.
         params["kv_bits"] = limit["kv_bits"]
     return params
@@ -292,6 +302,7 @@ def _explain_refusal(error: ExoError, request: ModelRequest, limits: Sequence[rp
         hints = [_format_command_with_limit(request, limit) for limit in suitable_limits]
     else:  # Look for an agent that can work with the most precise cache, or failing that, with the longest context.
         hints = [*_suggest_other_agent(request, (most_precise, longest)), _FIT_HINT]
+    hints[:0] = [hint for hint in error.hints if "--overcommit" in hint]
     message = error.message
     is_any_limit_unsuitable = most_precise["context_tokens"] < agent.min_context_tokens  # This context is the shortest.
     if is_any_limit_unsuitable:  # Cite the agent's minimum, which explains why the hints leave out some limits.

@@ -140,3 +140,17 @@ def test_fit_with_a_purpose_prints_the_recommendation_and_one_screen(node, termi
     fit.wait_for_output("To list the other 86: exo models fit chat --all")
     assert fit.output.index("Chat: big") < fit.output.index("m50")
     assert "m49" not in fit.output
+
+
+@pytest.mark.parametrize(("answer", "consents"), sample_first([("\n", [None]), ("y\n", [None, True])]))
+def test_overcommitting_needs_a_yes(node, terminal, exo, answer, consents):
+    def place(params):
+        yield from ()
+        raise InfeasibleError("refused", details={} if params.get("overcommit") else {"overcommit_offer": "Too big."})
+
+    fake = node(place=place)
+    assert exo("place", "big").code == InfeasibleError.exit_code
+    command = terminal("place", "big")
+    command.wait_for_output("Load it anyway? [y/N] ")
+    command.press(answer, "refused")
+    assert [params.get("overcommit") for params in sent(fake, "place")] == [None, *consents]

@@ -1,4 +1,4 @@
-"""The reservations of a node that placement avoids still count for its neighbor on the same host."""
+"""No memory is overcommitted unasked, by a neighbor on the same host or by an automatic reload."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.sim.impairments import set_impairment
 from tests.sim.test_placements import Cluster
 from tests.sim.workload import Clients, resolve_placement
 from tests.support.builders import make_place_command
-from tests.support.households import make_pc
+from tests.support.households import make_mac_in_use, make_pc
 from tests.support.tiers import sample_first
 
 
@@ -33,3 +33,22 @@ def test_avoided_node_keeps_its_reservations(fault):
 
     instances = cluster.nodes[0].replica.state.instances.values()
     assert [len(instance.shards) for instance in instances] == [1, 2]
+
+
+@pytest.mark.parametrize("down_seconds", sample_first([1, 25]))
+def test_consent_to_overcommit_ends_with_a_restart_of_the_node(down_seconds):
+    cluster = Cluster(2)
+    for node in cluster.nodes:
+        node.facts = make_mac_in_use(node.name, "mini-16").model_copy(update={"addresses": node.facts.addresses})
+        node.deliver(FactsChanged(node.facts))
+    cluster.run(5)
+    master, mac = cluster.nodes
+    cluster.place(load_catalog()["qwen3-8b"].card, nodes=("n1",), context_tokens=4096, overcommit=True, is_saved=True)
+    assert mac.executor.load_attempts == 1
+    mac.kill()
+    cluster.run(down_seconds)
+    mac.start()
+    cluster.run(20)
+    state = master.replica.state
+    assert (state.instances, state.pending_placements, mac.executor.load_attempts) == ({}, {}, 0)
+    assert len(state.saved_placements) == 1

@@ -232,12 +232,17 @@ def _place_and_wait(host: Host, client: Client, conversation: Conversation, mode
 
 def _request_placement(host: Host, client: Client, conversation: Conversation, model: str) -> rpc.Instance:
     """Place the model and return its instance, retrying while busy models hold the memory it needs."""
+    overcommit = False
     while True:
         try:
-            instance = _call_place_once(host, client, conversation, model)
+            instance = _call_place_once(host, client, conversation, model, overcommit=overcommit)
         except (UsageError, NotFoundError) as error:
             raise _suggest_other_command(error, model) from None
         except InfeasibleError as rejection:
+            if host.offer_overcommit(rejection):
+                overcommit = True
+                conversation.start_turn()  # The time spent answering does not count against --timeout.
+                continue
             busy_models = rejection.details.get("in_use")
             if not isinstance(busy_models, list):  # Busy models are not the cause, so waiting cannot help.
                 raise
@@ -252,11 +257,15 @@ def _request_placement(host: Host, client: Client, conversation: Conversation, m
             return instance
 
 
-def _call_place_once(host: Host, client: Client, conversation: Conversation, model: str) -> rpc.Instance:
+def _call_place_once(
+    host: Host, client: Client, conversation: Conversation, model: str, *, overcommit: bool
+) -> rpc.Instance:
     capability = "vision" if conversation.has_images else "completion"
     request = rpc.place(
         model=model, evict=True, again=True, takes_turns=True, capability=capability, **host.command_metadata()
     )
+    if overcommit:
+        request.params["overcommit"] = True
     # "Unload when idle" is left out here, and set after the response instead.
     if conversation.keep_alive_seconds not in {None, rpc.UNLOAD_WHEN_IDLE_SECONDS}:
         request.params["keep_alive_seconds"] = conversation.keep_alive_seconds

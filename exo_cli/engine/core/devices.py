@@ -9,6 +9,8 @@ from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 
 MAX_DEVICES = 32
 CPU_ID = "cpu"
+SYSTEM_BYTES = 3 << 30
+"""The RAM that an operating system and its desktop are assumed to use with no application open."""
 Backend = Literal["cuda", "rocm", "vulkan", "metal", "sycl", "other"]
 DeviceId = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.:-]{1,64}$")]
 Bytes = Annotated[int, Field(ge=0, lt=1 << 60)]
@@ -26,12 +28,15 @@ class Host(FrozenModel):
         free_bytes: The RAM that is available now. Unlike `NodeFacts.memory_available_bytes`, no GPU limit caps it.
         runner_bytes: The RAM that this node's runners would free on exit.
         boot_id: Changes when the machine reboots. `host_id` also changes with a new memory cgroup.
+        overcommit_limit_bytes: The RAM that runners may take in all if macOS compresses or swaps other programs. Absent
+            under memory pressure, on other systems, and before format 8.
     """
 
     host_id: str = Field(max_length=64)
     free_bytes: Bytes
     runner_bytes: Bytes = 0
     boot_id: Annotated[str, Field(max_length=64)] = omitted_if_unset("")
+    overcommit_limit_bytes: Bytes = omitted_if_unset(0)
 
 
 class Device(FrozenModel):

@@ -218,6 +218,7 @@ class _InstanceFields(FrozenModel):
     placement: Placement | None = Field(default=None, exclude_if=is_none)
     is_resumed: bool = omitted_if_unset(False)
     defaults_to_tls: bool = omitted_if_unset(False)
+    overcommits: bool = omitted_if_unset(False)
 
 
 class Instance(ResolvedOptions, _InstanceFields):
@@ -226,7 +227,7 @@ class Instance(ResolvedOptions, _InstanceFields):
     `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
     delete once this one is ready. `placement` is null in format 1 logs. `is_resumed` marks an instance that was created
     again after a pause, so its runners may be older than it is. `defaults_to_tls` gives a tensor split the default
-    transport of a pipeline.
+    transport of a pipeline. `overcommits` records `--overcommit`, which no replacement inherits.
     """
 
     @property

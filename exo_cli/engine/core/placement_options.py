@@ -65,9 +65,9 @@ class Option:
         return [self.flag, format_duration(value) if self.metavar == "TIME" else str(value)]
 
 
-def _action(flag: str, help_text: str) -> Option:
+def _action(flag: str, help_text: str, since_protocol: int = 1) -> Option:
     """Describe a switch that affects one call, and so has no place in a file of desired state."""
-    return Option(flag, help_text, "Scheduling", default=False, in_files=False)
+    return Option(flag, help_text, "Scheduling", default=False, in_files=False, since_protocol=since_protocol)
 
 
 class EngineOptions:
@@ -223,6 +223,12 @@ class PlacementOptions(InstanceOptions, PresetOptions):
     new: Annotated[bool, _action("--new", "Create another instance even if one exists.")]
     evict: Annotated[bool, _action("--evict", "Evict idle instances if memory is short, least used first.")]
     force: Annotated[bool, _action("--force", "Place even if memory is insufficient, with a warning.")]
+    overcommit: Annotated[
+        bool,
+        _action(
+            "--overcommit", "For this load, let macOS compress or swap other programs to make room.", since_protocol=8
+        ),
+    ]
     keep_alive_seconds: Annotated[
         int | None,
         Option(

@@ -218,6 +218,7 @@ def _list_usage(facts: NodeFacts) -> Iterator[tuple[int, int]]:
     if facts.host is not None:
         yield facts.host.free_bytes, facts.memory_bytes
         yield facts.host.runner_bytes, facts.memory_bytes
+        yield facts.host.overcommit_limit_bytes, facts.memory_bytes
     for device in facts.devices:
         yield device.free_bytes, device.memory_bytes
         yield device.runner_bytes, device.memory_bytes
@@ -230,7 +231,7 @@ def _without_usage(facts: NodeFacts) -> NodeFacts:
         "memory_available_bytes": 0,
         "model_memory_bytes": 0,
         "free_disk_bytes": 0,
-        "host": copy_with(facts.host, zero_usage) if facts.host else None,
+        "host": copy_with(facts.host, zero_usage | {"overcommit_limit_bytes": 0}) if facts.host else None,
         "devices": tuple(copy_with(device, zero_usage) for device in facts.devices),
     }
     return copy_with(facts, updates)

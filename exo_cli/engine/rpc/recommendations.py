@@ -1,6 +1,6 @@
 """Choose a catalog model for each purpose, by planning the placement that its command would request."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import product
 from typing import NamedTuple
@@ -11,6 +11,7 @@ from exo_cli.engine.core.models.capabilities import Capability
 from exo_cli.engine.core.placement import Plan, without_instances
 from exo_cli.engine.core.placement.capability_match import served_capabilities
 from exo_cli.engine.core.placement.context_length import default_context_plan
+from exo_cli.engine.core.placement.other_programs import can_overcommit, describe_other_programs, without_other_programs
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.placement_advice import assume_gpu_builds
@@ -79,11 +80,12 @@ class Recommender:
     state: State
     engine: str
     stored_ids: Collection[str]
+    may_overcommit: bool = False
 
     @classmethod
     def for_idle_cluster(cls, state: State, engine: str, stored_ids: Collection[str]) -> "Recommender":
         """Ignore what is placed, so that running a recommended model does not change the recommendation."""
-        return cls(without_instances(state, list(state.instances.values())), engine, stored_ids)
+        return cls(without_instances(state, list(state.instances.values())), engine, stored_ids, can_overcommit(state))
 
     def recommend(self, purpose: str) -> rpc.Recommendation | None:
         """Return the best model that is fast enough, else the fastest that fits, or None if none does."""
@@ -96,13 +98,31 @@ class Recommender:
         return min(slow, key=_get_seconds, default=None)
 
     def list_choices(self, purpose: str) -> list[rpc.Recommendation]:
-        """Return the best model, and the best one of at most half its size."""
+        """Return the best model, the best one of at most half its size, and the best that fits the free memory."""
         if (best := self.recommend(purpose)) is None:
             return []
+        choices = [best]
         for item in self._list_fitting(purpose):
             if 2 * item["total_bytes"] <= best["total_bytes"] and not _is_slow(item):
-                return [best, item]
-        return [best]
+                choices.append(item)
+                break
+        if best.get("overcommits") and (fitting := replace(self, may_overcommit=False).recommend(purpose)):
+            choices = [*(item for item in choices if item["name"] != fitting["name"]), fitting]
+        return choices
+
+    def blame_other_programs(self, purposes: Iterable[str]) -> str | None:
+        """Say how much RAM other programs use and which models would fit without them, if those are better."""
+        if not (usage := describe_other_programs(self.state)):
+            return None
+        emptied = replace(self, may_overcommit=False, state=without_other_programs(self.state))
+        names = list[str]()
+        for purpose in purposes:
+            current = self.recommend(purpose)
+            if current and current.get("overcommits"):
+                names.append(current["name"])
+            elif (item := emptied.recommend(purpose)) and _is_better(item, current):
+                names.append(item["name"])
+        return f"{usage}; without them, {' or '.join(dict.fromkeys(names))} would fit" if names else None
 
     def recommend_all(self) -> tuple[list[rpc.Recommendation], str | None]:
         """Return the best model for each purpose, followed by the better ones that one more machine would allow.
@@ -190,7 +210,12 @@ class Recommender:
     def _plan(self, entry: CatalogEntry, purpose: _Purpose, options: _Options) -> Plan | None:
         """Plan a catalog model. Return None if it exceeds memory or disk, or lacks the needed capability or context."""
         command = copy_with(PlaceInstance(model_card=entry.card, engine=self.engine), options._asdict())
-        plan = plan_request(self.state, build_entry_request(entry, command, self.stored_ids))
+        request = build_entry_request(entry, command, self.stored_ids)
+        plan = plan_request(self.state, request)
+        if plan is None and self.may_overcommit and purpose.capability != "embedding":  # `exo embed` does not ask.
+            # `exo launch` asks only if not even its shortest context fits.
+            fits_shorter = options.context_tokens and plan_request(self.state, request.amend(**_TIGHT[0]._asdict()))
+            plan = None if fits_shorter else plan_request(self.state, request.amend(overcommit=True))
         if plan is None:
             return None
         plan = default_context_plan(plan)
@@ -227,6 +252,7 @@ class Recommender:
             "options": non_default_settings,
             "command": command,
             "caveat": _find_agent_caveat(plan) if purpose == "agent" else None,
+            "overcommits": plan.problem.command.overcommit,
             "with_node_like": None,  # `recommend_all` names a node here if the model needs one more such machine.
         }
 

@@ -22,7 +22,7 @@ from typing import cast
 import psutil
 
 from exo_cli import __version__
-from exo_cli.engine.core.devices import Device, Host
+from exo_cli.engine.core.devices import SYSTEM_BYTES, Device, Host
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.families import find_family
@@ -34,7 +34,7 @@ from exo_cli.engine.system.filesystem.files import atomic_write
 from exo_cli.engine.system.gpu.device_inventory import discover_devices
 from exo_cli.engine.system.gpu.nvidia import VISIBLE_DEVICES_ENV, has_nvidia_driver
 from exo_cli.engine.system.machine.cpu_threads import default_thread_count
-from exo_cli.engine.system.machine.macos_memory import wired_limit_mb
+from exo_cli.engine.system.machine.macos_memory import overcommit_limit_bytes, wired_limit_mb
 from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerProcess
 from exo_cli.engine.system.machine.resources import memory_bytes, read_text, usable_cpu_count
 from exo_cli.engine.system.machine.thunderbolt import detect_rdma
@@ -110,7 +110,12 @@ def probe_node(
     backends = Backends() if options.client else probe_backends(cache)
     total_ram_bytes, free_ram_bytes = memory_bytes()
     host = monitor.read_host(free_ram_bytes, runners)
-    devices = _read_gpus(monitor, runners, backends, total_ram_bytes)
+    # A GPU that shares the host's RAM may be limited to part of that RAM. On a Mac, that limit is Metal's working set.
+    shareable_ram_bytes = backends.working_set_bytes or _default_gpu_limit_bytes(total_ram_bytes)
+    if limit_bytes := overcommit_limit_bytes(total_ram_bytes, host.runner_bytes):
+        limit_bytes = min(limit_bytes, shareable_ram_bytes, max(0, total_ram_bytes - SYSTEM_BYTES))
+        host = host.model_copy(update={"overcommit_limit_bytes": limit_bytes})
+    devices = _read_gpus(monitor, runners, backends, shareable_ram_bytes)
     model_memory_bytes = _measure_model_memory(host, devices, backends)
 
     # `--cpu-dtype` asks for more precision, which rules out the fastest CPU kernels because they round activations.
@@ -156,11 +161,9 @@ def probe_node(
 
 
 def _read_gpus(
-    monitor: MemoryMonitor, runners: Sequence[RunnerProcess], backends: Backends, total_ram_bytes: int
+    monitor: MemoryMonitor, runners: Sequence[RunnerProcess], backends: Backends, shareable_ram_bytes: int
 ) -> tuple[Device, ...]:
     """Return the node's GPUs with their current memory use."""
-    # A GPU that shares the host's RAM may be limited to part of that RAM. On a Mac, that limit is Metal's working set.
-    shareable_ram_bytes = backends.working_set_bytes or _default_gpu_limit_bytes(total_ram_bytes)
     default_backend = backends.names[0] if backends.names else None
     has_mlx_gpu = default_backend in ("mlx_cuda", "mlx_metal")
     return monitor.read_devices(runners, has_mlx_gpu=has_mlx_gpu, shared_bytes=shareable_ram_bytes)

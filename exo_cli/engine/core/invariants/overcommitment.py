@@ -26,7 +26,9 @@ def explain_overcommitment(state: State, instance: Instance) -> str | None:
     }
     faults = [
         _describe(state, excess)
-        for excess in find_overcommitments(replace(state, instances=coexisting), instance)
+        for excess in find_overcommitments(
+            replace(state, instances=coexisting), instance, is_requested=not instance.is_resumed
+        )
         if _is_master_at_fault(state, instance, excess)
     ]
     return f"instance {instance.instance_id} was placed without --force, but {'; '.join(faults)}" if faults else None

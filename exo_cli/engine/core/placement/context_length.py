@@ -85,6 +85,8 @@ def extend_context(plan: Plan) -> Plan:
     agent_plan = _find_longest(plan, agent_tokens, accepts=lambda longer: _is_as_good(longer, plan))
     if agent_plan.context_tokens < AGENT_CONTEXT_TOKENS:  # Memory or the model's limit has ended phase 1 early.
         return agent_plan
+    if plan.problem.command.overcommit:  # Other programs would pay for the rest.
+        return agent_plan
 
     def is_acceptable(longer: Plan) -> bool:
         has_same_nodes = {*longer.node_ids} == {*agent_plan.node_ids}

@@ -39,12 +39,17 @@ def _select_evictions(
     The plan is "unfinished": the caller must still pass it to `finish_plan`, which puts its spare memory to use.
     """
     plan_now = choose_unfinished_plan(state, command, scope)
-    if not idle or isinstance(plan_now, Rejection) or _is_ideal(plan_now):
+    if not idle or isinstance(plan_now, Rejection) or (_is_ideal(plan_now) and not command.overcommit):
         return (), plan_now
     plan_without_idle = choose_unfinished_plan(without_instances(state, idle), command, scope)
     if isinstance(plan_without_idle, Rejection) or plan_without_idle.missing_bytes:
         # Evicting all is not enough. A forced placement goes ahead as it is; any other reports what is still missing.
         return (), (plan_now if command.force else plan_without_idle)
+    if command.overcommit:  # Idle models make room before other programs do.
+        ledger = plan_without_idle.problem.ledger
+        neighbors = {other for node_id in plan_without_idle.node_ids for other in ledger.neighbors(node_id)}
+        evicted = tuple(instance for instance in idle if not neighbors.isdisjoint(instance.node_ids))
+        return evicted, choose_unfinished_plan(without_instances(state, evicted), command, scope)
     # Keep the idle instances if the model already fits, unless evicting them gives it much more GPU memory or context.
     if is_nearly_as_good(plan_now, plan_without_idle):
         return (), plan_now

@@ -98,8 +98,12 @@ class _Account(NamedTuple):
 class Ledger:
     """The budgets and reservations in one state. A node's neighbors are all nodes on its host, including itself."""
 
-    def __init__(self, state: State, model_id: str | None = None) -> None:
-        """Sum each node's reservations by pool. Learned limits apply if they are for `model_id` or for all models."""
+    def __init__(self, state: State, model_id: str | None = None, *, overcommit: bool = False) -> None:
+        """Sum each node's reservations by pool. Learned limits apply if they are for `model_id` or for all models.
+
+        With `overcommit`, a Mac's RAM includes what macOS could take from other programs.
+        """
+        self._overcommit = overcommit
         self._state = state
         self._limits = [limit for limit in state.memory_limits if limit.model_id in (None, model_id)]
         self._facts = {node_id: node.facts for node_id, node in state.all_nodes().items()}
@@ -238,7 +242,8 @@ class Ledger:
                     free_reports.append(neighbor.host.free_bytes)
         # Nodes report at different times. The lowest free figure is the one that has seen every load.
         free_bytes = min(free_reports)
-        return min(free_bytes + runner_bytes, facts.memory_bytes)
+        overcommit_limit_bytes = facts.host.overcommit_limit_bytes if self._overcommit else 0
+        return min(max(free_bytes + runner_bytes, overcommit_limit_bytes), facts.memory_bytes)
 
     def _measure_gpu_capacity(self, node_id: str, device: Device) -> int:
         """Return how much of a GPU's memory is available to exo, including what exo's runners already hold."""
@@ -380,13 +385,14 @@ class Ledger:
         return max(on_discrete_gpus + in_ram, over_node_limit)
 
 
-def find_overcommitments(state: State, instance: Instance) -> list[Overcommitment]:
+def find_overcommitments(state: State, instance: Instance, *, is_requested: bool = False) -> list[Overcommitment]:
     """Return the pools that a new instance would exceed, beside the reservations in `state`.
 
     Limits learned from running out of memory are ignored. They steer new plans, but must not keep an instance from
-    restarting or resuming.
+    restarting or resuming. The instance's `--overcommit` counts only for a load that a user has requested.
     """
-    ledger = Ledger(replace(state, memory_limits=()) if state.memory_limits else state)
+    unlimited = replace(state, memory_limits=()) if state.memory_limits else state
+    ledger = Ledger(unlimited, overcommit=is_requested and instance.overcommits)
     claims = [ledger.read_claim(instance, shard) for shard in instance.shards if shard.node_id in state.nodes]
     return [overcommitment for exceeded in ledger.check(claims) for overcommitment in exceeded]
 
@@ -398,6 +404,9 @@ def find_over_limit(state: State, node_id: str, facts: NodeFacts) -> Iterator[In
     reserved = Counter[str]()
     for instance in state.instances.values():
         if (shard := instance.shard_on_node(node_id)) is None:
+            continue
+        if instance.overcommits:  # That consent was for one load.
+            yield instance
             continue
         needed = reserved.copy()
         if instance.placement and not instance.placement.force:

@@ -63,7 +63,7 @@ class PlacementProblem:
         self.rules = load_strategy(strategy)
         self.is_offloaded = is_offloaded(command.engine, self.card)
         self.is_auto = command.strategy == AUTO_STRATEGY
-        self.ledger = ledger = Ledger(state, self.card.model_id)
+        self.ledger = ledger = Ledger(state, self.card.model_id, overcommit=command.overcommit)
         self.speed = SpeedModel(state, command, ledger)
         self.workload = choose_workload(command.context_tokens, is_default_context=command.is_default_context)
         self.memory = {node_id: ledger.for_engine(node_id, command.engine, self.card) for node_id in node_ids}
@@ -298,6 +298,7 @@ class Plan:
             shards=shards,
             keep_alive_seconds=self.problem.command.keep_alive_seconds,
             defaults_to_tls=self._defaults_to_tls(predecessor),
+            overcommits=self.problem.command.overcommit,
             **options,
         )
 

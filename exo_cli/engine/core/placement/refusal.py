@@ -89,11 +89,11 @@ def reject_overcommitment(instance: Instance, exceeded: Overcommitment, hint: st
 
 
 def check_restart_memory(state: State, instance: Instance) -> Rejection | None:
-    """Return a rejection if a permanently failed instance's memory has since been reserved by others, else None."""
+    """Return a rejection if a permanently failed instance's memory has since been taken by others, else None."""
     if not has_failed_permanently(state, instance):
         return None
-    for exceeded in find_overcommitments(state, instance):
-        # Refuse only if others' reservations explain the shortfall. An instance placed with --force never fit.
-        if exceeded.missing_bytes <= exceeded.reserved_bytes:
+    for exceeded in find_overcommitments(state, instance, is_requested=True):
+        # An instance placed with --force never fit, so others' reservations must explain the shortfall.
+        if exceeded.missing_bytes <= exceeded.reserved_bytes or instance.overcommits:
             return reject_overcommitment(instance, exceeded, f"exo delete {instance.instance_id}")
     return None

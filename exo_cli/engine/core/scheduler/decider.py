@@ -116,7 +116,9 @@ def _check_reservations(state: State, events: Sequence[Event]) -> Rejection | No
             continue
         deleted = [state.instances[event.instance_id] for event in events if isinstance(event, InstanceDeleted)]
         state_after_deletions = without_instances(state, deleted)
-        for overcommitment in find_overcommitments(state_after_deletions, instance):
+        for overcommitment in find_overcommitments(
+            state_after_deletions, instance, is_requested=not instance.is_resumed
+        ):
             if instance.is_resumed and not overcommitment.reserved_bytes:
                 continue  # It is still loaded, and no other instance has reserved memory in this pool.
             return reject_overcommitment(instance, overcommitment, "exo node list")

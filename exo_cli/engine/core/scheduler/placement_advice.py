@@ -10,13 +10,17 @@ from itertools import chain, combinations
 from typing import NamedTuple
 
 from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement import Plan, format_place_command, without_instances
+from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.eligibility import least_recently_used
 from exo_cli.engine.core.placement.engines import AUTO, llamacpp_install_hint, runs_on
+from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.placement.memory import shard_bytes
+from exo_cli.engine.core.placement.other_programs import can_overcommit, describe_other_programs, without_other_programs
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
 from exo_cli.engine.core.placement.proposers.rpc_builds import reject_rpc_nodes
 from exo_cli.engine.core.placement.replicas import satisfies_command
@@ -51,11 +55,48 @@ def add_advice(error: ExoError, state: State, request: PlacementRequest) -> ExoE
         lines.append(nearest.what)
         hints.append(nearest.command)
         details["nearest"] = nearest.model_dump(mode="json")
+    blame = list(_blame_other_programs(state, request, nearest))
+    lines += blame
+    if can_overcommit(state) and not request.command.overcommit:
+        overcommitting = request.amend(overcommit=True)
+        if plan := plan_request(state, overcommitting):
+            details["overcommit_offer"] = _describe_overcommitment(state, default_context_plan(plan))
+            hints.append(Hint(_format_command(overcommitting, plan), "lets macOS compress or swap other programs"))
+        elif request.command.context_tokens and (shorter := suggest_context(state, overcommitting)):
+            details["overcommit_contexts"] = [limit.model_dump() for limit in shorter.contexts]
+    if blame and any(node.facts.platform.startswith("darwin") for node in state.nodes.values()):
+        hints.append(Hint.advice("close other programs, and try again"))  # Instead of --force, which can freeze a Mac.
     if steps := _find_setup_steps(state, request):
         lines.append(f"it would fit with {' and '.join(step.need for step in steps)}")
         lines += (step.obstacle for step in steps if step.obstacle not in error.message)
         hints += (step.hint for step in steps)
     return type(error)("\n".join(lines), *(hints or error.hints), code=error.code, details=details)
+
+
+# Other programs
+
+
+def _blame_other_programs(state: State, request: PlacementRequest, nearest: Nearest | None) -> Iterator[str]:
+    """Yield how much RAM other programs use, if the model or a longer context than `nearest` would fit without them."""
+    if not (usage := describe_other_programs(state)):
+        return
+    emptied = without_other_programs(state)
+    if plan_request(emptied, request):
+        yield f"{usage}; without them, it fits"
+        if request.command.overcommit:
+            yield "--overcommit needs a Mac under normal memory pressure, and cannot take wired memory"
+    elif request.command.context_tokens and (shorter := suggest_context(emptied, request)) and shorter != nearest:
+        yield f"{usage}; without them, {shorter.what}"
+
+
+def _describe_overcommitment(state: State, plan: Plan) -> str:
+    """Say how much memory a plan that was made with `--overcommit` takes from other programs."""
+    ledger = Ledger(state)
+    missing_bytes = sum(map(ledger.count_missing_bytes, ledger.check([shard.claim for shard in plan.shards])))
+    return (
+        f"With {plan.context_tokens} tokens of context, {plan.problem.card.model_id} needs "
+        f"{format_bytes(missing_bytes)} more than is free, because {describe_other_programs(state)}."
+    )
 
 
 # Changes to the request

@@ -126,6 +126,7 @@ class _FailureHandler:
         is_oom_at_load = was_loading and bool(self._exhausted_pools)
         max_failures = _MAX_LOADS_OUT_OF_MEMORY if is_oom_at_load else FAILURES_MAX
         is_last_try = bool(self._status.is_permanent) or self._n_failures_in_a_row >= max_failures
+        is_last_try = is_last_try or self._needs_consent()
         memory_limits, plan = self._plan_replacement(is_last_try=is_last_try)
         # A large download is worthwhile only if the instance would otherwise stop.
         if plan is not None and (is_last_try or plan.download_bytes <= LARGE_DOWNLOAD_BYTES):
@@ -141,10 +142,15 @@ class _FailureHandler:
         if plan:
             return self._conclude(RecoveryAction.REPLACE, plan=plan)
         is_cause_transient = self._cause in PASSING_CAUSES
-        if not (is_retry_due and is_cause_transient):
+        if not (is_retry_due and is_cause_transient) or self._needs_consent():
             return None
         still_fits_in_memory = check_restart_memory(self._state, self._instance) is None
         return self._conclude(RecoveryAction.RESTART) if still_fits_in_memory else None
+
+    def _needs_consent(self) -> bool:
+        """Return whether a restart would overcommit again, which `--overcommit` allowed only once."""
+        instance = self._instance
+        return instance.overcommits and bool(find_overcommitments(without_instances(self._state, [instance]), instance))
 
     def _conclude(
         self, action: RecoveryAction, limits: Sequence[MemoryLimit] = (), plan: Plan | None = None

@@ -149,6 +149,9 @@ def _reschedule(
     if isinstance(plan_or_blocked, Plan):
         return creation_events(state, _build_replacement(lost, plan_or_blocked, command_id))
     blocked: PlacementBlocked = plan_or_blocked
+    if lost.overcommits and not stays_paused and blocked.reason is not PendingReason.DOWNLOAD_DEFERRED:
+        # Requests would wait for memory that was never free. Unloaded, the model stays saved and is offered again.
+        return (PlacementDeleted(placement_id=blocked.placement_id, reason=DeleteReason.EVICTED),)
     is_obstacle_logged = (blocked.reason, blocked.missing_bytes) == (pending.reason, pending.missing_bytes)
     if is_obstacle_logged and not ends_pause:
         return ()

@@ -10,9 +10,10 @@ from exo_cli.engine.core.errors import ExoError, UnavailableError, UsageError
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.placement.context_length import default_context_plan
+from exo_cli.engine.core.placement.other_programs import describe_other_programs, without_other_programs
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.scheduler.placement_request import Outcome, plan_variants
+from exo_cli.engine.core.scheduler.placement_request import Outcome, plan_request, plan_variants
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.catalog_names import build_entry_request, list_placed_ids
 from exo_cli.engine.rpc.context import ModelHost
@@ -80,6 +81,10 @@ class ModelSearchHandlers:
         engine = self._node.engine_name(None)
         stored_ids = await self._list_stored() | list_placed_ids(state)
         items = await trio.to_thread.run_sync(_fit_items, state, entries, engine, stored_ids)
+        refused_names = {item["name"] for item in items if item["why_not"]}
+        refused = [entry for entry in entries if entry.name in refused_names]
+        if blame := await trio.to_thread.run_sync(_blame_other_programs, state, refused, engine):
+            notes.append(f"warning: {blame}")
         if not query:
             items = [item for item in items if not item["why_not"]]
         n_gguf = sum(":" in item["model"] for item in items)  # A GGUF file's ID is REPOSITORY:TAG.
@@ -96,6 +101,8 @@ class ModelSearchHandlers:
         notes = await self._measure(params)
         state = self._copy_state()
         recommender = Recommender.for_idle_cluster(state, self._node.engine_name(None), await self._list_stored())
+        blame = await trio.to_thread.run_sync(recommender.blame_other_programs, [purpose] if purpose else [*PURPOSES])
+        notes.append(blame or "")
         if purpose is not None:
             items = await trio.to_thread.run_sync(recommender.list_choices, purpose)
         else:
@@ -135,6 +142,18 @@ def _fit_items(state: State, entries: Sequence[CatalogEntry], engine: str, store
     if errors and len(errors) == len(best_outcomes):
         raise errors[0]
     return sorted(map(_fit_item, entries, best_outcomes), key=lambda item: item["why_not"] is not None)
+
+
+def _blame_other_programs(state: State, refused: Sequence[CatalogEntry], engine: str) -> str | None:
+    """Say how much RAM other programs use, and name the first refused entry that would fit without them, if any."""
+    if usage := describe_other_programs(state):
+        emptied = without_other_programs(state)
+        for entry in refused:
+            if plan_request(
+                emptied, build_entry_request(entry, PlaceInstance(model_card=entry.card, engine=engine), ())
+            ):
+                return f"{usage}; without them, models up to {entry.name} would fit"
+    return None
 
 
 def _fit_item(entry: CatalogEntry, outcome: Outcome) -> rpc.ModelFit:

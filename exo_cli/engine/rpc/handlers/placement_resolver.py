@@ -290,7 +290,9 @@ class PlacementResolver:
             card = component.model_card
             if card.origin not in {None, self._node.node_id}:
                 self._remote_cards[format_model_argument(card)] = card
-        is_unchanged = all(merged.get(key) == options.get(key) for key in _OPTIONS if key != "evict")
+        is_unchanged = all(
+            merged.get(key) == options.get(key) for key in _OPTIONS if key not in {"evict", "overcommit"}
+        )
         name = await resolve_model_source(self._node, format_model_argument(saved.model_card))
         return name, cast("rpc.PlaceParams", merged), is_unchanged
 

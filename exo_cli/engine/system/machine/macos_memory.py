@@ -5,14 +5,25 @@ import mmap
 import struct
 import sys
 from functools import cache
+from typing import NamedTuple
 
 _RUSAGE_INFO_V0 = 0
 # struct rusage_info_v0 in <sys/resource.h>: a UUID and ten counters, of which ri_phys_footprint is the eighth.
 _RUSAGE_FOOTPRINT = struct.Struct("=16x56xQ16x")
 _HOST_VM_INFO64 = 4
-# Revision 1 of struct vm_statistics64 in <mach/vm_statistics.h>: free, purgeable, speculative and file-backed pages.
-_VM_PAGE_COUNTS = struct.Struct("=I84xII40xI12x")
+# Revision 1 of struct vm_statistics64 in <mach/vm_statistics.h>: the fields of `_PageCounts`.
+_VM_PAGE_COUNTS = struct.Struct("=I8xI72xII40xI12x")
 _PRESSURE_LEVELS = {1: "normal", 2: "warning", 4: "critical"}
+_MIN_PAGEABLE_BYTES = 2 << 30
+"""What an overcommitted Mac keeps for the programs in use and the compressor. A judgement, not a measurement."""
+
+
+class _PageCounts(NamedTuple):
+    free: int
+    wired: int
+    purgeable: int
+    speculative: int
+    file_backed: int
 
 
 @cache
@@ -32,17 +43,32 @@ def available_bytes() -> int | None:
     psutil omits the active part of the file cache, which a download or a checksum fills, and includes the inactive
     pages of programs, which can only be compressed or swapped.
     """
+    if (pages := _read_page_counts()) is None:
+        return None
+    # Speculative pages are counted both as free and as file-backed.
+    return (pages.free + pages.file_backed - pages.speculative + pages.purgeable) * mmap.PAGESIZE
+
+
+def overcommit_limit_bytes(total_bytes: int, runner_bytes: int) -> int | None:
+    """Return the RAM that runners could have if macOS compressed or swapped other programs, or None under pressure.
+
+    Wired memory, such as another server's model, cannot be moved. The runners' `runner_bytes` are taken to be wired.
+    """
+    pages = _read_page_counts()
+    if pages is None or pressure_level() != "normal":
+        return None
+    other_wired_bytes = max(0, pages.wired * mmap.PAGESIZE - runner_bytes)
+    return max(0, total_bytes - other_wired_bytes - _MIN_PAGEABLE_BYTES)
+
+
+def _read_page_counts() -> _PageCounts | None:
     statistics = ctypes.create_string_buffer(_VM_PAGE_COUNTS.size)
     n_words = ctypes.pointer(ctypes.c_uint32(_VM_PAGE_COUNTS.size // 4))
     library = _libsystem()
     if library is None:
         return None
     error_code = library.host_statistics64(_host_port(library), _HOST_VM_INFO64, statistics, n_words)
-    if error_code:
-        return None
-    free, purgeable, speculative, file_backed = _VM_PAGE_COUNTS.unpack(statistics.raw)
-    # Speculative pages are counted both as free and as file-backed.
-    return int(free + file_backed - speculative + purgeable) * mmap.PAGESIZE
+    return None if error_code else _PageCounts(*_VM_PAGE_COUNTS.unpack(statistics.raw))
 
 
 def wired_limit_mb() -> int | None:

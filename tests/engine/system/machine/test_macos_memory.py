@@ -45,6 +45,18 @@ def test_the_file_cache_is_available_memory(monkeypatch, tmp_path):
     assert memory_bytes(tmp_path)[1] == 60_840 * mmap.PAGESIZE
 
 
+@pytest.mark.parametrize(
+    ("pressure", "runner_pages", "locked_pages"), [("normal", 0, 5000), ("normal", 4000, 1000), ("warning", 0, None)]
+)
+def test_overcommitting_spares_wired_memory_and_needs_normal_pressure(
+    monkeypatch, pressure, runner_pages, locked_pages
+):
+    monkeypatch.setattr(macos_memory, "_libsystem", FakeMachHost)
+    monkeypatch.setattr(macos_memory, "pressure_level", lambda: pressure)
+    expected = locked_pages and (14 << 30) - locked_pages * mmap.PAGESIZE
+    assert macos_memory.overcommit_limit_bytes(16 << 30, runner_pages * mmap.PAGESIZE) == expected
+
+
 @pytest.mark.skipif(sys.platform != "darwin", reason="needs macOS")
 def test_figures_match_the_system():
     output = subprocess.run(["/usr/sbin/sysctl", "-n", "iogpu.wired_limit_mb"], capture_output=True, check=False).stdout

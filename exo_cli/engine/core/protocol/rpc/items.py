@@ -632,6 +632,7 @@ class Recommendation(TypedDict):
 
     `command` runs it with `context_tokens`, and passes `options` to get them. `tokens_per_second` is a rough estimate
     for one request. `with_node_like` names the node of which a second one would be needed, or is null.
+    With `overcommits`, it fits only if other programs are closed, or with `exo place --overcommit`.
     """
 
     purpose: str
@@ -647,6 +648,7 @@ class Recommendation(TypedDict):
     command: str
     caveat: str | None
     with_node_like: str | None
+    overcommits: NotRequired[bool]
     speed_source: NotRequired[str | None]
 
 

@@ -264,6 +264,7 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
     reschedule: bool
     pin: bool
     force: bool
+    overcommit: bool
     again: bool
     takes_turns: bool
     stored_only: bool
