@@ -17,7 +17,7 @@ import tempfile
 import time
 import urllib.request
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -49,7 +49,9 @@ Rates = dict[tuple[str, Workload], float]
 """Tokens per second, by phase and workload."""
 
 
-def stream_times(server: Server, logit_bias: Mapping[str, int], prompt_tokens: int) -> list[float]:
+def stream_times(
+    server: Server, logit_bias: Mapping[str, int], prompt_tokens: int, clock: Callable[[], float] = time.perf_counter
+) -> list[float]:
     """Complete a random prompt and return the arrival time of each token."""
     body = {"model": server.model, "prompt": random.choices(range(20, 250), k=prompt_tokens), "stream": True}
     body |= {"max_tokens": DECODE_TOKENS + 1, "temperature": 1, "logit_bias": logit_bias}
@@ -58,7 +60,7 @@ def stream_times(server: Server, logit_bias: Mapping[str, int], prompt_tokens: i
     )
     with urllib.request.urlopen(request, timeout=1800) as response:
         chunks = (json.loads(line[6:]) for line in response if line.startswith(b"data: {"))
-        times = [time.perf_counter() for chunk in chunks for choice in chunk["choices"] for _ in choice["text"]]
+        times = [clock() for chunk in chunks for choice in chunk["choices"] for _ in choice["text"]]
     assert len(times) == DECODE_TOKENS + 1, f"received {len(times)} tokens"
     return times
 

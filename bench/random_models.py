@@ -5,6 +5,7 @@ benchmark measures the layers. The GGUF files have no tokenizer.
 """
 
 import copy
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -142,6 +143,20 @@ def _noise() -> tuple[np.random.Generator, np.ndarray]:
 def _random_bytes(*shape: int) -> np.ndarray:
     rng, noise = _noise()
     return np.resize(np.roll(noise, rng.integers(len(noise))), shape)
+
+
+def random_blocks(kind: TensorType, shape: Sequence[int], step: float) -> np.ndarray:
+    """Return the bytes of a quantized matrix, whose weights are centered on zero."""
+    values, size = gguf.GGML_QUANT_SIZES[kind]
+    blocks = _random_bytes(*shape[:-1], shape[-1] // values, size)
+    scales = {
+        TensorType.Q8_0: np.float16([step / 16]).tobytes(),
+        TensorType.Q4_0: np.float16([step]).tobytes(),
+        TensorType.Q4_K: np.float16([step, 7.5 * step]).tobytes() + bytes([1] * 8 + [0x11] * 4),
+        TensorType.MXFP4: bytes([MXFP4_EXPONENT]),
+    }[kind]
+    blocks[..., : len(scales)] = np.frombuffer(scales, np.uint8)
+    return blocks.reshape(*shape[:-1], -1)
 
 
 def _write_mlx(folder: Path, config: dict[str, Any], bits: int) -> None:
@@ -299,16 +314,7 @@ class _GgufWriter:
 
     def _add_matrix(self, name: str, *shape: int, kind: TensorType | None = None, step: float = STEP) -> None:
         kind = kind or (TensorType.Q8_0 if self._bits == 8 else TensorType.Q4_0 if shape[-1] % 256 else TensorType.Q4_K)
-        values, size = gguf.GGML_QUANT_SIZES[kind]
-        blocks = _random_bytes(*shape[:-1], shape[-1] // values, size)
-        scales = {
-            TensorType.Q8_0: np.float16([step / 16]).tobytes(),
-            TensorType.Q4_0: np.float16([step]).tobytes(),
-            TensorType.Q4_K: np.float16([step, 7.5 * step]).tobytes() + bytes([1] * 8 + [0x11] * 4),
-            TensorType.MXFP4: bytes([MXFP4_EXPONENT]),
-        }[kind]
-        blocks[..., : len(scales)] = np.frombuffer(scales, np.uint8)
-        self._writer.add_tensor(f"{self._prefix}{name}.weight", blocks.reshape(*shape[:-1], -1), raw_dtype=kind)
+        self._writer.add_tensor(f"{self._prefix}{name}.weight", random_blocks(kind, shape, step), raw_dtype=kind)
 
     def _add_floats(self, name: str, *shape: int, value: float | None = 1.0) -> None:
         """Add a float32 tensor, which is random if `value` is None."""
