@@ -200,7 +200,7 @@ def test_tiktoken_tokenizer_supports_grammars_and_keeps_text_as_text(tmp_path, m
         "auto_map": {"AutoTokenizer": ["tokenization_tiny.Tiktoken", None]},
         "added_tokens_decoder": {index: {"content": token, "special": False} for index, token in added.items()},
         "eos_token": "[EOS]",
-        "chat_template": KIMI_TEMPLATE,
+        "chat_template": "{{ raise_exception('forced') if enable_thinking is defined }}" + KIMI_TEMPLATE,
     }
     (tmp_path / "tiktoken.model").write_text("".join(lines))
     (tmp_path / "tokenization_tiny.py").write_text(TIKTOKEN_CODE)
