@@ -391,8 +391,14 @@ def format_field(key: str, value: object) -> str:
 
 def build_item_table(item: Item) -> Table:
     """Build a key-value table of one item's fields."""
-    rows = tuple((key, format_field(key, value)) for key, value in item.items())
-    return Table(("FIELD", "VALUE"), rows, frozenset({1}))
+    rows = [(key, format_field(key, value)) for key, value in item.items() if key != "default_sampling"]
+    for name, setting in (item.get("default_sampling") or {}).items():
+        values = {mode: f"{round(value, 6)}" for mode, value in setting.items() if mode != "source"}
+        text = values["chat"]
+        if len(set(values.values())) > 1:
+            text = ", ".join(f"{mode} {value}" for mode, value in values.items())
+        rows.append((name, f"{text} ({setting['source']})"))
+    return Table(("FIELD", "VALUE"), tuple(rows), frozenset({1}))
 
 
 def format_resource_name(kind: Kind, item: Item) -> str:

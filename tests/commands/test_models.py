@@ -246,6 +246,17 @@ def test_show_has_the_size_precision_and_context(exo, home):
     assert item["parameters"] == 151936 * 1024, "the stub has no weights, so only the embedding counts"
 
 
+def test_show_says_where_each_sampling_default_comes_from(exo, home):
+    config = json.dumps(load_catalog()["qwen3-0.6b"].config).encode()
+    files = {"config.json": config, "generation_config.json": b'{"top_k": 5}'}
+    write_stub_model(home / "models/mlx-community--Qwen3-0.6B-4bit", **files)
+    exo("models", "add", "mine", "--from", "qwen3-0.6b", "--top-p", "0.5")
+    for name, top_p in (("qwen3-0.6b", "chat 0.8, reasoning 0.95, agent 0.95 (maker)"), ("mine", "0.5 (preset)")):
+        rows = dict(line.split(maxsplit=1) for line in exo("show", name).out.splitlines())
+        assert (rows["top_p"], rows["top_k"], rows["min_p"]) == (top_p, "5 (repository)", "0.0 (exo)")
+        assert "QwenLM/Qwen3" in rows["maker_source"]
+
+
 @pytest.mark.parametrize(("name", "code"), [("gemma3:270m", 2), ("gemma3-270m", 3)])
 def test_unknown_size_lists_the_family_with_the_exit_code_of_0_3(exo, name, code):
     outcome = exo("models", "pull", name)

@@ -35,7 +35,7 @@ class Usage(FrozenModel):
     `reasoning_tokens` are part of `tokens`.
     Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
     `call_issues` counts the tool calls with each issue.
-    `warning` says why the response has no reasoning although the request asked for it.
+    `warning` says why requested reasoning is missing or, with `reasoning_tokens`, that it was cut short.
     """
 
     prompt_tokens: int = 0

@@ -6,6 +6,7 @@ They need only a `ModelHost`, so they also work without a running node. Disk acc
 import math
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -28,6 +29,7 @@ from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.placement.memory import estimate_parameter_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.request import ResultT
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.rpc.catalog_names import resolve_catalog_name, resolve_removed_name, resolve_stored_name
 from exo_cli.engine.rpc.context import ModelHost
@@ -48,8 +50,9 @@ from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.store.name_suggestions import resolve_tagged_name
 from exo_cli.engine.store.ollama_files import read_format_warning
 from exo_cli.engine.store.pinned import stored_name
+from exo_cli.engine.store.sampling_defaults import find_sampling_defaults, parse_generation_config, parse_gguf_sampling
 from exo_cli.engine.system.concurrency import run_with_background
-from exo_cli.engine.system.filesystem.files import clean_up_partial
+from exo_cli.engine.system.filesystem.files import clean_up_partial, read_json
 from exo_cli.engine.system.hardware import probe_node
 from exo_cli.engine.system.home.paths import Paths, find_paths
 from exo_cli.engine.system.machine.power import prevent_idle_sleep
@@ -287,7 +290,7 @@ async def _add_file_facts(item: rpc.Model, path: Path, *, with_details: bool) ->
 
 
 def _add_details(item: rpc.Model, path: Path) -> None:
-    """Add a text model's architecture, size, precision and context length, if its files can be read."""
+    """Add a text model's architecture, size, precision, context length and sampling, if its files can be read."""
     try:
         card = card_from_path(path)
         headers = None
@@ -308,6 +311,18 @@ def _add_details(item: rpc.Model, path: Path) -> None:
     item["parameters"] = n_parameters or read_parameter_count(path) or estimate_parameter_count(card)
     item["quantization"] = quantization
     item["context_length"] = card.context_length
+    if not card.supports("completion"):
+        return
+    repository = Sampling()
+    if headers:
+        repository = parse_gguf_sampling(headers[0].metadata)
+    else:
+        with suppress(OSError, ValueError):  # Loading the model reports a damaged file.
+            repository = parse_generation_config(read_json(Path(card.path or path) / "generation_config.json"))
+    defaults = find_sampling_defaults(item.get("from") or item["model"], repository)
+    item["default_sampling"] = defaults.describe(preset=Sampling.model_validate(item.get("sampling") or {}))
+    if defaults.maker_source:
+        item["maker_source"] = defaults.maker_source
 
 
 def make_progress_callback(emit: rpc.Emit[rpc.ProgressEvent], name: str, status: str) -> Callable[[int, int], None]:

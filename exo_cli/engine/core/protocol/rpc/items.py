@@ -562,13 +562,16 @@ class Model(ModelCopy, BaseModelName, total=False):
     """A local model, or a preset of the model `from`. `verified`, `damaged` and `unknown` list checked files.
 
     Only `exo models show` has `architecture`, `quantization`, `context_length` (the longest context) and `parameters`,
-    which is an estimate for safetensors.
+    which is an estimate for safetensors. It also has `default_sampling`: each setting's `source` (preset, repository,
+    maker or exo) and its value in the modes `chat`, `reasoning` and `agent`. `maker_source` cites the maker.
     """
 
     architecture: str
     parameters: int
     quantization: str
     context_length: int
+    default_sampling: dict[str, dict[str, str | float]]
+    maker_source: str
     context_tokens: int | None
     sampling: JsonObject | None
     logit_bias: Sequence[tuple[int, float]] | None
@@ -749,7 +752,7 @@ class Usage(TypedDict):
 
     Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
     `call_issues` counts the tool calls that were repaired, unknown_tool, malformed, truncated or unconstrained.
-    `warning` says why the response has no reasoning although the request asked for it.
+    `warning` says why requested reasoning is missing or, with `reasoning_tokens`, that it was cut short.
     """
 
     prompt_tokens: int
