@@ -125,6 +125,8 @@ class SimExecutor:
             del self.processes[process.runner_id]
         if status in {"Ready", "Running"} and self.world.fallbacks:
             fields["fallbacks"] = self.world.fallbacks
+        if status in {"Ready", "Running"} and self.world.head_fault == "loss" and process.instance.defaults_to_mtp:
+            fields["fallbacks"] = (*self.world.fallbacks, {"kind": "draft_speedup", "cause": "too slow"})
         runner_status = make_status(status, **fields)
         self.world.log_trace(self.node.name, f"runner {process.runner_id}@{process.attempt} {status}")
         self.node.deliver(RunnerChanged(process.runner_id, process.attempt, runner_status))
@@ -235,6 +237,8 @@ class SimExecutor:
                 "is_permanent": world.has_permanent_errors or None,
                 "cause": cause,
             }
+        if world.head_fault == "crash" and process.instance.defaults_to_mtp:
+            return {"error_message": "failed to create MTP context", "cause": "engine_error", "is_permanent": True}
         if name in world.load_faults:
             return {"error_message": world.load_faults[name], "cause": world.load_faults[name]}
         if name not in world.gpu_fractions:

@@ -7,6 +7,7 @@ from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.sim.test_devices import make_cluster, place
 from tests.sim.test_placements import Cluster
 from tests.support.builders import make_adopted_card
+from tests.support.machines import make_mtp_card
 
 pytestmark = pytest.mark.long
 
@@ -52,6 +53,34 @@ def test_recorded_recoveries_rerun(tmp_path):
         recorder.close()
     log = b"".join(cluster.world.log_lines.values())
     assert all(b'"action":"%s"' % action in log for action in (b"restart", b"replace", b"stop"))
+    assert [rerun_recording(str(file))["exit_code"] for file in tmp_path.iterdir()] == [0, 0]
+
+
+@pytest.mark.parametrize("fault", ["crash", "loss"])
+def test_default_head_is_dropped_once_and_stays_off_on_another_node(tmp_path, fault):
+    cluster = make_cluster(24, 24)
+    cluster.world.recording_dir, cluster.world.head_fault = tmp_path, fault
+    for node in cluster.nodes:
+        node.kill()
+        node.start()
+    cluster.run(20)
+    card = make_mtp_card().model_copy(update={"model_id": "good", "storage_bytes": 1})
+    cluster.place(card, engine="llamacpp", context_tokens=8192)
+    cluster.run(20)
+    [first] = cluster.settle()
+    assert sorted(count_loads(cluster)) == [0, 2]
+    survivor, victim = sorted(cluster.nodes, key=lambda node: node.name in first.node_ids)
+    victim.kill()
+    cluster.run(60)
+    [moved] = survivor.replica.state.instances.values()
+    assert is_serving(survivor.replica.state, moved)
+    assert (moved.effective_draft, moved.dropped_head.kind, survivor.executor.load_attempts) == (
+        "none",
+        "draft_head",
+        1,
+    )
+    for recorder in cluster.world.recorders:
+        recorder.close()
     assert [rerun_recording(str(file))["exit_code"] for file in tmp_path.iterdir()] == [0, 0]
 
 

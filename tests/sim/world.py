@@ -75,6 +75,8 @@ class World:
         """The part of their advertised memory that some nodes' GPUs can allocate."""
         self.load_faults: dict[str, str] = {}
         """The cause with which every load fails on some nodes."""
+        self.head_fault: str | None = None
+        """What a default MTP head does wrong: "crash" or "loss"."""
         self.recording_dir: Path | None = None
         self.recorders: list[Recorder] = []
         self._queue: list[tuple[float, int, Callable[[], None]]] = []

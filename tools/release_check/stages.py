@@ -53,6 +53,7 @@ SUITES = {
     "false_alarms": declare(GATE, 32, WAITING, f"{NODES} mlx replay"),
     "full_size": declare(QUALIFICATION, 35, ALONE, f"{REAL_NODES} replay"),
     "gguf_families": declare(QUALIFICATION, 10, ONE_CORE, NUMERICS, memory_gb=3),
+    "gpu_default_head": declare(GATE, 5, ONE_CORE, f"{REAL_NODES} replay"),
     "gpu_offload": declare(GATE, 5, ONE_CORE, f"{REAL_NODES} serve"),
     "home_network": declare(GATE, 12, WAITING, f"{NODES} mlx replay"),
     "images": declare(GATE, 3, ONE_CORE, f"{NODES} mlx serve"),

@@ -117,6 +117,7 @@ class OffloadPlan(FrozenModel):
         mapped_bytes: The experts for which no RAM is reserved. They are paged in from the file.
         has_gpu_head: Whether the shard's last GPU, if any, holds the output head. In a split, only rank 0 has one.
         defaults_to_lookup: Whether prompt lookup is on without `--draft`. Absent before format 6.
+        defaults_to_mtp: Whether the file's own MTP head drafts without `--draft`. Absent before format 8.
     """
 
     cache_tokens: int = Field(ge=1)
@@ -129,3 +130,4 @@ class OffloadPlan(FrozenModel):
     mapped_bytes: Bytes = 0
     has_gpu_head: bool = Field(default=True, exclude_if=bool)
     defaults_to_lookup: bool = omitted_if_unset(False)
+    defaults_to_mtp: bool = omitted_if_unset(False)

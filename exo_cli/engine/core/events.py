@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Instance, Placement, Tuning
@@ -104,14 +105,18 @@ class RecoveryAction(StrEnum):
 
 
 class RecoveryDecided(FrozenModel):
-    """The master decided about an instance that failed on `node_id`, and learned `limits`; see `scheduler.recovery`."""
+    """The master decided about an instance that failed on `node_id`, and learned `limits`; see `scheduler.recovery`.
+
+    With `dropped_head`, the replacement lacks the default MTP head. `cause` is null if that head was only slow.
+    """
 
     type: Literal["RecoveryDecided"] = "RecoveryDecided"
     instance_id: Identifier
     node_id: Identifier
-    cause: FailureCause
+    cause: FailureCause | None = None
     action: RecoveryAction
     limits: tuple[MemoryLimit, ...] = omitted_if_unset(())
+    dropped_head: Fallback | None = omitted_if_unset(None)
 
 
 class KeepAliveChanged(FrozenModel):

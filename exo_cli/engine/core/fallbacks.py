@@ -1,7 +1,8 @@
 """Fallbacks: the ways in which a runner serves with less speed or accuracy than its placement assumed.
 
 A serving runner's status lists its fallbacks, so they reach every node no later than its readiness. A mode that the
-user chose is not a fallback, and neither is one that concerns a single request.
+user chose is not a fallback, and neither is one that concerns a single request. `DRAFT_HEAD` outlasts its runner, so
+the placement holds it instead.
 """
 
 from collections.abc import Mapping
@@ -33,6 +34,8 @@ class FallbackKind(StrEnum):
     ALL_REDUCE = "all_reduce"
     TENSOR_CACHE = "tensor_cache"
     PREFILL_CHUNKS = "prefill_chunks"
+    DRAFT_SPEEDUP = "draft_speedup"
+    DRAFT_HEAD = "draft_head"
 
 
 class Fallback(FrozenModel):
@@ -57,6 +60,7 @@ class FallbackType:
 
 
 _OTHER_ENGINE = Hint.advice("a GGUF file of this model may run faster with --engine llamacpp")
+_TUNE_DRAFTS = Hint("exo bench --tune {model}", "tries it with and without the head, and keeps the faster")
 
 FALLBACK_TYPES: Final[Mapping[FallbackKind, FallbackType]] = {
     FallbackKind.GPU: FallbackType(
@@ -113,5 +117,13 @@ FALLBACK_TYPES: Final[Mapping[FallbackKind, FallbackType]] = {
     FallbackKind.PREFILL_CHUNKS: FallbackType(
         Diagnostic("prefills in smaller chunks", Hint("exo runners restart {runner}", "this restores their size")),
         "long prompts take longer",
+    ),
+    FallbackKind.DRAFT_SPEEDUP: FallbackType(
+        Diagnostic("is slowed by its MTP head", _TUNE_DRAFTS),
+        "it will be loaded again without the head when it is idle",
+    ),
+    FallbackKind.DRAFT_HEAD: FallbackType(
+        Diagnostic("runs without its MTP head", _TUNE_DRAFTS),
+        "new text is decoded one token at a time",
     ),
 }

@@ -14,6 +14,7 @@ from pydantic import AfterValidator, BaseModel, Field
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import MAX_DEVICES, DeviceReservation, OffloadPlan
 from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName, NodeId, RunnerId
 from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 from exo_cli.engine.core.models.tensor_split import MAX_SHARE, WHOLE, TensorSlice
@@ -185,6 +186,7 @@ class Placement(FrozenModel):
         failed_plans: The instances that have been replaced for a failure since the placement last served.
         is_trial: Whether `exo bench --tune` is trying the instance's options. A failure then corrects no plan.
         is_saved: Whether an owner chose the options, so that the model returns with them after an unload.
+        dropped_head: Why recovery turned off the default MTP head, which no later instance of the placement gets.
     """
 
     placement_id: Identifier
@@ -202,6 +204,7 @@ class Placement(FrozenModel):
     is_trial: bool = omitted_if_unset(False)
     is_saved: bool = omitted_if_unset(False)
     pin: bool = omitted_if_unset(False)
+    dropped_head: Fallback | None = omitted_if_unset(None)
 
 
 class _InstanceFields(FrozenModel):
@@ -239,6 +242,17 @@ class Instance(ResolvedOptions, _InstanceFields):
     @property
     def failed_plans(self) -> tuple[FailedPlan, ...]:
         return self.placement.failed_plans if self.placement else ()
+
+    @property
+    def defaults_to_mtp(self) -> bool:
+        """Whether its MTP head drafts because its plan says so, and not because of `--draft`."""
+        offload = self.shards[0].offload
+        return offload is not None and offload.defaults_to_mtp
+
+    @property
+    def dropped_head(self) -> Fallback | None:
+        """Why it lacks its default MTP head, unless `--draft` has overridden the default since."""
+        return self.placement.dropped_head if self.placement and self.draft is None else None
 
     @property
     def is_adopted(self) -> bool:
@@ -282,7 +296,9 @@ class Instance(ResolvedOptions, _InstanceFields):
 
     @property
     def effective_draft(self) -> Draft:
-        """The draft source in use. The default is prompt lookup on mlx, and on llama.cpp if its plan enables that."""
+        """The draft source in use. The default is prompt lookup on mlx, and on llama.cpp what its plan enables."""
+        if self.defaults_to_mtp:
+            return "mtp"
         offload = self.shards[0].offload
         has_lookup = self.engine == "mlx" or (offload is not None and offload.defaults_to_lookup)
         return self.draft or ("lookup" if has_lookup else "none")

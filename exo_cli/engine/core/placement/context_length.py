@@ -92,9 +92,21 @@ def extend_context(plan: Plan) -> Plan:
         has_same_nodes = {*longer.node_ids} == {*agent_plan.node_ids}
         if not has_same_nodes or not _is_as_good(longer, agent_plan):
             return False
+        longer = _without_default_head(longer)
         return not _is_llamacpp_short_of_memory(longer) and _leaves_half_free(longer)
 
     return _find_longest(agent_plan, max_tokens, is_acceptable)
+
+
+def _without_default_head(plan: Plan) -> Plan:
+    """Return the plan without its default MTP head, which gets only the memory that the context leaves."""
+    offload = plan.shards[0].offload
+    if offload is None or not offload.defaults_to_mtp:
+        return plan
+    problem = plan.problem
+    command = problem.command.model_copy(update={"draft": "lookup" if offload.defaults_to_lookup else "none"})
+    headless = choose_plan(problem.state, command, problem.scope._replace(memo=None))
+    return headless if isinstance(headless, Plan) else plan
 
 
 def _find_longest(plan: Plan, max_tokens: int, accepts: Callable[[Plan], bool]) -> Plan:

@@ -20,6 +20,7 @@ from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.gguf_drafts import (
     count_draft_tokens,
     count_head_bytes,
+    count_head_state_bytes,
     count_verification_bytes,
     find_draft_head,
     is_lookup_cheap,
@@ -91,6 +92,7 @@ class Settings(NamedTuple):
     n_checkpoints: int = _N_CHECKPOINTS
     gpu_batch_tokens: int = engine_profile("llamacpp").gpu_batch_tokens
     cpu_batch_tokens: int = CPU_BATCH_TOKENS
+    defaults_to_mtp: bool = False
 
 
 SETTINGS = (
@@ -102,6 +104,13 @@ SETTINGS = (
     Settings(1, 1, has_prompt_cache=False, n_checkpoints=1),
 )
 """From the most useful to the smallest. One request may fill a context, so concurrency needs two."""
+MTP_SETTINGS = tuple(
+    Settings(n_contexts, n_slots, defaults_to_mtp=True)
+    for n_contexts, n_slots in ((2, MAX_SLOTS), (2, 4), (1, 4), (1, 3), (2, 2), (1, 2), (1, 1))
+)
+"""The same with a default MTP head. It takes the second context before the fourth slot: drafts make up for two long
+requests that take turns, but not for four short ones. It never takes the prompt cache, which saves more than it does.
+"""
 _MIN_SLOTS_FOR_FULL_IMAGES = 3
 _CONCURRENCY_RAM_FRACTION = 0.75
 """Concurrency is not worth the last of the RAM, which other models and programs need too."""
@@ -205,7 +214,7 @@ class _Planner:
         self._split_has_gpu = stage is not None and stage.group_has_gpu
         draft = command.draft  # Either a card or the name of a drafting method. Only a card with a layout can be sized.
         self._draft_card = draft if isinstance(draft, ModelCard) and draft.gguf_layout else None
-        self._draft_head = find_draft_head(card, draft)
+        self._draft_head = find_draft_head(card, "mtp" if settings.defaults_to_mtp else draft)
         self._gpu_sizing = self._size_model(card, on_gpu=True)  # Calculates the model's buffer sizes on a GPU.
         self._layout = layout = self._gpu_sizing.layout
 
@@ -416,7 +425,7 @@ class _Planner:
     def _count_speculation_ram(self, plan: OffloadPlan, *, on_gpu: bool) -> int:
         """Return the RAM for the buffers of speculative decoding. The layers of a draft model are counted elsewhere."""
         is_requested = self._command.draft not in (None, "none")  # None is unset, and "none" turns speculation off.
-        if not (is_requested or plan.defaults_to_lookup):  # Without a request, a plan may still use prompt lookup.
+        if not (is_requested or plan.defaults_to_lookup or plan.defaults_to_mtp):
             return 0
         memory = self._size_model(self._card, on_gpu=on_gpu)
         ram_bytes = count_verification_bytes(memory, self._draft_head)
@@ -469,6 +478,7 @@ class _Planner:
         prompt_cache_bytes = 0
         if settings.has_prompt_cache and generates_text:
             prompt_cache_bytes = memory.sequence_bytes(self._context_tokens) + settings.n_checkpoints * checkpoint_bytes
+            prompt_cache_bytes += count_head_state_bytes(self._draft_head, self._context_tokens)
         # These layers are on GPUs, but any experts that they have stay in RAM.
         gpu_layers_without_experts = range(assignment.first_layer, assignment.first_expert_layer)
         cpu_expert_layers = tuple(filter(self._has_experts, gpu_layers_without_experts))
@@ -482,6 +492,7 @@ class _Planner:
             expert_cache_bytes=assignment.expert_cache_bytes,
             has_gpu_head=self._can_offload_output_head,  # Means that the last GPU, if there is any, holds the head.
             defaults_to_lookup=self._defaults_to_lookup(assignment),  # Speculation with prompt lookup.
+            defaults_to_mtp=settings.defaults_to_mtp,
         )
 
     def _has_experts(self, layer: int) -> bool:

@@ -11,6 +11,7 @@ from pydantic import Field
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadProgress, NodeCordoned, NodeUncordoned, PlacementRestored
+from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance, RequestedStrategy, ResolvedOptions, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
@@ -32,6 +33,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
         reschedule: Null means true.
         is_default_context: Whether the receiving node chose `context_tokens`, and not the user.
         is_saved: See `Placement`.
+        dropped_head: See `Placement`.
         takes_turns: See `scheduler.turns`.
     """
 
@@ -47,6 +49,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     is_default_context: bool = omitted_if_unset(False)
     is_saved: bool = omitted_if_unset(False)
     takes_turns: bool = omitted_if_unset(False)
+    dropped_head: Fallback | None = omitted_if_unset(None)
 
 
 class DeleteInstance(FrozenModel):

@@ -16,7 +16,10 @@ def fallback_items(state: State, instance: Instance, shard: Shard) -> list[rpc.F
     host = state.name_of(shard.node_id)
     items = list[rpc.Fallback]()
     model = instance.served_card.model_id
-    for fallback in get_fallbacks(runner.status):
+    fallbacks = get_fallbacks(runner.status)
+    if instance.dropped_head and shard.rank == 0:
+        fallbacks += (instance.dropped_head,)
+    for fallback in fallbacks:
         fallback_type = FALLBACK_TYPES[fallback.kind]
         diagnostic = fallback_type.template.fill(runner=shard.runner_id, model=model)
         remedy = fallback.remedy or diagnostic.remedy

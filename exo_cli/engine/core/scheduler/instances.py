@@ -108,6 +108,7 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
         default_context_tokens=instance.context_tokens if is_default_context else None,
         is_saved=command.is_saved,
         pin=bool(command.pin),
+        dropped_head=command.dropped_head,
     )
     return (*evictions, *creation_events(state, copy_with(instance, {"placement": placement})))
 
@@ -154,6 +155,7 @@ def replacement_command(instance: Instance) -> PlaceInstance:
             "min_nodes": auto_placement.min_nodes if auto_placement else len(instance.shards),
             "context_tokens": instance.context_tokens,
             "keep_alive_seconds": instance.keep_alive_seconds,
+            "dropped_head": instance.dropped_head,
             "new": True,
         }
     )

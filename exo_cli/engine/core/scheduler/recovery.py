@@ -1,8 +1,9 @@
 """The recovery policy: what the master does about a runner's failure, according to its cause.
 
 After a failure with a known cause, an instance is *held*: it cannot restart until the master has logged a
-`RecoveryDecided`. The instance then restarts, stops, or is replaced: by a smaller plan if it ran out of memory, and
-otherwise by a plan on other nodes. docs/reference/recovery.md has the rules.
+`RecoveryDecided`. The instance then restarts, stops, or is replaced: by a smaller plan if it ran out of memory, by
+one without its default MTP head if it has one, and otherwise by a plan on other nodes. docs/reference/recovery.md has
+the rules.
 
 - An instance's `placement` has the options with which it is planned again. Only instances from old logs have none.
 - `Failures.n_own` counts an instance's consecutive failures other than network errors.
@@ -17,7 +18,9 @@ from typing import NamedTuple
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.events import RecoveryAction, RecoveryDecided
 from exo_cli.engine.core.failure_causes import FILE_CAUSES, MEMORY_CAUSES, PASSING_CAUSES, FailureCause
+from exo_cli.engine.core.fallbacks import MAX_CAUSE_CHARS, Fallback, FallbackKind
 from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.placement import Plan, check_restart_memory, without_instances
 from exo_cli.engine.core.placement.eligibility import find_replacement
@@ -26,7 +29,7 @@ from exo_cli.engine.core.placement.score import LARGE_DOWNLOAD_BYTES
 from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX as SELF_TEST_PREFIX
 from exo_cli.engine.core.reducer import FAILURES_MAX
-from exo_cli.engine.core.runners import SERVING, RunnerFailed
+from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerReady
 from exo_cli.engine.core.state import Failures, State
 
 FAILURES_BEFORE_MOVE = 3
@@ -40,6 +43,8 @@ _FIRST_FRACTIONS = (0.8, 0.8, 0.5, 0.0)
 _LARGER_FRACTIONS = (0.5, 0.8, 0.9, 0.95, 0.98)
 """What it keeps instead if that leaves too little, as when the weights take most of the reservation."""
 _USEFUL_CONTEXT_TOKENS = AGENT_CONTEXT_TOKENS // 4
+_HEAD_CAUSES = frozenset({FailureCause.ENGINE_ERROR, FailureCause.STALL, FailureCause.HEALTH_CHECK})
+"""The failures for which a default MTP head is the first suspect. They include a build that cannot run it."""
 
 Replanner = Callable[[State, Instance, Collection[str]], Plan | None]
 """Returns a plan that fits a state and avoids some nodes, to replace an instance that the state no longer has."""
@@ -54,11 +59,13 @@ class Recovery(NamedTuple):
 
 
 def needs_recovery(state: State, instance: Instance) -> bool:
-    """Return whether a failure with a known cause blocks an instance's restart, or it exceeds a GPU reservation."""
+    """Return whether an instance is blocked by a known cause, is slowed by its head, or exceeds a GPU reservation."""
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.blocks_restart:
         is_from_old_log = instance.placement is None  # Such an instance lacks the options to be planned again.
         return failures.cause is not None and not is_from_old_log
+    if _find_head_loss(state, instance):
+        return True
     return any(excess_bytes > 0 for shard in instance.shards for excess_bytes in count_excess_bytes(state, shard))
 
 
@@ -75,7 +82,7 @@ def count_retry_seconds(failures: Failures) -> float:
 
 
 def decide_recovery(state: State, instance: Instance, replan: Replanner, *, is_retry_due: bool) -> Recovery | None:
-    """Decide how to recover an instance that has failed or overflows a GPU. Return None if nothing changes.
+    """Decide how to recover an instance that `needs_recovery`. Return None if nothing changes.
 
     A failure blocks restarts in two cases: it is new and awaits this decision (held), or it is terminal (stopped).
     """
@@ -83,16 +90,57 @@ def decide_recovery(state: State, instance: Instance, replan: Replanner, *, is_r
         return None
     failures = state.failures.get(instance.instance_id)
     if failures is None or not failures.blocks_restart:
-        # Without such a failure, `needs_recovery` is true only if a shard uses more memory than it reserved.
+        if loss := _find_head_loss(state, instance):
+            return _drop_head(state, instance, replan, loss.cause)
         return _replace_if_gpu_overflows(state, instance, replan)
     runner = state.runners.get(failures.runner_id)
     shard = instance.shard_for_runner(failures.runner_id)
     if runner is None or shard is None or not isinstance(runner.status, RunnerFailed):
         return None  # The state no longer has the failed runner.
+    if failures.cause in _HEAD_CAUSES:
+        reason = f"it failed with the head: {failures.last_error}"
+        if recovery := _drop_head(state, instance, replan, reason, failures.cause):
+            return recovery
     handler = _FailureHandler(state, instance, shard, runner.status, failures, replan)
     if failures.is_held:
         return handler.decide()
     return handler.reconsider(is_retry_due=is_retry_due)  # The instance is stopped.
+
+
+def _find_head_loss(state: State, instance: Instance) -> Fallback | None:
+    """Return a runner's report that its head slows it down, once a reload would interrupt no request."""
+    runner = state.runners.get(instance.shards[0].runner_id)
+    if runner is None or not isinstance(runner.status, RunnerReady):
+        return None
+    return next((each for each in runner.status.fallbacks if each.kind is FallbackKind.DRAFT_SPEEDUP), None)
+
+
+def _drop_head(
+    state: State, instance: Instance, replan: Replanner, reason: str, cause: FailureCause | None = None
+) -> Recovery | None:
+    """Plan an instance again on its node without its default MTP head. Return None if it has none, or nothing fits.
+
+    This applies even with `--force`, because the head was not the user's choice.
+    """
+    placement = instance.placement
+    if not instance.defaults_to_mtp or placement is None or placement.is_trial:
+        return None
+    if find_replacement(state, instance.instance_id) is not None:
+        return None
+    [node_id] = instance.node_ids
+    fallback = Fallback(kind=FallbackKind.DRAFT_HEAD, cause=reason[:MAX_CAUSE_CHARS])
+    headless = copy_with(instance, {"placement": copy_with(placement, {"dropped_head": fallback})})
+    plan = replan(without_instances(state, [instance]), headless, state.nodes.keys() - {node_id})
+    if plan is None:
+        return None
+    event = RecoveryDecided(
+        instance_id=instance.instance_id,
+        node_id=node_id,
+        cause=cause,
+        action=RecoveryAction.REPLACE,
+        dropped_head=fallback,
+    )
+    return Recovery(event, plan)
 
 
 class _FailureHandler:

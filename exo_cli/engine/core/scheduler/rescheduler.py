@@ -90,8 +90,12 @@ def _recovery_events(state: State, instance: Instance, recovery: Recovery, comma
     event, plan = recovery
     if plan is None:
         return (event,)
-    failed_plans = (*instance.failed_plans, FailedPlan(node_id=event.node_id, cause=event.cause))
-    placement = copy_with(_get_placement(instance), {"failed_plans": failed_plans})
+    placement = _get_placement(instance)
+    if event.dropped_head:  # The head takes the blame, so later plans need not avoid the node.
+        placement = copy_with(placement, {"dropped_head": event.dropped_head})
+    elif event.cause:
+        failed_plans = (*instance.failed_plans, FailedPlan(node_id=event.node_id, cause=event.cause))
+        placement = copy_with(placement, {"failed_plans": failed_plans})
     failed = copy_with(instance, {"placement": placement})
     return (event, *_move_events(state, failed, plan, command_id))
 

@@ -168,7 +168,7 @@ def _list_drafts(_state: State, instance: Instance) -> Iterator[object]:
 
 def drafts_new_text(instance: Instance) -> bool:
     """Return whether a model or head drafts for an instance. Prompt lookup only repeats."""
-    return instance.draft == "mtp" or isinstance(instance.draft, ModelCard)
+    return instance.effective_draft == "mtp" or isinstance(instance.draft, ModelCard)
 
 
 def decide_reconfigure(state: State, command: ReconfigureInstance, command_id: str) -> Decision:

@@ -64,6 +64,8 @@ class ProgramBackend(Backend):
         environment = self._build_environment()
         help_text = self._read_help(environment)
         options = frozenset(re.findall(r"--[a-z][a-z0-9-]*", help_text))
+        if self.settings.plan.defaults_to_mtp and "draft-mtp" not in help_text:  # Recovery then plans without the head.
+            raise EngineError(f"{self._program} has no draft-mtp: update llama.cpp", "no_backend")
         self._adapt_to_build(options)
 
         arguments = [*server_arguments(self.settings, options), "--slot-save-path", str(self.folder.path)]

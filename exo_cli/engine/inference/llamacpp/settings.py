@@ -39,7 +39,7 @@ class ServerSettings:
         context_tokens: The most tokens of one request.
         gpu_layers: The layer count of each device, in layer order. None lets llama.cpp spread all over all devices.
         maps_file: Whether the weights are memory-mapped rather than read.
-        speculates: Whether prompt lookup is on, along with any draft model or head.
+        speculates: Whether anything drafts: prompt lookup, a draft model or a head.
         pooling: Set for an embedding or reranking model.
         rpc_endpoints: The RPC servers of the other ranks, as `host:port`.
         remote_layers: The layer count of each of their devices. These layers follow those of `gpu_layers`.
@@ -78,6 +78,13 @@ class ServerSettings:
         if self.draft_head is not None:
             return f"draft-{self.draft_head.kind}"
         return "draft-simple" if self.draft_path else None
+
+    @property
+    def speculation_types(self) -> list[str]:
+        """llama.cpp's names for all sources of drafts. A default head comes with lookup only where that is cheap."""
+        has_lookup = self.plan.defaults_to_lookup or not self.plan.defaults_to_mtp
+        lookup = ["ngram-simple"] if has_lookup else []
+        return [*lookup, self.draft_type] if self.draft_type else lookup
 
     @property
     def min_draft_probability(self) -> float:
@@ -231,7 +238,7 @@ def plan_settings(
         projector_path=projector_path,
         rpc_endpoints=tuple(rpc_endpoints),
         remote_layers=remote_layer_counts,
-        draft_head=find_draft_head(instance.model_card, instance.draft),
+        draft_head=find_draft_head(instance.model_card, instance.effective_draft),
         pooling=layout.pooling if layout else None,
         has_checkpoints=layout is not None and not layout.is_trimmable,
         has_lazy_table=layout is not None and layout.lazy_bytes > 0,
@@ -365,7 +372,7 @@ def _device_flags(settings: ServerSettings) -> dict[str, object]:
 def _speculation_values(settings: ServerSettings) -> dict[str, object]:
     """Return the flags for prompt lookup and any draft model or head. Drafts need a long match or high confidence."""
     values: dict[str, object] = {
-        "--spec-type": "ngram-simple",
+        "--spec-type": ",".join(settings.speculation_types),
         LOOKUP_OPTION: LOOKUP_NGRAM_TOKENS,
         "--spec-ngram-simple-size-m": LOOKUP_DRAFT_TOKENS,
     }
@@ -374,7 +381,6 @@ def _speculation_values(settings: ServerSettings) -> dict[str, object]:
     draft_device = settings.first_device or "none"  # llama.cpp's name for the CPU alone
     server_picks_devices = settings.gpu_layers is None
     return values | {
-        "--spec-type": f"ngram-simple,{settings.draft_type}",
         "--spec-draft-model": settings.draft_path,
         "--spec-draft-n-max": count_draft_tokens(settings.draft_head),
         "--spec-draft-p-min": settings.min_draft_probability,

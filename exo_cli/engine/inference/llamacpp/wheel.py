@@ -145,14 +145,13 @@ def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]
 
 
 def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSettings) -> None:
-    """Turn on prompt lookup (n-gram drafts), and the draft model or head if there is one."""
+    """Turn on the sources of drafts: prompt lookup (n-grams), a draft model or a head."""
     from xllamacpp import common_speculative_type
 
     lookup = params.speculative.ngram_simple
     draft = params.speculative.draft
     lookup.size_n = constants.LOOKUP_NGRAM_TOKENS
     lookup.size_m = LOOKUP_DRAFT_TOKENS
-    types = [common_speculative_type.COMMON_SPECULATIVE_TYPE_NGRAM_SIMPLE]
     if settings.draft_type is not None:
         draft.mparams.path = str(settings.draft_path or "")
         draft.n_max = count_draft_tokens(settings.draft_head)
@@ -162,9 +161,8 @@ def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSet
         n_planned_gpus = len(settings.gpu_layers or ())
         if n_planned_gpus > 1:  # With a single GPU, the draft model follows `main_gpu`.
             draft.devices = settings.first_device
-        name = f"COMMON_SPECULATIVE_TYPE_{settings.draft_type.upper().replace('-', '_')}"
-        types.append(getattr(common_speculative_type, name))
-    params.speculative.types = types
+    names = (name.upper().replace("-", "_") for name in settings.speculation_types)
+    params.speculative.types = [getattr(common_speculative_type, f"COMMON_SPECULATIVE_TYPE_{name}") for name in names]
 
 
 @contextmanager

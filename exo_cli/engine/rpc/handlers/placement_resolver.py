@@ -268,7 +268,8 @@ class PlacementResolver:
         if self.saved and not find_existing_instance(self._node.state, tuned_command):
             command_line = format_place_command(restore_command(self.saved))
             resolved.notes["format_note"] = f"using the saved placement: {command_line}"
-        return resolved._replace(command=tuned_command.model_copy(update={"is_saved": is_saved}), preset=preset)
+        remembered = {"is_saved": is_saved, "dropped_head": self.saved.dropped_head if self.saved else None}
+        return resolved._replace(command=tuned_command.model_copy(update=remembered), preset=preset)
 
     async def _restore(self, saved: Instance, params: rpc.PlaceParams) -> tuple[str, rpc.PlaceParams, bool]:
         """Fill in `params` from a saved placement. Return the model's name, those, and whether they change nothing."""

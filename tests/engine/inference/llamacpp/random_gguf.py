@@ -118,8 +118,11 @@ def write_projector(path, *, hidden=64):
     return write_gguf(path, "clip", metadata, _random_tensors(shapes))
 
 
-def write_hybrid_model(path, *, parts=("model", "mtp"), hidden=64, context=512):
-    """Write a Qwen3.5 model of a recurrent and an attention layer, its MTP layer, or both."""
+def write_hybrid_model(path, *, parts=("model", "mtp"), hidden=64, context=512, has_good_head=False):
+    """Write a Qwen3.5 model of a recurrent and an attention layer, its MTP layer, or both.
+
+    With `has_good_head`, both predict mostly from the last token's embedding, so many drafts are accepted.
+    """
     shared = {"attn_norm": (hidden,), "post_attention_norm": (hidden,), **_mlp_shapes(hidden)}
     attention = shared | _attention_shapes(hidden, hidden) | {"attn_q": (2 * hidden, hidden)}
     attention |= dict.fromkeys(("attn_q_norm", "attn_k_norm"), (_HEAD_DIM,))
@@ -133,6 +136,9 @@ def write_hybrid_model(path, *, parts=("model", "mtp"), hidden=64, context=512):
     shapes = {"token_embd": (len(VOCAB), hidden), "output": (len(VOCAB), hidden), "output_norm": (hidden,)}
     shapes |= {f"blk.{index}.{name}": shape for index, layer in layers.items() for name, shape in layer.items()}
     extra = {"blk.0.ssm_a": np.full(1, -0.05, np.float32), "blk.0.ssm_dt.bias": np.ones(1, np.float32)}
+    if has_good_head:
+        extra["token_embd.weight"] = 4 * np.random.default_rng(1).standard_normal(shapes["token_embd"], np.float32)
+        extra["blk.2.nextn.eh_proj.weight"] = 4 * np.eye(hidden, 2 * hidden, dtype=np.float32)
     keys = {
         "block_count": 2 + ("mtp" in parts), "nextn_predict_layers": 1 if "mtp" in parts else None,
         "full_attention_interval": 2, "rope.dimension_count": 32, "rope.dimension_sections": [6, 5, 5, 0],

@@ -9,11 +9,13 @@ from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.placement import plan_placement
 from exo_cli.engine.core.placement.offload import DEVICE_MARGIN_BYTES
 from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat, resolve_command
-from exo_cli.engine.runner.protocol import Assign, Load, Warmup
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.runner.protocol import Assign, Generate, Load, Warmup
 from exo_cli.engine.store.inventory import read_gguf
-from tests.engine.inference.llamacpp.random_gguf import write_draft_head, write_hybrid_model
-from tests.engine.inference.llamacpp.test_backends import generate, log_verbosely, wrap_program
+from tests.engine.inference.llamacpp.random_gguf import write_draft_head, write_hybrid_model, write_projector
+from tests.engine.inference.llamacpp.test_backends import generate, log_verbosely, make_image, wrap_program
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_lavapipe_env, require_llama_server_env
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.builders import make_state
@@ -87,6 +89,34 @@ def test_head_drafts_and_leaves_the_text_unchanged(files, backend, drafts):
     assert len(set(texts.values())) == 1, texts
 
 
+@pytest.mark.accept
+@pytest.mark.parametrize("backend", BACKEND_ENVS)
+def test_default_head_keeps_the_text_after_an_image_and_in_streams_that_overfill_one_context(tmp_path, backend):
+    files = {"model": write_hybrid_model(tmp_path / "model.gguf", has_good_head=True)}
+    projector = write_projector(tmp_path / "projector.gguf")
+    instance, texts = place(files, None), set()
+    [shard] = instance.shards
+    for has_head in (False, True):
+        plan = shard.offload.model_copy(update={"defaults_to_mtp": has_head, "n_slots": 4, "cache_tokens": 256})
+        shard = shard.model_copy(update={"offload": plan})
+        instance = instance.model_copy(update={"shards": (shard,)})
+        with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+            runner.send(Assign(instance=instance, runner_id=shard.runner_id, threads=1))
+            runner.send(Load(model_path=str(files["model"]), projector_path=str(projector)))
+            runner.send(Warmup())
+            runner.wait_for_status("RunnerReady")
+            done, text, _ = generate(runner, images=(make_image("red"),), sampling={"max_tokens": 24})
+            for name in "abcd":
+                messages, sampling = (ChatMessage(role="user", content=name),), Sampling(temperature=0, max_tokens=200)
+                runner.send(Generate(task_id=name, params=ChatParams(messages=messages, sampling=sampling)))
+            for name in "abcd":
+                assert runner.wait_for_done(name, 300).usage.tokens == 200
+                text += runner.generated_text(name)
+        assert (done.usage.tokens, bool(done.usage.accepted_draft_tokens)) == (24, has_head), done
+        texts.add(text)
+    assert len(texts) == 1, texts
+
+
 @pytest.mark.long
 def test_program_without_the_kind_of_head_is_refused(files, tmp_path):
     env = wrap_program(tmp_path, require_llama_server_env(), 'real "$@" | sed "s/draft-dflash//g; s/--moe-cache-mib//"')
@@ -96,7 +126,7 @@ def test_program_without_the_kind_of_head_is_refused(files, tmp_path):
 
 
 @pytest.mark.accept
-@pytest.mark.parametrize("draft", ["mtp", "mtp-file"])
+@pytest.mark.parametrize("draft", [None, "mtp-file"])
 def test_reservation_covers_the_buffers_of_an_mtp_head(draft, tmp_path):
     shape = {"hidden": 1024, "context": 16384}
     files = {
@@ -107,6 +137,7 @@ def test_reservation_covers_the_buffers_of_an_mtp_head(draft, tmp_path):
     with RunnerProcess(env=log_verbosely(tmp_path, require_lavapipe_env())) as runner:
         instance = load(runner, files, draft, devices=devices, context_tokens=16384)
         runner.wait_for_status("RunnerLoaded", 300)
+    assert instance.defaults_to_mtp == (draft is None)
     reported = Counter()
     for kind, mib in re.findall(r"Vulkan0 +(\w+) buffer size = +([\d.]+) MiB", (tmp_path / "log").read_text("latin1")):
         reported[kind] += float(mib) * MIB

@@ -1,8 +1,8 @@
 """Proposals for llama.cpp, whose shards may each span a machine's GPUs and RAM.
 
 Plans are compared with the smallest settings, which leave the most GPU memory to the weights. The chosen one then gets
-as many slots and saved states as its spare memory allows. The batch size moves weights, so it is set before the
-comparison.
+its file's MTP head, and as many slots and saved states, as its spare memory allows. The batch size moves weights, so it
+is set before the comparison.
 """
 
 from collections.abc import Iterator, Sequence
@@ -13,7 +13,7 @@ from exo_cli.engine.core.placement.connectivity import NodeSet
 from exo_cli.engine.core.placement.disk import downloaded_fraction, storable_layers
 from exo_cli.engine.core.placement.gguf_drafts import find_draft_head
 from exo_cli.engine.core.placement.gguf_memory import count_weight_bytes
-from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS, SETTINGS, Settings
+from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS, MTP_SETTINGS, SETTINGS, Settings
 from exo_cli.engine.core.placement.plan import PlacementProblem, Plan
 from exo_cli.engine.core.placement.proposers.contract import Layout
 from exo_cli.engine.core.placement.proposers.rpc_builds import group_by_build, reject_rpc_nodes
@@ -115,12 +115,14 @@ class LlamaCppProposer:
         return self._stages.enlarge_batch(plan, layout, _SMALLEST_SETTINGS)
 
     def finish(self, plan: Plan, *, may_move_layers: bool) -> Plan:
-        """Spend a plan's spare memory on more concurrent requests, larger caches and, on CPUs, a larger prefill batch.
+        """Spend a plan's spare memory on an MTP head, concurrent requests, caches and, on CPUs, a larger batch.
 
         No weights leave the GPUs to make room for these.
         """
         if plan.missing_bytes or plan.mapped_bytes:  # No memory is spare if the plan does not fit or pages from disk.
             return plan
+        if with_head := self._add_default_head(plan):
+            return with_head
         best, settings = self._select_settings(plan, may_move_layers=may_move_layers)
         uses_gpu = any(shard.devices for shard in best.shards)
         generates_text = self._card.supports("completion")
@@ -130,6 +132,25 @@ class LlamaCppProposer:
         full_batch_settings = settings._replace(cpu_batch_tokens=FULL_CPU_BATCH_TOKENS)
         full_batch_plan = self._stages.improve(best, layout, full_batch_settings)  # None if the batch does not fit.
         return full_batch_plan or best
+
+    def _add_default_head(self, plan: Plan) -> Plan | None:
+        """Return the plan with its file's MTP head and the most useful settings, or None if it should have no head.
+
+        Published measurements show a gain where one GPU holds the whole model, except on Metal.
+        """
+        command = self._problem.command
+        if command.draft is not None or command.dropped_head or not find_draft_head(self._card, "mtp"):
+            return None
+        if len(plan.shards) > 1 or plan.gpu_fraction < 1 or not self._card.supports("completion"):
+            return None
+        if any(device.backend == "metal" for device in self._problem.state.nodes[plan.node_ids[0]].facts.devices):
+            return None
+        layout = Layout(plan.node_ids, [plan.shards[0].layers])
+        for settings in MTP_SETTINGS:
+            with_head = self._stages.improve(plan, layout, settings)
+            if with_head and len(with_head.shards[0].devices) == 1:
+                return with_head
+        return None
 
     def _select_settings(self, plan: Plan, *, may_move_layers: bool) -> tuple[Plan, Settings]:
         """Return the plan with the most useful `SETTINGS` that fit, and those settings."""
