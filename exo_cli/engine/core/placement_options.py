@@ -83,7 +83,7 @@ class EngineOptions:
             "--draft",
             "Speculative decoding: a draft model or head, lookup (prompt lookup), mtp (the model's own head) or none.",
             metavar="MODEL",
-            default_help="lookup on mlx",
+            default_help="lookup or a GGUF file's head, where they pay",
             keywords=DRAFT_KEYWORDS,
             since_protocol=3,
         ),
