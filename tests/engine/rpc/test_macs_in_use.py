@@ -98,6 +98,14 @@ def test_consent_is_bounded_and_not_saved(engine):
     assert [(each.engine, each.placement.is_saved) for each in node.state.instances.values()] == [(engine, True)]
 
 
+@pytest.mark.long
+def test_a_refusal_lists_the_contexts_that_overcommitting_allows():
+    node = make_node()
+    error = refuse(node, context_tokens=262_144)
+    assert f"{BLAME}it fits with" in error.message
+    assert "overcommit_offer" in refuse(node, **error.details["overcommit_contexts"][0]).details
+
+
 def test_idle_models_make_room_before_other_programs():
     node = make_node()
     idle_id = node.place("qwen3-0.6b", context_tokens=512)["item"]["instance_id"]

@@ -57,13 +57,9 @@ def add_advice(error: ExoError, state: State, request: PlacementRequest) -> ExoE
         details["nearest"] = nearest.model_dump(mode="json")
     blame = list(_blame_other_programs(state, request, nearest))
     lines += blame
-    if can_overcommit(state) and not request.command.overcommit:
-        overcommitting = request.amend(overcommit=True)
-        if plan := plan_request(state, overcommitting):
-            details["overcommit_offer"] = _describe_overcommitment(state, default_context_plan(plan))
-            hints.append(Hint(_format_command(overcommitting, plan), "lets macOS compress or swap other programs"))
-        elif request.command.context_tokens and (shorter := suggest_context(state, overcommitting)):
-            details["overcommit_contexts"] = [limit.model_dump() for limit in shorter.contexts]
+    overcommit_hints, overcommit_details = _suggest_overcommit(state, request)
+    hints += overcommit_hints
+    details |= overcommit_details
     if blame and any(node.facts.platform.startswith("darwin") for node in state.nodes.values()):
         hints.append(Hint.advice("close other programs, and try again"))  # Instead of --force, which can freeze a Mac.
     if steps := _find_setup_steps(state, request):
@@ -89,14 +85,24 @@ def _blame_other_programs(state: State, request: PlacementRequest, nearest: Near
         yield f"{usage}; without them, {shorter.what}"
 
 
-def _describe_overcommitment(state: State, plan: Plan) -> str:
-    """Say how much memory a plan that was made with `--overcommit` takes from other programs."""
+def _suggest_overcommit(state: State, request: PlacementRequest) -> tuple[list[str], dict[str, object]]:
+    """Return the hints and error details that offer `--overcommit`, or list the shorter contexts that it allows."""
+    if request.command.overcommit or not can_overcommit(state):
+        return [], {}
+    request = request.amend(overcommit=True)
+    if (plan := plan_request(state, request)) is None:
+        if request.command.context_tokens and (shorter := suggest_context(state, request)):
+            return [], {"overcommit_contexts": [limit.model_dump() for limit in shorter.contexts]}
+        return [], {}
+    hint = Hint(_format_command(request, plan), "lets macOS compress or swap other programs")
+    plan = default_context_plan(plan)
     ledger = Ledger(state)
     missing_bytes = sum(map(ledger.count_missing_bytes, ledger.check([shard.claim for shard in plan.shards])))
-    return (
+    offer = (
         f"With {plan.context_tokens} tokens of context, {plan.problem.card.model_id} needs "
         f"{format_bytes(missing_bytes)} more than is free, because {describe_other_programs(state)}."
     )
+    return [hint], {"overcommit_offer": offer}
 
 
 # Changes to the request
