@@ -60,7 +60,7 @@ def test_the_recommended_chat_model_loads_as_advertised(reading):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("reading", sample(MAC_READINGS, "mac-24"))
+@pytest.mark.parametrize("reading", ["air-8", "mac-24"])
 def test_launch_asks_once_for_the_recommended_model(reading):
     node, offers = make_node(reading), []
     best = recommend(node, "agent")["items"][0]
