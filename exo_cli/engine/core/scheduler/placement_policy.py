@@ -12,6 +12,7 @@ from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.models.gguf_header import GROUP_SIZE, Header, is_causal
+from exo_cli.engine.core.models.gguf_layer_kinds import find_unproven_matrix
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.models.gguf_mlx import converted_card, list_requantized_types, unsupported_feature
 from exo_cli.engine.core.placement.adapter import validate_adapter
@@ -57,6 +58,11 @@ class ModelFormat:
         if not self.headers:
             return False
         return self.card.projector_bytes is not None or bool(list_requantized_types(self.headers, native=True))
+
+    @cached_property
+    def unproven_on_mlx(self) -> str | None:
+        """A matrix in a GGUF file whose kind of layer may be slower on MLX's CPU kernels than on llama.cpp."""
+        return find_unproven_matrix(self.headers)
 
     @property
     def is_draft_head(self) -> bool:

@@ -195,14 +195,22 @@ def _find_better_format(state: State, resolved: ResolvedPlacement) -> str | None
 
 
 def _describe_conversion(state: State, resolved: ResolvedPlacement) -> str | None:
-    """Return a warning if the mlx engine would requantize much of a GGUF file."""
+    """Return a warning if the mlx engine would requantize much of a GGUF file, or only stands in for llama.cpp."""
     command = resolved.command
     model = resolved.request.formats[0]
     if command.engine != "mlx" or not model.headers:
         return None
     _, plan = choose_plan_with_evictions(state, command)
     is_native = isinstance(plan, Plan) and reads_gguf_natively(plan)
-    return describe_conversion_loss(model.card.model_id, model.headers, native=is_native)
+    if loss := describe_conversion_loss(model.card.model_id, model.headers, native=is_native):
+        return loss
+    has_llamacpp = any(runs_on("llamacpp", node.facts) for node in state.nodes.values())
+    if is_native and model.unproven_on_mlx and not has_llamacpp and resolved.request.command.engine == AUTO:
+        return (
+            f"{model.card.model_id} has layers ({model.unproven_on_mlx}) that llama.cpp may run faster; "
+            "to use it, run exo engine install and restart the node"
+        )
+    return None
 
 
 def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str | None:
