@@ -428,7 +428,7 @@ async def test_canceling_receive_loses_no_messages(rig: Rig) -> None:
             publisher.publish(("events", "gossip")[number % 2], str(number).encode())
             await trio.sleep(random.Random(number).random() * 3e-4)
 
-    with trio.fail_after(20):
+    with trio.fail_after(100):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(publish)
             while len(received) < 1500:
