@@ -129,9 +129,11 @@ def _find_unplaced_instances(fold: LogFold) -> set[str]:
 def _explain_placed(fold: LogFold, instance: Instance, verdicts: Sequence[Reason]) -> tuple[str, str]:
     """Return the status of a placed instance, and its cause."""
     problem = next(_iter_problems(fold, instance, verdicts), None)
-    if problem is None:
-        return "ready", "every runner is serving"
-    return "not ready", problem
+    if problem is not None:
+        return "not ready", problem
+    if instance.dropped_head:
+        return "ready", f"it serves without its MTP head, because {instance.dropped_head.cause}"
+    return "ready", "every runner is serving"
 
 
 def _explain_deleted(
