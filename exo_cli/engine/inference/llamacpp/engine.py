@@ -175,6 +175,7 @@ class LlamaCppEngine:
         other_shards = config.instance.shards[1:]  # This engine is rank 0.
         remote_bytes = sum(count_weight_bytes(card, other.layers) for other in other_shards)
         self._start_server(self._backend, rpc_clients, remote_bytes, on_progress, cancelled)
+        self._plan = self._backend.settings.plan  # An old build may allow fewer slots.
         self._slots = create_slot_pool(self._backend, config, card, files)
 
         note = f"{'llama-server' if program else 'llama.cpp'}, weights as stored"

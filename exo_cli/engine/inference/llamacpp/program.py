@@ -91,6 +91,13 @@ class ProgramBackend(Backend):
         # With sliding-window or recurrent layers, an old build aborts if it is sent exactly the prompt it has cached.
         self.aborts_on_repeat = is_old_build and self.settings.has_checkpoints
         self.has_slot_files = has_slot_files(self.settings, options)
+        # When an old build rejects a head's drafts in concurrent requests, a recurrent model's text goes wrong.
+        plan = self.settings.plan
+        if is_old_build and self.settings.draft_head and self.settings.has_checkpoints and plan.n_slots > 1:
+            self.settings = replace(self.settings, plan=plan.model_copy(update={"n_slots": 1}))
+            cause = f"with a draft head, {self._program} may give concurrent requests wrong text"
+            remedy = Hint.advice("update llama.cpp, or place the model with --draft none")
+            report_fallback(FallbackKind.BATCHING, cause, remedy)
 
     def _launch(self, argv: list[str], environment: Mapping[str, str], cancelled: Cancelled) -> ServerProcess:
         """Start the server and wait until it is healthy. Raises EngineError if it exits first.
