@@ -15,7 +15,7 @@ from exo_cli.engine.core.failure_causes import GPU_WATCHDOG, MEMORY_CAUSES
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import ring_link
 from exo_cli.engine.core.placement.engines import engine_name, runs_on_cpu
-from exo_cli.engine.core.placement.ledger import spare_cache_bytes
+from exo_cli.engine.core.placement.ledger import find_overcommitments, spare_cache_bytes, without_instances
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import device_matrix
 from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerRunning, RunnerShutdown, RunnerStatus
@@ -56,6 +56,7 @@ from exo_cli.engine.runner.protocol import (
 )
 from exo_cli.engine.store.gguf_projector import find_projector
 from exo_cli.engine.system.machine.cpu_threads import share_threads
+from exo_cli.engine.system.machine.macos_memory import pressure_level
 from exo_cli.engine.system.machine.power import prevent_idle_sleep
 
 DISCONNECT_SECONDS = 15.0
@@ -459,7 +460,7 @@ class ActionExecutor:
         if instance is None or process is None:
             return
         if instance.uses_rpc and process.local.shard.rank != 0:
-            process.enqueue(Load(model_path=""))  # With llama.cpp's RPC, rank 0 sends the weights.
+            self._send_load(process, Load(model_path=""))  # With llama.cpp's RPC, rank 0 sends the weights.
             return
         components_by_load_field = {  # Each key is the field of the `Load` command that gets the downloaded path.
             "model_path": instance.weights_instance,
@@ -479,7 +480,20 @@ class ActionExecutor:
             projector = await trio.to_thread.run_sync(find_projector, Path(paths["model_path"]))
             if projector:
                 paths["projector_path"] = str(projector)
-        process.enqueue(Load.model_validate(paths))
+        self._send_load(process, Load.model_validate(paths))
+
+    def _send_load(self, process: _RunnerProcess, command: Load) -> None:
+        """Tell a runner to load, or fail it if that would overcommit a Mac that is now under memory pressure."""
+        if not self._is_alive(process):
+            return
+        instance = process.local.instance
+        has_weights = process.memory is not None
+        if instance.overcommits and not has_weights and pressure_level() in {"warning", "critical"}:
+            shortages = find_overcommitments(without_instances(self._state(), [instance]), instance)
+            if any(shortage.node_id == self._node_id for shortage in shortages):
+                self._fail_runner(process, "cannot overcommit under memory pressure; close other programs first")
+                return
+        process.enqueue(command)
 
     async def _fail_load(self, process: _RunnerProcess, instance: Instance) -> None:
         """Fail a runner whose files could not be downloaded, unless it has exited or its instance is gone."""

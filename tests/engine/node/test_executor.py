@@ -2,18 +2,21 @@
 
 from types import SimpleNamespace
 
+import pytest
 import trio.testing
 
 from exo_cli.engine.core.devices import DeviceReservation
-from exo_cli.engine.core.runners import RunnerFailed, RunnerReady, RunnerRunning
+from exo_cli.engine.core.runners import RunnerFailed, RunnerReady, RunnerRunning, RunnerShutdown
 from exo_cli.engine.core.scheduler.planner import LocalRunner
 from exo_cli.engine.core.scheduler.reconciler import Reconciler
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import CreateRunner, DownloadModel
+from exo_cli.engine.core.tasks import CreateRunner, DownloadModel, LoadModel
 from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.node.executor import ActionExecutor
 from exo_cli.engine.runner.protocol import LimitCache, Memory, StatusReport
 from tests.support.builders import make_instance, make_state
+from tests.support.households import make_household, make_mac_in_use
+from tests.support.stand_in_node import StandInNode
 
 
 async def test_download_for_a_deleted_instance_does_not_block_later_downloads(nursery):
@@ -73,6 +76,49 @@ async def test_cache_limit_is_kept_while_another_rank_is_absent(nursery):
     del state.nodes["b"], state.instances["i"]
     await limit_caches()
     assert commands == [limit]
+
+
+@pytest.fixture
+def overcommitted_state(model):
+    node = StandInNode(make_household(make_mac_in_use("mac", "mini-16")))
+    node.place(model, engine="mlx", context_tokens=512, overcommit=True)
+    return node.state
+
+
+@pytest.mark.parametrize(
+    ("model", "pressure", "expected"),
+    [("qwen3.5-9b", "normal", "Load"), ("qwen3.5-9b", "warning", "RunnerFailed"), ("smollm2", "warning", "Load")],
+)
+async def test_pressure_after_a_download_stops_an_overcommitted_load(
+    nursery, monkeypatch, overcommitted_state, pressure, expected
+):
+    [instance] = overcommitted_state.instances.values()
+    outcomes, received = trio.open_memory_channel(2)
+
+    async def download(*_):
+        monkeypatch.setattr("exo_cli.engine.node.executor.pressure_level", lambda: pressure)
+        return "weights"
+
+    async def run(_assign, on_start, on_report):
+        on_start(SimpleNamespace(send=outcomes.send, stop=lambda: on_report(StatusReport(status=RunnerShutdown()))))
+        await trio.sleep_forever()
+
+    executor = ActionExecutor(
+        nursery=nursery,
+        enqueue=lambda change: outcomes.send(change.status),
+        state=lambda: overcommitted_state,
+        local_runner=lambda runner_id: LocalRunner(runner_id, instance, attempt=1),
+        host=SimpleNamespace(run=run),
+        downloads=SimpleNamespace(ensure_downloaded=download),
+        node_id="mac",
+        ring_ports=range(0),
+        threads=lambda: 1,
+        **dict.fromkeys(("requests", "ring_host", "secret")),
+    )
+    for action in CreateRunner, LoadModel:
+        executor.execute(action(instance_id=instance.instance_id, runner_id=instance.runner_ids[0]))
+        await trio.testing.wait_all_tasks_blocked()
+    assert received.receive_nowait().type == expected
 
 
 async def test_only_runners_that_are_busy_on_the_cpu_share_the_threads(nursery):
