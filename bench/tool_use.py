@@ -89,7 +89,7 @@ def ask(url: str, model: str, case: Case, options: argparse.Namespace) -> dict:
     """Return the response's message. A server error counts as a response without a call; a refusal is fatal."""
     body = {"model": model, "messages": [{"role": "user", "content": case.prompt}], "tools": TOOLS}
     body |= {"seed": options.seed * len(CASES) + CASES.index(case), "max_tokens": 1024 if options.think else 80}
-    body |= {} if options.think else {"chat_template_kwargs": {"enable_thinking": False}}
+    body |= {"chat_template_kwargs": {"enable_thinking": options.think}}
     headers = {"Content-Type": "application/json"}
     request = urllib.request.Request(f"{url}/v1/chat/completions", json.dumps(body).encode(), headers)
     try:
@@ -110,7 +110,7 @@ def main() -> int:
     parser.add_argument("--wheel", action="store_true", help="use the xllamacpp wheel's AVX2 server on both sides")
     parser.add_argument("--limit", type=int, default=len(CASES), metavar="N", help="use the first N requests")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--think", action="store_true", help="leave reasoning on, for up to 1,024 tokens")
+    parser.add_argument("--think", action="store_true", help="turn reasoning on, for up to 1,024 tokens")
     parser.add_argument("--results", type=Path, default=Path(__file__).parent / "results" / "tool_use.jsonl")
     options = parser.parse_args()
     options.results.parent.mkdir(exist_ok=True)

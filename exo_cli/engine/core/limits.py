@@ -120,3 +120,7 @@ def check_schema(text: str) -> None:
     check_structure(schema, subject)
     if max_ref_depth(schema) > MAX_SCHEMA_REF_DEPTH:
         raise limit_error(f"has a $ref chain that could nest over {MAX_SCHEMA_REF_DEPTH} levels", subject)
+
+
+REASONING_CUT_WARNING = "the reasoning was cut short to leave room for an answer; raise the token limit or the context"
+"""`exo batch` recognizes this text, also from other nodes, as the sign that a result depends on its token limit."""

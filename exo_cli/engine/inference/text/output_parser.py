@@ -11,6 +11,7 @@ from enum import Enum, auto
 from typing import Any, Literal
 
 from exo_cli.engine.core.chunks import CallIssue, SampledTokenLogprob
+from exo_cli.engine.core.limits import REASONING_CUT_WARNING
 from exo_cli.engine.core.models.tool_syntax import TO_FUNCTIONS
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
@@ -309,7 +310,7 @@ class OutputParser:
     def warning(self) -> str | None:
         """What a finished response lacks that the request asked for."""
         if self._was_reasoning_cut and self._is_budget_automatic:
-            return "the reasoning was cut short to leave room for an answer; raise the token limit or the context"
+            return REASONING_CUT_WARNING
         return None if self.reasoning_tokens else self._explain_missing_reasoning()
 
     @property
@@ -913,7 +914,12 @@ MAX_MARKER_CHARACTERS = 64
 
 def resolve_enable_thinking(params: ChatParams) -> bool | None:
     """Return the chat template's `enable_thinking` value; None keeps the model's default."""
-    return False if params.json_schema is not None else params.think
+    if params.json_schema is not None:
+        return False
+    has_effort = params.reasoning_effort not in {None, "none", "minimal"}
+    if params.think is None and (has_effort or params.reasoning_budget):  # Either would do nothing without reasoning.
+        return True
+    return params.think
 
 
 def create_output_parser(
