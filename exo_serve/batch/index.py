@@ -12,7 +12,7 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from exo_cli.api import JsonObject
+from exo_cli.api import REASONING_CUT_WARNING, JsonObject
 from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit, select_pinned
 from exo_serve.batch.rows import row_error
 from exo_serve.generation import ChoiceResult
@@ -41,8 +41,7 @@ ORDER BY rowid
 def build_record_id(key: str, token_limit: int, ends: Sequence[ChoiceResult]) -> str:
     """Return the ID of a row's result."""
     for end in ends:
-        usage = end.item["usage"]
-        was_reasoning_cut = usage.get("reasoning_tokens") and usage.get("warning")
+        was_reasoning_cut = end.item["usage"].get("warning") == REASONING_CUT_WARNING
         if was_reasoning_cut or end.item.get("finish_reason") == "length":
             return f"{key}_cut{token_limit}"
     n_tokens = 1 + max((end.item["usage"]["tokens"] for end in ends), default=0)  # With the stop token.

@@ -11,7 +11,7 @@ from zipfile import ZipFile
 import openpyxl
 import pytest
 
-from exo_cli.api import BadDataError, ConflictError, Console, Host, NotFoundError, lock_target
+from exo_cli.api import REASONING_CUT_WARNING, BadDataError, ConflictError, Console, Host, NotFoundError, lock_target
 from exo_serve.batch.index import RowIndex, build_record_id
 from exo_serve.batch.job import Job
 from exo_serve.batch.journal import Journal
@@ -296,7 +296,10 @@ def test_anthropic_usage_counts_the_whole_prompt_whatever_was_cached(cached_toke
     assert not body["usage"].get("cache_read_input_tokens")
 
 
-@pytest.mark.parametrize(("reasoning_tokens", "expected"), [(76, "key_cut100"), (0, "key_min91")])
-def test_a_row_whose_reasoning_was_cut_short_belongs_to_its_token_limit(reasoning_tokens, expected):
-    usage = {"tokens": 90, "reasoning_tokens": reasoning_tokens, "warning": "any"}
+@pytest.mark.parametrize(
+    ("warning", "expected"),
+    [(REASONING_CUT_WARNING, "key_cut100"), ("a model adopted from ollama ignores logit_bias", "key_min91")],
+)
+def test_a_row_whose_reasoning_was_cut_short_belongs_to_its_token_limit(warning, expected):
+    usage = {"tokens": 90, "reasoning_tokens": 76, "warning": warning}
     assert build_record_id("key", 100, [SimpleNamespace(item={"finish_reason": "stop", "usage": usage})]) == expected
