@@ -25,6 +25,7 @@ MODES = ("chat", "reasoning", "agent")
 _FORMAT_SUFFIX = re.compile(r"(?:[-.](?:gguf|mlx|mtp|dwq|ud|\d+bit|(?:bf|f|fp|mxfp|nvfp)\d+|i?q\d\w*|\d+-of-\d+))+$")
 _MAKER_PREFIX = re.compile(r"^(?:[a-z-]+_|meta-|nvidia-)")
 _CONFIG_KEYS = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "presence_penalty", "frequency_penalty")
+_NO_PENALTIES = {"presence_penalty": None, "repetition_penalty": None}
 _GGUF_KEYS = {
     "temperature": "temp",
     "top_p": "top_p",
@@ -46,23 +47,33 @@ class SamplingDefaults:
     def resolve(self, params: ChatParams, *, may_reason: bool) -> Sampling:
         """Return a request's sampling settings with every default filled in."""
         sampling = params.sampling.with_defaults(self.repository)
-        # Makers give their settings for sampled chats. A penalty would change what greedy decoding returns.
-        if self.maker and not params.raw and sampling.temperature != 0:
+        if not params.raw:
             mode = "chat"
             if may_reason and params.think is not False:
                 mode = "agent" if params.enabled_tools else "reasoning"
-            recommended = self.maker[mode]
+            recommended = self._recommend(mode, sampling)
+            if params.enabled_tools:  # A call has to repeat paths and code exactly, with or without reasoning.
+                recommended = recommended.model_copy(update={"presence_penalty": None})
             if params.json_schema is not None or params.must_call:  # Structured output has to repeat its syntax.
-                recommended = recommended.model_copy(update={"presence_penalty": None, "repetition_penalty": None})
+                recommended = recommended.model_copy(update=_NO_PENALTIES)
             sampling = sampling.with_defaults(recommended)
         return sampling.with_defaults(DEFAULT_SAMPLING)
 
+    def _recommend(self, mode: str, chosen: Sampling) -> Sampling:
+        """Return the maker's settings that suit those already `chosen`."""
+        # Makers give their settings for sampled chats. A penalty would change what greedy decoding returns.
+        if not self.maker or chosen.temperature == 0:
+            return Sampling()
+        # No maker recommends two penalties at once, and llama.cpp would need one request per token for them.
+        if chosen.presence_penalty or chosen.frequency_penalty or chosen.repetition_penalty not in {None, 1}:
+            return self.maker[mode].model_copy(update=_NO_PENALTIES)
+        return self.maker[mode]
+
     def describe(self, preset: Sampling) -> dict[str, dict[str, str | float]]:
         """Return each setting's `source`, and its value in each mode."""
-        is_greedy = preset.with_defaults(self.repository).temperature == 0
         settings: dict[str, dict[str, str | float]] = {}
         for mode in MODES:
-            recommended = self.maker[mode] if self.maker and not is_greedy else Sampling()
+            recommended = self._recommend(mode, preset.with_defaults(self.repository))
             layers = {"exo": DEFAULT_SAMPLING, "maker": recommended, "repository": self.repository, "preset": preset}
             for source, sampling in layers.items():
                 for name, value in sampling.model_dump(exclude_none=True).items():

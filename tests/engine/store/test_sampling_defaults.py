@@ -51,6 +51,9 @@ def test_a_model_is_known_in_any_format_but_a_derived_one_is_not(model_id, is_kn
         ({"sampling": {"presence_penalty": 0}}, {}, True, (1.0, 0.95, 0)),
         ({"sampling": {"temperature": 0}}, {}, True, (0, 1, 0)),
         ({"json_schema": "{}"}, {}, False, (0.7, 0.8, 0)),
+        ({"tools": (TOOL,)}, {}, False, (0.7, 0.8, 0)),
+        ({"sampling": {"repetition_penalty": 1.1}}, {}, False, (0.7, 0.8, 0)),
+        ({"sampling": {"frequency_penalty": 0}}, {"repetition_penalty": 1}, False, (0.7, 0.8, 1.5)),
         ({"raw": True}, {}, False, (0.7, 1, 0)),
     ],
 )
