@@ -198,7 +198,8 @@ def start_exo(
     for name in NODES if "remote" in entry_nodes else ["local"]:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         write_secret(home / "exo" / "data" / "secret", secret)
-        node = stack.enter_context(Node(EXO, home, {}, *nodes, options=("--llama-server", program)))
+        env = {"EXO_SKIP_SPEED_PROBE": "1"}  # The planner has no choice to make.
+        node = stack.enter_context(Node(EXO, home, env, *nodes, options=("--llama-server", program)))
         nodes.append(node)
         if name == "local":
             model = node.exo("place", file, "--engine", engine, "--timeout", "10m", *options)["model"]

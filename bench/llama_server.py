@@ -13,6 +13,7 @@ import time
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from http.client import HTTPException
 from itertools import count, islice
 from pathlib import Path
 from typing import NamedTuple
@@ -126,13 +127,18 @@ def start_baseline(program: Path, file: Path, model: Model, flags: str) -> Itera
 def search_flags(
     label: str, program: Path, file: Path, model: Model, workload: str
 ) -> Generator[Measurement, None, str]:
-    """Yield the rate of each trial, and return the fastest flags."""
+    """Yield the rate of each trial, and return the fastest flags. Trials have answers of half the length."""
+    model = model._replace(chat_tokens=model.chat_tokens // 2, answer_tokens=model.answer_tokens // 2)
     best_flags, best_rate = "", 0.0
     for template in ("", *CHOICES):
         choice = template.format(streams=STREAMS[workload])
         flags = f"{best_flags} {choice}"
-        with start_baseline(program, file, model, flags) as side:
-            rate = 1000 / min(timing.wall_ms for timing in islice(time_rounds(side, model, workload), TRIALS))
+        try:
+            with start_baseline(program, file, model, flags) as side:
+                rate = 1000 / min(timing.wall_ms for timing in islice(time_rounds(side, model, workload), TRIALS))
+        except (AssertionError, OSError, HTTPException) as error:  # Not every build runs every combination.
+            yield Measurement(f"{label}: failed with {choice}: {error!r}", 0, unit="tok/s")
+            continue
         outcome = "kept" if rate > best_rate else "dropped"
         yield Measurement(f"{label}: {outcome} {choice or 'the defaults'}", rate, unit="tok/s")
         if rate > best_rate:
@@ -171,11 +177,9 @@ def run(
         model = MODELS[name]
         file = ModelCache().gguf("135m", "Q8_0").resolve() if name == "real" else write_model()
         with ExitStack() as stack:
-            sides = {}
+            sides, options = {}, model.exo_options.split()
             for engine in engines:
-                [sides[engine]] = start_exo(
-                    stack, file, program, engine, ["local"], *model.exo_options.split()
-                ).values()
+                [sides[engine]] = start_exo(stack, file, program, engine, ["local"], *options).values()
             for workload in workloads:
                 label, best_flags = f"{name}, {workload}", flags
                 if best_flags is None:
