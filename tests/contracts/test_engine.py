@@ -581,8 +581,8 @@ def test_response_resumes_from_any_point(child, case, monkeypatch):
 @pytest.mark.model
 @pytest.mark.parametrize("engine", sample(BACKEND_ENVS, "llamacpp", rest=pytest.mark.accept))
 def test_llamacpp_response_resumes_inside_an_accepted_draft(start_runner, engine):
-    prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog near the old river bank."
-    params = make_chat_params(prompt, temperature=0, max_tokens=14)
+    prompt = " The quick brown fox jumps over the lazy dog near the old river bank." * 3 + " The quick"
+    params = make_chat_params(prompt, temperature=0, max_tokens=10).model_copy(update={"raw": True})
     with start_runner(engine, gguf_file(), draft="lookup") as child:
         chunks, done = run_attempt(child, ResponseTracker(params, 0))
         assert done.usage.accepted_draft_tokens > 0

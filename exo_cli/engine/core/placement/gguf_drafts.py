@@ -9,8 +9,13 @@ from exo_cli.engine.core.models.layout import DraftHead, GgufLayer
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.placement.runtime_memory import FLOAT32_BYTES
 
-LOOKUP_DRAFT_TOKENS = 7
-_MODEL_DRAFT_TOKENS = 3
+LOOKUP_DRAFT_TOKENS = 12
+"""Also the length of the match that starts a draft, which llama.cpp does not allow to be the longer one.
+
+Its drafts cannot pause for concurrent streams, where a wrong token costs nearly as much as a right one. Shorter matches
+are mostly chance: five tokens waste three to seven times as many drafts on new text, and speed up an edit no more.
+"""
+_MODEL_DRAFT_TOKENS, _BLOCK_DRAFT_TOKENS = 3, 7
 _HEAD_INPUT_COPIES = 3
 """The hidden states that a head reads are in the model's output, in the drafter and in the head's batch."""
 
@@ -48,7 +53,7 @@ def find_draft_head(target: ModelCard, draft: Draft | None) -> DraftHead | None:
 
 def count_draft_tokens(head: DraftHead | None) -> int:
     """Return the longest draft of a head or, with None, of a draft model. Some heads draft a block in one pass."""
-    return LOOKUP_DRAFT_TOKENS if head and head.kind in {"dflash", "dspark"} else _MODEL_DRAFT_TOKENS
+    return _BLOCK_DRAFT_TOKENS if head and head.kind in {"dflash", "dspark"} else _MODEL_DRAFT_TOKENS
 
 
 def count_head_bytes(memory: GgufMemory, head: DraftHead) -> int:

@@ -16,7 +16,7 @@ from exo_cli.engine.inference import EngineError
 LOG_LEVEL_ERROR, _LOG_LEVEL_WARNING, _LOG_LEVEL_INFO, _LOG_LEVEL_TRACE = 1, 2, 3, 4
 _TRACE_BUILD_OPTION = "--no-log-prefix"
 """Builds with this option log their buffers at level 4. In older ones, that level would log every prompt and token."""
-LOOKUP_OPTION, LOOKUP_NGRAM_TOKENS = "--spec-ngram-simple-size-n", 5
+LOOKUP_OPTION = "--spec-ngram-simple-size-n"
 _MIN_DRAFT_PROBABILITY = 0.6
 ALL_LAYERS = 99_999
 _MIB = 1 << 20
@@ -373,7 +373,7 @@ def _speculation_values(settings: ServerSettings) -> dict[str, object]:
     """Return the flags for prompt lookup and any draft model or head. Drafts need a long match or high confidence."""
     values: dict[str, object] = {
         "--spec-type": ",".join(settings.speculation_types),
-        LOOKUP_OPTION: LOOKUP_NGRAM_TOKENS,
+        LOOKUP_OPTION: LOOKUP_DRAFT_TOKENS,
         "--spec-ngram-simple-size-m": LOOKUP_DRAFT_TOKENS,
     }
     if settings.draft_type is None:

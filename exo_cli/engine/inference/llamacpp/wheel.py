@@ -150,8 +150,7 @@ def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSet
 
     lookup = params.speculative.ngram_simple
     draft = params.speculative.draft
-    lookup.size_n = constants.LOOKUP_NGRAM_TOKENS
-    lookup.size_m = LOOKUP_DRAFT_TOKENS
+    lookup.size_n = lookup.size_m = LOOKUP_DRAFT_TOKENS
     if settings.draft_type is not None:
         draft.mparams.path = str(settings.draft_path or "")
         draft.n_max = count_draft_tokens(settings.draft_head)

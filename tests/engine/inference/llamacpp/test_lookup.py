@@ -13,18 +13,19 @@ from tests.engine.runner.child_harness import RunnerProcess
 
 pytestmark = pytest.mark.long
 DEFAULTS = {"plan": PLAN.model_copy(update={"defaults_to_lookup": True}), "draft": None}
-PROMPT = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog near the old river bank."
+SENTENCE = "The quick brown fox jumps over the lazy dog near the old river bank."
+PROMPT = f"{SENTENCE} {SENTENCE} {SENTENCE} The quick"
 
 
 @pytest.mark.model
 @pytest.mark.parametrize("backend", ["llamacpp", pytest.param("llama-server", marks=pytest.mark.accept)])
 def test_every_token_has_logprobs_although_it_could_be_drafted(backend):
     sampling = {"max_tokens": 30}
-    schema = json.dumps({"const": PROMPT.partition(": ")[2]})
+    schema = json.dumps({"const": SENTENCE})
     with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
         start(runner, gguf_file(), layers=LAYERS, **DEFAULTS)
-        drafted, drafted_text, _ = generate(runner, PROMPT, sampling=sampling)
-        done, text, logprobs = generate(runner, PROMPT, sampling=sampling, top_logprobs=2)
+        drafted, drafted_text, _ = generate(runner, PROMPT, raw=True, sampling=sampling)
+        done, text, logprobs = generate(runner, PROMPT, raw=True, sampling=sampling, top_logprobs=2)
         _, json_text, json_logprobs = generate(runner, PROMPT, sampling=sampling, top_logprobs=0, json_schema=schema)
     assert drafted.usage.accepted_draft_tokens > 0
     assert (text, done.reason, done.usage.tokens) == (drafted_text, drafted.reason, drafted.usage.tokens)
@@ -32,6 +33,17 @@ def test_every_token_has_logprobs_although_it_could_be_drafted(backend):
     assert all(entry.token == entry.top[0].token for entry in logprobs)
     assert "".join(entry.text for entry in json_logprobs) == json_text
     assert json.loads(json_text) == json.loads(schema)["const"]
+
+
+@pytest.mark.model
+@pytest.mark.accept
+def test_a_repeated_phrase_starts_no_draft():
+    prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog."
+    with RunnerProcess(env=BACKEND_ENVS["llamacpp"]()) as runner:
+        start(runner, gguf_file(), layers=LAYERS, **DEFAULTS)
+        done, text, _ = generate(runner, prompt, sampling={"max_tokens": 12})
+    assert "quick brown fox jumps over" in text
+    assert done.usage.draft_tokens == 0
 
 
 def test_old_program_serves_without_lookup_and_says_so(tmp_path):
