@@ -54,8 +54,8 @@ class Model(NamedTuple):
 
 
 MODELS = {
-    # An eighth of an agent's mean step. The biases suppress the end of an answer.
-    "real": Model(96, 600, 156, 65, {"logit_bias": {"0": -100, "2": -100}}, "--ctx-size 8192"),
+    # An eighth of an agent's mean step. The biases suppress the special tokens, which could end an answer.
+    "real": Model(96, 600, 156, 65, {"logit_bias": dict.fromkeys(range(17), -100)}, "--ctx-size 8192"),
     # One thread stands for the GPU, and leaves the other cores to whatever surrounds the engine.
     "gpu-pace": Model(200, 6000, 1250, 520, {}, "--ctx-size 32768 --threads 1", "--context 32768 --cpu-threads 1"),
 }
