@@ -73,9 +73,9 @@ class Timing(NamedTuple):
     cached_tokens: float
 
 
-def write_model() -> Path:
-    """Return the model's file, which is written only once."""
-    file = MODELS_DIR.resolve() / "agent-turns.gguf"
+def write_model(n_merges: int | None = None) -> Path:
+    """Return the model's file, which is written only once. `n_merges` shortens the vocabulary."""
+    file = MODELS_DIR.resolve() / f"agent-turns{n_merges or ''}.gguf"
     if file.exists():
         return file
     script = Path(__file__).parent.parent / "tools" / "llamacpp-native.sh"
@@ -83,6 +83,14 @@ def write_model() -> Path:
     data = (source / "ggml-vocab-qwen2.gguf").read_bytes()
     arrays = [f"tokenizer.ggml.{name}" for name in ("tokens", "token_type", "merges")]
     metadata = {key: value for key, value in parse_gguf_metadata(data, len(data), arrays).items() if "tokenizer" in key}
+    if n_merges:  # The vocabulary has 256 bytes, then the result of each merge, then the special tokens.
+        dropped = slice(256 + n_merges, 256 + len(metadata["tokenizer.ggml.merges"]))
+        for key, value in metadata.items():
+            if key.endswith("_token_id"):
+                metadata[key] = value - (dropped.stop - dropped.start)
+            elif key.endswith(("tokens", "token_type")):
+                metadata[key] = value[: dropped.start] + value[dropped.stop :]
+        metadata["tokenizer.ggml.merges"] = metadata["tokenizer.ggml.merges"][:n_merges]
     metadata["tokenizer.chat_template"] = (source / "templates" / "Qwen3-Coder.jinja").read_text()
     metadata |= {
         "qwen3.block_count": LAYERS,

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from bench import observed
+from bench import agent_steps, observed
 from bench.measure import Measurement
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.e2e.cluster import wait_until
@@ -49,8 +49,9 @@ def list_threads(home):
 
 
 @ENGINES
-def test_predictions_follow_requests(engine, assert_thresholds):
-    if not (rows := list(observed.run((engine,)))):
+@pytest.mark.parametrize("suite", [observed, agent_steps], ids=["chat", "agent"])
+def test_predictions_follow_requests(suite, engine, assert_thresholds):
+    if not (rows := list(suite.run((engine,)))):
         pytest.skip("needs a cgroup with a CPU quota")
     assert_thresholds(rows)
 
