@@ -295,6 +295,11 @@ class Instance(ResolvedOptions, _InstanceFields):
         return self.model_card.tensor_slices(self.shares) if self.shares else [WHOLE] * len(self.shards)
 
     @property
+    def has_default_context(self) -> bool:
+        """Whether exo chose the context length, and not the user."""
+        return bool(self.placement and self.placement.default_context_tokens)
+
+    @property
     def effective_draft(self) -> Draft:
         """The draft source in use. The default is prompt lookup on mlx, and on llama.cpp what its plan enables."""
         if self.defaults_to_mtp:

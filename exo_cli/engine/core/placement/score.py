@@ -25,6 +25,8 @@ from exo_cli.engine.core.placement.speed import MAX_SHARED_ERROR, MIN_SPEED_RATI
 LARGE_DOWNLOAD_BYTES = 1 << 30
 AUTO_TOLERANCE = 1.05
 """With `--strategy auto`, plans this close to the fastest are as good."""
+_MIN_SPLIT_GAIN = 1.1
+"""A split that puts more on GPUs must shorten a request by this factor, after paying for its slower prefill."""
 _FASTER_LINK_RATIO = 4
 """Separates a cable from Wi-Fi, and is well above the measurement error."""
 _MIN_GPU_RATIO = 0.9
@@ -170,7 +172,7 @@ def _select_wholly_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
     return list(candidates)
 
 
-def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
+def _select_fast(candidates: Sequence[Candidate], min_gain: float = MIN_SPEED_RATIO) -> list[Candidate]:
     """Keep the candidates that are not clearly slower than the fastest.
 
     A slower plan is also kept if it uses the same hardware as a fast plan. Such plans differ mostly in the size of
@@ -179,7 +181,7 @@ def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
     """
     is_auto = candidates[0].plan.problem.is_auto
     estimate_seconds = _create_time_key(candidates)
-    max_slowdown = AUTO_TOLERANCE if is_auto else MIN_SPEED_RATIO  # Both are factors slightly above 1.
+    max_slowdown = AUTO_TOLERANCE if is_auto else min_gain  # Both are factors slightly above 1.
     max_seconds = max_slowdown * min(map(estimate_seconds, candidates))
     fast = [candidate for candidate in candidates if estimate_seconds(candidate) <= max_seconds]
     if is_auto:
@@ -198,7 +200,9 @@ def _select_enough_nodes(candidates: Sequence[Candidate]) -> list[Candidate]:
     is_auto = candidates[0].plan.problem.is_auto
     # Without `--strategy auto`, a faster plan justifies extra nodes only if that plan also puts more weights on GPUs.
     justified_candidates = candidates if is_auto else _drop_needless_splits(candidates)
-    n_nodes_needed = min(len(candidate.plan.shards) for candidate in _select_fast(justified_candidates))
+    n_nodes_needed = min(
+        len(candidate.plan.shards) for candidate in _select_fast(justified_candidates, _MIN_SPLIT_GAIN)
+    )
     # Plans that use more nodes than needed can stay, because the next criterion drops them.
     return [candidate for candidate in candidates if len(candidate.plan.shards) >= n_nodes_needed]
 
@@ -291,6 +295,7 @@ CRITERIA = (
     Criterion("has a slower link", _select_fast_links),
     Criterion("is no better than mlx", _least(lambda each: each.plan.problem.command.engine != "mlx")),
     Criterion("is no better on these nodes", _least(_list_positions)),
+    Criterion("is slower", _least(lambda each: each.plan.problem.is_auto and round(each.plan.expected_seconds, 2))),
 )
 
 

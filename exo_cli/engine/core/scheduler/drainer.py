@@ -103,7 +103,7 @@ def _relax_constraints(placement: Placement | None, plan: Plan) -> Placement | N
 
 def plan_replacement(state: State, instance: Instance) -> Plan | Rejection:
     """Plan a replacement, preferring the original's strategy and node count. Return a rejection if nothing fits."""
-    command = replacement_command(instance)
+    command = copy_with(replacement_command(instance), {"is_default_context": instance.has_default_context})
     plan = choose_plan(state, command)
     if not _is_feasible(plan) and command.min_nodes > 1:  # Retry with any number of nodes and any strategy.
         strategy = "tensor" if command.transport == "rdma" else None  # RDMA requires tensor parallelism.

@@ -380,7 +380,8 @@ def _plan_replacement(state: State, lost: Instance) -> Plan | None:
     allowed_ids = tuple(node_id for node_id in placement.nodes if node_id in state.nodes)
     if placement.nodes and not allowed_ids:  # It is restricted to nodes that have all left.
         return None
-    command = copy_with(replacement_command(lost), {"min_nodes": placement.min_nodes, "nodes": allowed_ids})
+    fields = {"min_nodes": placement.min_nodes, "nodes": allowed_ids, "is_default_context": lost.has_default_context}
+    command = copy_with(replacement_command(lost), fields)
     plan = choose_plan(state, command, _build_file_location_hint(lost))
     return plan if isinstance(plan, Plan) else None
 

@@ -62,8 +62,7 @@ class Profile:
 
 def estimate_profile(state: State, instance: Instance, rates: RunRates, prompt_tokens: int) -> Profile:
     """Scale the estimate for an instance's workload by each run, whose prefill test had `prompt_tokens`."""
-    is_default_context = bool(instance.placement and instance.placement.default_context_tokens)
-    workload = choose_workload(instance.context_tokens, is_default_context=is_default_context)
+    workload = choose_workload(instance.context_tokens, is_default_context=instance.has_default_context)
     model = create_speed_model(state, instance)
     mean = model.estimate_mean(instance.shards, workload)
     predicted = RequestTime(

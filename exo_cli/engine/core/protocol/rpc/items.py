@@ -635,6 +635,7 @@ class Recommendation(TypedDict):
 
     `command` runs it with `context_tokens`, and passes `options` to get them. `tokens_per_second` is a rough estimate
     for one request. `with_node_like` names the node of which a second one would be needed, or is null.
+    `request_seconds` is the predicted mean time of a chat request or of an agent's step.
     With `overcommits`, it fits only if other programs are closed, or with `exo place --overcommit`.
     """
 
