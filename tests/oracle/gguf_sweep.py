@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from exo_cli.engine.core.models.families import find_family
+from exo_cli.engine.core.models.gguf_layer_kinds import FAST_LAYER_KINDS
 from tests.oracle import cases, gguf_cases
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "gguf-families.md"
@@ -68,6 +69,16 @@ MLX splits a GGUF model only if its type has a row in the [table of architecture
 A mistral4 file omits the attention temperature. MLX applies transformers' default and llama.cpp applies none, so the
 engines differ after the original context length (8,192 tokens in Mistral Small 4).
 
+## Default engine
+
+On a CPU, exo prefers MLX only if every layer of a file is of a kind that it was [measured](performance.md) to run at
+least as fast as llama.cpp:
+
+{kinds}
+
+Any other file defaults to llama.cpp, such as one with learned positions (gpt2, gpt_bigcode) or with Nemotron's latent
+experts. If no node has llama.cpp, it runs on MLX, and `exo place` warns. `--engine` overrides the choice.
+
 ## Only on llama.cpp
 
 | Families | Reason |
@@ -108,7 +119,8 @@ def render():
         by_reason[REASONS.get(name, NO_REFERENCE)].append(name)
     rows = "\n".join(f"| {', '.join(names)} | {reason} |" for reason, names in by_reason.items())
     counts = {"n_all": len(families), "n_lacking": len(families - comparable), "n_comparable": len(comparable)}
-    return TEMPLATE.format(proven=", ".join(sorted(proven)), n_proven=len(proven), rows=rows, **counts)
+    kinds = ", ".join(FAST_LAYER_KINDS)
+    return TEMPLATE.format(kinds=kinds, proven=", ".join(sorted(proven)), n_proven=len(proven), rows=rows, **counts)
 
 
 if __name__ == "__main__":

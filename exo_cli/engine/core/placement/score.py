@@ -40,12 +40,14 @@ class Candidate(NamedTuple):
         is_placed: Whether a replica already runs in this format and on this engine.
         is_stored: Whether the format is already downloaded.
         is_lossy: Whether the engine would requantize some weights, or ignore the image encoder.
+        is_unproven: Whether the engine's CPU kernels are not known to match llama.cpp's speed on some kind of layer.
     """
 
     plan: Plan
     is_placed: bool = False
     is_stored: bool = False
     is_lossy: bool = False
+    is_unproven: bool = False
 
 
 _Selector = Callable[[Sequence[Candidate]], list[Candidate]]
@@ -292,6 +294,7 @@ CRITERIA = (
     Criterion("uses no GPU", _least(lambda each: not each.plan.uses_gpu)),
     Criterion("has more to download", _least(_download_sort_key)),
     Criterion("converts the weights", _least(_has_unwanted_conversion)),
+    Criterion("may be slower on these layers", _least(lambda each: each.is_unproven and not each.plan.uses_gpu)),
     Criterion("has a slower link", _select_fast_links),
     Criterion("is no better than mlx", _least(lambda each: each.plan.problem.command.engine != "mlx")),
     Criterion("is no better on these nodes", _least(_list_positions)),

@@ -67,7 +67,8 @@ class Variant(NamedTuple):
         """Return one of this variant's plans with what the score must know about the variant."""
         is_placed = bool(matching_instances(state, self.command))
         is_lossy = self.command.engine == "mlx" and self.format.is_lossy_on_mlx
-        return Candidate(plan, is_placed, self.format.is_stored, is_lossy)
+        is_unproven = self.command.engine == "mlx" and self.format.unproven_on_mlx is not None
+        return Candidate(plan, is_placed, self.format.is_stored, is_lossy, is_unproven)
 
 
 class Outcome(NamedTuple):

@@ -5,11 +5,13 @@ import numpy as np
 import pytest
 from gguf import GGMLQuantizationType as Type
 
+from exo_cli.engine.core.models.gguf_layer_kinds import find_unproven_matrix
 from exo_cli.engine.core.placement import choose_plan
 from exo_cli.engine.core.placement.score import reads_gguf_natively
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.store.inventory import read_gguf
-from tests.engine.inference.mlx.test_gguf_conversion import write_llama_gguf
+from tests.engine.inference.mlx.test_gguf_conversion import plan_placement, write_llama_gguf
+from tests.oracle import gguf_cases
 from tests.support.builders import make_instance, make_node_facts, make_place_command, make_state
 from tests.support.machines import make_card_device, make_machine, resolve_engine
 
@@ -42,6 +44,28 @@ def resolve(state, card, headers, engine="auto"):
 )
 def test_default_engine_is_mlx_if_it_has_kernels_for_the_file(tmp_path, facts, kind, engine):
     assert resolve(create_state(facts), *read_model(tmp_path, kind)).engine == engine
+
+
+@pytest.mark.parametrize(
+    ("case", "requested", "installed", "engine", "warns"),
+    [
+        ("lfm2", "auto", ("mlx", "llamacpp"), "mlx", False),
+        ("gpt2", "auto", ("mlx", "llamacpp"), "llamacpp", False),
+        ("gpt2", "auto", ("mlx",), "mlx", True),
+        ("gpt2", "mlx", ("mlx",), "mlx", False),
+    ],
+)
+async def test_unmeasured_layers_default_to_llamacpp(tmp_path, monkeypatch, case, requested, installed, engine, warns):
+    card, headers = read_gguf(gguf_cases.write_gguf(tmp_path, case), "m")
+    item = await plan_placement(monkeypatch, card, headers, requested, **NATIVE_CPU | {"engines": installed})
+    assert (item["engine"], "exo engine install" in item.get("conversion_warning", "")) == (engine, warns)
+
+
+@pytest.mark.long
+def test_only_the_documented_families_have_unmeasured_layers(tmp_path):
+    headers = {case: read_gguf(gguf_cases.write_gguf(tmp_path, case), "m")[1] for case in gguf_cases.list_cases()}
+    unproven = {case for case in headers if find_unproven_matrix(headers[case])}
+    assert unproven == {"gpt2", "gpt_bigcode", "nemotron_h_latent"}
 
 
 def test_a_gpu_that_only_llamacpp_can_use_comes_first(tmp_path):

@@ -235,7 +235,7 @@ async def plan_placement(monkeypatch, card, headers, engine, **facts):
         gguf_headers=returning(headers),
         check_model=pass_check,
     )
-    state = make_state(nodes={"a": make_node_facts("a", engines=("mlx", "llamacpp"), **facts)})
+    state = make_state(nodes={"a": make_node_facts("a", **{"engines": ("mlx", "llamacpp")} | facts)})
     options = SimpleNamespace(keep_alive_seconds=None)
     node = SimpleNamespace(state=state, store=store, options=options, engine_name=str, secret=None, node_id="a")
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
