@@ -246,7 +246,7 @@ class Host(OutputPrinter):
     def offer_overcommit(self, refusal: ExoError) -> bool:
         """On a terminal, ask whether to repeat a refused placement with `overcommit`, if that would make it fit."""
         offer = refusal.details.get("overcommit_offer")
-        if not (offer and self.console.can_ask and self.console.out.isatty()) or "in_use" in refusal.details:
+        if not (offer and self.is_interactive) or "in_use" in refusal.details:
             return False
         self.console.note(str(offer))
         self.console.note("macOS can compress or swap them, which may slow or even freeze the Mac.")

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from exo_cli.engine.core.errors import InfeasibleError
+from exo_cli.engine.core.errors import InfeasibleError, NotFoundError
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat
 from tests.support.terminal import Terminal
 from tests.support.tiers import sample_first
@@ -154,3 +154,14 @@ def test_overcommitting_needs_a_yes(node, terminal, exo, answer, consents):
     command.wait_for_output("Load it anyway? [y/N] ")
     command.press(answer, "refused")
     assert [params.get("overcommit") for params in sent(fake, "place")] == [None, *consents]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("options", "expected"), [((), "Load it anyway?"), (("-o", "json"), "refused")])
+def test_chat_offers_to_overcommit_unless_its_output_is_json(node, terminal, options, expected):
+    node(
+        instances=reply_with({"items": []}),
+        chat=fail_with(NotFoundError("not placed", code="no_instance")),
+        place=fail_with(InfeasibleError("refused", details={"overcommit_offer": "Too big."})),
+    )
+    terminal("chat", "-m", "big", *options, "hi").wait_for_output(expected)
