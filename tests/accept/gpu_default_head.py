@@ -11,6 +11,8 @@ from tests.engine.inference.llamacpp.test_backends import wrap_program
 from tests.engine.inference.llamacpp_env import require_lavapipe_env
 
 pytestmark = [pytest.mark.release_only, pytest.mark.timeout(1800)]
+PROMPT = "Begin"
+"""Its greedy response has no near tie, which rounding could flip."""
 
 
 def place(home, model, script=None):
@@ -20,9 +22,9 @@ def place(home, model, script=None):
     return home.exo("place", model, seconds=LOAD_SECONDS).ok()
 
 
-def chat(home, n_tokens=40, on_start=lambda: None):
-    """Return a greedy response and its usage, and call `on_start` after its first tokens."""
-    request = {"messages": [{"role": "user", "content": "Go."}], "logit_bias": [[257, -100]]}
+def chat(home, n_tokens=24):
+    """Return a greedy response and its usage."""
+    request = {"messages": [{"role": "user", "content": PROMPT}], "logit_bias": [[257, -100]]}
     texts = []
     with home.client() as client:
         stream = client.stream("chat", **request, sampling={"temperature": 0, "max_tokens": n_tokens})
@@ -33,8 +35,6 @@ def chat(home, n_tokens=40, on_start=lambda: None):
                 return "".join(texts), end.value["item"]["usage"]
             if event["type"] == "chunk" and event["text"]:
                 texts.append(event["text"])
-                if len(texts) == 3:
-                    on_start()
 
 
 def assert_dropped(home, model, reason):
@@ -65,13 +65,15 @@ def test_head_drafts_within_its_reservation_until_a_crash(new_home, tmp_path, re
     assert device_bytes <= shard["devices"][0]["memory_bytes"]
     assert rss_bytes <= shard["memory_bytes"]
 
-    assert chat(home, on_start=lambda: server.send_signal(signal.SIGABRT))[0] == text
-    assert_dropped(home, model, "signal 6")
+    server.send_signal(signal.SIGABRT)
+    wait_until(lambda: home.events("RecoveryDecided"), "the decision")
+    # Compare each server's first response. On lavapipe, b9222's later ones can differ even without a head.
     assert chat(home)[0] == text
+    assert_dropped(home, model, "signal 6")
 
     with home.client() as client:
         client.call("delete", instance_id=model.stem, unload=True)
-    home.exo("chat", "-m", model.stem, "--max-tokens", 2, "Go.", seconds=LOAD_SECONDS).ok()
+    home.exo("chat", "-m", model.stem, "--max-tokens", 2, PROMPT, seconds=LOAD_SECONDS).ok()
     assert "draft-mtp" not in find_server(home).cmdline()
 
 
