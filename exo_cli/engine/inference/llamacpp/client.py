@@ -14,7 +14,7 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.system.json_http import parse_object, send_request
 
 _DRAIN_BYTES = 1 << 15
-_BURST_SECONDS = 0.1
+_BURST_SECONDS, _MAX_BURST_BYTES = 0.1, 8192
 _MAX_LAG_FRACTION = 0.25
 """Of a stream's age. What the server generates during the lag is wasted if a stop string or grammar ends the stream."""
 
@@ -33,7 +33,10 @@ class _BurstSocket(socket.socket):
                 seconds_to_tick = _BURST_SECONDS - now % _BURST_SECONDS  # All streams wake up together.
                 poller.modify(self, select.POLLRDHUP)
                 poller.poll(1000 * min(seconds_to_tick, _MAX_LAG_FRACTION * (now - self.first_token_at)))
-        return super().recv_into(*args, **kwargs)
+        n_bytes = super().recv_into(*args, **kwargs)
+        if n_bytes >= _MAX_BURST_BYTES:  # A fast stream would fill the socket and fall behind, so start without lag.
+            self.first_token_at = None
+        return n_bytes
 
 
 class ServerClient:
