@@ -80,7 +80,7 @@ def accept_everything(monkeypatch):
     replace_everywhere(monkeypatch, choose_unfinished_plan, choose)
     replace_everywhere(monkeypatch, check_restart_memory, lambda *_: None)
     replace_everywhere(monkeypatch, fits_again, lambda *_: True)
-    replace_everywhere(monkeypatch, find_overcommitments, lambda *_: [])
+    replace_everywhere(monkeypatch, find_overcommitments, lambda *_, **__: [])
     replace_everywhere(monkeypatch, is_memory_needed, lambda *_: False)
 
 

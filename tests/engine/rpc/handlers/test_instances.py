@@ -49,6 +49,9 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
     async def pass_check(checked):
         return checked
 
+    async def list_no_headers(_card):
+        return []
+
     async def no_warning(_card):
         return None
 
@@ -57,7 +60,7 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
         presets={},
         resolve=resolve,
         corruption_warning=no_warning,
-        gguf_headers=no_warning,
+        gguf_headers=list_no_headers,
         check_model=pass_check,
         describe_download_fallback=lambda _card: None,
     )

@@ -40,6 +40,10 @@ async def pass_check(card):
     return card
 
 
+async def list_no_headers(_card):
+    return []
+
+
 async def return_none(_card):
     return None
 
@@ -60,7 +64,7 @@ class FakeNode(RoutingNode):
             presets={},
             resolve=self.resolve,
             corruption_warning=return_none,
-            gguf_headers=return_none,
+            gguf_headers=list_no_headers,
             check_model=pass_check,
             describe_download_fallback=lambda _card: None,
         )
