@@ -13,6 +13,7 @@ and the rates assumed for them. An *observation* holds a basis and the *slowdown
 actual time divided by the predicted time. `card` is always the model card, which describes the model.
 """
 
+from collections import defaultdict
 from collections.abc import Sequence
 from copy import copy
 from functools import cached_property, partial
@@ -186,12 +187,6 @@ def weights_per_second(facts: NodeFacts, card: ModelCard) -> float:
     if bits >= 16:
         return speed.float16 * 16 / bits
     return min(speed.int4, speed.int8 * 8 / bits)  # 4-bit weights are the fastest, so their throughput is the cap.
-
-
-def _find_slowest_share(ranks: Sequence[Rank], seconds: Sequence[float]) -> float:
-    """Return the time of work that tensor-parallel ranks divide, given the `seconds` that each would take alone."""
-    slowest = max(rank.share * alone for rank, alone in zip(ranks, seconds, strict=True))
-    return slowest / sum(rank.share for rank in ranks)
 
 
 class SpeedModel:
@@ -696,11 +691,24 @@ class SpeedModel:
         ]
         if self._is_tensor_parallel(ranks):
             all_reduce_seconds = _ALL_REDUCES_PER_LAYER * self._card.n_layers * max(transfer_times)
-            return n_tokens * (_find_slowest_share(ranks, stage_times) + all_reduce_seconds)
+            return n_tokens * (self._find_slowest_share(ranks, stage_times) + all_reduce_seconds)
         # llama.cpp's ranks take turns. Once a chunk has filled MLX's pipeline, its slowest part sets the pace.
         n_serial = n_tokens if self._uses_llamacpp else min(n_tokens, _PIPELINE_CHUNK_TOKENS)
-        times = stage_times + transfer_times
+        times = self._sum_by_processor(ranks, stage_times) + transfer_times
         return n_serial * sum(times) + (n_tokens - n_serial) * max(times)
+
+    def _sum_by_processor(self, ranks: Sequence[Rank], seconds: Sequence[float]) -> list[float]:
+        """Return the times that can overlap. Ranks that use the same CPU or GPU of a host take turns."""
+        totals = defaultdict[tuple[str, str], float](float)
+        for rank, rank_seconds in zip(ranks, seconds, strict=True):
+            device_id = rank.devices[0].device_id if rank.devices else CPU_ID
+            totals[self._ledger.host_id(rank.node_id), device_id] += rank_seconds
+        return list(totals.values())
+
+    def _find_slowest_share(self, ranks: Sequence[Rank], seconds: Sequence[float]) -> float:
+        """Return the time of work that tensor-parallel ranks divide, given the `seconds` that each would take alone."""
+        weighted_seconds = [rank.share * alone for rank, alone in zip(ranks, seconds, strict=True)]
+        return max(self._sum_by_processor(ranks, weighted_seconds)) / sum(rank.share for rank in ranks)
 
     def _attention_seconds(self, ranks: Sequence[Rank], context_tokens: int) -> float:
         """Return what reading the cache adds to a step."""
@@ -708,7 +716,7 @@ class SpeedModel:
             self._count_cache_bytes(rank, context_tokens) / self._find_main_rate(rank).bytes_per_second
             for rank in ranks
         ]
-        return _find_slowest_share(ranks, seconds) if self._is_tensor_parallel(ranks) else sum(seconds)
+        return self._find_slowest_share(ranks, seconds) if self._is_tensor_parallel(ranks) else sum(seconds)
 
     def _step_seconds(self, ranks: Sequence[Rank], n_positions: float = 1) -> float:
         """Return the time of one forward pass over `n_positions` tokens with an empty cache."""
@@ -751,7 +759,8 @@ class SpeedModel:
             # Windows overlap in a pipeline. Both the slowest stage and the cap on windows in flight limit the pace.
             first_stage = self._step_seconds(ranks[:1], _WINDOW_POSITIONS)  # With the LM head and a step's fixed cost.
             later_stages = (self.stage_seconds(rank, n_positions=_WINDOW_POSITIONS) for rank in ranks[1:])
-            next_window_seconds = max(first_stage, *later_stages, first_window_seconds / _MAX_WINDOWS_IN_FLIGHT)
+            stage_times = self._sum_by_processor(ranks, [first_stage, *later_stages])
+            next_window_seconds = max(*stage_times, first_window_seconds / _MAX_WINDOWS_IN_FLIGHT)
         passage_seconds = first_window_seconds + (_WINDOWS_PER_PASSAGE - 1) * next_window_seconds
         passage_tokens = (_WINDOWS_PER_PASSAGE - 0.5) * _WINDOW_POSITIONS  # The last window is half used.
         return passage_seconds / passage_tokens
