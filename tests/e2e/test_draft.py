@@ -45,8 +45,9 @@ def test_llamacpp_looks_up_by_default(new_home, homes_root):
     home.environment |= require_llamacpp_env()
     home.start()
     home.exo("place", "smollm2", "--engine", "llamacpp", "--context", 256).ok()
-    prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog near the old river bank."
-    usage = home.exo("chat", "--temperature", 0, "--max-tokens", 40, "-o", "json", prompt).ok().item["usage"]
+    prompt = "The quick brown fox jumps over the lazy dog near the old river bank. " * 3 + "The quick"
+    request = {"messages": [{"role": "user", "content": prompt}], "sampling": {"temperature": 0, "max_tokens": 30}}
+    usage = home.call("chat", raw=True, deadline_seconds=100, **request)["item"]["usage"]
     assert 0 < usage["accepted_draft_tokens"] <= usage["draft_tokens"]
 
 

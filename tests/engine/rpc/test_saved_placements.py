@@ -50,7 +50,8 @@ def describe(node):
 
 @pytest.mark.long
 def test_every_option_survives_an_unload(monkeypatch):
-    find_card, covered = stand_in_node.find_catalog_card, {"new", "evict"}  # These two describe only the call.
+    find_card = stand_in_node.find_catalog_card
+    covered = {"new", "evict", "overcommit"}  # These describe only the call.
     adapter = card_from_adapter_config("org/lora", {"peft_type": "LORA"}, 1000)
     adapter = adapter.model_copy(update={"commit": "0" * 40})
     monkeypatch.setattr(stand_in_node, "find_catalog_card", lambda name: adapter if "lora" in name else find_card(name))
