@@ -183,7 +183,7 @@ def test_no_option_moves_a_model_off_gpus_that_could_run_it(seeds):
             is_sound = not list_impairments(state, other.node_ids) and not other.shards_without_disk
             if is_sound and other.gpu_fraction == 1 and other.context_tokens >= chosen.context_tokens:
                 assert chosen.relies_on_gpus, seed
-                assert chosen.expected_seconds < other.expected_seconds, seed
+                assert 2 * chosen.expected_seconds < 1.25 * other.expected_seconds, seed
 
 
 @pytest.mark.parametrize("seeds", SEEDS)

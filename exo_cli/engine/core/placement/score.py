@@ -29,7 +29,7 @@ _MIN_SPLIT_GAIN = 1.1
 """A split that puts more on GPUs must shorten a request by this factor, after paying for its slower prefill."""
 _FASTER_LINK_RATIO = 4
 """Separates a cable from Wi-Fi, and is well above the measurement error."""
-_MIN_GPU_RATIO = 0.9
+_MAX_GPU_SLOWDOWN, _MIN_GPU_RATIO = 2, 0.9
 _MIN_USEFUL_TOKENS = 2048
 
 
@@ -166,10 +166,13 @@ def _select_long_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
 
 
 def _select_wholly_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Keep only the plans that are wholly on GPUs, unless all of them are clearly slower than the fastest plan."""
+    """Keep only the plans that are wholly on GPUs, unless all of them are far slower than the fastest plan.
+
+    They get this margin because the speed model is least certain about a model that a GPU and a CPU share.
+    """
     on_gpus = [candidate for candidate in candidates if candidate.plan.gpu_fraction == 1]
     estimate_seconds = _create_time_key(candidates)
-    if on_gpus and min(map(estimate_seconds, on_gpus)) <= MIN_SPEED_RATIO * min(map(estimate_seconds, candidates)):
+    if on_gpus and min(map(estimate_seconds, on_gpus)) <= _MAX_GPU_SLOWDOWN * min(map(estimate_seconds, candidates)):
         return on_gpus
     return list(candidates)
 
