@@ -4,10 +4,10 @@ from itertools import product
 
 import pytest
 
-from exo_cli.engine.core.devices import Host
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.models.tensor_split import SplitDimension, TensorUnits
 from exo_cli.engine.core.placement import choose_plan, plan_placement
+from exo_cli.engine.core.placement.speed import _SAME_HOST_LINK
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.scheduler.rescheduler import _build_replacement, plan_rescheduling
 from exo_cli.engine.core.topology import NodeSpeed
@@ -91,9 +91,9 @@ def test_unequal_machines_pool_their_memory():
     assert choose_plan(state, make_place_command(stored_card, strategy="tensor")).missing_bytes > 10 * GIB
 
 
-def test_prediction_and_auto_use_the_shares():
-    host = Host(host_id="h", free_bytes=64 * GIB)
-    state = make_cluster(make_node(speed=3, host=host, **MAC), make_node(speed=1, host=host, **MAC))
+def test_prediction_and_auto_use_the_shares(monkeypatch):
+    monkeypatch.setattr("exo_cli.engine.core.placement.speed._UNMEASURED_LINK", _SAME_HOST_LINK)
+    state = make_cluster(make_node(speed=3, **MAC), make_node(speed=1, **MAC))
     auto, even = plan(state, strategy="auto"), plan(state, nodes=("a", "b"), layers=(1, 1))
     assert (auto.node_ids, auto.shares) == (("a", "b"), (3, 1))
     fixed_seconds, billions = 0.525 / 3 + 0.045, 6.98  # The LM head and the messages; the weights of the layers.
