@@ -84,7 +84,7 @@ SUITES = {
     "self_test": declare(GATE, 8, ONE_CORE, f"{REAL_NODES} replay"),
     "serve": declare(GATE, 1, ONE_CORE, f"{REAL_NODES} serve"),
     "shared_server": declare(GATE, 3, ONE_CORE, f"{REAL_NODES} serve batch"),
-    "speeds": declare(QUALIFICATION, 10, ALONE, f"{REAL_NODES} replay"),
+    "speeds": declare(QUALIFICATION, 15, ALONE, f"{REAL_NODES} replay"),
     "spreadsheets": declare(GATE, 1, ONE_CORE, f"{NODES} serve batch"),
     "stalls": declare(GATE, 9, WAITING, REAL_NODES),
     "tensor": declare(QUALIFICATION, 7, ONE_CORE, "requests runner mlx", memory_gb=5),
