@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol, cast
 import typer
 
 from exo_cli import __version__
-from exo_cli.config import chat_options
+from exo_cli.config import chat_options, short_schemas
 from exo_cli.config.settings import option_source
 from exo_cli.engine.client import Client, consume_stream
 from exo_cli.engine.client.endpoint import RESPONSE_TIMEOUT_SECONDS, Endpoint, local_endpoint
@@ -66,8 +66,8 @@ __all__ = [
     "HeadersOption", "Hint", "Host", "InfeasibleError", "InternalError", "JsonObject", "Kind", "NotFoundError",
     "OutputOption", "Paths", "PluginInfo", "Table", "UnavailableError", "UsageError", "WaitTimeoutError",
     "catalog_name", "chat_options", "decode_vector", "format_count", "format_elapsed", "format_hint_inline",
-    "install_command", "lock_target", "normalize_model_name", "open_atomic", "quote", "rpc", "split_inputs",
-    "write_error",
+    "install_command", "lock_target", "normalize_model_name", "open_atomic", "quote", "rpc", "short_schemas",
+    "split_inputs", "write_error",
 ]  # fmt: skip
 
 _NODE_START_TIMEOUT_SECONDS = 60.0

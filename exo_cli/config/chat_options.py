@@ -5,11 +5,13 @@ The functions read `ctx.params` by name, so a command must name its parameters a
 
 import json
 from collections.abc import Callable, Mapping
+from itertools import combinations
 from typing import Annotated, Any, Literal, cast
 
 import typer
 
 from exo_cli.config.settings import implicit_options
+from exo_cli.config.short_schemas import build_field_schema, build_label_schema
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import parse_logit_bias
@@ -115,6 +117,13 @@ LogitBias = Annotated[
 JsonSchema = Annotated[
     str | None, typer.Option(metavar="FILE", help="Constrain the response to the JSON schema in FILE (- for stdin).")
 ]
+Labels = Annotated[
+    str | None, typer.Option(metavar="A,B", help="Answer with one of these labels. The temperature defaults to 0.")
+]
+ShortSchema = Annotated[
+    str | None,
+    typer.Option(metavar="FIELDS", help="Answer with these fields, as JSON. Example: 'name, age int, mood happy|sad'."),
+]
 Seed = Annotated[
     int | None,
     typer.Option(
@@ -188,6 +197,8 @@ SAMPLING_OPTIONS = (
     "temperature", "top_p", "top_k", "min_p", "repetition_penalty", "repetition_context", "presence_penalty",
     "frequency_penalty", "max_tokens", "seed",
 )  # fmt: skip
+SCHEMA_OPTIONS = ("response_format", "json_schema", "schema", "labels")
+"""Each of these sets the request's `json_schema`."""
 JSON_OBJECT_SCHEMA = '{"type": "object"}'
 WHOLE_CONTEXT = 1 << 30
 """A token count larger than any context length."""
@@ -195,7 +206,10 @@ WHOLE_CONTEXT = 1 << 30
 
 def build_sampling_params(options: Mapping[str, Any]) -> JsonObject:
     """Return the sampling parameters that are set in the command's options."""
-    return {name: options[name] for name in SAMPLING_OPTIONS if options[name] is not None}
+    params = {name: options[name] for name in SAMPLING_OPTIONS if options[name] is not None}
+    if options.get("labels"):
+        params.setdefault("temperature", 0.0)
+    return params
 
 
 def build_request_options(ctx: typer.Context, warn: Callable[[str], None]) -> JsonObject:
@@ -224,6 +238,9 @@ def build_request_options(ctx: typer.Context, warn: Callable[[str], None]) -> Js
     if (file := options["json_schema"]) is not None:
         schema = load_json(file, "--json-schema", """echo '{"type": "object"}' | exo chat --json-schema - PROMPT""")
         params["json_schema"] = json.dumps(schema, ensure_ascii=False)
+    for name, build_schema in (("labels", build_label_schema), ("schema", build_field_schema)):
+        if options.get(name) is not None:  # A plugin's command may not have the option.
+            params["json_schema"] = json.dumps(build_schema(replace_invalid_utf8(options[name])), ensure_ascii=False)
     return params
 
 
@@ -241,18 +258,19 @@ def _resolve_conflicts(ctx: typer.Context) -> dict[str, Any]:
     """
     options = dict(ctx.params)
     not_on_command_line = implicit_options(ctx)
-    conflicts = []
-    if options["response_format"] is not None and options["json_schema"] is not None:
-        conflicts.append(("response_format", "json_schema", "--format and --json-schema"))
-    if options["reasoning_effort"] is not None and options["think"] is False:
-        conflicts.append(("reasoning_effort", "think", "--reasoning-effort and --no-think"))
-    for first, second, flags in conflicts:
+    conflicts = [*combinations(SCHEMA_OPTIONS, 2), ("labels", "tools")]
+    if options["think"] is False:
+        conflicts.append(("reasoning_effort", "think"))
+    flags = {param.name: param.opts[0] for param in ctx.command.params} | {"think": "--no-think"}
+    for first, second in conflicts:
+        if options.get(first) is None or options.get(second) is None:
+            continue
         if first in not_on_command_line:
             options[first] = None
         elif second in not_on_command_line:
             options[second] = None
         else:
-            raise UsageError(f"{flags} cannot be combined", f"{ctx.command_path} --help")
+            raise UsageError(f"{flags[first]} and {flags[second]} cannot be combined", f"{ctx.command_path} --help")
     return options
 
 

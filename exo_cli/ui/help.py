@@ -41,11 +41,13 @@ _NODE_GROUPS = {
     "Hardware options": "--device --max-memory --threads --llama-server --trust-local-users --client",
     "Consistency options": "--vote --strict --fsync",
 }
+_STRUCTURED_OUTPUT = "--labels --schema --json-schema --format --tools"
 OPTION_GROUPS = {
     "chat": {
         "Model options": "--model --place --start --keep-alive --timeout",
         "Input options": "--file --image --system --system-file --stdin --interactive --continue --history",
-        "Response options": "--max-tokens --stop --format --json-schema --tools --top-logprobs --raw --stats",
+        "Response options": "--max-tokens --stop --top-logprobs --raw --stats",
+        "Structured output options": _STRUCTURED_OUTPUT,
         "Reasoning options": "--think --reasoning-effort --hide-thinking",
         "Sampling options": f"{_SAMPLING} --seed",
     },
@@ -54,7 +56,8 @@ OPTION_GROUPS = {
         "Input options": "--input-format --header --quotes --sheet --encoding",
         "Result options": "--out --preview --delimiter",
         "Model options": "--model --spread --place --start",
-        "Response options": "--max-tokens --stop --format --json-schema --tools --think --reasoning-effort",
+        "Response options": "--max-tokens --stop --think --reasoning-effort",
+        "Structured output options": _STRUCTURED_OUTPUT,
         "Sampling options": f"{_SAMPLING} --seed",
         "Embedding options": "--embed --prompt-name --dimensions",
     },
@@ -91,7 +94,7 @@ _SHARED_GROUPS = {
 _COMMON_NODE_OPTIONS = "--serve --max-memory --keep-alive --device --name"
 COMMON_OPTIONS = {
     "chat": "--model --continue --file --image --system --think --temperature",
-    "batch": "--out --preview --model --template --json-schema",
+    "batch": "--out --preview --model --template --labels --schema --max-tokens",
     "place": "--context --keep-alive --min-nodes --nodes --dry-run",
     "replay": "--why --node --events --timeline --html --export",
     "models add": "--from --system --temperature --context --modelfile --replace",
@@ -110,7 +113,7 @@ EXAMPLES = {
         "Start an interactive session": "exo chat -m qwen3-4b",
         "Follow up on the last answer": 'exo chat -c "Make it shorter"',
         "Ask about piped text": 'git diff | exo chat "Write a commit message"',
-        "Get JSON that matches a schema": 'exo chat --json-schema city.json "Describe Paris"',
+        "Get JSON with these fields": 'exo chat --schema "country, population int" "Describe Paris"',
     },
     "launch": {
         "Choose a model, and run Claude Code on it": "exo launch claude",

@@ -25,7 +25,7 @@ from exo_serve.batch.rows import HELP_HINT, MODELS_HINT, InputFormat, RowReader
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 _CHAT_OPTIONS = (
-    *chat_options.SAMPLING_OPTIONS, "system", "system_file", "logit_bias", "stop", "response_format", "json_schema",
+    *chat_options.SAMPLING_OPTIONS, *chat_options.SCHEMA_OPTIONS, "system", "system_file", "logit_bias", "stop",
     "tools", "think", "reasoning_effort",
 )  # fmt: skip
 _EMBEDDING_OPTIONS = ("dimensions", "prompt_name")
@@ -39,11 +39,11 @@ def batch(
         typer.Argument(metavar="FILE", help="A table, JSONL or lines (- for stdin), or text files and folders."),
     ],
     out: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Write the results to FILE: .csv, .tsv, .xlsx, or else JSONL.")
+        Path | None, typer.Option(metavar="FILE", help="Output file: .csv, .tsv, .xlsx, or else JSONL.")
     ] = None,
     preview: Annotated[
         int | None,
-        typer.Option(min=1, metavar="N", help="Only show the first N prompts and answers, and estimate the time."),
+        typer.Option(min=1, metavar="N", help="Only try the first N rows, and estimate the time."),
     ] = None,
     delimiter: Annotated[
         str | None,
@@ -120,6 +120,8 @@ def batch(
     ] = True,
     place: Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")] = True,
     endpoint: EndpointOption = None,
+    labels: chat_options.Labels = None,
+    schema: chat_options.ShortSchema = None,
 ) -> None:
     """Answer a prompt for each row of a table or file.
 

@@ -20,6 +20,7 @@ from exo_cli.api import (
     NotFoundError,
     UnavailableError,
     rpc,
+    short_schemas,
 )
 from exo_serve.apis.embeddings import EmbeddingRequest
 from exo_serve.batch.index import RowIndex, build_record_id
@@ -201,5 +202,11 @@ class Dispatcher:
         for result in generation.results:
             if warning := result.item["usage"].get("warning"):
                 self._warn_once(f"warning: {warning}")
+            labels = short_schemas.list_labels(generation.request.choices[result.choice])
+            chunks = [each.event for each in deltas if each.choice == result.choice and each.event["type"] == "chunk"]
+            if labels and chunks and result.item["finish_reason"] != "length":  # Remove the quotes of the JSON string.
+                label = short_schemas.parse_label("".join(chunk["text"] for chunk in chunks), labels)
+                for chunk in chunks:
+                    chunk["text"] = label if chunk is chunks[0] else ""
         record_id = build_record_id(key, get_token_limit(generation.request), generation.results)
         return request.format_result(record_id, body, deltas, generation.results)

@@ -16,6 +16,7 @@ from exo_cli.api import (
     chat_options,
     normalize_model_name,
     rpc,
+    short_schemas,
 )
 from exo_serve.apis import anthropic, openai
 from exo_serve.apis.embeddings import EmbeddingBody, EmbeddingRequest, RerankRequest, merge_results
@@ -138,6 +139,8 @@ class RowRequest(NamedTuple):
                 sampling["max_tokens"] = command_sampling["max_tokens"]
             if "seed" in sampling and self.body.get("seed") is None:  # With one seed, all choices would be equal.
                 sampling["seed"] = (sampling["seed"] + index) % SEED_LIMIT
+            if not params.get("raw"):
+                params["messages"] = short_schemas.add_instruction(params["messages"], params)
             if preset and not params.get("raw"):
                 params["messages"] = _insert_preset_messages(params["messages"], preset)
             choices.append(params | {"sampling": sampling})
@@ -166,9 +169,10 @@ class RowRequest(NamedTuple):
         """Return the labeled parts of the prompt and its result, for a person to read."""
         parts = list[tuple[str, object]]()
         if not self.row.problem:
-            parts += [(name, self.body.get(name)) for name in ("system", "instructions", "query", "prompt", "input")]
+            parts += [(name, self.body.get(name)) for name in ("instructions", "query", "prompt", "input")]
             if self.url in (CHAT_URL, MESSAGES_URL):
-                parts += [(message["role"], message.get("content")) for message in self.body["messages"]]
+                messages = self.to_node_request({}).choices[0]["messages"]
+                parts += [(message["role"], message.get("content")) for message in messages]
         match result:
             case {"error": {"message": message}}:
                 parts.append(("error", message))
@@ -270,7 +274,7 @@ class RequestBuilder:
     embedding_defaults: JsonObject
 
     def list_properties(self) -> list[str]:
-        """Return the top-level properties of `--json-schema`."""
+        """Return the top-level properties of the schema."""
         match json.loads(self.chat_defaults.get("json_schema", "{}")):
             case {"properties": dict(properties)} if not self.embeds:
                 return list(properties)

@@ -147,6 +147,8 @@ def chat(
     reasoning_effort: chat_options.ReasoningEffort = None,
     hide_thinking: HideThinking = False,
     interactive: Interactive = False,
+    labels: chat_options.Labels = None,
+    schema: chat_options.ShortSchema = None,
 ) -> None:
     """Chat with a model.
 
@@ -160,7 +162,7 @@ def chat(
     started for the duration of the chat.
 
     Exit with code 7 if the token limit or the context ends the response before any answer, or cuts off a response to
-    --json-schema or --tools.
+    --labels, a schema or --tools.
     """
     host = Host.of(ctx)
     prompt_argument = " ".join(prompt) if prompt else None

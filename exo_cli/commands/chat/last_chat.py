@@ -14,7 +14,7 @@ from typing import Any
 from exo_cli.api import ExoError, Host, NotFoundError
 from exo_cli.commands.chat.session import Conversation
 from exo_cli.commands.chat.transcript import load_saved_chat
-from exo_cli.config.chat_options import SAMPLING_OPTIONS
+from exo_cli.config.chat_options import SAMPLING_OPTIONS, SCHEMA_OPTIONS
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
@@ -32,7 +32,7 @@ _SETTING_TYPES: dict[str, type | tuple[type, ...]] = {
     "json_schema": str,
 }
 """The settings that are saved. Tools are not, because a later turn cannot return their results."""
-_CONFLICTING_OPTIONS = {"think": "reasoning_effort", "reasoning_effort": "think", "json_schema": "response_format"}
+_CONFLICTING_OPTIONS = {"think": ("reasoning_effort",), "reasoning_effort": ("think",), "json_schema": SCHEMA_OPTIONS}
 _RECAP_COLUMNS = 79
 
 
@@ -136,7 +136,7 @@ def _restore_settings(conversation: Conversation, settings: JsonObject, cli_opti
         if key not in _SETTING_TYPES or not isinstance(value, _SETTING_TYPES[key]):
             invalid_keys.append(key)
             continue
-        is_overridden = key in cli_options or _CONFLICTING_OPTIONS.get(key) in cli_options
+        is_overridden = any(name in cli_options for name in (key, *_CONFLICTING_OPTIONS.get(key, ())))
         if not is_overridden:
             _restore_setting(conversation, key, value)
     return invalid_keys

@@ -4,7 +4,6 @@ import os
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -22,6 +21,7 @@ from exo_cli.api import (
 )
 from exo_cli.commands.chat.images import find_image_paths, read_image
 from exo_cli.commands.chat.transcript import is_transcript
+from exo_cli.config.short_schemas import add_instruction, list_labels, parse_label
 from exo_cli.engine.client import Client, consume_stream
 from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.hints import Hint, quote
@@ -344,7 +344,7 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
     stream = client.stream(
         rpc.chat(
             model=conversation.model,
-            messages=conversation.messages,
+            messages=add_instruction(conversation.messages, conversation.request_options),
             sampling=conversation.sampling,
             stop=conversation.stop,
             timeout_seconds=remaining_seconds,
@@ -359,8 +359,21 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
     writer = AnswerWriter(
         host.console, conversation.format, markdown=is_markdown, shows_reasoning=conversation.shows_reasoning
     )
+    labels = list_labels(conversation.request_options)
+    label_chunks = list[rpc.GenerationEvent]()
+
+    def handle_event(event: rpc.GenerationEvent) -> None:
+        if labels and event.get("type") == "chunk":  # A label arrives as a JSON string, and is printed without quotes.
+            label_chunks.append(event)
+        else:
+            _handle_event(host, writer, conversation, event)
+
     try:
-        result = consume_stream(stream, partial(_handle_event, host, writer, conversation))
+        result = consume_stream(stream, handle_event)
+        if labels and result["item"].get("finish_reason") != "length":
+            label = parse_label("".join(chunk["text"] for chunk in label_chunks), labels)
+            writer.update_progress()
+            writer.write_text(label, [logprob for chunk in label_chunks for logprob in chunk.get("logprobs") or ()])
     except ExoError as error:
         user_error = _to_user_error(error, conversation)
         user_error.details["begun"] = writer.has_output  # A partly printed response must not be retried.
