@@ -104,7 +104,7 @@ def run(model: Path | None = None, rounds: int = ROUNDS) -> Iterator[Measurement
         return
     model = model or prepare_model()
     for setup, drafts in COMPARISONS.items():
-        with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as machine:
+        with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as (machine, _):
             for draft, rows in drafts.items():
                 sides = [place(machine, model, draft, nodes) for nodes in (["a", "b"], ["a"])]
                 for name, workload, target in rows:

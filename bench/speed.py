@@ -8,7 +8,7 @@ import os
 import statistics
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,8 +18,9 @@ from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
-from tests.e2e.cluster import wait_until
+from tests.e2e.cluster import PROGRAM, wait_until
 from tests.e2e.namespaces import Machine, create_lan
+from tests.e2e.rpc_splits import share_secret
 from tests.e2e.shaping import add_latency, limit_rate
 from tests.models.model_cache import ModelCache
 
@@ -40,6 +41,7 @@ class Setup:
     one_way_seconds: float | None = None
 
 
+GIGABIT = Setup("1 Gbit/s", megabits=1000)
 SETUPS = (
     Setup("equal nodes"),
     Setup("slow link", megabits=10),
@@ -82,19 +84,21 @@ def supports_cpu_quota() -> bool:
 
 
 @contextmanager
-def start_cluster(root: Path, setup: Setup) -> Iterator[Machine]:
-    """Boot two machines on a shaped network, and yield the first."""
+def start_cluster(
+    root: Path, setup: Setup, environment: Mapping[str, str] | None = None, program: Path = PROGRAM
+) -> Iterator[list[Machine]]:
+    """Boot the machines `a` and `b`, each a host with one core, on a shaped network."""
     with ExitStack() as stack:
         share = setup.first_node_cpu_share
         throttled = stack.enter_context(create_cpu_quota(share)) if share else None
         first, second = machines = stack.enter_context(create_lan(root, "a", "b"))
         if setup.one_way_seconds:
             stack.enter_context(add_latency(second, setup.one_way_seconds))
-        first.exo("cluster", "init", seconds=60).ok()
-        first.exo("node", "stop").ok()
-        second.paths.secret.parent.mkdir(parents=True, exist_ok=True)
-        second.paths.secret.touch(mode=0o600)
-        second.paths.secret.write_bytes(first.paths.secret.read_bytes())
+        for machine in machines:
+            machine.program = program
+            machine.boot_id = machine.namespace
+            machine.environment |= environment or {}
+        share_secret(machines)
         first.sees_cgroups = throttled is not None  # A rank that cannot see its quota spends it on polling.
         for core, machine in enumerate(machines):
             if setup.megabits:
@@ -108,7 +112,7 @@ def start_cluster(root: Path, setup: Setup) -> Iterator[Machine]:
         wait_until(first.show, "the first node", 60)
         # If the first node adopts the other's log, it sees the other node before it sees itself.
         wait_until(lambda: len(first.nodes()) == 2, "both nodes", 60)
-        yield first
+        yield machines
 
 
 def place(machine: Machine, model: Path, **params: object) -> JsonObject:
@@ -173,6 +177,6 @@ def run(setups: tuple[Setup, ...] = SETUPS) -> list[Measurement]:
         if setup.first_node_cpu_share and not supports_cpu_quota():
             print(f"speed: {setup.name} not run, because this process cannot create a cgroup with a CPU quota")
             continue
-        with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as machine:
+        with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as (machine, _):
             rows += compare_plans(machine, model, setup.name)
     return rows

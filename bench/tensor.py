@@ -40,7 +40,7 @@ def compare(measure: Callable[[str], float], instance_id: str, baseline_id: str,
 
 def compare_shares(model: Path, rounds: int) -> Iterator[Measurement]:
     setup = Setup("slow node", first_node_cpu_share=0.4)
-    with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as machine:
+    with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as (machine, _):
         nodes = ["b", "a"]  # Rank 0 also computes the logits.
 
         def is_measured() -> bool:
@@ -56,7 +56,7 @@ def compare_shares(model: Path, rounds: int) -> Iterator[Measurement]:
 
 
 def compare_transports(model: Path, rounds: int) -> Iterator[Measurement]:
-    with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), Setup("equal nodes")) as machine:
+    with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), Setup("equal nodes")) as (machine, _):
         even = {"nodes": ["a", "b"], "layers": [1, 1]}
         tls, tcp = (place_tensor(machine, model, transport=transport, **even) for transport in ("tls", "tcp"))
         ratio = compare(lambda key: measure_decode(machine, key, DECODE_TOKENS), tls, tcp, 2 * rounds)

@@ -31,6 +31,8 @@ class Machine(Home):
     """A directory that appears empty on this machine, which otherwise shares the host's files."""
     working_dir: Path | None = None
     hostname = ""
+    boot_id = ""
+    """A boot ID of its own makes exo take the machine for a separate host, which shares no memory or processor."""
     sees_cgroups = False
     """Whether programs can read their CPU quota. `ip netns exec` mounts a new /sys, which has no cgroups."""
 
@@ -43,6 +45,11 @@ class Machine(Home):
             argv = ("unshare", "--mount", "sh", "-c", script, str(self.hidden_dir), *argv)
         if self.hostname:
             argv = ("unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"', self.hostname, *argv)
+        if self.boot_id:
+            if not (file := self._scratch / "boot_id").exists():
+                file.write_text(self.boot_id)
+            script = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
+            argv = ("unshare", "--mount", "sh", "-c", script, str(file), *argv)
         enter = "ip", "netns", "exec", self.namespace
         if self.sees_cgroups:
             (copy := self._scratch / "cgroups").mkdir(exist_ok=True)
