@@ -22,6 +22,10 @@ _PARSER = (
     .enable(["strikethrough", "table"])
     .disable(["autolink", "entity", "escape", "image", "link", "reference"])
 )
+# What may touch emphasis from outside. Chinese, Japanese and Korean, from U+2E80 on, put no space around it.
+_BEFORE_EMPHASIS = re.compile(r"(?:^|[\s\u2013\u2014\u2e80-\uffef])[(\[\"'\u2018\u201c]*$")
+_AFTER_EMPHASIS = re.compile(r"[.,:;!?)\]\"'\u2019\u201d]*(?:$|[\s\u2013\u2014\u2e80-\uffef])|[-'\u2019][a-z]")
+_WORDS = re.compile(r"[\"\u201c]?[^\W\d_](?:[^\W_]|[ .,:!?'\"\u2019\u201d-])*")
 
 
 class Block(NamedTuple):
@@ -42,6 +46,8 @@ def parse_blocks(source: str) -> list[Block]:
     lines = source.split("\n")
     blocks = list[Block]()
     for token in _PARSER.parse(source):
+        if token.type == "list_item_open" and token.map is not None:
+            token.content = lines[token.map[0]]
         if token.level == 0 and token.map is not None:  # This token opens a top-level block; `map` is its line range.
             start, end = token.map
             blocks.append(Block(start, "\n".join(lines[start:end]), []))
@@ -53,27 +59,29 @@ def parse_blocks(source: str) -> list[Block]:
 def _restore_literals(tokens: Sequence[Token]) -> None:
     """Edit inline tokens in place, so that line breaks are kept and false emphasis markers are shown as text.
 
-    A marker is false if it belongs to code, arithmetic or a glob: `__init__`, `2*3*4`, `a/*/*.o`.
+    Markers are false if they may belong to code, arithmetic or a glob: `__init__`, `*args, 2*3`, `a/*/*.o`.
     """
-    is_literal_stack: list[bool] = []  # One entry per open marker, whose closing marker must be treated alike.
-    previous_char = ""
+    texts = ["\n" if token.type.endswith("break") else token.content for token in tokens]
+    open_indexes = list[int]()
     for index, token in enumerate(tokens):
         if token.type == "softbreak":
             token.type = "hardbreak"
-        elif token.tag in {"em", "strong"}:
-            is_opening = token.nesting == 1
-            if is_opening:
-                follows_operand = re.match(r"[A-Za-z0-9)/\\]", previous_char) is not None  # as in `2*3` or `a/*`
-                starts_glob = token.markup == "*" and tokens[index + 1].content.startswith((".", "/"))  # as in `*.o`
-                is_dunder = token.markup == "__"
-                is_literal = is_dunder or follows_operand or starts_glob
-                is_literal_stack.append(is_literal)
+        elif token.nesting == 1:
+            open_indexes.append(index)
+        elif token.nesting == -1:
+            start = open_indexes.pop()
+            before = "".join(texts[:start])[-8:]
+            inside = "".join(texts[start:index])
+            after = "".join(texts[index:])
+            if token.markup == "*":  # One word or a title, unlike "*p is a char*".
+                is_prose = bool(_WORDS.fullmatch(inside)) and (" " not in inside or not inside[0].islower())
             else:
-                is_literal = is_literal_stack.pop()
-            if is_literal:
-                token.type = "text"
-                token.content = token.markup
-        previous_char = token.content[-1:]
+                is_operator = inside.startswith((")", "/", "' ", '" ', "',", '",'))  # as in "(**) or (**)"
+                is_prose = "_" not in token.markup and not is_operator
+            if not (is_prose and _BEFORE_EMPHASIS.search(before) and _AFTER_EMPHASIS.match(after)):
+                for marker in (tokens[start], token):
+                    marker.type = "text"
+                    marker.content = marker.markup
 
 
 def render_block(console: RichConsole, block: Block) -> list[Text]:
@@ -85,7 +93,8 @@ def render_block(console: RichConsole, block: Block) -> list[Text]:
     has_text = any(line.plain for line in lines)
     has_code_lines = has_code and len(lines) > 0  # In code, even blank lines count as content.
     has_content = has_text or has_code_lines
-    if not has_content or _has_lost_text(block, lines):
+    is_false_quote = re.match(r" *>[>=\d]", block.source) and block.tokens[0].tag == "blockquote"  # as in `>>> 1 + 1`
+    if not has_content or is_false_quote or _has_lost_text(block, lines):
         lines = _render_source(console, block.source, has_code=has_code)
     return _strip_blank_lines(lines)
 
@@ -139,23 +148,28 @@ class _CodeBlock(markdown.CodeBlock):
 
 
 class _ListItem(markdown.ListItem):
-    """An item that keeps the number it was written with, and whose layout does not depend on later items."""
+    """An item that keeps the number or operator it was written with, and whose layout ignores later items."""
 
-    number = 0
+    marker = Text(" • ", "bold")
 
     @classmethod
     def create(cls, markdown: markdown.Markdown, token: Token) -> "_ListItem":
         item = cls()
-        item.number = int(token.info or 0)
+        if token.info:
+            item.marker = Text(f"{token.info:>2}{token.markup} ", "cyan")
+        elif token.markup == "+" or not re.search(r"[^\W\d]{2}", token.content):  # No word, as in `- 3x`.
+            item.marker = Text(f" {token.markup} ")
         return item
 
     def render_number(self, console: Console, options: ConsoleOptions, number: int, last_number: int) -> RenderResult:
-        """Render a numbered item with its own number, ignoring the `number` and `last_number` that rich computes."""
+        return self.render_bullet(console, options)
+
+    def render_bullet(self, console: Console, options: ConsoleOptions) -> RenderResult:
         grid = Table.grid()
         grid.add_column(no_wrap=True)
         grid.add_column(overflow="fold", ratio=1)
         grid.expand = True
-        grid.add_row(Text(f"{self.number:>2}. ", "cyan"), self.elements)
+        grid.add_row(self.marker, self.elements)
         yield grid
 
 

@@ -8,6 +8,7 @@ import threading
 import time
 from contextlib import suppress
 
+from rich.cells import chop_cells
 from rich.text import Text
 
 from exo_cli.ui.markdown import Block, parse_blocks, render_block
@@ -24,14 +25,17 @@ class MarkdownPainter:
 
     A block is a top-level Markdown element, such as a paragraph. It is complete once no later text can change it.
     A rendered line is committed once it will no longer be redrawn. The lines after the committed ones are live: each
-    update erases and redraws them. A line wraps onto one or more terminal rows.
+    update redraws them from the first change. A line wraps onto one or more terminal rows.
+
+    After a resize, a block other than a table keeps its width, because its first lines may have left the screen.
     """
 
     def __init__(self, console: RichConsole) -> None:
         self._console = console
         self._source = ""  # The Markdown text of the blocks that are not complete yet.
         self._committed_incomplete_lines: list[str] = []  # The committed lines of the incomplete blocks.
-        self._n_live_rows = 0  # The number of terminal rows that the next update must erase.
+        self._live_rows: list[Text] = []
+        self._block_widths: dict[int, int] = {}  # By the block's first line in `_source`.
         self._has_complete_block = False  # Whether any block has been completed and removed from `_source`.
 
     def append(self, text: str, *, is_final: bool = False) -> None:
@@ -58,13 +62,14 @@ class MarkdownPainter:
         self._committed_incomplete_lines = [line.plain for line in lines[len(complete_lines) : live_start]]
 
         newly_committed = lines[old_live_start:live_start]
-        live_rows = [row for line in lines[live_start:] for row in line.wrap(console, console.width)]
+        width = console.width if has_growing_table else max(self._block_widths.values(), default=console.width)
+        live_rows = [row for line in lines[live_start:] for row in line.wrap(console, width)]
         self._redraw(newly_committed, live_rows[-max_live_rows:])
 
     def _count_committed_lines(self, lines: list[Text]) -> int:
         """Return how many of the leading `lines` match the lines that were committed earlier.
 
-        A committed line may render differently now, for example after a resize. Counting stops at that line.
+        A committed line may render differently now, e.g. once its emphasis is closed. Counting stops at that line.
         """
         count = 0
         for line, committed_text in zip(lines, self._committed_incomplete_lines, strict=False):
@@ -74,12 +79,18 @@ class MarkdownPainter:
         return count
 
     def _redraw(self, newly_committed: list[Text], live_rows: list[Text]) -> None:
-        """Erase the previous live rows, and print these lines in their place."""
-        erase = "\r" + _ERASE_LINE + (_CURSOR_UP + _ERASE_LINE) * self._n_live_rows
-        self._n_live_rows = len(live_rows)
-        output = "".join(f"{self._console.to_ansi(line)}\n" for line in (*newly_committed, *live_rows))
-        self._console.file.write(erase + output)
-        self._console.file.flush()
+        """Replace the previous live rows with these lines, from the first one that differs."""
+        console = self._console
+        stale_rows = self._live_rows
+        new_lines = [console.to_ansi(line) for line in (*newly_committed, *live_rows)]
+        while stale_rows and new_lines and console.to_ansi(stale_rows[0]) == new_lines[0]:
+            del stale_rows[0], new_lines[0]
+        self._live_rows = live_rows
+        # A terminal that has become narrower has wrapped the rows again.
+        n_erased = sum(len(chop_cells(row.plain, console.width)) or 1 for row in stale_rows)
+        erase = "\r" + _ERASE_LINE + (_CURSOR_UP + _ERASE_LINE) * n_erased
+        console.file.write(erase + "".join(f"{line}\n" for line in new_lines))
+        console.file.flush()
 
     def _render_and_trim_source(self, blocks: list[Block]) -> tuple[list[Text], list[Text]]:
         """Return the rendered lines of the complete blocks, and those of the incomplete blocks.
@@ -95,13 +106,16 @@ class MarkdownPainter:
         self._has_complete_block |= bool(complete_lines)
         incomplete_lines = self._render_blocks([block for block in blocks if block.start >= cut])
         self._source = "\n".join(source_lines[cut:])
+        self._block_widths = {start - cut: width for start, width in self._block_widths.items() if start >= cut}
         return complete_lines, incomplete_lines
 
     def _render_blocks(self, blocks: list[Block]) -> list[Text]:
         """Render the blocks. A blank line separates each block from any earlier text of the document."""
         lines: list[Text] = []
         for block in blocks:
-            rendered = render_block(self._console, block)
+            if block.has_table or block.start not in self._block_widths:
+                self._block_widths[block.start] = self._console.width
+            rendered = render_block(RichConsole(self._block_widths[block.start], color=True), block)
             if rendered and (lines or self._has_complete_block):
                 lines.append(Text())
             lines += rendered

@@ -50,6 +50,18 @@ def test_unfinished_block_is_visible():
         "[a](http://b.example) ![c](d)",
         "[1]: http://a.example",
         "2*3*4, x**2+y**2 and __init__",
+        "Pass *args, and 2*3 is 6",
+        "Pass **kwargs, and 2**3 is 8",
+        "[1]*3+[2]*4 and π*r*r",
+        "2 *3* 4",
+        "*p is a char* here",
+        "COUNT(*), SUM(*), '**' or '**'",
+        "_private and class_",
+        "a~~b~~c, .*foo.* and {a}_{1} {b}_{2}",
+        ">>> 1 + 1",
+        " + 30",
+        " - 3x",
+        " * 4",
         "rm -rf build/*/tmp/*.o",
         "*.py,*.js and /* a */ b /* c */",
         r"C:\me\.ssh \\srv ^\d+\.\d \(x\) \*a\*",
@@ -70,3 +82,19 @@ def test_long_code_line_has_no_added_line_break():
     command = "echo" + " word" * 20
     assert f"{command}\n" in paint(f"```\n{command}\n```").output
     assert paint(f"- run\n  ```\n  {command}\n  ```").prose == f"• run {command}"
+
+
+def test_emphasis_in_prose_loses_its_markers():
+    source = "**Note:** *very* (**42**), *Moby Dick*.\n***Both*** **`f()`**'s ~~old~~ 是**重点**的"
+    assert paint(source).text == "Note: very (42), Moby Dick.\nBoth f()'s old 是重点的"
+
+
+def test_resizing_repeats_no_line():
+    terminal = Emulator(40, 8)
+    console = RichConsole(color=True, file=terminal)
+    painter = MarkdownPainter(console)
+    words = [f"word{number}" for number in range(150)]
+    for start, width in ((0, 30), (50, 40), (100, 35)):
+        console.size = width, 8
+        painter.append(" ".join(words[start : start + 50]) + " ")
+    assert terminal.prose.split() == words
