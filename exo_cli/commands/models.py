@@ -10,6 +10,7 @@ import typer
 
 from exo_cli.api import (
     BadDataError,
+    ConflictError,
     EndpointOption,
     ExoError,
     Format,
@@ -587,24 +588,46 @@ def verify(
 
 
 @app.command()
-def rm(ctx: typer.Context, model: ModelsArgument, output: OutputOption = None, endpoint: EndpointOption = None) -> None:
+def rm(
+    ctx: typer.Context,
+    model: ModelsArgument,
+    output: OutputOption = None,
+    endpoint: EndpointOption = None,
+    force: Annotated[bool, typer.Option("--force", help="Also delete files that a preset or adapter needs.")] = False,
+) -> None:
     """Delete the files of models, including partial downloads.
 
-    Files that belong to other programs are kept. For a preset, only the preset is deleted.
+    Files that belong to other programs are kept. For a preset, only the preset is deleted. If a preset or adapter needs
+    the files, a terminal asks first, and a script needs --force.
     """
-    _for_each_model(ctx, model, lambda name: _remove_model(Host.of(ctx), name))
+    host = Host.of(ctx)
+    _for_each_model(ctx, sort_presets_first(host, model), lambda name: _remove_model(host, name, force=force))
 
 
-def _remove_model(host: Host, model: str) -> rpc.ItemResult[rpc.Model]:
-    """Delete a model or preset. The node rejects an abbreviation; on a terminal, confirm the full name and retry."""
+def sort_presets_first(host: Host, names: list[str]) -> list[str]:
+    """Order names for deletion, so that a preset that is also deleted does not hold back its model."""
+    if len(names) == 1:
+        return names
+    presets = {item["model"] for item in call_model_rpc(host, rpc.models())["items"] if item.get("source") == "preset"}
+    return sorted(names, key=lambda name: normalize_model_name(name).removesuffix(":latest") not in presets)
+
+
+def _remove_model(host: Host, model: str, *, force: bool) -> rpc.ItemResult[rpc.Model]:
+    """Delete a model or preset. The node rejects an abbreviation and needed files; on a terminal, confirm and retry."""
     try:
-        reply = call_model_rpc(host, rpc.remove_model(model=model))
+        reply = call_model_rpc(host, rpc.remove_model(model=model, force=force))
     except NotFoundError as error:
         name = error.details.get("full_name")
         if not (name and host.console.can_ask):
             raise
         confirm.require_confirmation(host.console, f"Delete {name}?", subject=f"to delete {name}", hint=error.hints[0])
-        reply = call_model_rpc(host, rpc.remove_model(model=str(name)))
+        return _remove_model(host, str(name), force=force)
+    except ConflictError as error:
+        if not (error.details.get("dependents") and host.console.can_ask):
+            raise
+        host.console.note(error.message)
+        confirm.require_confirmation(host.console, "Delete them anyway?", subject="to delete them", hint=error.hints[0])
+        return _remove_model(host, model, force=True)
     if base_model := reply["item"].get("kept"):  # Only a preset was deleted.
         host.console.info(f"kept the files of {base_model}")
     return reply

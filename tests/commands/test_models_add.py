@@ -67,7 +67,7 @@ def test_preset_stores_and_inherits_penalties_and_logit_bias(exo):
 
 def test_preset_path_reports_missing_base_model(exo, home):
     exo("models", "add", "brief", "--from", "org/tiny")
-    exo("models", "rm", "org/tiny")
+    exo("models", "rm", "--force", "org/tiny")
     outcome = exo("models", "path", "brief")
     assert (outcome.code, outcome.err) == (3, "error: org/tiny is not downloaded\nhint: exo models pull brief\n")
 

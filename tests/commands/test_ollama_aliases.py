@@ -66,6 +66,17 @@ def test_repeated_rm_of_a_preset_keeps_the_model_of_the_same_name(exo, home):
     assert folder.exists()
 
 
+@pytest.mark.parametrize("command", [("rm", "--force"), ("rm", "mine"), ("models rm", "mine")])
+def test_renaming_keeps_the_weights(exo, home, command):
+    folder = write_stub_model(home / "models/org--tiny")
+    assert exo("cp", "org/tiny", "mine").code == 0
+    assert "needed by mine" in exo("rm", "org/tiny").err
+    assert folder.exists()
+    name, argument = command
+    assert exo(*name.split(), "org/tiny", argument).code == 0
+    assert not folder.exists()
+
+
 def test_stopping_a_preset_that_is_not_loaded_keeps_its_base_model(exo, node):
     def list_instances(params):
         matches = ["i-base"] if params.get("model") == "/base.gguf" else []

@@ -255,16 +255,24 @@ def _remove(call: Call, name: str) -> None:
             name = stored["model"]
     try:
         call.run("models", "rm", *call.arguments.options, "--", name)
-    except ConflictError:
+    except ConflictError as error:
+        name = str(error.details.get("full_name", name))
         instance_ids = _find_instances_of_files(call.host, name)
-        if not instance_ids:
+        if not instance_ids or error.details.get("dependents"):
             raise
         with call.host.connect() as client:
             for instance_id in instance_ids:
                 call.host.console.info(f"unloading {name} ({instance_id})")
                 client.call(rpc.delete(instance_id=instance_id, **call.host.command_metadata()))
                 call.host.wait_instance(client, instance_id, "deleted", _UNLOAD_TIMEOUT_SECONDS)
-        call.run("models", "rm", *call.arguments.options, "--", name)
+        call.run("models", "rm", "--force", *call.arguments.options, "--", name)  # The first attempt has asked.
+
+
+def _remove_all(call: Call) -> None:
+    from exo_cli.commands.models import sort_presets_first
+
+    call.arguments.positional = sort_presets_first(call.host, call.arguments.positional)
+    _for_each_model(_remove)(call)
 
 
 def _create(call: Call) -> None:
@@ -349,7 +357,7 @@ ALIAS_SPECS = {
         "Unload models from all nodes, and keep their files. --all unloads all.",
         _SOME,
     ),
-    "rm": Alias(_for_each_model(_remove), "MODEL...", "Unload models and delete their files.", _SOME),
+    "rm": Alias(_remove_all, "MODEL...", "Unload models and delete their files.", _SOME),
     "create": Alias(
         _create,
         "NAME [-f MODELFILE]",

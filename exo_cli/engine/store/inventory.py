@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -424,15 +424,17 @@ def remove_model(locations: Sequence[ModelLocation], name: str) -> list[Path]:
         ConflictError: the model is being downloaded.
     """
     folders = [folder for folder in writable_folders(locations, name) if os.path.lexists(folder)]
-    for folder in folders:
-        if folder.is_symlink():
-            folder.unlink()
-            continue
+    with ExitStack() as locks:
         try:
-            with lock_model_folder(folder):
-                shutil.rmtree(folder)
+            for folder in {folder.resolve() for folder in folders if not folder.is_symlink()}:
+                locks.enter_context(lock_model_folder(folder))
         except BlockingIOError:
             raise ConflictError(f"{name} is being downloaded", "exo runners") from None
+        for folder in folders:
+            if folder.is_symlink():
+                folder.unlink()
+            elif folder.exists():  # Two locations may be the same directory.
+                shutil.rmtree(folder)
     return folders
 
 

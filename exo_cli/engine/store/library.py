@@ -1,10 +1,13 @@
 """List, verify, name and delete the models on this machine, as `exo models` does."""
 
+import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from exo_cli.engine.core.errors import PERMANENT, ConflictError, ExoError, UsageError
 from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG
 from exo_cli.engine.store import inventory
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
 from exo_cli.engine.store.conversions import ConversionCache, conversion_names
@@ -109,6 +112,45 @@ class ModelLibrary(ModelLookup):
         name = self.expand_name(name)
         folders = [folder for folder in writable_folders(self.locations, name) if folder.exists()]
         return bool(folders) and all(inventory.is_hub_download(folder, name) for folder in folders)
+
+    def find_dependents(self, name: str) -> list[str]:
+        """Return the presets and stored adapters that `remove(name)` would leave without files that they need.
+
+        Raises:
+            NotFoundError: there is nothing to remove.
+        """
+        if self.conversions.entries(name):  # A conversion is made again on demand.
+            return []
+        self.check_name(name)
+        folders = list(filter(os.path.lexists, writable_folders(self.locations, self.expand_name(name))))
+        folders = folders or list(self.pinned.list_replicas(name).values())
+        if not folders:
+            raise inventory.not_stored_error(name, self.models(name))
+        folders += [folder.resolve() for folder in folders if not folder.is_symlink()]
+
+        def is_removed(copy: StoredModel) -> bool:
+            paths = (copy.folder, copy.folder.resolve())
+            return any(path.is_relative_to(folder) for path in paths for folder in folders)
+
+        def loses_files(copies: list[StoredModel]) -> bool:
+            has_spare = any(copy.is_complete and not is_removed(copy) for copy in copies)
+            return any(map(is_removed, copies)) and not has_spare
+
+        def loses_base(copy: StoredModel) -> bool:
+            with suppress(ExoError, OSError):  # A damaged adapter cannot run anyway.
+                if (copy.folder / ADAPTER_CONFIG).exists():
+                    lora = inventory.card_from_path(copy.folder).lora
+                    return bool(lora and lora.base_model and loses_files(self.models(lora.base_model)))
+            return False
+
+        dependents = {copy.name for copy in self.models() if not is_removed(copy) and loses_base(copy)}
+        for preset in self.presets.all():
+            for part in filter(None, (preset.model, preset.adapter, preset.draft)):
+                with suppress(ExoError, OSError):  # Its path may be gone.
+                    copies = self.models(part)
+                    if loses_files(copies) or (part == preset.model and any(map(loses_base, copies))):
+                        dependents.add(preset.name)
+        return sorted(dependents)
 
     def remove(self, name: str) -> list[Path]:
         """Delete a model from the writable locations and return the deleted paths. Symlink targets are kept.

@@ -190,8 +190,17 @@ class LocalModelHandlers:
             file = await trio.to_thread.run_sync(self._node.store.presets.remove, name)
             item: rpc.Model = {"model": name, "deleted": [str(file)], "kept": preset.model}
             return {"revision": self._node.state.index, "item": item}
+        dependents = await trio.to_thread.run_sync(self._node.store.find_dependents, name)
+        if dependents and not params.get("force"):
+            raise ConflictError(
+                f"the files of {name} are needed by {', '.join(dependents)}",
+                Hint(f"exo models rm --force {quote(name)}", "deletes them anyway"),
+                details={"dependents": dependents},
+            )
+        # This check is the last, so that a client may unload the model and expect the removal to succeed.
         if instance_ids := self._instances_using(name) or await self._instances_using_files(name):
-            raise ConflictError(f"{name} is placed on this node", f"exo delete {instance_ids[0]}")
+            hint = f"exo delete {instance_ids[0]}"
+            raise ConflictError(f"{name} is placed on this node", hint, details={"full_name": name})
         directories = await trio.to_thread.run_sync(self._node.store.remove, name)
         if self._on_removed:
             await self._on_removed(name)

@@ -1,5 +1,6 @@
 """Listing, verifying and removing a node's local models."""
 
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -160,6 +161,41 @@ async def test_remove_download_deletes_a_download_but_not_its_preset(tmp_path, f
     (presets / "brief.json").write_text('{"name": "brief", "model": "org/tiny"}')
     with pytest.raises(UsageError, match="not an unmodified download"):
         await handlers.remove_download({"model": "brief"}, None)
+    with pytest.raises(ConflictError, match="needed by brief"):
+        await handlers.remove_download({"model": "org/tiny"}, None)
+    (presets / "brief.json").unlink()
     assert (await handlers.remove_download({"model": "org/tiny"}, None))["item"]["deleted"] == [str(folder)]
     with pytest.raises(NotFoundError):
         await handlers.remove_download({"model": "org/tiny"}, None)
+
+
+async def test_remove_names_everything_that_needs_the_last_copy(tmp_path, folder):
+    (adapter := tmp_path / "models/org--lora").mkdir()
+    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "base_model_name_or_path": "org/tiny"}
+    (adapter / "adapter_config.json").write_text(json.dumps(config))
+    (adapter / "adapter_model.safetensors").write_bytes((folder / WEIGHTS_FILE).read_bytes())
+    (presets := tmp_path / "models/.presets").mkdir()
+    for name, fields in {
+        "drafts": {"model": "org/big", "draft": "org/tiny"},
+        "path": {"model": str(folder)},
+        "tuned": {"model": "org/lora"},
+        "rebased": {"model": "org/big", "adapter": "org/lora"},
+        "gone": {"model": "/no/such/model"},
+    }.items():
+        (presets / f"{name}.json").write_text(json.dumps({"name": name, **fields}))
+
+    async def find_dependents(name):
+        with pytest.raises(ConflictError) as caught:
+            await make_handlers(tmp_path).remove_model({"model": name}, None)
+        return caught.value.details["dependents"]
+
+    assert await find_dependents("org/tiny") == ["drafts", "org/lora", "path", "tuned"]
+    assert await find_dependents("org/lora") == ["rebased", "tuned"]
+    write_stub_model(tmp_path / ".lmstudio/models/org/tiny")
+    assert await find_dependents("org/tiny") == ["path"]
+
+
+async def test_remove_does_not_ask_to_unload_a_model_without_files(tmp_path):
+    handlers = make_handlers(tmp_path, make_instance("i", card=make_card("org/tiny")))
+    with pytest.raises(NotFoundError):
+        await handlers.remove_model({"model": "org/tiny"}, None)

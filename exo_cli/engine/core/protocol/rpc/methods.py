@@ -217,9 +217,11 @@ class ModelParams(TypedDict, total=False):
     """A model. `presets: false` omits presets from a list, and `local` keeps `model_info` from asking a peer.
 
     With `brief`, `model_info` omits the capabilities, which are slow to read. `details` is for the lists.
+    With `force`, `remove_model` also deletes files that a preset or adapter needs.
     """
 
     model: str | None
+    force: bool
     presets: bool
     local: bool
     brief: bool
