@@ -8,6 +8,7 @@ plans again, so concurrent runs converge.
 """
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, NamedTuple, TypeVar, cast
@@ -28,7 +29,9 @@ from exo_cli.ui import views
 
 _HELP_HINT = "exo apply --help"
 _ROLLOUT_PROTOCOL = 5  # the first protocol version with the `plan_rollout` RPC
+_DRAIN_PROTOCOL = 8  # the first with `plan_spread` and the `drain` parameter of `delete`
 _ROLLOUT_TIMEOUT_SECONDS = 300
+_EXACT_PARAMS = ("context_tokens", "mmap_experts", "pin", "reschedule")
 _MAX_PLANS = 60
 _BACKOFF_STEP_SECONDS = 0.05
 _MAX_BACKOFF_SECONDS = 1.0
@@ -82,12 +85,14 @@ class InstanceChange:
 class ChangeSet:
     """The `changes` of one plan, and what they assume: the file's `models` have exactly the given placements.
 
-    `placement_ids` is keyed by instance ID. Whoever applies a change updates it.
+    `placement_ids` is keyed by instance ID. Whoever applies a change updates it. With `only_spreads`, the changes
+    just move replicas apart.
     """
 
     changes: list[InstanceChange]
     models: list[str]
     placement_ids: dict[str, str]
+    only_spreads: bool = False
 
     @property
     def precondition(self) -> JsonObject:
@@ -197,6 +202,8 @@ def plan_changes(
     plan = _diff_instances(client, specs, prune=prune)
     if not schedule_deletions(client, plan.changes, plan.precondition):
         warn("warning: the running node is too old to check that the models fit; nothing is deleted to make room")
+    if any(change.action == "deleted" for change in plan.changes) and get_node_protocol(client) < _DRAIN_PROTOCOL:
+        warn("warning: the running node is too old to let requests finish; a deletion ends them")
     for creation in plan.changes:
         for deletion in creation.delete_first:
             deletion.reason = f"{deletion.reason}; deleted first to make room for {creation.model}"
@@ -255,6 +262,7 @@ class _ResolvedSpec(NamedTuple):
     spec: ModelSpec
     model: str
     matching_ids: list[str]
+    amendable_ids: list[str]
 
 
 def _resolve_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_ResolvedSpec]:
@@ -271,7 +279,9 @@ def _resolve_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_Resolved
         first_name = spec_name_by_model.setdefault(plan["model"], spec.name)
         if first_name != spec.name:
             raise _file_error(f"{first_name} and {spec.name} are the same model")
-        resolved_specs.append(_ResolvedSpec(spec, plan["model"], plan["matching_instances"]))
+        resolved_specs.append(
+            _ResolvedSpec(spec, plan["model"], plan["matching_instances"], plan.get("amendable_instances", []))
+        )
     return resolved_specs
 
 
@@ -296,10 +306,29 @@ def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) 
     assumed_placement_ids: dict[str, str] = {}  # The master rejects the changes if these placements change meanwhile.
     for placement_id, instance in instance_by_placement_id.items():
         if instance["model"] in spec_name_by_model:
-            assumed_placement_ids[instance["instance_id"]] = placement_id
+            if not instance.get("terminating"):
+                assumed_placement_ids[instance["instance_id"]] = placement_id
         elif prune:
             changes.append(InstanceChange("deleted", instance["model"], instance["instance_id"], "not in the file"))
-    return ChangeSet(changes, models=list(spec_name_by_model), placement_ids=assumed_placement_ids)
+    plan = ChangeSet(changes, models=list(spec_name_by_model), placement_ids=assumed_placement_ids)
+    _plan_spread(client, plan, resolved_specs)
+    return plan
+
+
+def _plan_spread(client: Client, plan: ChangeSet, specs: Sequence[_ResolvedSpec]) -> None:
+    """If a plan changes nothing else, make it replace the replicas that share a host although another has room."""
+    replicated = [resolved for resolved in specs if resolved.spec.replicas > 1]
+    is_settled = all(change.action == "unchanged" for change in plan.changes)
+    if not replicated or not is_settled or get_node_protocol(client) < _DRAIN_PROTOCOL:
+        return
+    requests = [{**_fix_format(resolved).params, "new": True} for resolved in replicated]
+    changes_by_id = {change.instance_id: change for change in plan.changes}
+    for step in client.call(rpc.plan_spread(create=requests), deadline_seconds=_ROLLOUT_TIMEOUT_SECONDS)["items"]:
+        if crowded := changes_by_id.get(step["instance_id"]):
+            crowded.action, crowded.reason = "deleted", "shares a host with another replica"
+            reason = f"replaces {crowded.instance_id} on another host"
+            plan.changes.append(InstanceChange("created", crowded.model, None, reason, requests[step["position"]]))
+            plan.only_spreads = True
 
 
 def _list_format_ids(resolved: _ResolvedSpec) -> tuple[str, ...]:
@@ -321,41 +350,62 @@ def _assign_models_to_specs(resolved_specs: Sequence[_ResolvedSpec]) -> dict[str
     return spec_name_by_model
 
 
-def _plan_spec_changes(resolved: _ResolvedSpec, instances: Mapping[str, rpc.Instance]) -> Iterator[InstanceChange]:
-    """Return the changes for one spec. `instances` are the existing instances that the spec manages, keyed by ID."""
-    spec = resolved.spec
-    may_have_several_formats = bool(_list_format_ids(resolved))  # One name can stand for an MLX and a GGUF model.
-    if instances and may_have_several_formats:
-        # The node's choice of format depends on the existing instances, which this plan may delete.
-        # To keep the current choice, replace the name with the exact model ID.
-        spec = replace(spec, params={**spec.params, "model": resolved.model})
-    ids_matching_spec = [instance_id for instance_id in resolved.matching_ids if instance_id in instances]
-    return _plan_model_changes(spec, resolved.model, instances, reusable_ids=ids_matching_spec)
+def _fix_format(resolved: _ResolvedSpec) -> ModelSpec:
+    """Return the spec with the exact model ID in place of a name that can stand for an MLX and a GGUF model.
 
-
-def _plan_model_changes(
-    spec: ModelSpec, model: str, instances: Mapping[str, rpc.Instance], reusable_ids: list[str]
-) -> Iterator[InstanceChange]:
-    """Yield the changes for one model: keep matching replicas, create the missing ones and delete the rest.
-
-    `reusable_ids` are the `instances` that a `place` request for the spec could reuse. An instance matches if it is
-    reusable and also agrees with the spec on `reschedule` and `pin`. A different keep-alive is changed in place.
+    The node's choice of format depends on the existing instances, which a plan may delete.
     """
-    wanted = {key: spec.params[key] for key in ("reschedule", "pin") if spec.params.get(key) is not None}
-    unreported = wanted | {"pin": False}  # `pin` is reported only when set, and old nodes omit `reschedule`.
-    matching_ids = [key for key in reusable_ids if wanted.items() <= {**unreported, **instances[key]}.items()]
-    keepable_ids = [key for key in matching_ids if instances[key]["status"] != "failed"]
-    keepable_ids.sort(key=lambda instance_id: instances[instance_id]["status"] != "ready")  # ready ones first
-    retained_ids = keepable_ids[: spec.replicas]
+    spec = resolved.spec
+    return replace(spec, params={**spec.params, "model": resolved.model}) if _list_format_ids(resolved) else spec
 
+
+def _select_retained(instances: Sequence[rpc.Instance], n_replicas: int) -> list[str]:
+    """Return the IDs of the replicas to keep: ready ones first, and then those that share the fewest nodes."""
+    candidates = [each for each in instances if each["status"] != "failed"]
+    n_retained_by_node = Counter[str]()
+
+    def rank(instance: rpc.Instance) -> tuple[bool, bool, int]:
+        n_shared = sum(n_retained_by_node[node_id] for node_id in instance.get("nodes", ()))
+        return instance["status"] != "ready", bool(instance.get("pending_reason")), n_shared
+
+    retained_ids = list[str]()
+    while candidates and len(retained_ids) < n_replicas:
+        best = min(candidates, key=rank)
+        candidates.remove(best)
+        n_retained_by_node.update(best.get("nodes", ()))
+        retained_ids.append(best["instance_id"])
+    return retained_ids
+
+
+def _plan_update(spec: ModelSpec, instance: rpc.Instance, *, has_other_constraints: bool) -> InstanceChange:
+    """Return the change to a retained instance. Its node constraints and its keep-alive change without a reload."""
+    model, instance_id = instance["model"], instance["instance_id"]
+    states_constraints = not spec.params.keys().isdisjoint({"nodes", "min_nodes", "strategy"})
+    if has_other_constraints and (states_constraints or instance["pending_reason"]):
+        params = {**spec.params, "amends": instance["placement_id"]}
+        return InstanceChange("changed", model, instance_id, "was placed with other node constraints", params)
     wanted_seconds = spec.params.get("keep_alive_seconds")
+    current_seconds = instance["keep_alive_seconds"] or 0  # 0 means forever
+    if wanted_seconds is None or wanted_seconds == current_seconds:
+        return InstanceChange("unchanged", model, instance_id)
+    reason = f"keep-alive is {current_seconds} s" if current_seconds else "keep-alive is forever"
+    return InstanceChange("changed", model, instance_id, reason, {"keep_alive_seconds": wanted_seconds})
+
+
+def _plan_spec_changes(resolved: _ResolvedSpec, instances: Mapping[str, rpc.Instance]) -> Iterator[InstanceChange]:
+    """Yield the changes to a spec's `instances`: keep matching replicas, create the missing ones and delete the rest.
+
+    `place` would reuse an instance that differs in `_EXACT_PARAMS`, such as one with a longer context. A file does not.
+    """
+    spec = _fix_format(resolved) if instances else resolved.spec
+    model = resolved.model
+    reusable_ids = [instance_id for instance_id in resolved.matching_ids if instance_id in instances]
+    wanted = {key: spec.params[key] for key in _EXACT_PARAMS if spec.params.get(key) is not None}
+    unreported = wanted | {"pin": False, "mmap_experts": False}  # Old nodes also omit `reschedule`.
+    matching_ids = [key for key in reusable_ids if wanted.items() <= {**unreported, **instances[key]}.items()]
+    retained_ids = _select_retained([instances[key] for key in matching_ids], spec.replicas)
     for instance_id in retained_ids:
-        current_seconds = instances[instance_id]["keep_alive_seconds"] or 0  # 0 means forever
-        if wanted_seconds is None or wanted_seconds == current_seconds:
-            yield InstanceChange("unchanged", model, instance_id)
-        else:
-            reason = f"keep-alive is {current_seconds} s" if current_seconds else "keep-alive is forever"
-            yield InstanceChange("changed", model, instance_id, reason, {"keep_alive_seconds": wanted_seconds})
+        yield _plan_update(spec, instances[instance_id], has_other_constraints=instance_id in resolved.amendable_ids)
 
     for n_existing in range(len(retained_ids), spec.replicas):
         must_prevent_reuse = n_existing > 0 or bool(reusable_ids)
@@ -365,7 +415,9 @@ def _plan_model_changes(
     for instance_id, instance in instances.items():
         if instance_id in retained_ids:
             continue
-        if instance_id not in matching_ids:
+        if instance.get("terminating"):
+            reason = "is finishing its requests"
+        elif instance_id not in matching_ids:
             reason = "does not match the file"
         elif instance["status"] == "failed":
             reason = "has failed"

@@ -1,7 +1,9 @@
 """`exo apply`: apply a placement file to the cluster."""
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -35,7 +37,8 @@ The file is TOML with one table per model, such as [models.smollm2]. Its keys ar
 place options: {", ".join(FILE_OPTIONS)}.
 
 The whole file is planned first. If it does not fit, nothing changes and the exit code is 9, also with --dry-run. An old
-instance is deleted once the new ones are ready, or earlier if one of them needs its memory.
+instance is drained once the new ones are ready, or earlier if one of them needs its memory: it takes no new requests,
+and is deleted when its running ones finish. Finally, replicas that share a host move apart if another host has room.
 """
 
 
@@ -46,7 +49,7 @@ def apply(
     prune: PruneOption = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the changes without applying them.")] = False,
     wait: Annotated[
-        bool, typer.Option("--wait/--no-wait", help="Wait for completion; --no-wait deletes old instances at once.")
+        bool, typer.Option("--wait/--no-wait", help="Wait for completion; --no-wait drains old instances at once.")
     ] = True,
     timeout: Annotated[
         float | None,
@@ -59,13 +62,13 @@ def apply(
     host = Host.of(ctx)
     specs = load_model_specs(file)
     with host.connect() as client:
-        applier = ChangeApplier(host, client, timeout, wait=wait)
-
-        def converge() -> list[InstanceChange]:
-            plan = plan_changes(client, specs, prune=prune, warn=host.console.info)
-            return plan.changes if dry_run else applier.run(plan)
-
-        changes = retry_while_stale(converge)
+        make_plan = partial(plan_changes, client, specs, prune=prune, warn=host.console.info)
+        if dry_run:
+            changes = retry_while_stale(make_plan).changes
+        else:
+            applier = ChangeApplier(host, client, timeout, wait=wait)
+            max_moves = sum(max(0, spec.replicas - 1) for spec in specs) if wait else 0
+            changes = retry_while_stale(partial(applier.converge, make_plan, max_moves))
     if dry_run or host.format in MACHINE_FORMATS:
         host.show_list(CHANGE, {"items": [change.item for change in changes]})
 
@@ -81,6 +84,16 @@ class ChangeApplier:
         self._wait = wait
         self._deadline: float | None = None
         self._reported_changes: dict[str | None, InstanceChange] = {}
+
+    def converge(self, make_plan: Callable[[], ChangeSet], max_moves: int) -> list[InstanceChange]:
+        """Apply a plan, and then up to `max_moves` more that spread replicas into the memory that is left."""
+        changes = self.run(make_plan())
+        for _ in range(max_moves):
+            plan = make_plan()
+            if not plan.only_spreads:
+                break
+            changes = self.run(plan)
+        return changes
 
     def run(self, plan: ChangeSet) -> list[InstanceChange]:
         """Apply a plan: create and update instances, wait until they are ready, then delete the old ones.
@@ -105,7 +118,7 @@ class ChangeApplier:
         return self._list_reported_changes()
 
     def _create_or_update(self, change: InstanceChange) -> None:
-        """Create the instance of `change`, or set a new keep-alive on it. Do nothing for an unchanged instance."""
+        """Create the instance of `change`, or update it in place. Do nothing for an unchanged instance."""
         if change.instance_id is None:  # The instance does not exist yet.
             instance = self._place_or_free_memory(change)
             change.instance_id = instance["instance_id"]
@@ -113,6 +126,8 @@ class ChangeApplier:
             placement_id = instance.get("placement_id", change.instance_id)  # An older node reports no placement ID.
             self._plan.placement_ids[change.instance_id] = placement_id
             self._loading_instance_ids.append(change.instance_id)
+        elif "amends" in change.to_node_request:
+            self._place(change)
         elif change.action == "changed":  # `to_node_request` is a dict that holds the new keep-alive.
             rpc_params: JsonObject = {"instance_id": change.instance_id, **change.to_node_request}
             self._client.call(rpc.set_keep_alive(**rpc_params, **self._host.command_metadata()))
@@ -171,13 +186,15 @@ class ChangeApplier:
         return item
 
     def _delete(self, deletes: list[InstanceChange]) -> None:
-        """Delete instances, then wait for their runners to exit and report each deletion."""
+        """Drain instances, then wait for their runners to exit and report each deletion."""
         self._pending_deletes = [change for change in self._pending_deletes if change not in deletes]
         submitted = list[InstanceChange]()
         try:
             for change in deletes:
                 with suppress(NotFoundError):  # already deleted
-                    self._client.call(rpc.delete(instance_id=change.instance_id, **self._build_command_params()))
+                    self._client.call(
+                        rpc.delete(instance_id=change.instance_id, drain=True, **self._build_command_params())
+                    )
                 self._plan.placement_ids.pop(str(change.instance_id), None)
                 submitted.append(change)
         except ConflictError:  # The plan is stale. Report the deletions so far, which the next plan will not list.

@@ -22,14 +22,17 @@ class SimApply:
 
     def __init__(self, node, name, replicas, context_tokens):
         self.node, self.is_done = node, False
+        self.hello = {"protocol": 8}
         self._spec = ModelSpec("good", replicas, {"model": "good", "context_tokens": context_tokens})
         self._command_ids = (f"{name}-{number}" for number in count())
 
     def call(self, request, **_):
-        """Answer the planner's two RPCs, in place of a client."""
+        """Answer the planner's RPCs, in place of a client."""
         state = self.node.replica.state
         if request.method.name == "instances":
             return {"items": instance_items(state)}
+        if request.method.name == "plan_spread":
+            return {"items": []}
         matching = [each.instance_id for each in matching_instances(state, self._make_place_command())]
         return {"item": {"model": "good", "matching_instances": matching}}
 

@@ -7,6 +7,7 @@ from exo_cli.engine.core.events import (
     InstanceCreated,
     InstanceDeleted,
     InstancesYielding,
+    InstanceTerminating,
     KeepAliveChanged,
     MajorityRequired,
     NodeCordoned,
@@ -60,6 +61,7 @@ EVENTS = st.one_of(
     st.builds(InstanceCreated, instance=PLACED_INSTANCE),
     st.builds(InstanceDeleted, instance_id=INSTANCE, reason=st.sampled_from(DeleteReason)),
     st.builds(InstancesYielding, instance_ids=st.lists(INSTANCE, max_size=2).map(tuple)),
+    st.builds(InstanceTerminating, instance_id=INSTANCE),
     st.builds(KeepAliveChanged, instance_id=INSTANCE, keep_alive_seconds=st.sampled_from([None, 60])),
     st.builds(
         TuningSaved,

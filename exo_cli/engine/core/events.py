@@ -27,7 +27,13 @@ class DeleteReason(StrEnum):
     IDLE = "idle"
     EVICTED = "evicted"
     MOVED = "moved"  # replaced by another instance
+    DRAINED = "drained"  # requested, and carried out once its requests had finished
     UNKNOWN = "unknown"  # upstream exo logs record no reason
+
+    @property
+    def is_requested(self) -> bool:
+        """Whether a user ended the placement, which must therefore never return."""
+        return self in {DeleteReason.REQUESTED, DeleteReason.DRAINED}
 
 
 class InstanceCreated(FrozenModel):
@@ -47,6 +53,13 @@ class InstanceDeleted(FrozenModel):
     instance_id: Identifier
     reason: DeleteReason = DeleteReason.REQUESTED
     is_paused: bool = omitted_if_unset(False)
+
+
+class InstanceTerminating(FrozenModel):
+    """An instance takes no new requests. Once it is idle, it is deleted and its placement ends."""
+
+    type: Literal["InstanceTerminating"] = "InstanceTerminating"
+    instance_id: Identifier
 
 
 class PendingReason(StrEnum):
@@ -368,6 +381,7 @@ class SuccessorNamed(FrozenModel):
 Event = Annotated[
     InstanceCreated
     | InstanceDeleted
+    | InstanceTerminating
     | KeepAliveChanged
     | InstancesYielding
     | TuningSaved

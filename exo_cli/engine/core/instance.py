@@ -187,6 +187,7 @@ class Placement(FrozenModel):
         is_trial: Whether `exo bench --tune` is trying the instance's options. A failure then corrects no plan.
         is_saved: Whether an owner chose the options, so that the model returns with them after an unload.
         dropped_head: Why recovery turned off the default MTP head, which no later instance of the placement gets.
+        is_terminating: Whether a user has deleted it, and it only finishes its running requests.
     """
 
     placement_id: Identifier
@@ -205,6 +206,7 @@ class Placement(FrozenModel):
     is_saved: bool = omitted_if_unset(False)
     pin: bool = omitted_if_unset(False)
     dropped_head: Fallback | None = omitted_if_unset(None)
+    is_terminating: bool = omitted_if_unset(False)
 
 
 class _InstanceFields(FrozenModel):
@@ -262,6 +264,10 @@ class Instance(ResolvedOptions, _InstanceFields):
     @property
     def is_pinned(self) -> bool:
         return self.placement is not None and self.placement.pin
+
+    @property
+    def is_terminating(self) -> bool:
+        return self.placement is not None and self.placement.is_terminating
 
     @property
     def is_evictable(self) -> bool:

@@ -21,6 +21,7 @@ from exo_cli.engine.core.events import (
     InstanceCreated,
     InstanceDeleted,
     InstancesYielding,
+    InstanceTerminating,
     KeepAliveChanged,
     MajorityRequired,
     NodeCordoned,
@@ -365,6 +366,13 @@ def _save_placement(state: State, instance: Instance, *, is_new_choice: bool = F
     _evict_oldest(state.saved_placements, MAX_SAVED_PLACEMENTS)
 
 
+def _on_instance_terminating(state: State, event: InstanceTerminating, index: int, at: datetime | None) -> None:
+    instance = state.instances.get(event.instance_id)
+    if instance is not None and instance.placement is not None:
+        placement = copy_with(instance.placement, {"is_terminating": True})
+        _update_instance(state, event.instance_id, {"placement": placement})
+
+
 def _on_instances_yielding(state: State, event: InstancesYielding, index: int, at: datetime | None) -> None:
     state.yielding = event.instance_ids
 
@@ -409,7 +417,9 @@ def _update_placement_of_deleted(state: State, instance: Instance, event: Instan
     """Pause, reschedule or end the placement of a deleted instance, unless that placement has another instance."""
     if instance.placement is None or placement_instances(state, instance.placement_id):
         return
-    if event.is_paused:  # Remember the nodes' incarnations, since only the same processes can resume.
+    if instance.is_terminating and not event.reason.is_requested:  # An eviction or a lost node came first.
+        _end_placement(state, instance.placement_id, DeleteReason.DRAINED, instance)
+    elif event.is_paused:  # Remember the nodes' incarnations, since only the same processes can resume.
         _mark_pending(state, instance, at, incarnations=state.incarnations_of(instance))
     elif event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule:
         _mark_pending(state, instance, at)
@@ -461,7 +471,7 @@ def _end_placement(state: State, placement_id: str, reason: DeleteReason, last: 
     model_id = last.served_card.model_id
     others = [each for each in desired_instances(state) if each.served_card.model_id == model_id]
     saved = state.saved_placements.get(model_id)
-    is_model_deleted = reason is DeleteReason.REQUESTED and all(other.is_adopted for other in others)
+    is_model_deleted = reason.is_requested and all(other.is_adopted for other in others)
     if saved is not None and (saved.placement_id == placement_id or is_model_deleted):
         del state.saved_placements[model_id]
         for other in reversed(others):
@@ -628,6 +638,7 @@ def _on_successor_named(state: State, event: SuccessorNamed, index: int, at: dat
 _EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None], None]]] = {
     InstanceCreated: _on_instance_created,
     InstanceDeleted: _on_instance_deleted,
+    InstanceTerminating: _on_instance_terminating,
     InstancesYielding: _on_instances_yielding,
     TuningSaved: _on_tuning_saved,
     KeepAliveChanged: _on_keep_alive_changed,
@@ -661,6 +672,7 @@ _EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None]
 _CHANGE_BY_EVENT: Final[Mapping[type, str]] = {
     InstanceCreated: "created",
     InstanceDeleted: "deleted",
+    InstanceTerminating: "deleted",
     PlacementDeleted: "deleted",
     PlacementAdopted: "unchanged",  # An existing instance satisfied a `place`.
 }
@@ -686,6 +698,6 @@ def _find_subject(event: Event) -> str | None:
     """Return the ID of the instance or placement that a command's event acted on, if any."""
     if isinstance(event, InstanceCreated):
         return event.instance.instance_id
-    if isinstance(event, InstanceDeleted | PlacementAdopted):
+    if isinstance(event, InstanceDeleted | InstanceTerminating | PlacementAdopted):
         return event.instance_id
     return event.placement_id if isinstance(event, PlacementDeleted) else None

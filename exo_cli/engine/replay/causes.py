@@ -35,6 +35,7 @@ _DELETE_REASONS: Final[Mapping[str, str]] = {
     DeleteReason.REQUESTED: "a user deleted it",
     DeleteReason.NODE_LOST: "one of its nodes was lost",
     DeleteReason.IDLE: "it was idle for longer than its keep-alive time",
+    DeleteReason.DRAINED: "a user deleted it with exo apply",
     DeleteReason.EVICTED: "it was evicted",
     DeleteReason.MOVED: "it was moved to other nodes",
     DeleteReason.UNKNOWN: "the log records no reason",

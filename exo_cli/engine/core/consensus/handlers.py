@@ -25,7 +25,7 @@ from exo_cli.engine.core.consensus.proposals import PendingProposals
 from exo_cli.engine.core.consensus.roaming import handle_address_update
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.desired_state import desired_instances, placement_id_of
-from exo_cli.engine.core.events import By, DeleteReason, NodeJoined, Record
+from exo_cli.engine.core.events import By, NodeJoined, Record
 from exo_cli.engine.core.ids import derive_id
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.messages import (
@@ -312,7 +312,7 @@ def _describe_rolled_back(local: State, snapshot: State) -> list[str]:
     changes += [("created", instance_id) for instance_id in sorted(lost_instances)]
     # A change is not lost if the snapshot has its placement, or a user deleted that placement.
     known_placements = {instance.placement_id for instance in desired_instances(snapshot) if instance.placement}
-    known_placements |= {key for key, reason in snapshot.ended_placements.items() if reason is DeleteReason.REQUESTED}
+    known_placements |= {key for key, reason in snapshot.ended_placements.items() if reason.is_requested}
     return [
         f"{change} {subject}"
         for change, subject in dict.fromkeys(changes)

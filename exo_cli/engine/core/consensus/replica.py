@@ -154,6 +154,12 @@ class Replica:
         is_caught_up = self.follower.hears_master(now) and self.state.index >= self.follower.link.head
         return self.is_member and not is_removed and (self.is_master or is_caught_up)
 
+    def has_working_master(self, now: float) -> bool:
+        """Return whether a master can change the state, and this node would learn of it."""
+        if self.context.is_disabled(self.node_id, now) or self.context.is_disabled(self.state.master, now):
+            return False
+        return (self.is_master or self.follower.hears_master(now)) and not self.blocking_voters(now)
+
     def start(self, now: Now) -> Effects:
         """Become master if this node is alone and has no seeds. Otherwise, subscribe to the known peers."""
         effects = Effects()

@@ -77,8 +77,8 @@ def find_replacement(state: State, instance_id: str) -> Instance | None:
 
 
 def is_draining(state: State, instance: Instance) -> bool:
-    """Return whether an instance is on a cordoned node or has a serving replacement, so routing should avoid it."""
-    if any(node_id in state.cordons for node_id in instance.node_ids):
+    """Return whether an instance is terminating, is on a cordoned node or has a serving replacement."""
+    if instance.is_terminating or any(node_id in state.cordons for node_id in instance.node_ids):
         return True
     replacement = find_replacement(state, instance.instance_id)
     return replacement is not None and is_serving(state, replacement)
@@ -88,6 +88,11 @@ def prefer_not_draining(state: State, instances: Iterable[Instance]) -> list[Ins
     """Filter out draining instances, preserving order, unless all of them are draining."""
     candidates = list(instances)
     return [instance for instance in candidates if not is_draining(state, instance)] or candidates
+
+
+def is_closed(state: State, instance: Instance) -> bool:
+    """Return whether an instance takes no new requests, so that the master can delete it once it is idle."""
+    return instance.is_terminating or instance.instance_id in state.yielding
 
 
 def is_drain_overdue(state: State, instance: Instance, now: datetime) -> bool:

@@ -20,6 +20,8 @@ def satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
     """Return whether an instance has the model and every option that a command asks for."""
     return (
         instance.model_card.model_id == command.model_card.model_id
+        and not instance.is_terminating
+        and command.amends in (None, instance.placement_id)
         and instance.engine == command.engine
         and _has_options(instance, command)
         and len(instance.shards) >= command.min_nodes
@@ -74,7 +76,8 @@ class ReplicaCounter:
             if is_draining(state, instance) or has_failed_permanently(state, instance):
                 continue
             host_ids = {ledger.host_id(node_id) for node_id in instance.node_ids if node_id in state.nodes}
-            if satisfies_command(instance, command):
+            has_same_context = command.is_default_context or command.context_tokens in (None, instance.context_tokens)
+            if has_same_context and satisfies_command(instance, command):
                 self._satisfying_by_host.update(host_ids)
             self._by_host.update(host_ids)
             self._by_node.update(instance.node_ids)

@@ -35,6 +35,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
         is_saved: See `Placement`.
         dropped_head: See `Placement`.
         takes_turns: See `scheduler.turns`.
+        amends: The placement to reuse. It takes over the node constraints of this command.
     """
 
     type: Literal["PlaceInstance"] = "PlaceInstance"
@@ -49,18 +50,21 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     is_default_context: bool = omitted_if_unset(False)
     is_saved: bool = omitted_if_unset(False)
     takes_turns: bool = omitted_if_unset(False)
+    amends: Identifier | None = omitted_if_unset(None)
     dropped_head: Fallback | None = omitted_if_unset(None)
 
 
 class DeleteInstance(FrozenModel):
     """Delete an instance and its placement. The ID may be that of an instance that was lost, replaced or unloaded.
 
-    With `unload`, the placement ends as if it had timed out, and so stays saved.
+    With `unload`, the placement ends as if it had timed out, and so stays saved. With `drain`, its running requests
+    finish first.
     """
 
     type: Literal["DeleteInstance"] = "DeleteInstance"
     instance_id: Identifier
     unload: bool = omitted_if_unset(False)
+    drain: bool = omitted_if_unset(False)
 
 
 class SetKeepAlive(FrozenModel):
@@ -120,7 +124,7 @@ class PromoteNode(FrozenModel):
 
 
 class MoveInstance(FrozenModel):
-    """Advance an instance's migration off a cordoned node by one step. `at` is the master's clock."""
+    """Advance the drain of an instance by one step. `at` is the master's clock."""
 
     type: Literal["MoveInstance"] = "MoveInstance"
     instance_id: Identifier
@@ -142,11 +146,12 @@ class ReconcilePlacement(FrozenModel):
 class MergePlacements(FrozenModel):
     """Apply the placements and cordons of a partition's losing side. Both sides placed the models of `duplicates`.
 
-    The instances in `serving` take the place of the winning side's.
+    The instances in `serving` take the place of the winning side's. Those of `drained` finish their requests.
     """
 
     type: Literal["MergePlacements"] = "MergePlacements"
     deleted: tuple[Identifier, ...] = ()
+    drained: tuple[Identifier, ...] = omitted_if_unset(())
     restored: tuple[Instance, ...] = ()
     duplicates: tuple[Identifier, ...] = ()
     serving: tuple[PlacementRestored, ...] = omitted_if_unset(())

@@ -205,6 +205,8 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         item["shortened_from_tokens"] = original_tokens
     if instance.is_pinned:
         item["pin"] = True
+    if instance.is_terminating:
+        item["terminating"] = True
     if instance.failed_plans:
         item["replaced_because"] = _describe_failed_plan(state, instance.failed_plans[-1])
     elif instance.dropped_head and instance.replaces:
@@ -291,6 +293,8 @@ def instance_status(state: State, instance: Instance) -> tuple[str, str]:
         return "failed", f"{failures.summary}: {_describe_last_error(state, failures)}"
     runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
     if all(map(_is_serving, runners)):
+        if instance.is_terminating:
+            return "ready", "finishing its requests before it is deleted"
         return "ready", f"{len(runners)}/{len(runners)} runners ready"
     if download_status := _find_download_status(state, instance):
         return download_status

@@ -17,6 +17,7 @@ from exo_cli.engine.core.events import (
     InstanceCreated,
     InstanceDeleted,
     InstancesYielding,
+    InstanceTerminating,
     KeepAliveChanged,
     MajorityRequired,
     NodeCordoned,
@@ -113,7 +114,7 @@ def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
             yield from _iter_instance_tasks(state, event.instance_id)
         case PlacementBlocked() | PlacementDeleted():
             yield from _iter_placement_entities(state, event.placement_id)
-        case KeepAliveChanged() | PlacementAdopted() | RecoveryDecided():
+        case KeepAliveChanged() | InstanceTerminating() | PlacementAdopted() | RecoveryDecided():
             yield "instance", event.instance_id
         case TaskCreated():
             yield "task", event.task_id
@@ -193,7 +194,7 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
             return _describe_runner_update(state, event, is_revived)
         case InstanceCreated(instance=instance):
             return _describe_new_instance(instance)
-        case InstanceDeleted():
+        case InstanceDeleted() | InstanceTerminating():
             return _describe_deletion(state, event)
         case InstancesYielding():
             return f"instances that yield to a queued model: {', '.join(event.instance_ids) or 'none'}"
@@ -239,7 +240,9 @@ def _describe_new_instance(instance: Instance) -> str:
     return f"instance {instance.instance_id} of {instance.model_card.model_id} placed: {', '.join(shards)}"
 
 
-def _describe_deletion(state: State, event: InstanceDeleted) -> str:
+def _describe_deletion(state: State, event: InstanceDeleted | InstanceTerminating) -> str:
+    if isinstance(event, InstanceTerminating):
+        return f"instance {event.instance_id} is deleted once its running requests finish"
     missing_note = "" if event.instance_id in state.instances else " (unknown instance)"
     reason = "" if event.reason is DeleteReason.UNKNOWN else f": {event.reason}"
     return f"instance {event.instance_id} deleted{reason}{missing_note}"

@@ -74,7 +74,9 @@ def check_precondition(state: State, precondition: Precondition | None) -> Rejec
         return None
     model_ids = set(precondition.models)
     affected = (instance for instance in desired_instances(state) if instance.served_card.model_id in model_ids)
-    if {instance.placement_id for instance in affected} == set(precondition.placement_ids):
+    if {instance.placement_id for instance in affected if not instance.is_terminating} == set(
+        precondition.placement_ids
+    ):
         return None
     reason = "the placements have changed since this change was planned"
     return Rejection("placements_changed", reason, "exo runners", ExitCode.CONFLICT)
@@ -250,7 +252,12 @@ def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
 
 def _pause_or_delete(state: State, instance: Instance, *, node_may_return: bool) -> list[Event]:
     """Return the events that pause an instance that has lost a node, or that delete it if it cannot resume."""
-    if node_may_return and instance.placement is not None and instance.placement.reschedule:
+    if (
+        node_may_return
+        and instance.placement is not None
+        and instance.placement.reschedule
+        and not instance.is_terminating
+    ):
         return pause.pause_events(state, instance, DeleteReason.NODE_LOST)
     return list(instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST))
 

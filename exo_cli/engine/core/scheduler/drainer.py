@@ -1,5 +1,7 @@
 """Node draining: start a replacement for each instance on a cordoned node, then delete the original once it is idle.
 
+A terminating instance is drained in the same way, but gets no replacement.
+
 Cordons are in the log, so a drain survives master failover and client disconnects. The master submits each step as a
 `MoveInstance` command, which is validated like any other.
 """
@@ -78,6 +80,9 @@ def decide_migration_step(state: State, command: MoveInstance, command_id: str, 
         return ()
     if is_drain_overdue(state, instance, command.at):
         return deletion_events(state, command.instance_id, DeleteReason.EVICTED)
+    if instance.is_terminating:
+        is_busy = is_in_use(state, instance, busy)
+        return () if is_busy else deletion_events(state, command.instance_id, DeleteReason.DRAINED)
     replacement = find_replacement(state, command.instance_id)
     if replacement is None:
         plan = plan_replacement(state, instance)
@@ -148,6 +153,8 @@ def find_drain_blockers(state: State, node_id: str) -> list[DrainBlocker]:
 
 def _find_blocker(state: State, instance: Instance) -> DrainBlocker:
     """Return what an instance's drain waits for: room elsewhere, its replacement's start, or its own requests."""
+    if instance.is_terminating:
+        return DrainBlocker(instance, "waiting for its last requests")
     replacement = find_replacement(state, instance.instance_id)
     if replacement is None:
         plan = plan_replacement(state, instance)
@@ -179,11 +186,11 @@ class DrainTracker:
     ) -> Iterator[MoveInstance]:
         """Yield a migration step for each draining instance that is due for one.
 
-        A step is due if the drain is overdue, a replacement can be placed, or the replacement serves and the original
+        A step is due if the drain is overdue, a replacement can be placed, or an instance that is no longer needed
         has been idle for the grace period. `now` (monotonic seconds) times the grace period, and `at` (the master's
         wall clock) times the drain deadline. Exhaust the iterator, because the idle times are saved at the end.
         """
-        if not state.cordons and not any(instance.replaces for instance in state.instances.values()):
+        if not state.cordons and not any(each.replaces or each.is_terminating for each in state.instances.values()):
             self._idle_since = {}
             self._planned_at_log_index = {}
             return
@@ -196,9 +203,10 @@ class DrainTracker:
             replacement = find_replacement(state, instance_id)
             is_overdue = is_drain_overdue(state, instance, at)
             can_advance = False
-            if replacement is None:
+            is_needed = not instance.is_terminating and not (replacement and is_serving(state, replacement))
+            if is_needed and replacement is None:
                 can_advance = self._should_request_replacement(state, instance)
-            elif is_serving(state, replacement) and not is_in_use(state, instance, busy_ids):
+            elif not is_needed and not is_in_use(state, instance, busy_ids):
                 new_idle_since[instance_id] = self._idle_since.get(instance_id, now)
                 can_advance = now - new_idle_since[instance_id] >= DRAIN_GRACE_SECONDS
             if is_overdue or can_advance:

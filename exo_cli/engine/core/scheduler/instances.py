@@ -13,6 +13,7 @@ from exo_cli.engine.core.events import (
     Event,
     InstanceCreated,
     InstanceDeleted,
+    InstanceTerminating,
     KeepAliveChanged,
     NodeDownloadProgress,
     PlacementAdopted,
@@ -85,7 +86,7 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
 def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
     """Return the events that place a model, evictions first. If a matching instance exists, reuse it instead."""
     if existing := find_existing_instance(state, command):
-        return _amendment_events(existing, command)
+        return _amendment_events(state, existing, command)
     if find_retried_placement(state, command, command_id):  # This command has already taken effect.
         return ()
     evicted, plan = plan_with_evictions(state, command, busy)
@@ -98,22 +99,36 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
     is_default_context = command.is_default_context or command.context_tokens is None
     placement = Placement(
         placement_id=instance.instance_id,
-        min_nodes=command.min_nodes,
-        nodes=command.nodes,
-        layers=command.layers,
         force=command.force,
         reschedule=command.reschedule is not False,
-        is_auto=command.strategy == AUTO_STRATEGY,
-        node_names=host_names(state, command.nodes),
         default_context_tokens=instance.context_tokens if is_default_context else None,
         is_saved=command.is_saved,
         pin=bool(command.pin),
         dropped_head=command.dropped_head,
     )
+    placement = copy_with(placement, read_constraints(state, command))
     return (*evictions, *creation_events(state, copy_with(instance, {"placement": placement})))
 
 
-def _amendment_events(instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
+def read_constraints(state: State, command: PlaceInstance) -> dict[str, object]:
+    """Return the fields of `Placement` with which a command limits where replacements may run."""
+    return {
+        "min_nodes": command.min_nodes,
+        "nodes": command.nodes,
+        "node_names": host_names(state, command.nodes),
+        "layers": command.layers,
+        "is_auto": command.strategy == AUTO_STRATEGY,
+    }
+
+
+def has_constraints_of(state: State, instance: Instance, command: PlaceInstance) -> bool:
+    """Return whether the replacements of an instance may run just where a command allows."""
+    constraints = read_constraints(state, command)
+    del constraints["node_names"]  # These are unknown while a node is away.
+    return instance.placement is None or copy_with(instance.placement, constraints) == instance.placement
+
+
+def _amendment_events(state: State, instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
     """Return the event, if one is needed, that saves or pins a reused instance, or raises its minimum context length.
 
     If exo chose the instance's context length, then a replacement may get a shorter one, but never below this minimum.
@@ -122,6 +137,8 @@ def _amendment_events(instance: Instance, command: PlaceInstance) -> tuple[Event
     if placement is None:
         return ()
     updates: dict[str, object] = {"is_saved": placement.is_saved or command.is_saved}
+    if command.amends:
+        updates |= read_constraints(state, command)
     if command.pin is not None:
         updates["pin"] = command.pin
     if placement.default_context_tokens and command.context_tokens and not command.is_default_context:
@@ -231,11 +248,21 @@ def decide_delete(state: State, command: DeleteInstance) -> Decision:
         if command.unload and instance.is_adopted:  # No request could bring it back.
             message = f"cannot unload {instance.served_card.model_id}: another server runs it"
             return Rejection("conflict", message, f"exo delete {instance.instance_id}", ExitCode.CONFLICT)
+        if command.drain and instance.placement is not None:
+            return termination_events(state, instance.placement_id)
         reason = DeleteReason.IDLE if command.unload else DeleteReason.REQUESTED
         return placement_deletion_events(state, instance.placement_id, reason)
     # The runners of a deleted instance stay in the state until they have shut down.
     is_shutting_down = any(instance_id_from_runner_id(runner_id) == command.instance_id for runner_id in state.runners)
     return () if is_shutting_down else _reject_unknown_instance(command.instance_id)
+
+
+def termination_events(state: State, placement_id: str) -> tuple[Event, ...]:
+    """Return the events that leave a placement's instances for the drainer to delete, or end it if it has none."""
+    instances = placement_instances(state, placement_id)
+    if not instances:
+        return (PlacementDeleted(placement_id=placement_id, reason=DeleteReason.DRAINED),)
+    return tuple(InstanceTerminating(instance_id=each.instance_id) for each in instances if not each.is_terminating)
 
 
 def placement_deletion_events(

@@ -22,7 +22,7 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol.commands import MergePlacements
-from exo_cli.engine.core.scheduler.instances import placement_deletion_events
+from exo_cli.engine.core.scheduler.instances import placement_deletion_events, termination_events
 from exo_cli.engine.core.scheduler.pause import find_pause, pause_events
 from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, State, is_serving
 
@@ -35,7 +35,8 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
     Args:
         is_running: Whether the instances in `local` are still running. Only then can they keep serving after the merge.
     """
-    deleted_ids = _find_missing_deletions(local, snapshot)
+    deleted_ids = _find_missing_deletions(local, snapshot, DeleteReason.REQUESTED)
+    drained_ids = _find_missing_deletions(local, snapshot, DeleteReason.DRAINED)
     missing_instances, duplicate_ids = _find_missing_instances(local, snapshot)
     serving = _find_instances_to_keep_serving(local, snapshot, missing_instances) if is_running else []
     # Of several losing sides, only the first keeps its instance, or they would displace each other's forever.
@@ -46,10 +47,11 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
         if generation > snapshot.cordon_generation(node_id) and not snapshot.is_strict:
             event_type = NodeCordoned if node_id in local.cordons else NodeUncordoned
             cordons.append(event_type(node_id=node_id, generation=generation))
-    if not (deleted_ids or to_reschedule or duplicate_ids or serving or cordons):
+    if not (deleted_ids or drained_ids or to_reschedule or duplicate_ids or serving or cordons):
         return None
     return MergePlacements(
         deleted=tuple(deleted_ids),
+        drained=tuple(drained_ids),
         restored=tuple(to_reschedule),  # The master restores these instances' placements, and reschedules them.
         duplicates=tuple(duplicate_ids),
         # The incarnations let the master detect whether an instance's nodes have restarted since.
@@ -58,16 +60,17 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
     )
 
 
-def _find_missing_deletions(local: State, snapshot: State) -> list[str]:
-    """Return the IDs of the placements that a user deleted in `local` and that have not ended in the snapshot."""
+def _find_missing_deletions(local: State, snapshot: State, reason: DeleteReason) -> list[str]:
+    """Return the IDs of the placements that ended for `reason` in `local` and that have not ended in the snapshot."""
     active_in_snapshot = {*_active_placements(snapshot), *(each.placement_id for each in unloaded_instances(snapshot))}
     # If `ended_placements` is full, the snapshot may have ended a placement and then discarded the record.
     remembers_all_endings = len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS
     missing_ids = list[str]()
-    for placement_id, reason in local.ended_placements.items():
-        if reason is not DeleteReason.REQUESTED:
+    ended_in_snapshot = _list_endings(snapshot)
+    for placement_id, local_reason in _list_endings(local).items():
+        if local_reason is not reason:
             continue
-        never_ended_in_snapshot = remembers_all_endings and placement_id not in snapshot.ended_placements
+        never_ended_in_snapshot = remembers_all_endings and placement_id not in ended_in_snapshot
         if placement_id in active_in_snapshot or never_ended_in_snapshot:
             missing_ids.append(placement_id)
     return missing_ids
@@ -167,7 +170,7 @@ def _is_instance_admissible(state: State, instance: Instance) -> bool:
     """Return whether the winning side's `state` can take in an instance that is serving on the losing side."""
     if instance.placement is None:
         return False  # The instance is from an old log, which does not record placements.
-    end_reason = state.ended_placements.get(instance.placement_id)
+    end_reason = _list_endings(state).get(instance.placement_id)
     if end_reason is not None and end_reason != DeleteReason.NODE_LOST:
         return False  # The winning side ended the placement for a reason other than the partition.
     if instance.instance_id in state.instances or find_pause(state, instance) is not None:
@@ -182,6 +185,9 @@ def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
     for placement_id in command.deleted:
         if placement_id not in state.ended_placements or placement_id in unloaded_ids:
             events += placement_deletion_events(state, placement_id)
+    for placement_id in command.drained:
+        if placement_id not in state.ended_placements or placement_id in unloaded_ids:
+            events += termination_events(state, placement_id)
     for instance in command.restored:  # The master will reschedule the placements of these instances.
         if _is_new_to(state, instance.placement_id):
             events.append(PlacementRestored(instance=instance))
@@ -198,12 +204,18 @@ def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
 
 
 def _active_placements(state: State) -> dict[str, Instance]:
-    return {instance.placement_id: instance for instance in desired_instances(state)}
+    return {instance.placement_id: instance for instance in desired_instances(state) if not instance.is_terminating}
+
+
+def _list_endings(state: State) -> dict[str, DeleteReason]:
+    """Return why each placement has ended, counting those that only finish their requests."""
+    terminating_ids = (each.placement_id for each in state.instances.values() if each.is_terminating)
+    return state.ended_placements | dict.fromkeys(terminating_ids, DeleteReason.DRAINED)
 
 
 def _is_new_to(state: State, placement_id: str) -> bool:
     """Return whether a placement is new to a state: neither active there, nor known to have ended there."""
-    if placement_id in state.ended_placements or placement_id in _active_placements(state):
+    if placement_id in _list_endings(state) or placement_id in _active_placements(state):
         return False
     # Old masters log only the deletion of instances, so also check the placement's first instance, which shares its ID.
     if recent_deletion := state.endings.get(placement_id):

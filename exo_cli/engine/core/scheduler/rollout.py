@@ -14,8 +14,14 @@ from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.placement.evictions import find_minimal_evictions
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT
 from exo_cli.engine.core.placement.score import is_nearly_as_good
+from exo_cli.engine.core.scheduler.instances import matching_instances
 from exo_cli.engine.core.scheduler.placement_advice import add_advice
-from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, plan_request, refuse_request
+from exo_cli.engine.core.scheduler.placement_request import (
+    PlacementRequest,
+    list_variants,
+    plan_request,
+    refuse_request,
+)
 from exo_cli.engine.core.state import State, is_serving
 
 
@@ -64,6 +70,35 @@ def plan_rollout(
         if not isinstance(steps, RolloutFailure):
             return _evict_first(steps, upfront)
     return _evict_first(baseline, eviction_order)  # No deletion can wait.
+
+
+def plan_spread(state: State, requests: Sequence[PlacementRequest]) -> dict[int, Instance]:
+    """Return, by a request's position, a replica that shares more hosts with the others than its replacement would.
+
+    The replacement must fit beside it. Each move lowers the total of shared hosts, so repeated moves come to an end.
+    """
+    moves = dict[int, Instance]()
+    for position, request in enumerate(requests):
+        if (plan := plan_request(state, request)) is None:
+            continue
+        plan = default_context_plan(plan)
+        replicas = [
+            each for variant in list_variants(state, request) for each in matching_instances(state, variant.command)
+        ]
+        if any(failed.node_id in plan.node_ids for replica in replicas for failed in replica.failed_plans):
+            continue
+        newest_by_nodes = {each.node_ids: each for each in replicas if is_serving(state, each)}
+        for replica in newest_by_nodes.values():
+            # `plan` may avoid the replica's host only for lack of memory, so the plan without the replica must agree.
+            if (vacated := plan_request(without_instances(state, [replica]), request)) is None:
+                continue
+            measure = vacated.problem.measure_sharing
+            if max(measure(plan.node_ids), measure(vacated.node_ids)) < measure(replica.node_ids):
+                moves[position] = replica
+                instance = plan.to_instance(f"spread-{position}")
+                state = replace(state, instances=state.instances | {instance.instance_id: instance})
+                break
+    return moves
 
 
 def _sort_for_eviction(

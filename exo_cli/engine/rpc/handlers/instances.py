@@ -53,6 +53,7 @@ from exo_cli.engine.core.protocol.instance_json import (
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.scheduler.instances import (
     find_existing_instance,
+    has_constraints_of,
     matching_instances,
     plan_with_evictions,
     select_context,
@@ -169,13 +170,12 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
         instance = plan.to_instance("dry-run")
         memory_fit = explain_plan(plan)
     variants = list_variants(state, resolved.request)
+    matches = [match for variant in variants for match in matching_instances(state, variant.command)]
     item: rpc.Instance = {
         **_describe_instance(state, instance, has_secret=resolved.request.has_secret),
         "status": "planned",
         "changed": "unchanged" if existing else "created",
-        "matching_instances": [
-            match.instance_id for variant in variants for match in matching_instances(state, variant.command)
-        ],
+        "matching_instances": [match.instance_id for match in matches],
         "shards": [
             {
                 "node_id": shard.node_id,
@@ -188,6 +188,8 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
         **cast("rpc.Empty", memory_fit.json_fields),  # The cast lets untyped fields into a TypedDict.
         "request": _build_exact_params(instance, command, resolved.name),  # Params that reproduce this plan.
     }
+    if amendable_ids := [match.instance_id for match in matches if not has_constraints_of(state, match, command)]:
+        item["amendable_instances"] = amendable_ids
     if not existing:
         _add_gpu_advice_to_item(state, resolved.request, instance, item)
     if evicted:
@@ -468,7 +470,9 @@ class InstanceHandlers:
             if unloaded is None:
                 raise
             item = {"instance_id": unloaded.instance_id, "model": unloaded.served_card.model_id}
-        command = DeleteInstance(instance_id=item["instance_id"], unload=bool(params.get("unload")))
+        command = DeleteInstance(
+            instance_id=item["instance_id"], unload=bool(params.get("unload")), drain=bool(params.get("drain"))
+        )
         return self._respond({**item, "status": "deleting"}, await self.submit(command, params))
 
     def _find_unloaded(self, query: str) -> Instance | None:

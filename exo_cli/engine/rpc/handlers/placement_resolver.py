@@ -22,7 +22,6 @@ from exo_cli.engine.core.errors import (
     UnavailableError,
     UsageError,
 )
-from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.instance import Draft, Instance
@@ -71,7 +70,7 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _MAX_STAND_IN_CONTEXT = 1 << 17
 _OPTIONS = options_of(PlacementOptions)
-_PARAM_FLAGS = {"planned_at": "--plan"} | {key: option.flag for key, option in _OPTIONS.items()}
+_PARAM_FLAGS = {"planned_at": "--plan", "amends": "amends"} | {key: option.flag for key, option in _OPTIONS.items()}
 
 
 def build_place_command(
@@ -426,7 +425,7 @@ class PlacementResolver:
         deletion = self._node.state.latest_tombstone(model_id) if params.get("again") else None
         if deletion is None:
             return node_default
-        was_deleted_by_user = deletion.reason is DeleteReason.REQUESTED
+        was_deleted_by_user = deletion.reason.is_requested
         was_told_to_unload = deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
         return node_default if was_deleted_by_user or was_told_to_unload else deletion.keep_alive_seconds
 

@@ -14,11 +14,11 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import Precondition
 from exo_cli.engine.core.scheduler.decider import check_precondition
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
-from exo_cli.engine.core.scheduler.rollout import RolloutFailure, RolloutStep, plan_rollout
+from exo_cli.engine.core.scheduler.rollout import RolloutFailure, RolloutStep, plan_rollout, plan_spread
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
-from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver
+from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, plan_in_thread
 
 
 class RolloutHandlers:
@@ -51,6 +51,14 @@ class RolloutHandlers:
         if any(step.evicted for step in steps):  # Do not delete working instances for a download that cannot succeed.
             await self._check_disks(steps)
         return {"revision": state.index, "items": _schedule_deletions(state, steps, obsolete_ids_by_placement)}
+
+    async def plan_spread(self, params: rpc.RolloutParams, _emit: object) -> rpc.ListResult[rpc.SpreadStep]:
+        """Return the replicas that the placements in `create` would replace on less crowded hosts, one each at most."""
+        requests = await self._resolve_requests(cast("list[rpc.PlaceParams]", params.get("create", [])))
+        revision = self._node.state.index
+        moves = await plan_in_thread(self._node, plan_spread, requests)
+        items = [rpc.SpreadStep(position=position, instance_id=each.instance_id) for position, each in moves.items()]
+        return {"revision": revision, "items": items}
 
     async def _resolve_requests(self, requests: Sequence[rpc.PlaceParams]) -> list[PlacementRequest]:
         """Resolve the requests, each distinct one only once."""

@@ -11,7 +11,7 @@ from typing import NamedTuple, cast
 import trio
 
 from exo_cli.engine.core.conversations import ConversationHistory
-from exo_cli.engine.core.desired_state import describe_pending
+from exo_cli.engine.core.desired_state import describe_pending, placement_status
 from exo_cli.engine.core.errors import (
     BadStateError,
     ExoError,
@@ -20,12 +20,13 @@ from exo_cli.engine.core.errors import (
     UnavailableError,
     UsageError,
 )
+from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.hints import Hint, format_hint_inline, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS, Capability
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
-from exo_cli.engine.core.placement.eligibility import prefer_not_draining
+from exo_cli.engine.core.placement.eligibility import is_closed, prefer_not_draining
 from exo_cli.engine.core.placement.model_kind import EXAMPLE_MODELS, missing_capability_error
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_item, instance_status
@@ -55,6 +56,8 @@ from exo_cli.engine.store.presets import Preset
 
 MIGRATION_POLL_SECONDS = 0.25
 PLACEMENT_RETRY_SECONDS = 0.5
+SUCCESSOR_WAIT_SECONDS = 15.0
+"""How long a request waits for `exo apply` to place the successor of an instance that it had to delete first."""
 _NOT_PLACED_CODES = {"no_instance", "no_image_engine"}  # "no_image_engine" means that no image model is placed.
 
 
@@ -124,15 +127,16 @@ class RequestRouter:
             for instance in instances:
                 if instance.instance_id in state.yielding:  # The request found its model placed, so may bring it back.
                     auto_place = auto_place or {}
-                    if model in {None, instance.placement_id}:
-                        model = instance.served_card.model_id
-                        requirements = requirements._replace(model=model)
+                if is_closed(state, instance) and model in {None, instance.placement_id}:
+                    model = instance.served_card.model_id
+                    requirements = requirements._replace(model=model)
 
             # No instance is ready. Wait for one that is starting or being rescheduled, or else place the model.
             require_enabled(self._node)  # Raise if this node no longer gets state updates, as the wait would never end.
             starting_instances = [each for each in instances if instance_status(state, each)[0] != "failed"]
-            if not instances and awaited_id and is_deleted_by_user(state, awaited_id, awaited_placement_id):
-                raise instance_deleted_error(awaited_id)  # Placing the model again would undo the deletion.
+            if not instances and await self._await_successor(awaited_id, awaited_placement_id, request, requirements):
+                awaited_id = awaited_placement_id = ""
+                continue
             if deadline is not None:
                 deadline.observe(state, starting_instances)
             if starting_instances or being_rescheduled:
@@ -152,6 +156,23 @@ class RequestRouter:
                 await emit({"type": "waiting", "text": wait_reason, "instance_id": awaited_id})
             await self._node.wait_changed(PLACEMENT_RETRY_SECONDS)
 
+    async def _await_successor(
+        self, instance_id: str, placement_id: str, request: GenerationParams, requirements: _Requirements
+    ) -> bool:
+        """Return whether `exo apply` deleted an awaited instance and then placed another.
+
+        Raises BadStateError if a user deleted it for good, since placing the model again would undo that.
+        """
+        node = self._node
+        if placement_status(node.state, placement_id or instance_id).ended is DeleteReason.DRAINED:
+            with trio.move_on_after(SUCCESSOR_WAIT_SECONDS):
+                while not any(_find_candidates(node.state, request, requirements, may_place=False)):
+                    await node.wait_changed(PLACEMENT_RETRY_SECONDS)
+                return True
+        elif not is_deleted_by_user(node.state, instance_id, placement_id):
+            return False
+        raise instance_deleted_error(instance_id)
+
     def _route_if_ready(
         self, model: str | None, request: GenerationParams, instances: list[Instance], pending: list[PendingPlacement]
     ) -> Route | None:
@@ -162,7 +183,10 @@ class RequestRouter:
         ready = [instance for instance in instances if is_serving(self._node.state, instance)]
         if model is None:
             _require_single_model((ready or instances) + [each.instance for each in pending], request.capability)
-        ready = [instance for instance in ready if instance.instance_id not in self._node.state.yielding]
+        accepting = [instance for instance in ready if not is_closed(self._node.state, instance)]
+        # Only a master can delete or reopen a closed instance, so without one it answers.
+        if ready and (accepting or self._node.replica.has_working_master(trio.current_time())):
+            ready = accepting
         return self._choose_replica(ready, request) if ready else None
 
     async def reroute(
@@ -371,6 +395,7 @@ def _choose_instance_to_await(
 ) -> tuple[Instance, str]:
     """Return an instance that should serve soon, and its progress. Raises UnavailableError if there is none."""
     if starting:
+        starting = prefer_not_draining(node.state, starting)
         if starting[0].instance_id in node.state.yielding:
             return starting[0], "it yields to a queued model"
         _, progress = instance_status(node.state, starting[0])

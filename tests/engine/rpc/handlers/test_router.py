@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.consensus.proposals import rejected_result
@@ -57,7 +58,10 @@ class FakeNode(RoutingNode):
     def __init__(self, **events):
         self.state = make_state(nodes="a")
         self.replica = SimpleNamespace(
-            is_master=True, follower=SimpleNamespace(link=None), membership=FailureDetector()
+            is_master=True,
+            follower=SimpleNamespace(link=None),
+            membership=FailureDetector(),
+            has_working_master=lambda _now: True,
         )
         self.store = SimpleNamespace(
             names=set,
@@ -171,6 +175,40 @@ async def test_request_for_a_yielding_model_waits_and_brings_it_back():
     route = await RequestRouter(node).route(None, make_chat("hi"), emit)
     assert messages[0] == "waiting for i: it yields to a queued model"
     assert (route.instance.model_card.model_id, route.instance.instance_id != "i") == ("org/m", True)
+
+
+def make_closing_node(*, is_terminating):
+    node = FakeNode()
+    placement = Placement(placement_id="i", is_terminating=is_terminating)
+    instance = make_instance("i", card=make_card("m"), placement=placement)
+    node.state = make_state(nodes="a", instances=[instance], runners={"i-0": "Ready"})
+    node.state.yielding = () if is_terminating else ("i",)
+    return node
+
+
+@pytest.mark.parametrize("is_terminating", [False, True])
+async def test_closed_instance_answers_without_a_master(is_terminating):
+    node = make_closing_node(is_terminating=is_terminating)
+    node.replica.has_working_master = lambda _now: False
+    assert await route_request(node) == ("m", [])
+
+
+@pytest.mark.parametrize(("successor_at", "expected"), [(65, "m"), (1000, "instance_deleted")])
+async def test_request_waits_for_the_successor_of_a_terminating_instance(successor_at, expected, autojump_clock):
+    node = make_closing_node(is_terminating=True)
+
+    async def wait_changed(_seconds):
+        await trio.sleep(1)
+        if trio.current_time() == 60:
+            apply(node.state, make_record(InstanceDeleted(instance_id="i", reason=DeleteReason.DRAINED), 99))
+        if trio.current_time() == successor_at:
+            successor = make_instance("j", card=make_card("m"))
+            node.state = make_state(nodes="a", instances=[successor], runners={"j-0": "Ready"})
+
+    node.wait_changed = wait_changed
+    outcome = await route_request(node, auto_place={"client": "me"})
+    assert outcome == (expected, ["waiting for i: finishing its requests before it is deleted"])
+    assert node.clients == []
 
 
 async def test_oversized_model_is_rejected():

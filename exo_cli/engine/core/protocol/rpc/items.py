@@ -450,7 +450,8 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
 
     `gpu_alternative` has the shorter contexts with which a new instance on CPUs would use a GPU.
     `max_concurrent_requests` is set for llama.cpp, where the plan fixes it. `replaced_because` says how an earlier
-    instance of the placement failed, until this one has served.
+    instance of the placement failed, until this one has served. A `terminating` one is deleted once it is idle.
+    `amendable_instances` are those of a plan's `matching_instances` that were placed with other node constraints.
     """
 
     instance_id: Required[str]
@@ -468,6 +469,7 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     placement_id: str
     reschedule: bool
     pin: bool
+    terminating: bool
     pending_reason: str | None
     runners: list[str]
     nodes: list[str]
@@ -486,6 +488,7 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     shards: list[Shard]
     request: JsonObject
     matching_instances: list[str]
+    amendable_instances: list[str]
     tokens_per_second: float | None
     speed_source: str | None
     links: list[Edge]

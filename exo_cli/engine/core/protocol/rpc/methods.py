@@ -251,6 +251,7 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
         retry_hashing: The client repeats the call after a `hashing` error. Otherwise, a local model that is slow to
             hash is placed without a digest.
         capability: Fail unless the instance would serve this kind of request.
+        amends: The ID of a matching placement, which takes over these node constraints.
         planned_at: The revision of the saved plan that these parameters apply.
         dry_run: Return the plan instead of applying it; with `all`, list every alternative.
     """
@@ -273,6 +274,7 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
     context_is_minimum: bool
     retry_hashing: bool
     capability: str
+    amends: str
     planned_at: int
     dry_run: bool
     all: bool
@@ -299,11 +301,22 @@ class RolloutStep(TypedDict):
     delete_first: list[str]
 
 
+class SpreadStep(TypedDict):
+    """A replica that shares a host, and that the request at `position` in `create` would replace elsewhere."""
+
+    position: int
+    instance_id: str
+
+
 class InstanceParams(CommandMetadata, Conditional, total=False):
-    """An instance or runner. A `keep_alive_seconds` of 0 removes the idle timeout. `unload` keeps a saved placement."""
+    """An instance or runner. A `keep_alive_seconds` of 0 removes the idle timeout.
+
+    A deletion with `unload` keeps the saved placement, and one with `drain` lets running requests finish first.
+    """
 
     instance_id: str | None
     unload: bool
+    drain: bool
     runner_id: str
     keep_alive_seconds: int | None
 
@@ -326,6 +339,7 @@ instances = Method("instances", ModelParams, InstanceList, Never)
 why = Method("why", WhyParams, ListResult[items.Reason], Never)
 place = Method("place", PlaceParams, Placement, Never)
 plan_rollout = Method("plan_rollout", RolloutParams, ListResult[RolloutStep], Never)
+plan_spread = Method("plan_spread", RolloutParams, ListResult[SpreadStep], Never)
 delete = Method("delete", InstanceParams, ItemResult[items.Instance], Never)
 set_keep_alive = Method("keep", InstanceParams, ItemResult[items.Instance], Never)
 restart = Method("restart", InstanceParams, ItemResult[items.Instance | items.Runner], Never)
