@@ -39,6 +39,7 @@ from exo_cli.engine.core.hints import Hint, format_hint_inline, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count, format_elapsed, parse_duration
 from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
+from exo_cli.engine.core.limits import MAX_VALUES as MAX_VALUES
 from exo_cli.engine.core.limits import REASONING_CUT_WARNING as REASONING_CUT_WARNING
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.request import EventT, ResultT

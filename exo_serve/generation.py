@@ -56,10 +56,11 @@ class ChoiceDelta:
 
 @dataclass(frozen=True, slots=True)
 class ChoiceResult:
-    """The final RPC result of one choice."""
+    """The final RPC result of one choice, and how long it waited for a ready instance."""
 
     choice: int
     item: rpc.Generation
+    load_seconds: float = 0.0
 
 
 GenerationEvent = ChoiceDelta | ChoiceResult
@@ -82,12 +83,12 @@ class Generation:
         self._scopes = [trio.CancelScope() for _ in request.choices[:MAX_CONCURRENT_CHOICES]]
         self._send, self._events = trio.open_memory_channel[GenerationEvent](MAX_BUFFERED_EVENTS)
 
-    def start(self, nursery: trio.Nursery) -> None:
-        """Start up to `MAX_CONCURRENT_CHOICES` tasks that stream the choices from the node."""
+    def start(self, nursery: trio.Nursery, max_tasks: int = MAX_CONCURRENT_CHOICES) -> None:
+        """Start up to `max_tasks` tasks that stream the choices from the node."""
         self._last_event_at = trio.current_time()
         pending = iter(range(len(self.request.choices)))  # The tasks share it as a work queue.
         with self._send:
-            for scope in self._scopes:
+            for scope in self._scopes[:max_tasks]:
                 nursery.start_soon(self._stream_choices, pending, scope, self._send.clone())
 
     @property
@@ -131,6 +132,8 @@ class Generation:
         """Run one choice's RPC, and send its deltas and then its result. Status events only update the wait reason."""
         client_params = {"client": CLIENT_NAME} if self.request.is_inference else {}
         params = {**client_params, **self.request.choices[choice]}
+        sent_at = trio.current_time()
+        load_seconds = 0.0
         async with self._node.stream(self.request.method(**params)) as events:
             async for event in events:
                 self._last_event_at = trio.current_time()
@@ -139,6 +142,7 @@ class Generation:
                     continue
                 self._wait_reason = ""
                 if event.get("type") == "started":
+                    load_seconds = load_seconds or self._last_event_at - sent_at  # It recurs after a migration.
                     continue
                 self.has_output = True
                 try:
@@ -146,7 +150,7 @@ class Generation:
                     send.send_nowait(ChoiceDelta(choice, event))
                 except trio.WouldBlock:
                     await send.send(ChoiceDelta(choice, event))
-            result = ChoiceResult(choice, events.result["item"])
+            result = ChoiceResult(choice, events.result["item"], load_seconds)
             if params.get("count_only"):  # The token limit was 0, so report it as reached.
                 result.item["finish_reason"] = "length"
             self.results.append(result)

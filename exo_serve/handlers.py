@@ -15,6 +15,7 @@ from exo_serve.context import ServerContext
 from exo_serve.generation import ChoiceDelta, NodeRequest
 from exo_serve.http import Exchange
 from exo_serve.metrics import METRICS_CONTENT_TYPE
+from exo_serve.redaction import redact_error
 from exo_serve.streaming import StreamSerializer, encode_sse, stream_generation
 from exo_serve.validation import RequestModel, parse_query
 
@@ -34,15 +35,16 @@ async def show_version(_context: ServerContext, exchange: Exchange) -> None:
 
 
 async def check_health(context: ServerContext, exchange: Exchange) -> None:
-    """Respond with 200 if any model is ready, otherwise with 503 and the reason."""
+    """Respond with 200 if any model is ready, otherwise with 503 and the reason. A guest sees no names."""
     try:
         instances = (await context.node.call(rpc.instances()))["items"]
         ready_models = sorted({instance["model"] for instance in instances if instance["status"] == "ready"})
         reason = None if ready_models else "no model is ready"
     except ExoError as error:
         ready_models = []
-        reason = error.message
-    await exchange.reply(200 if ready_models else 503, {"status": reason or "ready", "models": ready_models})
+        reason = redact_error(exchange, error).message
+    names = [] if exchange.caller.is_guest else ready_models
+    await exchange.reply(200 if ready_models else 503, {"status": reason or "ready", "models": names})
 
 
 async def show_metrics(context: ServerContext, exchange: Exchange) -> None:

@@ -7,20 +7,23 @@ a disconnect, because the server cannot tell the two apart.
 import json
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
 from exo_cli.api import UsageError
+from exo_serve.body_limits import MAX_BODY_BYTES as MAX_BODY_BYTES
+from exo_serve.body_limits import BodyBudget, weigh_json
+from exo_serve.validation import Body, parse_body
 
 if TYPE_CHECKING:  # `exo batch` uses the serializers, which import this module, without the serve extra.
     from starlette.requests import Request
     from starlette.types import Message, Receive, Scope, Send
 
-# The node accepts RPC lines of up to 16 MiB, and ASCII-escaped JSON can triple the size of a text.
-MAX_BODY_BYTES = 16 << 20
 BODY_TIMEOUT_SECONDS = 30.0
+MIN_UPLOAD_BYTES_PER_SECOND = 4096
+"""An upload times out once it is `BODY_TIMEOUT_SECONDS` behind this rate."""
 Headers = Mapping[str, str]
 
 
@@ -41,15 +44,18 @@ class Exchange:
     Tasks started in `nursery` are canceled when the handler returns and must not raise.
     """
 
-    def __init__(self, request: "Request", send: "Send", nursery: trio.Nursery) -> None:
+    def __init__(self, request: "Request", send: "Send", nursery: trio.Nursery, budget: BodyBudget) -> None:
         self.request = request
         self.nursery = nursery
         self.caller = Caller()
         self.headers = dict[str, str]()
         """Headers added to any response, including errors."""
+        self.size_bytes = 0
+        """The request's reservation in the budget for bodies."""
         self.status = 0
         """The response status, or 0 until the response starts."""
         self._send = send
+        self._budget = budget
         self._queued_start: tuple[Message, bytes] | None = None
         self._content_length = int(request.headers.get("content-length", 0))
         self._has_unread_body = self._content_length > 0 or "transfer-encoding" in request.headers
@@ -59,28 +65,40 @@ class Exchange:
         """The caller and its address, for the log."""
         return f"{self.caller.name} at {self.request.client.host if self.request.client else 'an unknown address'}"
 
+    def reserve(self, size_bytes: int) -> None:
+        """Count the request as at least this large until its handler returns. Raises like `BodyBudget.reserve`."""
+        self._budget.reserve(self, size_bytes, is_guest=self.caller.is_guest)
+        self.size_bytes = max(self.size_bytes, size_bytes)
+
+    async def parse_body(self, body_type: type[Body]) -> Body:
+        """Read the body, and parse it if there is room for the result. Raises ExoError."""
+        data = await self.read_body()
+        if body_type.media_type == "application/json":
+            self.reserve(weigh_json(data))
+        return parse_body(data, body_type, self.request.headers.get("content-type", ""))
+
     async def read_body(self) -> bytes:
         """Read the whole request body. Call at most once.
 
         Raises:
             UsageError: with code `too_large`, `too_slow` or `bad_body` (the body does not match its headers).
+            UnavailableError: with code `busy`, if other bodies leave no room.
         """
         from starlette.requests import ClientDisconnect
 
-        if self._content_length > MAX_BODY_BYTES:
-            raise _body_too_large_error()
+        self.reserve(self._content_length)
         data = bytearray()
         try:
             with trio.fail_after(BODY_TIMEOUT_SECONDS) as timeout:
                 async with aclosing(self.request.stream()) as chunks:
                     async for chunk in chunks:
                         data += chunk
-                        if len(data) > MAX_BODY_BYTES:
-                            raise _body_too_large_error()
-                        timeout.relative_deadline = BODY_TIMEOUT_SECONDS  # Each chunk restarts the timeout.
+                        self.reserve(len(data))
+                        seconds = timeout.relative_deadline + len(chunk) / MIN_UPLOAD_BYTES_PER_SECOND
+                        timeout.relative_deadline = min(max(0, seconds), BODY_TIMEOUT_SECONDS)
         except trio.TooSlowError:
             raise UsageError(
-                f"timed out reading the request body: no data for {BODY_TIMEOUT_SECONDS:g} s", code="too_slow"
+                f"timed out reading the request body: too little data for {BODY_TIMEOUT_SECONDS:g} s", code="too_slow"
             ) from None
         except ClientDisconnect:
             raise UsageError("the request body is truncated or malformed", code="bad_body") from None
@@ -135,20 +153,21 @@ class Exchange:
         await self._send({"type": "http.response.body", "body": data, "more_body": more_body})
 
 
-def _body_too_large_error() -> UsageError:
-    return UsageError(f"request body exceeds {MAX_BODY_BYTES} bytes", code="too_large")
-
-
 @dataclass(frozen=True, slots=True)
 class Endpoint:
     """An ASGI application that passes each request to `handler`, which may raise only ClientDisconnectedError."""
 
     handler: Callable[[Exchange], Awaitable[None]]
+    budget: BodyBudget = field(default_factory=BodyBudget)
 
     async def __call__(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
         from starlette.requests import Request
 
         async with trio.open_nursery() as nursery:
-            with suppress(ClientDisconnectedError):
-                await self.handler(Exchange(Request(scope, receive), send, nursery))
+            exchange = Exchange(Request(scope, receive), send, nursery, self.budget)
+            try:
+                with suppress(ClientDisconnectedError):
+                    await self.handler(exchange)
+            finally:
+                self.budget.release(exchange)
             nursery.cancel_scope.cancel()

@@ -26,7 +26,7 @@ from exo_serve.http import Exchange
 from exo_serve.placement import find_instances, open_inference, unload_model
 from exo_serve.presets import find_preset, remove_preset
 from exo_serve.streaming import collect_deltas, stream_generation
-from exo_serve.validation import chat_params, parse_body
+from exo_serve.validation import chat_params
 
 _LOG = logging.getLogger(__name__)
 
@@ -85,16 +85,22 @@ async def list_running(context: ServerContext, exchange: Exchange) -> None:
 
 async def show_tag(context: ServerContext, exchange: Exchange) -> None:
     """Describe a model in Ollama format."""
-    name = parse_body(await exchange.read_body(), ollama_models.ShowRequest).requested_model
+    name = (await exchange.parse_body(ollama_models.ShowRequest)).requested_model
     instance = await find_model(context, name)
     info = await _fetch_model_info(context, name, instance)
-    definition = describe_ollama_model(await find_preset(context, name) or {"model": name})
+    item = await find_preset(context, name) or {"model": name}
+    definition = describe_ollama_model(item)
+    sampling = info.get("sampling", {}) | (item.get("sampling") or {})
+    if sampling:
+        definition["parameters"] = describe_ollama_model({**item, "sampling": sampling})["parameters"]
+    if exchange.caller.is_guest:  # A preset's base model, adapter and draft may be paths.
+        definition = describe_ollama_model({"model": name, "sampling": sampling, "system": item.get("system")})
     await exchange.reply(200, ollama_models.format_model_details(instance, info) | definition)
 
 
 async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
     """Download a model, unless it is already placed. A disconnect stops the download; the next pull resumes it."""
-    body = parse_body(await exchange.read_body(), ollama_models.ShowRequest)
+    body = await exchange.parse_body(ollama_models.ShowRequest)
     name = body.requested_model
     needs_download = context.may_place(name) and not await find_instances(context, name)
     if needs_download:
@@ -111,7 +117,7 @@ async def pull_tag(context: ServerContext, exchange: Exchange) -> None:
 
 async def delete_tag(context: ServerContext, exchange: Exchange) -> None:
     """Delete a preset or a downloaded model. Other stored models are refused, since they may be the only copy."""
-    name = parse_body(await exchange.read_body(), ollama_models.ShowRequest).requested_model
+    name = (await exchange.parse_body(ollama_models.ShowRequest)).requested_model
     if not context.may_place(name) or name in context.aliases:
         raise _read_only_error(context, "delete", name, "exo models rm")
     if preset := await find_preset(context, name):
@@ -142,10 +148,10 @@ async def load_or_unload(
     instance = await find_model(context, body.model)
     unloads = ollama_models.parse_keep_alive(body.keep_alive) == 0
     if unloads:
-        if not context.may_place(body.model):
-            raise _read_only_error(context, "unload", body.model, "exo delete")
         if exchange.caller.is_guest:
             raise AuthError("a guest key cannot unload a model", code="guest_key")
+        if not context.may_place(body.model):
+            raise _read_only_error(context, "unload", body.model, "exo delete")
         await unload_model(context, body.model, exchange.author)
     elif instance and instance.get("pending_reason"):  # The model lost its instance and awaits a new one.
         message = f"{instance['model']} is pending: {instance['progress']}"

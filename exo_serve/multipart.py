@@ -10,6 +10,7 @@ from python_multipart.multipart import Field, File, FormParser, parse_options_he
 
 from exo_cli.api import UsageError
 
+MAX_FORM_PARTS = 1000
 # Parse errors are reported to the client, so keep them off stderr.
 logging.getLogger("python_multipart").addHandler(logging.NullHandler())
 
@@ -34,6 +35,8 @@ def parse_multipart_form(data: bytes, content_type: str) -> dict[str, str | byte
     try:
         _, header_options = parse_options_header(content_type)
         boundary = header_options.get(b"boundary")
+        if boundary and data.count(b"\r\n--" + boundary) > MAX_FORM_PARTS:
+            raise ValueError(f"it has more than {MAX_FORM_PARTS} parts")
         config = {"MAX_MEMORY_FILE_SIZE": math.inf}  # the body is already in memory
         parser = FormParser("multipart/form-data", parts.append, parts.append, on_end, boundary, config=config)
         parser.write(data)

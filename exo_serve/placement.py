@@ -45,6 +45,7 @@ async def open_inference(
     `keep_alive` sets the idle timeout: negative means forever, and 0 unloads the model after the block. `num_ctx` is a
     minimum context length: a larger instance is reused, and the node may give a new one more. If all instances are
     smaller, the node places a new one, and the old ones are retired after the block if the new one is ready.
+    A pinned model keeps its context.
     """
     request = context.build_node_request(body).with_params(identify_client(exchange.request, body))
     is_ollama = "keep_alive" in type(body).model_fields
@@ -84,13 +85,19 @@ async def open_inference(
 
 
 async def _clamp_context(context: ServerContext, name: str, instances: list[rpc.Instance], context_tokens: int) -> int:
-    """Cap `context_tokens` at the model's maximum. If that is unknown, the node caps it when it places the model."""
+    """Cap `context_tokens` at the model's maximum, or return 0 if a pin fixes the context.
+
+    If the maximum is unknown, the node caps the context when it places the model.
+    """
     placement_id = instances[0].get("placement_id") if instances else None
     target = placement_id or context.aliases.get(name, name)
+    info: rpc.ModelInfo = {}
     with suppress(NotFoundError, UsageError):  # The name is a path, or the model is missing.
         info = (await context.node.call(rpc.model_info(model=target, brief=True)))["item"]
-        return min(context_tokens, info["context_length"])
-    return context_tokens
+    if info.get("pin") or any(item.get("pin") for item in instances):
+        warn_ignored("num_ctx for the pinned model", name)
+        return 0
+    return min(context_tokens, info.get("context_length", context_tokens))
 
 
 def _is_retiring(instance: rpc.Instance) -> bool:

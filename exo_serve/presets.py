@@ -13,7 +13,7 @@ from pydantic import Field
 from exo_cli.api import Hint, JsonObject, NotFoundError, UsageError, convert_ollama_parameters, quote, rpc
 from exo_serve.context import ServerContext
 from exo_serve.http import Exchange
-from exo_serve.validation import RequestModel, drop_none, field_error, parse_body
+from exo_serve.validation import RequestModel, drop_none, field_error
 
 _LOG = logging.getLogger(__name__)
 _IGNORED_FIELDS = ("template", "license", "renderer", "parser", "requires")
@@ -57,7 +57,7 @@ class CopyRequest(RequestModel):
 
 async def create_preset(context: ServerContext, exchange: Exchange) -> None:
     """Create or replace a preset. The response warns of the settings that a preset does not support."""
-    body = parse_body(await exchange.read_body(), CreateRequest)
+    body = await exchange.parse_body(CreateRequest)
     settings, ignored = _convert_request(body)
     await _add_preset(context, exchange.author, body.model or body.name, body.source, settings)
     warnings = [f"warning: ignoring {name:.40}, which exo does not use" for name in ignored]
@@ -89,7 +89,7 @@ def _convert_request(body: CreateRequest) -> tuple[JsonObject, list[str]]:
 
 async def copy_model(context: ServerContext, exchange: Exchange) -> None:
     """Give a model or preset a second name."""
-    body = parse_body(await exchange.read_body(), CopyRequest)
+    body = await exchange.parse_body(CopyRequest)
     await _add_preset(context, exchange.author, body.destination, body.source, {})
     await exchange.reply(200, {})
 

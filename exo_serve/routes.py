@@ -20,12 +20,13 @@ from exo_cli.api import AuthError, BadStateError, ExoError, JsonObject, NotFound
 from exo_serve import handlers, models, presets
 from exo_serve.apis import anthropic, embeddings, ollama, ollama_models, openai, tokenize
 from exo_serve.apis.openai_responses import ResponseRequest, ResponsesApiSerializer
+from exo_serve.body_limits import BodyBudget
 from exo_serve.context import ServerContext
 from exo_serve.generation import report_internal_error
 from exo_serve.http import ClientDisconnectedError, Endpoint, Exchange
 from exo_serve.placement import open_inference
 from exo_serve.streaming import ErrorFormatter, ResponseSerializer, collect_deltas, send_error, stream_generation
-from exo_serve.validation import RequestModel, parse_body
+from exo_serve.validation import RequestModel
 
 _LOG = logging.getLogger(__name__)
 
@@ -93,7 +94,7 @@ def _generation_route(
     """Create a POST route that runs a generation. An Ollama request without a prompt loads or unloads instead."""
 
     async def handle(context: ServerContext, exchange: Exchange) -> None:
-        body = parse_body(await exchange.read_body(), body_type, exchange.request.headers.get("content-type", ""))
+        body = await exchange.parse_body(body_type)
         if isinstance(body, ollama.ChatRequest | ollama.GenerateRequest) and body.is_load:
             await models.load_or_unload(context, exchange, body)
         else:
@@ -133,7 +134,7 @@ def _embedding_route(path: str, summary: str, body_type: type[embeddings.Embeddi
     """Create an embedding or rerank route. Its response lists the indexes of any truncated inputs in `truncated`."""
 
     async def handle(context: ServerContext, exchange: Exchange) -> None:
-        body = parse_body(await exchange.read_body(), body_type)
+        body = await exchange.parse_body(body_type)
         started_at = trio.current_time()
         await body.prepare()  # This decodes any inputs that are token IDs.
         # The request runs as a "generation" in which each "choice" is one `embed` RPC for a group of inputs.
@@ -154,7 +155,7 @@ def _embedding_route(path: str, summary: str, body_type: type[embeddings.Embeddi
 
 def _tokenizer_route(path: str, summary: str, body_type: type[tokenize.TokenizerBody]) -> Route:
     async def handle(context: ServerContext, exchange: Exchange) -> None:
-        body = parse_body(await exchange.read_body(), body_type)
+        body = await exchange.parse_body(body_type)
         async with open_inference(context, exchange, "tokenize-", body) as generation:
             await exchange.reply(200, body.build_response(await collect_deltas(exchange, generation)))
 
@@ -163,13 +164,14 @@ def _tokenizer_route(path: str, summary: str, body_type: type[tokenize.Tokenizer
 
 async def create_response(context: ServerContext, exchange: Exchange) -> None:
     """Handle a Responses API request, which may continue a stored response."""
-    body = parse_body(await exchange.read_body(), ResponseRequest).resolve_references(context.responses)
+    body = await exchange.parse_body(ResponseRequest)
+    body = body.resolve_references(context.responses, exchange.reserve)
     await _generate(context, exchange, body, partial(ResponsesApiSerializer, store=context.responses), "resp_")
 
 
 async def count_tokens(context: ServerContext, exchange: Exchange) -> None:
     """Count the prompt tokens of an Anthropic request by running it with no output."""
-    body = parse_body(await exchange.read_body(), anthropic.MessagesRequest)
+    body = await exchange.parse_body(anthropic.MessagesRequest)
     body = body.model_copy(update={"max_tokens": 0, "stream": False})
     await _generate(context, exchange, body, anthropic.TokenCountSerializer, "count_")
 
@@ -262,12 +264,13 @@ def create_app(context: ServerContext) -> routing.Router:
     routes_by_path = dict[str, dict[str, Route]]()
     for route in ROUTES:
         routes_by_path.setdefault(route.path, {})[route.method] = route
+    budget = BodyBudget()
     app_routes = list[routing.Route]()
     for path, routes in routes_by_path.items():
-        endpoint = Endpoint(partial(_handle_request, context, routes))
+        endpoint = Endpoint(partial(_handle_request, context, routes), budget)
         pattern = path.replace("{id}", "{id:id}")  # Starlette's syntax is {parameter:convertor}.
         app_routes.append(routing.Route(pattern, endpoint))
-    not_found = Endpoint(partial(_handle_request, context, {}))
+    not_found = Endpoint(partial(_handle_request, context, {}), budget)
     return routing.Router(app_routes, redirect_slashes=False, default=not_found)
 
 

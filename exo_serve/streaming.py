@@ -18,8 +18,10 @@ from itertools import groupby
 import trio
 
 from exo_cli.api import BadStateError, ExitCode, ExoError, JsonObject, rpc
+from exo_serve.body_limits import MAX_BODY_BYTES
 from exo_serve.generation import ChoiceDelta, ChoiceResult, Generation, GenerationEvent, report_internal_error
 from exo_serve.http import ClientDisconnectedError, Exchange
+from exo_serve.redaction import redact_error, redact_wait_reason
 
 KEEP_ALIVE_SECONDS = 10.0
 EMPTY_EVENT_SECONDS = 30.0
@@ -164,7 +166,7 @@ async def send_error(exchange: Exchange, error: ExoError, format_error: ErrorFor
     headers = {"retry-after": str(retry_seconds)} if status in _RETRYABLE_STATUSES else {}
     if allowed_methods := error.details.get("allow"):
         headers["allow"] = str(allowed_methods)
-    await exchange.reply(status, format_error(status, error), headers)
+    await exchange.reply(status, format_error(status, redact_error(exchange, error)), headers)
 
 
 def _start_generation(exchange: Exchange, generation: Generation) -> None:
@@ -172,7 +174,9 @@ def _start_generation(exchange: Exchange, generation: Generation) -> None:
         "the client closed its side of the connection before the response was complete", code="cancelled"
     )
     exchange.on_disconnect(partial(generation.abort, disconnect_error))
-    generation.start(exchange.nursery)
+    # Each running choice sends the node its own copy of the prompt, whereas embeddings divide their inputs.
+    copy_bytes = 0 if generation.request.method is rpc.embed else exchange.size_bytes
+    generation.start(exchange.nursery, max_tasks=MAX_BODY_BYTES // max(1, copy_bytes))
 
 
 async def collect_deltas(exchange: Exchange, generation: Generation) -> list[ChoiceDelta]:
@@ -186,6 +190,7 @@ async def collect_deltas(exchange: Exchange, generation: Generation) -> list[Cho
     while (events := await generation.receive_events(WAIT_LOG_SECONDS)) is not None:
         if not events and (reason := generation.wait_reason):
             _LOG.warning("%s: %s", generation.generation_id, reason)
+            reason = redact_wait_reason(exchange, reason)
             exchange.headers["x-exo-wait-reason"] = reason.encode("ascii", "replace").decode().strip()
         deltas += (event for event in events if isinstance(event, ChoiceDelta))
     return deltas
@@ -215,8 +220,9 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
                 next_keep_alive_at = now + KEEP_ALIVE_SECONDS
                 await exchange.write(output)
             elif now >= next_keep_alive_at:  # No events came, or the serializer dropped them (e.g. hidden reasoning).
+                reason = redact_wait_reason(exchange, generation.wait_reason)
                 keep_alive = _serialize_keep_alive(
-                    serializer, generation.wait_reason, now - last_output_at, has_message_ended=has_message_ended
+                    serializer, reason, now - last_output_at, has_message_ended=has_message_ended
                 )
                 next_keep_alive_at = now + KEEP_ALIVE_SECONDS
                 await exchange.write(keep_alive)
@@ -227,7 +233,7 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
         raise
     except Exception as error:
         client_error = error if isinstance(error, ExoError) else report_internal_error(error)
-        final_frame = serializer.serialize_error(client_error)
+        final_frame = serializer.serialize_error(redact_error(exchange, client_error))
     await exchange.end(final_frame)
 
 

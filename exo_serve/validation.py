@@ -48,7 +48,7 @@ _UNSUPPORTED_CONSTRAINTS = {
     ),
     "documents": "not supported; put them in a message, or in chat_template_kwargs if the template reads them",
     "prompt_logprobs": "not supported; use echo with logprobs on /v1/completions",
-    "lora": "not supported; place the model with --adapter",
+    "lora": "not supported; ask for a model that was placed with its adapter",
     **dict.fromkeys(("functions", "function_call"), "not supported; use tools and tool_choice"),
     **dict.fromkeys(
         (
@@ -94,11 +94,28 @@ def _allow_null(schema: dict[str, Any]) -> None:
             schema["properties"][name] = {"anyOf": [field, null]}
 
 
+def _stop_at_first_error(schema: object) -> None:
+    """Make each list and dict in a core schema fail fast. An error per item takes far more memory than the body."""
+    if isinstance(schema, dict):
+        if schema.get("type") in ("list", "dict"):
+            schema["fail_fast"] = True
+        schema = list(schema.values())
+    if isinstance(schema, list | tuple):
+        for child in schema:
+            _stop_at_first_error(child)
+
+
 class RequestModel(BaseModel):
     """Base class for request models: types are strict, null means absent, and unknown fields are logged."""
 
     model_config = ConfigDict(extra="allow", frozen=True, strict=True, json_schema_extra=_allow_null)
     media_type: ClassVar[str] = "application/json"
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: Any, handler: GetCoreSchemaHandler, /) -> core_schema.CoreSchema:
+        schema = handler(source)
+        _stop_at_first_error(handler.resolve_ref_schema(schema))
+        return schema
 
     @model_validator(mode="before")
     @classmethod
@@ -212,7 +229,11 @@ def _replace_lone_surrogates(data: bytes) -> bytes:
     """Replace unpaired surrogates with U+FFFD. JavaScript clients send them when they cut a string inside an emoji."""
     if not _SURROGATE.search(data):
         return data
-    return _ESCAPE.sub(lambda match: rb"\ufffd" if match[1] else match[0], data)
+    repaired = bytearray(data)  # `re.sub` would allocate an object per escape.
+    for match in _ESCAPE.finditer(data):
+        if match[1]:
+            repaired[match.start() : match.end()] = rb"\ufffd"
+    return bytes(repaired)
 
 
 def parse_query(query: Sequence[tuple[str, str]], query_type: type[Body]) -> Body:

@@ -6,10 +6,12 @@
 - A connection that the client closed keeps its file descriptor until the keep-alive timeout.
 - Closing with unread input resets the connection, which can discard an early error response.
 - An exception in one connection stops the server.
+- Idle connections can take every file descriptor.
 """
 
 import logging
 import os
+import resource
 import sys
 from contextlib import suppress
 from functools import partial
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
     from hypercorn.typing import ASGIFramework
 
 MAX_HEADER_BYTES = 64 << 10
+MAX_CONNECTIONS = 1024
+_SPARE_DESCRIPTORS = 32
 IDLE_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS, LINGER_SECONDS = 75.0, 60.0, 2.0
 _LOG = logging.getLogger(__name__)
 
@@ -48,14 +52,27 @@ async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener], stopping
     config.include_date_header = config.include_server_header = False
     wrapper = ASGIWrapper(cast("ASGIFramework", app))
     context = WorkerContext(max_requests=None)
+    connections = dict[_Connection, trio.CancelScope]()
+    max_connections = MAX_CONNECTIONS
+    max_descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if max_descriptors != resource.RLIM_INFINITY:  # A request also needs a connection to the node.
+        max_connections = min(max_connections, (max_descriptors - _SPARE_DESCRIPTORS) // 2)
 
     async def serve_connection(stream: trio.SocketStream) -> None:
+        connection = _Connection(wrapper, config, context, {}, stream)
+        scope = connections[connection] = trio.CancelScope()
+        if len(connections) > max_connections:  # If all the others are being answered, this closes the new one.
+            waiting = (each for each in connections if each.is_waiting_for_client)
+            connections.pop(min(waiting, key=lambda each: each.active_at)).cancel()
         try:
-            await _Connection(wrapper, config, context, {}, stream).run()
+            with scope:
+                await connection.run()
         except* ClientDisconnectedError:
             pass
         except* Exception:
             _LOG.exception("connection failed")
+        finally:
+            connections.pop(connection, None)
 
     # Connections run in the outer nursery, so that they outlive the listeners.
     async with trio.open_nursery() as clients:
@@ -106,6 +123,23 @@ class _Connection(TCPServer):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self._read_scope = trio.CancelScope()
+        self._http: h11.Connection | None = None
+        self.active_at = trio.current_time()
+        """When the client last sent data, or a response ended."""
+
+    @property
+    def is_waiting_for_client(self) -> bool:
+        """Whether the connection is idle, has an incomplete request, or has output that the client is not reading."""
+        has_request = self._http is not None and self._http.their_state in {h11.DONE, h11.MUST_CLOSE}
+        return not has_request or self.send_lock.locked()
+
+    async def _read_data(self) -> None:
+        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            async for data in self.stream:
+                self.active_at = trio.current_time()
+                await self.protocol.handle(RawData(bytes(data)))
+            await self.protocol.handle(RawData(b""))
+        await self.protocol.handle(Closed())
 
     def _read_peer_address(self) -> tuple[str, int] | None:
         try:
@@ -129,6 +163,7 @@ class _Connection(TCPServer):
                 send=self.protocol_send,
             )
             self.protocol = cast("ProtocolWrapper", protocol)
+            self._http = cast("h11.Connection", protocol.connection)
             await self.protocol_send(Updated(idle=True))  # starts the idle timer
             with self._read_scope:
                 await self._read_data()
@@ -148,6 +183,7 @@ class _Connection(TCPServer):
             await self.protocol.handle(event)
             self._read_scope.cancel()
         elif not self._read_scope.cancel_called:  # `Updated` sets the idle timer, which only an open connection needs.
+            self.active_at = trio.current_time()
             await super().protocol_send(event)
 
     async def _write(self, data: bytes) -> None:

@@ -170,7 +170,7 @@ PATCHES = {
     "http_connection": Patch(
         "hypercorn",
         "exo_serve.worker",
-        "Overrides private methods to add a write timeout, header checks and a lingering close.",
+        "Overrides private methods to add a write timeout, header checks, eviction and a lingering close.",
     ),
     "pydantic_fast_paths": Patch(
         "pydantic",

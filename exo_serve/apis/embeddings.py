@@ -15,7 +15,7 @@ from pydantic import Field, PrivateAttr, field_validator
 from exo_cli.api import JsonObject, decode_vector, rpc, split_inputs
 from exo_serve.apis.openai_tokens import decode_openai_tokens
 from exo_serve.generation import ChoiceResult, NodeRequest
-from exo_serve.validation import RequestModel, drop_none, embedding_params
+from exo_serve.validation import RequestModel, drop_none, embedding_params, field_error
 
 MAX_INPUTS = 2048
 """The limit of the OpenAI API."""
@@ -37,6 +37,7 @@ class EmbeddingResult:
     tokens: int
     seconds: float
     decoded: Sequence[int] = ()
+    load_seconds: float = 0.0
 
 
 def merge_results(request_id: str, results: Sequence[ChoiceResult], seconds: float) -> EmbeddingResult:
@@ -50,7 +51,8 @@ def merge_results(request_id: str, results: Sequence[ChoiceResult], seconds: flo
         decoded += [first_index + index for index in result.item.get("decoded", ())]
         vectors += result.item["vectors"]
     tokens = sum(result.item["usage"]["prompt_tokens"] for result in results)
-    return EmbeddingResult(request_id, vectors, truncated, tokens, seconds, decoded)
+    load_seconds = max((result.load_seconds for result in results), default=0.0)
+    return EmbeddingResult(request_id, vectors, truncated, tokens, seconds, decoded, load_seconds)
 
 
 class EmbeddingBody(RequestModel):
@@ -148,13 +150,20 @@ class EmbeddingRequest(EmbeddingBody):
 
 
 class _OllamaBody(EmbeddingBody):
-    # Accepted but ignored.
     keep_alive: str | float | None = None
     options: dict[str, Any] | None = None
 
     @property
     def num_ctx(self) -> None:
-        """Ignore `options`: an embedding model is placed with its whole context."""
+        """Ask for no context length: an embedding model is placed with its whole context."""
+
+    @property
+    def max_input_tokens(self) -> int | None:
+        """The `num_ctx` in `options`. Values below 1 select the default. Raises UsageError."""
+        tokens = (self.options or {}).get("num_ctx") or 0
+        if not isinstance(tokens, int | float) or tokens % 1:
+            raise field_error("options.num_ctx", "should be an integer")
+        return int(tokens) if tokens > 0 else None
 
     @field_validator("model")
     @classmethod
@@ -169,14 +178,16 @@ class OllamaEmbedRequest(_OllamaBody):
     dimensions: Count | None = None
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return self._build_embed_rpcs(self.input or [], model=model, dimensions=self.dimensions)
+        return self._build_embed_rpcs(
+            self.input or [], model=model, dimensions=self.dimensions, max_input_tokens=self.max_input_tokens
+        )
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         return {
             "model": self.model,
             "embeddings": [decode_vector(vector) for vector in result.vectors],
             "total_duration": round(result.seconds * 1e9),
-            "load_duration": 0,
+            "load_duration": round(result.load_seconds * 1e9),
             "prompt_eval_count": result.tokens,
         }
 
@@ -187,7 +198,7 @@ class OllamaEmbeddingsRequest(_OllamaBody):
     prompt: str = ""
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        return self._build_embed_rpcs(self.prompt or [], model=model)
+        return self._build_embed_rpcs(self.prompt or [], model=model, max_input_tokens=self.max_input_tokens)
 
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         return {"embedding": decode_vector(result.vectors[0]) if result.vectors else []}

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Sequence
+from itertools import cycle
 from typing import Any, Literal, Unpack
 
 from pydantic import Field, ValidationInfo, field_validator
@@ -13,17 +14,18 @@ from exo_serve.apis.chat_types import (
     ObjectFormat,
     ThinkingBudget,
     ToolChoice,
+    build_message,
     build_schema_params,
     build_template_params,
     collect_tool_calls,
     convert_messages,
     convert_tool_params,
 )
+from exo_serve.apis.ollama_context import decode_context, encode_context
 from exo_serve.apis.openai import collect_logprobs
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import ResponseSerializer, format_error_message, format_warning, join_delta_text, now_rfc3339
 from exo_serve.validation import (
-    RESEND_HISTORY,
     GenerationRequest,
     Integer,
     Limit,
@@ -169,15 +171,22 @@ class ChatRequest(_BaseRequest):
 
 
 class GenerateRequest(_BaseRequest):
-    """Request body of `POST /api/generate`: a single-turn chat, or a completion if `raw` or `suffix` is set."""
+    """Request body of `POST /api/generate`: one turn of a chat, or a completion if `raw` or `suffix` is set."""
 
     prompt: str = ""
     raw: bool | None = None
     suffix: Literal[""] | str = ""
-    # Unsupported: only empty values are accepted.
     template: Literal[""] | str = ""
+    """Unsupported: only an empty value is accepted."""
     images: list[Any] | None = None
     context: list[int] | None = None
+    """The `context` of an earlier response, to continue its conversation."""
+    truncate: bool = True
+    """Drop the oldest turns of a `context` that no longer fits."""
+
+    @property
+    def is_completion(self) -> bool:
+        return bool(self.raw or self.suffix)
 
     @property
     def is_load(self) -> bool:
@@ -192,15 +201,20 @@ class GenerateRequest(_BaseRequest):
         return value
 
     def to_node_request(self, model: str | None) -> NodeRequest:
-        if self.context:
-            raise field_error("context", f"{RESEND_HISTORY} to /api/chat")
+        if self.context and self.is_completion:
+            raise field_error("context", "cannot be combined with raw or suffix")
         if self.template:
             raise field_error("template", "not supported; render the prompt yourself and set raw")
         if self.suffix and self.system:
             raise field_error("suffix", "cannot be combined with system")
-        messages = convert_messages([Message(role="user", content=self.prompt, images=self.images)])
-        is_raw = bool(self.raw or self.suffix)
-        return self._build_chat_request(messages, model=model, raw=is_raw or None, suffix=self.suffix or None)
+        turns = zip(cycle(("user", "assistant")), decode_context(self.context or ()))
+        messages = [build_message(role, text) for role, text in turns]
+        messages += convert_messages([Message(role="user", content=self.prompt, images=self.images)])
+        if self.context:
+            return self._build_chat_request(messages, model=model, truncate=self.truncate)
+        return self._build_chat_request(
+            messages, model=model, raw=self.is_completion or None, suffix=self.suffix or None
+        )
 
 
 def format_ollama_error(_status: int, error: ExoError) -> JsonObject:
@@ -215,6 +229,7 @@ class OllamaSerializer(ResponseSerializer):
 
     def __init__(self, _generation_id: str, body: ChatRequest | GenerateRequest) -> None:
         self._body = body
+        self._streamed_texts = list[str]()
 
     def serialize_keep_alive(self) -> bytes:
         """Encode an empty delta, because NDJSON has no comments."""
@@ -224,17 +239,33 @@ class OllamaSerializer(ResponseSerializer):
         return self._encode_line([], done=False, status=reason)
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
+        self._streamed_texts.append(join_delta_text([piece]))
         return self._encode_line([piece], done=False)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
-        return self._encode_line([], done=True, **_format_stats(end.item))
+        return self._encode_line([], done=True, **self._summarize(end, "".join(self._streamed_texts)))
 
     def serialize_error(self, error: ExoError) -> bytes:
-        return json.dumps(format_ollama_error(500, error)).encode() + b"\n"
+        """Encode an error, in a chat also as content: Open WebUI ignores `error` here, and would show nothing."""
+        line = format_ollama_error(500, error)
+        if isinstance(self._body, ChatRequest):
+            separator = "\n\n" if any(self._streamed_texts) else ""
+            line["message"] = {"role": "assistant", "content": f"{separator}Error: {line['error']}"}
+        return json.dumps(line).encode() + b"\n"
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         [end] = ends
-        return build_document(self._body, pieces, done=True, **_format_stats(end.item))
+        return build_document(self._body, pieces, done=True, **self._summarize(end, join_delta_text(pieces)))
+
+    def _summarize(self, end: ChoiceResult, text: str) -> JsonObject:
+        """Return the fields that end a response whose content is `text`."""
+        fields = _format_stats(end.item, end.load_seconds)
+        body = self._body
+        if isinstance(body, GenerateRequest) and not body.is_completion:
+            n_dropped_pairs = end.item.get("dropped_messages", 0) // 2
+            kept_turns = decode_context(body.context or ())[2 * n_dropped_pairs :]
+            fields["context"] = encode_context([*kept_turns, body.prompt, text])
+        return fields
 
     def _encode_line(self, pieces: Sequence[ChoiceDelta], **fields: object) -> bytes:
         return json.dumps(build_document(self._body, pieces, **fields)).encode() + b"\n"
@@ -258,15 +289,16 @@ def build_document(body: ChatRequest | GenerateRequest, pieces: Sequence[ChoiceD
     return {"model": body.model, "created_at": now_rfc3339(), **content, **fields}
 
 
-def _format_stats(item: rpc.Generation) -> JsonObject:
+def _format_stats(item: rpc.Generation, load_seconds: float) -> JsonObject:
     """Return the finish reason, token counts and durations (in nanoseconds) in Ollama's format."""
     usage = item["usage"]
+    load_ns = int(load_seconds * _NANOSECONDS_PER_SECOND)
     prefill_ns = int((usage["first_token_seconds"] or 0) * _NANOSECONDS_PER_SECOND)
     total_ns = int(usage["seconds"] * _NANOSECONDS_PER_SECOND)
     return {
         "done_reason": item["finish_reason"],
-        "total_duration": total_ns,
-        "load_duration": 0,
+        "total_duration": load_ns + total_ns,
+        "load_duration": load_ns,
         "prompt_eval_count": usage["prompt_tokens"],
         "prompt_eval_duration": prefill_ns,
         "eval_count": usage["tokens"],

@@ -75,6 +75,7 @@ def format_model_details(instance: rpc.Instance | None, info: rpc.ModelInfo) -> 
         "modified_at": now_rfc3339(),
         "details": _format_details(info),
         "model_info": model_info,
+        **drop_none(template=info.get("template"), license=info.get("license")),
         "capabilities": info.get("capabilities", ["completion", "tools"]),
     }
 
@@ -85,6 +86,7 @@ def _format_details(info: rpc.ModelInfo) -> JsonObject:
     n_parameters = info["parameters"]
     bits = info["bits"] or 16  # An unquantized model is reported as F16.
     return {
+        "format": info.get("format", ""),
         "family": info["family"],
         "families": [info["family"]],
         "parameter_size": f"{n_parameters / 1e9:.1f}B" if n_parameters >= 1e9 else f"{n_parameters / 1e6:.0f}M",

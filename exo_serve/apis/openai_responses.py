@@ -1,9 +1,9 @@
 """The OpenAI Responses API: request models and response serialization."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, JsonValue, TypeAdapter
+from pydantic import BeforeValidator, Field, JsonValue, TypeAdapter
 
 from exo_cli.api import ExoError, JsonObject, UsageError, rpc
 from exo_serve.apis.chat_types import (
@@ -29,8 +29,8 @@ from exo_serve.apis.content import Content, Fallback, choose_fallbacks, convert_
 from exo_serve.apis.opaque_reasoning import decode_reasoning, encode_reasoning
 from exo_serve.apis.openai import format_openai_error
 from exo_serve.apis.streamed_call import StreamedCall
+from exo_serve.body_limits import MAX_BODY_BYTES, weigh_json
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
-from exo_serve.http import MAX_BODY_BYTES
 from exo_serve.response_store import ResponseStore
 from exo_serve.streaming import (
     ResponseSerializer,
@@ -157,20 +157,32 @@ class ToolsTurn(_Item):
 class ItemReference(RequestModel):
     """An input item that stands for an output item of a stored response."""
 
-    type: Literal["item_reference"]
+    type: Literal["item_reference"] = "item_reference"
     id: str
 
 
-InputItem = Annotated[Turn | CallTurn | ResultTurn | ReasoningTurn | ToolsTurn | ItemReference | OpaqueItem, ByType()]
+def _tag_reference(item: object) -> object:
+    """Give an item that has only an `id` the type of a reference, which Open Responses makes optional."""
+    if isinstance(item, dict) and drop_none(**item).keys() == {"id"}:
+        return {**item, "type": "item_reference"}
+    return item
+
+
+InputItem = Annotated[
+    Turn | CallTurn | ResultTurn | ReasoningTurn | ToolsTurn | ItemReference | OpaqueItem,
+    ByType(),
+    BeforeValidator(_tag_reference),
+]
 _INPUT_ITEMS = TypeAdapter[list[InputItem]](list[InputItem])
 
 
 class _ItemLoader:
     """Loads the stored items that one request refers to, up to a total of `MAX_BODY_BYTES`."""
 
-    def __init__(self, store: ResponseStore) -> None:
+    def __init__(self, store: ResponseStore, reserve: Callable[[int], None]) -> None:
         self._store = store
-        self._remaining_bytes = MAX_BODY_BYTES
+        self._reserve = reserve
+        self._size_bytes = 0
 
     def load(self, key: str, param: str, code: str) -> list[InputItem]:
         """Return the items stored under the ID `key`, which came from the request field `param`.
@@ -181,9 +193,10 @@ class _ItemLoader:
         if data is None:
             reason = "the server keeps only recent responses, until it restarts; resend the full history"
             raise UsageError(f"{param}: {key[:128]!a} not found: {reason}", code=code, details={"param": param})
-        self._remaining_bytes -= len(data)
-        if self._remaining_bytes < 0:
+        self._size_bytes += weigh_json(data)
+        if self._size_bytes > MAX_BODY_BYTES:
             raise UsageError(f"{param}: the stored items exceed {MAX_BODY_BYTES} bytes", code="too_large")
+        self._reserve(self._size_bytes)
         return _INPUT_ITEMS.validate_json(data)
 
 
@@ -294,10 +307,12 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
             return []
         return [Turn(role="user", content=self.input)] if isinstance(self.input, str) else self.input
 
-    def resolve_references(self, store: ResponseStore) -> "ResponseRequest":
+    def resolve_references(
+        self, store: ResponseStore, reserve: Callable[[int], None] = lambda _size_bytes: None
+    ) -> "ResponseRequest":
         """Return this request with the whole conversation in `input`. Raises UsageError for an unknown ID."""
         items = list[InputItem]()
-        loader = _ItemLoader(store)
+        loader = _ItemLoader(store, reserve)
         if self.previous_response_id:
             items += loader.load(self.previous_response_id, "previous_response_id", "previous_response_not_found")
         for item in self.items:

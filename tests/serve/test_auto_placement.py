@@ -120,3 +120,15 @@ async def test_ollama_options_resize_and_unload_an_instance(home, context, api):
         await chat([(512, 600)], options={"num_ctx": num_ctx})
     await chat([], options={"num_ctx": 128}, keep_alive=0)
     await chat([(256, 600)], options={"num_ctx": 128})
+
+
+@pytest.mark.long
+async def test_pin_fixes_the_context_also_after_an_unload(home, context, api):
+    context.node, context.auto_place = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}")), True
+    home.call("place", model="pinned", context_tokens=256, pin=True)
+    body = {"model": "pinned", "messages": MESSAGES, "stream": False, "options": {"num_ctx": 1024}}
+    for _ in range(2):
+        assert (await api.request("POST", "/api/chat", body)).body["message"]["content"] == "hi"
+        [instance] = [item for item in home.call("instances")["items"] if item["model"] == "pinned"]
+        assert instance["context_tokens"] == 256
+        home.call("delete", instance_id=instance["instance_id"], unload=True)

@@ -218,6 +218,14 @@ async def test_incomplete_body_times_out(stream, autojump_clock):
     assert trio.current_time() - start == pytest.approx(BODY_TIMEOUT_SECONDS)
 
 
+async def test_trickled_body_times_out(stream, autojump_clock):
+    await stream.send_all(POST + b"Content-Length: 3\r\n\r\n")
+    await trio.sleep(BODY_TIMEOUT_SECONDS - 1)
+    await stream.send_all(b"a")
+    with trio.fail_after(2):
+        assert b'"too_slow"' in await stream.receive_some()
+
+
 async def test_write_times_out_when_client_stops_reading(server, stream, autojump_clock):
     await stream.send_all(GET.replace(b"a%20b", b"flood"))
     await stream.receive_some(1)

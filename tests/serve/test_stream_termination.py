@@ -46,7 +46,8 @@ async def test_stream_ends_with_api_specific_terminator(node, api, path, is_dele
     assert TERMINATORS[path][is_deleted] in text.strip().splitlines()[-1]
     has_failed_event = "event: response.failed" in text
     assert has_failed_event == (is_deleted and path == "/v1/responses")
-    assert text.count("instance deleted") == is_deleted + 2 * has_failed_event
+    is_also_content = is_deleted and path == "/api/chat"
+    assert text.count("instance deleted") == is_deleted + 2 * has_failed_event + is_also_content
 
 
 @pytest.mark.parametrize("path", REQUEST_BODIES)

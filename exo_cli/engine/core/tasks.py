@@ -408,6 +408,7 @@ class EmbeddingParams(FrozenModel):
     Attributes:
         query: Rerank instead: each input's vector has one value, the logit of its relevance to this query.
         truncate: Cut inputs to the context length instead of failing.
+        max_input_tokens: A shorter context length for this request. It cannot be combined with a query.
         dimensions: Keep this many leading values, before any normalization.
         prompt_name: Prepend this prompt from the model's sentence-transformers config.
     """
@@ -415,6 +416,7 @@ class EmbeddingParams(FrozenModel):
     inputs: tuple[str | TokenInput, ...] = Field(min_length=1, max_length=MAX_TASK_INPUTS)
     query: str | None = None
     truncate: bool = True
+    max_input_tokens: int | None = Field(default=None, ge=1, exclude_if=is_none)
     dimensions: int | None = Field(default=None, ge=1)
     prompt_name: str | None = Field(default=None, max_length=256)
     client_id: ClientId = omitted_if_unset(())

@@ -1,19 +1,23 @@
-"""Detect which kinds of request a stored model supports, without loading its weights or tokenizer."""
+"""Read a stored model's capabilities and definition, without loading its weights or tokenizer."""
 
 import json
 from collections.abc import Callable
 from pathlib import Path
 
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.model_files import load_optional_model_json
 from exo_cli.engine.inference.text.chat_template import is_valid_template
+from exo_cli.engine.inference.text.conversation import PROBE_QUESTION
 from exo_cli.engine.inference.text.infill import detect_infill_format
 from exo_cli.engine.inference.text.output_parser import detect_reasoning_markers
 from exo_cli.engine.inference.text.tokenizer import read_chat_templates, uses_deepseek_template
+from exo_cli.engine.store.sampling_defaults import find_sampling_defaults, parse_generation_config
 
 
-def detect_capabilities(path: Path) -> list[str]:
-    """Return the capabilities of a model directory or GGUF file, named as in the Ollama API.
+def inspect_model(path: Path, model_id: str = "") -> rpc.ModelInfo:
+    """Return the capabilities of a model directory or GGUF file, named as in the Ollama API, and its definition.
 
     Any model that can chat can call tools, in the generic format if it has none of its own.
 
@@ -21,7 +25,10 @@ def detect_capabilities(path: Path) -> list[str]:
         EngineError, OSError: The files are unreadable.
     """
     if path.is_file():
-        metadata = TokenizerMetadata(path)
+        metadata = TokenizerMetadata(path, model_id)
+        template = metadata.template.source
+        license_text = metadata.license
+        defaults = metadata.sampling_defaults
         can_chat = metadata.template.is_python or is_valid_template(metadata.template.tool_source)
         reasoning_markers = metadata.reasoning_markers
         infill_format = metadata.infill_format
@@ -34,9 +41,24 @@ def detect_capabilities(path: Path) -> list[str]:
         has_token = _create_token_lookup(path)
         reasoning_markers = detect_reasoning_markers(has_token, template)
         infill_format = detect_infill_format(has_token)
+        license_file = min(filter(Path.is_file, path.glob("LICENSE*")), default=None)
+        license_text = license_file.read_text(errors="replace") if license_file else ""
+        generation_config = load_optional_model_json(path, "generation_config.json")
+        defaults = find_sampling_defaults(model_id, parse_generation_config(generation_config))
     can_think = can_chat and reasoning_markers
     supported = {"completion": True, "tools": can_chat, "thinking": can_think, "insert": infill_format}
-    return [name for name, is_supported in supported.items() if is_supported]
+    sampling = defaults.resolve(ChatParams(messages=(PROBE_QUESTION,)), may_reason=bool(can_think))
+    return {
+        "capabilities": [name for name, is_supported in supported.items() if is_supported],
+        "template": template,
+        "license": license_text,
+        "sampling": sampling.model_dump(mode="json", exclude_defaults=True),
+    }
+
+
+def detect_capabilities(path: Path) -> list[str]:
+    """Return the kinds of request that a model supports. Raises like `inspect_model`."""
+    return inspect_model(path)["capabilities"]
 
 
 def _create_token_lookup(folder: Path) -> Callable[[str], bool]:

@@ -84,11 +84,11 @@ def run_self_test_llamacpp(folder: str, *devices: str) -> int:
     return _run_model_job(print_trials)
 
 
-def run_inspect(model: str) -> int:
-    """Print a model's capabilities, separated by spaces, and return the exit code. Errors go to stderr."""
-    from exo_cli.engine.inference.model_capabilities import detect_capabilities
+def run_inspect(model: str, model_id: str = "") -> int:
+    """Print a model's capabilities and definition as JSON, and return the exit code. Errors go to stderr."""
+    from exo_cli.engine.inference.model_capabilities import inspect_model
 
-    return _run_model_job(lambda: sys.stdout.write(" ".join(detect_capabilities(Path(model))) + "\n"))
+    return _run_model_job(lambda: sys.stdout.write(json.dumps(inspect_model(Path(model), model_id)) + "\n"))
 
 
 def run_check_tokenizer(model: str, *flags: str) -> int:

@@ -216,3 +216,12 @@ async def test_context_overflow_has_the_words_that_clients_look_for(node, api, p
     response = await post(api, path)
     assert response.status == 400
     assert b"prompt is too long: 900 tokens > 512 maximum. This model's maximum context length is 512" in response.data
+
+
+@pytest.mark.parametrize("fields", [{}, {"type": None}])
+async def test_item_reference_needs_only_its_id(node, api, fields):
+    fake = node(chat=reply_with_chat("earlier"))
+    [item] = (await api.request("POST", "/v1/responses", {"model": "m", "input": "hi"})).body["output"]
+    items = [{"id": item["id"], **fields}, {"role": "user", "content": "more"}]
+    assert (await api.request("POST", "/v1/responses", {"model": "m", "input": items})).status == 200
+    assert [message["content"] for message in fake.requests[-1]["params"]["messages"]] == ["earlier", "more"]

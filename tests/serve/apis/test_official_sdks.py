@@ -120,7 +120,10 @@ def test_ollama_chat_and_generate_return_text(node, ollama_client):
     fake = node(chat=reply_with_chat("Hel", "lo"), instances=reply_with(MODELS))
     response = ollama_client.chat("m", MESSAGES, options={"num_predict": 9, "num_ctx": 4096, "seed": 3})
     assert (response.message.content, response.done_reason, response.eval_count) == ("Hello", "stop", 3)
-    assert (response.total_duration, response.prompt_eval_duration) == (1_500_000_000, 500_000_000)
+    assert (response.total_duration - response.load_duration, response.prompt_eval_duration) == (
+        1_500_000_000,
+        500_000_000,
+    )
     assert fake.requests[0]["params"]["sampling"] == {"seed": 3, "max_tokens": 9}
     parts = list(ollama_client.chat("m", MESSAGES, stream=True))
     assert [part.message.content for part in parts] == ["Hel", "lo", ""]

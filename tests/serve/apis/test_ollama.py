@@ -1,10 +1,12 @@
 """Requests that the `ollama` CLI sends before a chat, with its exact bodies."""
 
+import json
+
 import pytest
 
 from exo_cli.api import UsageError
-from tests.serve.client import MODEL_INFO, MODELS
-from tests.support.fake_rpc_server import fail_with, reply_with
+from tests.serve.client import MESSAGES, MODEL_INFO, MODELS
+from tests.support.fake_rpc_server import fail_with, make_chunk_events, reply_with, reply_with_chat, reply_with_events
 
 # As `ollama run` sends it.
 SHOW_REQUEST = {"model": "", "system": "", "template": "", "verbose": False, "options": None, "name": "m:latest"}
@@ -69,3 +71,34 @@ async def test_models_of_an_older_node_are_listed(fake, api):
 async def test_version_meets_the_minimum_of_copilot(api):
     version = (await api.request("GET", "/api/version")).body["version"]
     assert tuple(map(int, version.split("."))) >= (0, 6, 4)
+
+
+async def test_show_has_what_the_files_say(fake, api):
+    files = {"format": "gguf", "template": "{{ messages }}", "license": "mit", "sampling": {"top_k": 20}}
+    fake.methods["model_info"] = reply_with({"item": MODEL_INFO["item"] | files})
+    body = (await api.request("POST", "/api/show", SHOW_REQUEST)).body
+    assert (body["details"]["format"], body["template"], body["license"]) == ("gguf", "{{ messages }}", "mit")
+    assert body["parameters"].split() == ["top_k", "20"]
+
+
+async def test_context_continues_a_generation(fake, api):
+    fake.methods["chat"], last = reply_with_chat("\xe9", "!"), {}
+    for prompt, stream in (("one", True), ("two", False), ("three", True)):
+        body = {"model": "m", "prompt": prompt, "stream": stream, "context": last.get("context")}
+        last = json.loads((await api.request("POST", "/api/generate", body)).data.splitlines()[-1])
+        assert 0 < last["load_duration"] < last["total_duration"]
+    turns = [(message["role"], message["content"]) for message in fake.requests[-1]["params"]["messages"]]
+    assert turns == [
+        ("user", "one"),
+        ("assistant", "\xe9!"),
+        ("user", "two"),
+        ("assistant", "\xe9!"),
+        ("user", "three"),
+    ]
+
+
+async def test_error_in_a_stream_is_also_content(fake, api):
+    fake.methods["chat"] = reply_with_events(*make_chunk_events("a"), outcome=UsageError("lost"))
+    response = await api.request("POST", "/api/chat", {"model": "m", "messages": MESSAGES})
+    last = json.loads(response.data.splitlines()[-1])
+    assert (last["error"], last["message"]["content"]) == ("lost", "\n\nError: lost")

@@ -49,23 +49,32 @@ class InputEncoder(ABC):
         """Tokenize each input of a request, paired with the query for reranking.
 
         Raises EngineError for an unknown `prompt_name`, an empty input, or a long input that may not be truncated.
+        Ollama's clients match the wording of an overflow.
         """
         instruction_prefix = self._get_prompt(params.prompt_name or self._default_prompt_name)
         query: str | None = None
         is_query_cut = False
         if params.query is not None:
             query, is_query_cut = self._prepare_query(instruction_prefix + params.query)
+        max_tokens = min(self._max_tokens, params.max_input_tokens or self._max_tokens)
+        if params.max_input_tokens and query is not None:
+            raise EngineError("max_input_tokens cannot be combined with a query", "bad_request")
+        if max_tokens <= len(self._first_ids) + len(self._last_ids):
+            message = f"input after truncation exceeds maximum context length of {max_tokens} tokens"
+            raise EngineError(message, "context_overflow")
         inputs = list[TokenizedInput]()
         for item in params.inputs:
             if isinstance(item, TokenInput) and self._uses_model_tokenizer(item):
-                inputs.append(self._encode_token_ids(list(item.token_ids), params))
+                inputs.append(self._encode_token_ids(list(item.token_ids), params, max_tokens))
                 continue
             # Any other token IDs come from OpenAI's tokenizer. They arrive with their decoded text in `item.text`.
             text = item if isinstance(item, str) else (item.text or "")
             encoded = self._encode_document(text, instruction_prefix, query)
+            if query is None and len(encoded.token_ids) > max_tokens:
+                encoded = self._cut_token_ids(encoded.token_ids, max_tokens)
             is_truncated = encoded.is_truncated or is_query_cut
             if is_truncated and not params.truncate:
-                message = f"input {text[:40]!r}... exceeds the context length of {self._max_tokens} tokens"
+                message = f"the input length exceeds the context length of {max_tokens} tokens: {text[:40]!r}..."
                 raise EngineError(message, "context_overflow")
             if not encoded.token_ids:
                 raise EngineError(f"the input {text[:40]!r} has no tokens", "bad_request")
@@ -128,19 +137,23 @@ class InputEncoder(ABC):
             raise EngineError(f"input: the token IDs may be the model's or OpenAI's; {hint}", "bad_request")
         return fits_model
 
-    def _encode_token_ids(self, ids: list[int], params: EmbeddingParams) -> TokenizedInput:
+    def _encode_token_ids(self, ids: list[int], params: EmbeddingParams, max_tokens: int) -> TokenizedInput:
         """Build an input from token IDs that the client made with this model's tokenizer, and not with OpenAI's.
 
-        No prompt is added. Truncation keeps the final special tokens.
+        No prompt is added.
         """
         if params.query is not None or params.prompt_name is not None:
             raise EngineError("the model's own token IDs cannot be combined with a query or prompt", "bad_request")
-        is_truncated = len(ids) > self._max_tokens
+        if len(ids) > max_tokens and not params.truncate:
+            message = f"an input of {len(ids)} tokens exceeds the context length of {max_tokens} tokens"
+            raise EngineError(message, "context_overflow")
+        return self._cut_token_ids(ids, max_tokens)
+
+    def _cut_token_ids(self, ids: list[int], max_tokens: int) -> TokenizedInput:
+        """Build the input for one text from at most `max_tokens` of its IDs, keeping the final special tokens."""
+        is_truncated = len(ids) > max_tokens
         if is_truncated:
-            if not params.truncate:
-                message = f"an input of {len(ids)} tokens exceeds the context length of {self._max_tokens} tokens"
-                raise EngineError(message, "context_overflow")
-            ids = ids[: self._max_tokens - len(self._last_ids)] + self._last_ids
+            ids = ids[: max_tokens - len(self._last_ids)] + self._last_ids
         return TokenizedInput(token_ids=ids, type_ids=[0] * len(ids), is_truncated=is_truncated)
 
     def _get_prompt(self, name: str | None) -> str:

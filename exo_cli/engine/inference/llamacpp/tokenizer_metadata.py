@@ -41,6 +41,7 @@ class TokenizerMetadata:
         token_types = _get_list(metadata, _TOKEN_TYPES_KEY)
         has_token = frozenset(tokens).__contains__
         self.sampling_defaults = find_sampling_defaults(model_id, parse_gguf_sampling(metadata))
+        self.license = _get_string(metadata, "general.license")
 
         # The vocabulary. SentencePiece has a token for each byte, starting with `<0x00>`.
         self.vocab_size = len(tokens)

@@ -1,5 +1,6 @@
 """The RPC handler that reports a model's size and capabilities."""
 
+import json
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -31,7 +32,7 @@ class ModelInfoHandlers:
 
     def __init__(self, node: RpcContext) -> None:
         self._node = node
-        self._capabilities = dict[Path, tuple[int, list[str]]]()
+        self._inspections = dict[Path, tuple[int, rpc.ModelInfo]]()
         self._lock = trio.Lock()
 
     async def show(self, params: rpc.ModelParams, _emit: object) -> rpc.ItemResult[rpc.ModelInfo]:
@@ -52,59 +53,68 @@ class ModelInfoHandlers:
             instance_capabilities(self._node.state, instance) if instance else (card.capabilities or TEXT_ONLY)
         )
         is_brief = params.get("brief")
-        file_capabilities: list[str] = []
+        from_files: rpc.ModelInfo = {}
         if "completion" in base_capabilities and not is_brief:
-            file_capabilities = await self._find_file_capabilities(card, rank0, may_ask_peer=not params.get("local"))
+            from_files = await self._find_file_info(card, rank0, may_ask_peer=not params.get("local"))
         item: rpc.ModelInfo = {
+            **from_files,
+            "format": "gguf" if card.source == "gguf" else "safetensors",
+            "pin": bool(known and known.is_pinned),
             "storage_bytes": card.storage_bytes,
             "bits": card.bits,
             "family": card.family,
             "context_length": card.context_length,
             "parameters": estimate_parameter_count(card),
         }
+        if card.server:
+            item["format"] = "adopted"
         if not is_brief:
+            file_capabilities = from_files.get("capabilities", ())
             item["capabilities"] = list(dict.fromkeys([*file_capabilities, *base_capabilities]))  # deduplicated
         if instance:
             item = {**item, **describe_residency(self._node.state, instance)}
         return {"item": item}
 
-    async def _find_file_capabilities(self, card: ModelCard, rank0: Shard | None, *, may_ask_peer: bool) -> list[str]:
-        """Return the capabilities that a model's files show, on this node or else on that of rank 0."""
-        capabilities = await self._read_capabilities(card, rank0.layers if rank0 else None)
-        if capabilities is not None:
-            return capabilities
+    async def _find_file_info(self, card: ModelCard, rank0: Shard | None, *, may_ask_peer: bool) -> rpc.ModelInfo:
+        """Return what a model's files show, on this node or else on that of rank 0."""
+        info = await self._inspect_files(card, rank0.layers if rank0 else None)
+        if info is not None:
+            return info
         if may_ask_peer and rank0 and rank0.node_id != self._node.node_id:
-            return await self._query_peer(rank0.node_id, card) or []
-        return []
+            return await self._query_peer(rank0.node_id, card) or {}
+        return {}
 
-    async def _read_capabilities(self, card: ModelCard, layers: range | None) -> list[str] | None:
+    async def _inspect_files(self, card: ModelCard, layers: range | None) -> rpc.ModelInfo | None:
         """Inspect a model's files in a subprocess, and cache the result until they change. Return None on failure."""
         if card.source == "scripted" or card.server:  # There are no files. A server refuses what its model lacks.
-            return ["completion", "tools", "thinking"]
+            return {"capabilities": ["completion", "tools", "thinking"]}
         if (path := await trio.to_thread.run_sync(self._node.store.find, card, layers)) is None:
             return None
-        with suppress(OSError), trio.move_on_after(PROBE_TIMEOUT_SECONDS):
+        with suppress(OSError, ValueError), trio.move_on_after(PROBE_TIMEOUT_SECONDS):
             modified_ns = await trio.to_thread.run_sync(_last_modified_ns, path)
             async with self._lock:
-                cached_ns, capabilities = self._capabilities.get(path, (None, []))
+                cached_ns, info = self._inspections.get(path, (None, None))
                 if cached_ns != modified_ns:
-                    command = [*RUNNER_ARGV, "--inspect", str(path)]
+                    command = [*RUNNER_ARGV, "--inspect", str(path), card.model_id]
                     process = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
                     if process.returncode:
                         return None
-                    capabilities = process.stdout.decode().split()
-                    self._capabilities[path] = modified_ns, capabilities
-                return capabilities
+                    info = cast("rpc.ModelInfo", json.loads(process.stdout))
+                    self._inspections[path] = modified_ns, info
+                return info
         return None
 
-    async def _query_peer(self, node_id: str, card: ModelCard) -> list[str] | None:
-        """Ask a peer for a model's capabilities. Return None if it gives no valid answer."""
+    async def _query_peer(self, node_id: str, card: ModelCard) -> rpc.ModelInfo | None:
+        """Ask a peer what a model's files show. Return None if it gives no valid answer."""
         with suppress(ExoError):
             request = rpc.model_info(model=card.model_id, local=True)
             response = await call_peer(self._node, peer_address(self._node, node_id), request)
             match cast("object", response):
-                case {"item": {"capabilities": list(names)}}:
-                    return [name for name in names if isinstance(name, str)]
+                case {"item": {"capabilities": list(names), **rest}}:
+                    types = {"template": str, "license": str, "sampling": dict}
+                    fields = {key: rest[key] for key, kind in types.items() if isinstance(rest.get(key), kind)}
+                    fields["capabilities"] = [name for name in names if isinstance(name, str)]
+                    return cast("rpc.ModelInfo", fields)
                 case _:
                     pass
         return None

@@ -64,6 +64,10 @@ def test_prompts_and_length_limit():
     assert len(encode("a" * 10**6, query="b" * 10**6).token_ids) == 8
     with pytest.raises(EngineError, match="context length of 8"):
         encode("ccc", prompt_name="query", truncate=False)
+    assert encode("ccc", max_input_tokens=5).token_ids == encode("c").token_ids
+    for options in ({"max_input_tokens": 2}, {"max_input_tokens": 3, "truncate": False}):
+        with pytest.raises(EngineError, match=r"context length of [23]"):
+            encode("ccc", **options)
     with pytest.raises(EngineError, match="no prompt named 'x'"):
         encode("a", prompt_name="x")
 

@@ -663,8 +663,14 @@ class ModelInfo(Residency, total=False):
     """A model's size and capabilities. `parameters` is an estimate.
 
     A placed model adds its reserved memory, the part of that on GPUs, and the time at which it expires if idle.
+    `pin` also covers a saved placement. `template`, `license` and the default `sampling` come from the model's files.
     """
 
+    format: str
+    pin: bool
+    template: str
+    license: str
+    sampling: JsonObject
     storage_bytes: int
     bits: int | None
     family: str

@@ -484,6 +484,7 @@ class EmbeddingRequest(RoutingParams, total=False):
     inputs: list[str] | list[JsonObject]
     query: str | None
     truncate: bool
+    max_input_tokens: int | None
     dimensions: int | None
     prompt_name: str | None
 
