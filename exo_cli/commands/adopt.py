@@ -7,12 +7,13 @@ from urllib.parse import urlsplit
 
 import typer
 
-from exo_cli.api import Host, OutputOption
+from exo_cli.api import Client, Host, OutputOption
 from exo_cli.config.input_files import read_text
-from exo_cli.engine.core.errors import AuthError, ConflictError, NotFoundError, UnavailableError, UsageError
+from exo_cli.engine.core.errors import AuthError, ConflictError, ExoError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
+from exo_cli.ui.output import TABLE_FORMATS
 
 if TYPE_CHECKING:
     from exo_cli.engine.system.remote_server import RemoteServer
@@ -48,6 +49,18 @@ ParallelOption = Annotated[
 KeyFileOption = Annotated[
     str | None, typer.Option(metavar="FILE", help="Read the server's API key from FILE (- for stdin).")
 ]
+AllOption = Annotated[bool, typer.Option("--all", help="Adopt every chat model of the server.")]
+
+_ROUTE = re.compile(
+    r"(?:/v1|(?<=/api)/v0)(?:/(?:chat/completions|chat|completions|messages|models|responses))?$"
+    r"|(?<=/api)/(?:chat|generate|ps|tags|version)$|/chat/completions$|/ui(?:/models)?$"
+)
+_OPEN_WEBUI_TOKENS = 10_000
+"""Its built-in tools alone take about 7,000."""
+_TOOL_REMEDIES = {
+    "vllm": "start vLLM with --enable-auto-tool-choice and --tool-call-parser",
+    "sglang": "start SGLang with --tool-call-parser",
+}
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -62,11 +75,12 @@ def adopt(
     parallel: ParallelOption = None,
     api_key_file: KeyFileOption = None,
     output: OutputOption = None,
+    adopts_all: AllOption = False,
 ) -> None:
     """Add a model that Ollama or another server runs.
 
-    Prints the instance ID. This machine's node forwards requests to Ollama, LM Studio, llama-server or vLLM, and
-    reserves no memory. Adopting a model again replaces its options. To remove it, use exo delete.
+    Prints the instance ID. This machine's node forwards requests to Ollama, LM Studio, llama-server, llama-swap, vLLM
+    or SGLang, and reserves no memory. Adopting a model again replaces its options. To remove it, use exo delete.
     """
     from exo_cli.engine.core.ids import validate_model_name
     from exo_cli.engine.system.remote_server import RemoteServer
@@ -74,33 +88,74 @@ def adopt(
     host = Host.of(ctx)
     if name is not None and (problem := validate_model_name(name)):
         raise UsageError(f"--as: {problem}", "exo adopt --help")
-    server = RemoteServer(url=_parse_url(url), key=_read_key(api_key_file), model=model or "", context_tokens=context)
+    if adopts_all and (model or name):
+        raise UsageError("--all cannot be combined with NAME or --as", "exo adopt --help")
+    server = RemoteServer(url=_parse_url(url), key=_read_key(api_key_file), context_tokens=context)
+    server = server.amend(n_slots=parallel or 1, has_fixed_slots=parallel is not None)
     with host.connect() as client:
-        server = _inspect_server(host, server)
-        server = server.model_copy(update={"n_slots": parallel or server.n_slots})
-
-        model_id = name or _derive_name(server)
-        placed = client.call(rpc.instances(model=model_id))
-        former = [item for item in placed["items"] if item["engine"] == server.engine]
-        replicas = [item for item in placed["items"] if item["instance_id"] in placed["matches"] and item not in former]
-        if replicas and name is None:
-            raise ConflictError(f"a model named {model_id} is already placed", f"{_format_command(server)} --as NAME")
-        if replicas:
-            model_id = replicas[0]["model"]
-
-        is_unchanged = False
-        with suppress(NotFoundError):
-            is_unchanged = RemoteServer.load(host.paths, server.engine) == server
-        server.save(host.paths)
-        is_current = any(item["status"] == "ready" and item["instance_id"] in placed["matches"] for item in former)
-        params = {"model": model_id, "engine": server.engine, "new": not (is_unchanged and is_current)}
-        instance = host.place(client, cast("rpc.PlaceParams", params))
-        for item in former:
-            if item["instance_id"] != instance["instance_id"]:
-                client.call(rpc.delete(instance_id=item["instance_id"], **host.command_metadata()))
-        instance = host.wait_until_ready(client, instance, None)
+        server, names = _list_models(server)
+        matches = [each for each in names if not model or model in {each, each.removesuffix(":latest")}]
+        listing = f"{server.url} has {', '.join(map(ascii, names[:20])) or 'no models'}"
+        command = _format_command(server)
+        if not matches:
+            raise NotFoundError(f"model not found: {listing}", f"{command} NAME")
+        if adopts_all:
+            _adopt_all(host, client, server, names)
+            return
+        if len(matches) > 1:
+            raise UsageError(f"NAME is missing: {listing}", f"{command} NAME", f"{command} --all")
+        server = _inspect_model(host, server.amend(model=matches[0]), requires_context=True)
+        instance = _place_model(host, client, server, name)
         revision = client.call(rpc.instances())["revision"]
     host.show_field(views.INSTANCE, {"revision": revision, "item": instance}, "instance_id")
+
+
+def _adopt_all(host: Host, client: Client, server: "RemoteServer", names: list[str]) -> None:
+    """Adopt and print each chat model that works. Then raise the error of the first that does not."""
+    instances, errors = list[rpc.Instance](), list[ExoError]()
+    for name in names:
+        try:
+            inspected = _inspect_model(host, server.amend(model=name), requires_context=False)
+            instances.append(_place_model(host, client, inspected, None))
+        except ExoError as error:
+            if error.code == "unsupported":
+                host.console.info(error.message)
+            else:
+                host.console.info(f"warning: skipping {name!a}: {error.message}")
+                errors.append(error)
+    if not instances and not errors:
+        raise NotFoundError(f"{server.url} has no chat model", Hint.advice("download one on the server"))
+    if host.format in TABLE_FORMATS and not host.fields:
+        for instance in instances:
+            host.console.data(instance["instance_id"])
+    else:
+        host.show_list(views.INSTANCE, {"revision": client.call(rpc.instances())["revision"], "items": instances})
+    if errors:
+        raise errors[0]
+
+
+def _place_model(host: Host, client: Client, server: "RemoteServer", name: str | None) -> rpc.Instance:
+    """Record a server on the node, replace any outdated instance of its model, and return the ready one."""
+    model_id = name or _derive_name(server)
+    placed = client.call(rpc.instances(model=model_id))
+    former = [item for item in placed["items"] if item["engine"] == server.engine]
+    replicas = [item for item in placed["items"] if item["instance_id"] in placed["matches"] and item not in former]
+    if replicas and name is None:
+        raise ConflictError(f"a model named {model_id} is already placed", f"{_format_command(server)} --as NAME")
+    if replicas:
+        model_id = replicas[0]["model"]
+
+    is_unchanged = False
+    with suppress(NotFoundError):
+        is_unchanged = server.load(host.paths, server.engine) == server
+    server.save(host.paths)
+    is_current = any(item["status"] == "ready" and item["instance_id"] in placed["matches"] for item in former)
+    params = {"model": model_id, "engine": server.engine, "new": not (is_unchanged and is_current)}
+    instance = host.place(client, cast("rpc.PlaceParams", params))
+    for item in former:
+        if item["instance_id"] != instance["instance_id"]:
+            client.call(rpc.delete(instance_id=item["instance_id"], **host.command_metadata()))
+    return host.wait_until_ready(client, instance, None)
 
 
 def _read_key(file: str | None) -> str | None:
@@ -113,53 +168,93 @@ def _read_key(file: str | None) -> str | None:
 
 
 def _parse_url(text: str) -> str:
-    """Return a server's base URL, without `/v1`. The error does not repeat it, since it may hold a password."""
+    """Return a server's base URL, without a route. The error does not repeat it, since it may hold a password."""
+    text = text.strip().partition("#/")[0]
     with suppress(ValueError):
         url = urlsplit(text if "://" in text else f"http://{text}")
         has_host = (url.hostname or "").encode("idna") and url.port != 0
         if url.scheme in {"http", "https"} and has_host and re.fullmatch(r"[\w.:/~%\[\]-]{1,1024}", text, re.ASCII):
-            return url.geturl().rstrip("/").removesuffix("/v1")
+            return url._replace(path=_ROUTE.sub("", url.path.rstrip("/"))).geturl()
     message = "URL must be http[s]://HOST[:PORT][/PATH], without a password or a query"
     raise UsageError(message, Hint("exo adopt http://pc:11434", "a key goes in --api-key-file"))
 
 
-def _inspect_server(host: Host, server: "RemoteServer") -> "RemoteServer":
-    """Return `server` with its kind, the full name of its model, and that model's limits."""
-    from exo_cli.engine.system.remote_server import StatusError
-    from exo_cli.engine.system.server_probe import detect_kind, list_models, read_limits
+def _list_models(server: "RemoteServer") -> tuple["RemoteServer", list[str]]:
+    """Return `server` with its base URL, and its models' names. A final `/api` is a proxy's prefix, or else a route."""
+    from exo_cli.engine.system.server_probe import list_models
+
+    try:
+        return server, list(list_models(server))
+    except OSError as error:
+        failure = _explain_failure(server, error)
+        if urlsplit(server.url).path.endswith("/api") and not isinstance(failure, AuthError):
+            return _list_models(server.amend(url=server.url.removesuffix("/api")))
+        raise failure from None
+
+
+def _inspect_model(host: Host, server: "RemoteServer", *, requires_context: bool) -> "RemoteServer":
+    """Return `server` with its kind and its model's limits and features, and warn about those that hinder clients."""
+    from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
+    from exo_cli.engine.system.server_probe import identify_server, run_model, take_turn
 
     wanted_tokens = server.context_tokens
     try:
-        names = list(list_models(server))
-        matches = [name for name in names if server.model in {"", name, name.removesuffix(":latest")}]
-        if len(matches) != 1:
-            listing = f"{server.url} has {', '.join(map(ascii, names[:20])) or 'no models'}"
-            hint = f"exo adopt {quote(server.url)} NAME"
-            if matches:
-                raise UsageError(f"NAME is missing: {listing}", hint)
-            raise NotFoundError(f"model not found: {listing}", hint)
-        server = server.model_copy(update={"model": matches[0]})
-        server = server.model_copy(update={"kind": detect_kind(server)})
-        host.console.info(f"asking the server ({server.kind}) to run {server.model!a}")
-        server = read_limits(server)
-    except StatusError as error:
-        message = f"cannot adopt {server.url}: {error}" + (f": {error.detail!a}" if error.detail else "")
-        if error.status in {401, 403}:
-            raise AuthError(message, f"{_format_command(server)} --api-key-file FILE") from None
-        raise UnavailableError(message, Hint(_format_command(server), "first check the server's log")) from None
+        server = identify_server(server)
+        host.console.info(f"asking the server ({server.name}) to run {server.model!a}")
+        with take_turn(host.paths, server):
+            server = run_model(server)
     except OSError as error:
-        hint = Hint(f"curl {quote(server.url + '/v1/models')}", "the server and its firewall must admit this machine")
-        raise UnavailableError(f"cannot adopt {server.url}: {error.strerror or error}", hint) from None
+        raise _explain_failure(server, error) from None
 
-    n_tokens = server.context_tokens or wanted_tokens
+    n_tokens = server.context_tokens
     if n_tokens is None:
         raise UsageError("the server does not report its context", f"{_format_command(server)} --context TOKENS")
-    if wanted_tokens and n_tokens < wanted_tokens:
+    if wanted_tokens and n_tokens < wanted_tokens and requires_context:
         message = f"--context: the server runs this model with {n_tokens} tokens, got {wanted_tokens}"
         raise UsageError(message, f"{_format_command(server)} --context {n_tokens}")
-    if wanted_tokens and n_tokens > wanted_tokens:
+    if wanted_tokens and n_tokens != wanted_tokens:
         host.console.info(f"warning: ignoring --context: the server runs this model with {n_tokens} tokens")
-    return server.model_copy(update={"context_tokens": n_tokens})
+    if n_tokens < AGENT_CONTEXT_TOKENS:
+        clients = "coding agents and Open WebUI's tools" if n_tokens < _OPEN_WEBUI_TOKENS else "coding agents"
+        remedy = "use --context 64k" if server.kind == "ollama" else "raise it on the server and adopt the model again"
+        host.console.info(f"warning: a context of {n_tokens} tokens is too small for {clients}; if possible, {remedy}")
+    if "tools" in server.lacks:
+        remedy = _TOOL_REMEDIES.get(server.name, "prefer a model that was trained for tools")
+        host.console.info(
+            f"warning: the server parses no tool calls, so exo uses its generic format; for agents, {remedy}"
+        )
+    return server
+
+
+def _explain_failure(server: "RemoteServer", error: OSError) -> ExoError:
+    from ssl import SSLCertVerificationError, SSLError
+
+    from exo_cli.engine.system.remote_server import StatusError
+    from exo_cli.engine.system.server_probe import NotChatModelError
+
+    url = urlsplit(server.url)
+    message = f"cannot adopt {server.url}: {error.strerror or error}"
+    if isinstance(error, NotChatModelError):
+        hint = Hint("exo place MODEL", "exo's own engines run embedding models")
+        return UnavailableError(f"{server.model!a} is not a chat model", hint, code="unsupported")
+    if isinstance(error, StatusError):
+        message += f": {error.detail!a}" if error.detail else ""
+        if error.status in {401, 403}:
+            return AuthError(message, f"{_format_command(server)} --api-key-file FILE")
+    if server.model:  # The server has listed its models, so the address is right.
+        hint = Hint.advice("the server's log may show why")
+    elif isinstance(error, SSLCertVerificationError):
+        hint = Hint.advice("set SSL_CERT_FILE to the server's certificate, for this command and for the node")
+    elif url.port is None:
+        ports = "Ollama's port; LM Studio has 1234, llama-server 8080, vLLM 8000 and SGLang 30000"
+        hint = Hint(f"exo adopt {quote(f'http://{url.netloc}:11434')}", ports)
+    elif isinstance(error, SSLError):
+        hint = Hint(f"exo adopt {quote(url._replace(scheme='http').geturl())}", "if the server does not use TLS")
+    elif url.path and isinstance(error, StatusError):
+        hint = Hint(f"exo adopt {quote(url._replace(path='').geturl())}", "without the path")
+    else:
+        hint = Hint(f"curl {quote(server.url + '/v1/models')}", "the server and its firewall must admit this machine")
+    return UnavailableError(message, hint)
 
 
 def _derive_name(server: "RemoteServer") -> str:

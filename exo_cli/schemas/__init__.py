@@ -51,7 +51,7 @@ KINDS_BY_COMMAND = {
     "node start": ("Node",),
     "node uncordon": ("Node",),
     "place": ("Instance", "PlanOptionList"),
-    "adopt": ("Instance",),
+    "adopt": ("Instance", "InstanceList"),
     "plugin doctor": ("PluginList",),
     "plugin list": ("PluginList",),
     "runners": ("RunnerList", "ReasonList"),

@@ -11,17 +11,23 @@ from itertools import repeat
 
 import pytest
 
+from tests.accept.agent_requests import RECORDED_AGENTS, RECORDINGS, record_requests
 from tests.accept.batch import count_lines, read_jsonl, write_prompts
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import create_lan, enter_namespace
 from tests.e2e.test_node_server import wait_for_server
+from tests.engine.inference.llamacpp.random_gguf import write_cache_model
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
+from tests.engine.inference.smollm import gguf_file
 from tests.support.fake_chat_server import serve_chat
 from tests.support.foreign_servers import CONTEXT_TOKENS, KEY, ForeignServer
+from tests.support.server_contract import CITY, chat, check_contract, check_round_trip, read_differences
 
-NEEDS = ("root", "ollama")
+NEEDS = ("root", "ollama", "agents")
 
 KINDS = ("ollama", "llama-server")
+POLLED_ROUTES = {"ollama": ("/api/tags", "/api/ps"), "llama-server": ("/v1/models", "/props?model=small")}
+AGENT_TOKENS = 40_960
 N_ROWS = int(os.environ.get("ROWS", "200"))
 QUESTION = "Count from 1 to 9: 1, 2, 3,"
 WEATHER_QUESTION = {"role": "user", "content": "What is the temperature in Rome?"}
@@ -31,8 +37,7 @@ WEATHER_CALL = {
     "content": "",
     "tool_calls": [{"id": "c", "type": "function", "function": FUNCTION}],
 }
-CITY = {"type": "object", "properties": {"city": {"enum": ["Paris", "Rome"]}}, "required": ["city"]}
-pytestmark = [pytest.mark.timeout(1200), pytest.mark.parametrize("kind", KINDS)]
+pytestmark = pytest.mark.timeout(1200)
 
 
 class House:
@@ -41,7 +46,8 @@ class House:
         desk.environment |= require_llamacpp_env()
         desk.start("--threads", 1, "--serve", 8000)
         place = ("place", gguf, "--engine", "llamacpp", "--context", CONTEXT_TOKENS, "-o", "json")
-        self.model = desk.exo(*place, seconds=600).ok().item["model"]
+        native = desk.exo(*place, seconds=600).ok().item
+        self.model, self.native_id = native["model"], native["instance_id"]
         self.ids = {kind: server.adopt(desk, "--as", self.model)["instance_id"] for kind, server in servers.items()}
 
     def read_instance(self, kind):
@@ -63,12 +69,29 @@ def house(homes_root, cache, model_cache):
         yield House(desk, {machine.name: ForeignServer(machine.name, machine, gguf) for machine in machines}, gguf)
 
 
+@pytest.fixture(params=KINDS)
+def kind(request):
+    return request.param
+
+
 def post(desk, route, **body):
     url = wait_for_server(desk)["url"] + route
     request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with enter_namespace(desk.namespace), opener.open(request, timeout=600) as response:
         return json.load(response)
+
+
+def test_contract_of_the_native_model(house):
+    check_contract(house.desk, house.native_id, {})
+
+
+def test_contract(house, kind):
+    check_contract(house.desk, house.ids[kind], read_differences(kind))
+
+
+def test_tool_round_trip(house, kind):
+    assert "31 degrees" in check_round_trip(house.desk, house.ids[kind])
 
 
 def test_chat_and_every_api_give_the_servers_own_answer(house, kind):
@@ -129,7 +152,7 @@ def throttle(server):
         with enter_namespace(server.machine.namespace):
             limiter = stack.enter_context(serve_chat(server.machine.ip))
         limiter.statuses = repeat(429)
-        limiter.routes = {"/v1/models": json.loads(server.fetch("/v1/models")), "/api/version": {"version": "1.0"}}
+        limiter.routes = {route: json.loads(server.fetch(route)) for route in POLLED_ROUTES[server.kind]}
         rule = f"tcp dport {server.port} tcp flags == syn redirect to :{limiter.server_address[1]}"
         table = f"table ip limiter {{ chain in {{ type nat hook prerouting priority -100; {rule}; }}; }}"
         subprocess.run([*nft, table], check=True, timeout=60)
@@ -180,19 +203,38 @@ def test_tool_result_gets_the_servers_own_answer(house, kind):
     assert reply["choices"][0]["message"]["content"] == direct["choices"][0]["message"]["content"]
 
 
-def test_tool_call(house, kind, model_cache):
-    """Ollama cannot force a call, so it gets a larger model, and this test comes last."""
-    tool = {"name": "get_temperature", "description": "Get a city's temperature.", "parameters": CITY}
-    body = {"messages": [WEATHER_QUESTION], "tools": [{"type": "function", "function": tool}]}
-    if kind == "ollama":
-        house.desk.delete(house.ids[kind])
-        house.servers[kind].kill()
-        server = ForeignServer(kind, house.servers[kind].machine, model_cache.gguf("1.7b", "F16"))
-        body["model"] = server.adopt(house.desk)["model"]
-    else:  # llama-server lets text precede a required call, so the small model needs examples.
-        body["messages"] = [WEATHER_QUESTION, WEATHER_CALL] * 2 + [WEATHER_QUESTION]
-        body |= {"model": house.ids[kind], "tool_choice": "required", "parallel_tool_calls": False}
-    message = post(house.desk, "/v1/chat/completions", **body, temperature=0, max_tokens=40)["choices"][0]["message"]
-    assert message.get("tool_calls"), message
-    [call] = message["tool_calls"]
-    assert (call["function"]["name"], json.loads(call["function"]["arguments"])) == (tool["name"], {"city": "Rome"})
+@pytest.fixture(scope="module")
+def long_model(tmp_path_factory):
+    """One layer of random weights, with SmolLM2's vocabulary."""
+    from gguf import GGUFReader
+
+    fields = GGUFReader(gguf_file()).fields
+    keys = (
+        f"tokenizer.ggml.{name}" for name in ("pre", "tokens", "merges", "token_type", "bos_token_id", "eos_token_id")
+    )
+    tokenizer = {key: fields[key].contents() for key in keys}
+    return write_cache_model(
+        tmp_path_factory.mktemp("model") / "long.gguf", "full", context=AGENT_TOKENS, tokenizer=tokenizer
+    )
+
+
+def test_agents_requests_are_answered(kind, long_model, homes_root, tmp_path_factory, script, record_metric):
+    """Only the token limit is changed, since random weights never stop."""
+    with create_lan(homes_root, "desk", "pc") as (desk, pc):
+        desk.start()
+        model = ForeignServer(kind, pc, long_model, context=AGENT_TOKENS, n_slots=1).adopt(desk)["model"]
+        for agent in RECORDED_AGENTS:
+            recording = RECORDINGS / f"{agent}.jsonl"
+            if not recording.exists():
+                record_requests(tmp_path_factory.mktemp(agent), script, agent)
+            usages = []
+            for request in map(json.loads, recording.read_bytes().splitlines()):
+                request["sampling"] = request.get("sampling", {}) | {"max_tokens": 2}
+                for key in ("checkpoint", "client_id"):
+                    request.pop(key, None)
+                usages.append(chat(desk, model, request).item["usage"])
+            n_longest = max(usage["prompt_tokens"] for usage in usages)
+            print(agent, {usage.get("warning") for usage in usages})
+            record_metric(f"{kind}, {agent}: requests, longest prompt", f"{len(usages)}, {n_longest}")
+            assert n_longest > 5000
+        assert not desk.events("RecoveryDecided")

@@ -4,8 +4,11 @@ from itertools import repeat
 
 import pytest
 
+from exo_cli.engine.core.errors import ExitCode
 from tests.e2e.cluster import wait_until
 from tests.support.fake_chat_server import serve_chat
+from tests.support.fake_servers import FAKES, serve_fake
+from tests.support.server_contract import check_contract, check_round_trip, read_differences
 
 pytestmark = pytest.mark.long
 
@@ -48,7 +51,7 @@ def test_native_replica_takes_over_in_an_outage(home, server, script):
     home.place("shared", script("echo"))
     instance_id = home.exo("adopt", server.url, "--as", "shared").ok().out.strip()
     assert home.exo("chat", "-m", "shared", "one").ok().out == "from afar\n"
-    server.statuses = repeat(502)
+    server.statuses = repeat(500)
     assert home.exo("chat", "-m", "shared", "two").ok().out == "two\n"
     assert wait_until(lambda: home.events("RecoveryDecided"), "a decision")[0]["cause"] == "server"
     server.statuses = iter(())
@@ -62,7 +65,7 @@ def test_unloaded_replica_returns_in_an_outage_and_outlives_the_adopted_one(home
     adopted_id = home.exo("adopt", server.url, "--as", "both").ok().out.strip()
     home.call("delete", instance_id=native["instance_id"], unload=True)
     assert [item["model"] for item in home.call("instances")["unloaded"]] == ["both"]
-    server.statuses = repeat(502)
+    server.statuses = repeat(500)
     request = {"model": "both", "messages": [{"role": "user", "content": "hi"}], "place": True, "timeout_seconds": 30}
     restored_id = home.call("chat", **request)["item"]["instance_id"]
     assert restored_id != adopted_id
@@ -75,11 +78,34 @@ def test_tagged_name_works_and_a_redacted_outage_names_no_server(home, server):
     url = server.url.replace("127.0.0.1", "localhost")
     assert "ignoring --context" in home.exo("adopt", url, "--as", "pc/qwen3:30b", "--context", 1024).ok().err
     assert home.exo("chat", "-m", "pc/qwen3:30b", "Hi").ok().out == "from afar\n"
-    server.statuses = iter([502])
+    server.statuses = iter([500, 500])
     assert home.exo("chat", "-m", "pc/qwen3:30b", "Hi").ok().out == "from afar\n"
     home.exo("delete", "pc/qwen3:30b").ok()
     assert url in str(home.events("RunnerStatusUpdated"))
     assert url not in home.exo("replay", "--export", "-", "--redact").ok().out
+
+
+@pytest.mark.parametrize("program", FAKES)
+def test_contract(home, program):
+    with serve_fake(program) as server:
+        model = home.exo("adopt", server.url, "m").ok().out.strip()
+        check_contract(home, model, read_differences(program))
+        check_round_trip(home, model)
+        home.clear()
+
+
+def test_all_chat_models_of_a_pasted_url_and_a_changed_tag(home):
+    with serve_fake("ollama", parses_tools=False) as server:
+        server.routes["/v1/models"]["data"].insert(0, {"id": "broken"})
+        result = home.exo("adopt", f"{server.url}/api/chat", "--all", "-o", "json")
+        assert result.code == ExitCode.UNAVAILABLE
+        for text in ("skipping 'broken'", "'embedder' is not a chat model", "Open WebUI", "generic format"):
+            assert text in result.err
+        [model] = (item["model"] for item in result.items)
+        check_round_trip(home, model)
+        server.fake.can_think, server.fake.digest = True, "b2"
+        assert "thinking" in home.call("model_info", model=model)["item"]["capabilities"]
+        home.clear()
 
 
 def test_bad_input(home, server):
@@ -88,6 +114,9 @@ def test_bad_input(home, server):
     assert not server.keys
     home.exo("adopt", server.url, "other").failed(3, "has 'm'")
     home.exo("adopt", server.url, "--context", "8k").failed(2, "--context 4096")
+    home.exo("adopt", server.url, "m", "--all").failed(2, "--all")
+    for mistake in (f"{server.url}/docs", server.url.replace("http", "https")):
+        home.exo("adopt", mistake).failed(ExitCode.UNAVAILABLE, f"exo adopt {server.url}\n")
     server.statuses = iter([401])
     home.exo("adopt", server.url).failed(4, "--api-key-file")
     server.routes["/v1/models"] = {"data": [{"id": "m"}]}

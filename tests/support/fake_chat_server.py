@@ -10,6 +10,10 @@ HANG = object()
 """An event at which the server waits for the client to hang up."""
 
 
+class RefusalError(Exception):
+    """A route's HTTP status and message."""
+
+
 def make_event(finish_reason=None, **delta):
     return {"choices": [{"delta": delta, "finish_reason": finish_reason}]}
 
@@ -27,7 +31,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self):
         self.server.keys[self.path] = self.headers["Authorization"]
-        self.reply(200 if self.path in self.server.routes else 404, self.server.routes.get(self.path))
+        self.answer(self.server.routes.get(self.path), None)
 
     def do_POST(self):
         server = self.server
@@ -35,15 +39,28 @@ class Handler(BaseHTTPRequestHandler):
         server.body = body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         if status := next(server.statuses, None):
             self.reply(status, {"error": {"message": f"{server.error} {self.headers['Authorization']}"}})
-        elif not body["stream"]:
-            self.reply(200, {})
         else:
-            self.reply(200)
-            for event in server.events:
+            default = server.events if body.get("stream") else {"choices": [{"message": {"content": "from"}}]}
+            self.answer(server.routes.get(self.path, default), body)
+
+    def answer(self, route, body):
+        """Send a document, a list of events, or the result of a function of the body."""
+        try:
+            result = route(body) if callable(route) else route
+        except RefusalError as error:
+            status, message = error.args
+            self.reply(status, {"error": {"message": message}})
+            return
+        if not isinstance(result, list):
+            self.reply(404 if result is None else 200, result)
+            return
+        self.reply(200)
+        with suppress(ConnectionError):
+            for event in result:
                 if event is HANG:
                     with suppress(OSError):
                         self.rfile.read()
-                    server.has_hung_up.set()
+                    self.server.has_hung_up.set()
                     return
                 self.wfile.write(f"data: {json.dumps(event)}\n\n".encode())
             self.wfile.write(b"data: [DONE]\n\n")

@@ -36,12 +36,12 @@ class ForeignServer:
 
     port = 11434
 
-    def __init__(self, kind, machine, gguf):
+    def __init__(self, kind, machine, gguf, context=CONTEXT_TOKENS, n_slots=LLAMA_SLOTS):
         self.kind, self.machine, self.url = kind, machine, f"http://{machine.ip}:{self.port}"
         if kind == "llama-server":
             machine.environment |= require_llama_server_env() | {"OMP_NUM_THREADS": "1"}
             self._command = [machine.environment["EXO_LLAMA_SERVER"], "-m", gguf, "--alias", "small", "-t", 1]
-            self._command += ["-c", CONTEXT_TOKENS * LLAMA_SLOTS, "-np", LLAMA_SLOTS, "--api-key", KEY]
+            self._command += ["-c", context * n_slots, "-np", n_slots, "--api-key", KEY]
             self._command += [
                 "--host",
                 machine.ip,
@@ -56,7 +56,7 @@ class ForeignServer:
             return
         if not (program := shutil.which(os.environ.get("OLLAMA", "ollama"))):
             pytest.skip("not run: needs the ollama program")
-        machine.environment |= {"OLLAMA_HOST": self.url, "OLLAMA_CONTEXT_LENGTH": str(CONTEXT_TOKENS)}
+        machine.environment |= {"OLLAMA_HOST": self.url, "OLLAMA_CONTEXT_LENGTH": str(context)}
         machine.environment |= {"OLLAMA_NO_CLOUD": "1", "OLLAMA_MODELS": str(machine.path / "ollama"), "NO_PROXY": "*"}
         self._command = [program, "serve"]
         self.start()

@@ -6,24 +6,34 @@ from typing import Literal
 from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.sampling import DEFAULT_SAMPLING
 from exo_cli.engine.core.tasks import ChatParams
 
 ServerKind = Literal["ollama", "lm-studio", "llama-server", "vllm", "openai"]
-"""`openai` is any other server that has Chat Completions."""
+"""SGLang counts as `vllm`, and llama-swap as the server that it runs. `openai` is any other with Chat Completions."""
+Feature = Literal["tools", "reasoning", "reasoning_switch"]
+"""Without `tools`, exo describes the tools and parses the calls. Without the switch, Ollama takes a level instead."""
+MAX_SLOTS = 1024
+OLLAMA_LEVELS = {"minimal": "low", "low": "low", "medium": "medium", "high": "high", "xhigh": "high", "max": "high"}
 
 
-class AdoptedServer(FrozenModel):
-    """The server of an adopted model, and the one node that has its key and may contact it."""
+class ServerProfile(FrozenModel):
+    """A server's API, and the features that it lacks for one model."""
 
     kind: ServerKind
+    lacks: tuple[Feature, ...] = omitted_if_unset(())
+
+
+class AdoptedServer(ServerProfile):
+    """The server of an adopted model, and the one node that has its key and may contact it."""
+
     node_id: Identifier
-    n_slots: int = Field(ge=1, le=1024)
+    n_slots: int = Field(ge=1, le=MAX_SLOTS)
 
 
 def _name_options(*same: str, **renamed: str) -> dict[str, str]:
-    common = ("temperature", "top_p", "presence_penalty", "frequency_penalty", "max_tokens", "seed", "stop")
+    common = ("temperature", "top_p", "presence_penalty", "frequency_penalty", "max_tokens", "seed")
     return {name: name for name in (*common, *same)} | renamed
 
 
@@ -42,7 +52,6 @@ OPTION_NAMES: Mapping[ServerKind, Mapping[str, str]] = {
 def collect_options(params: ChatParams) -> dict[str, object]:
     """Return the options that a request sets, and without which it can still be answered."""
     options = params.sampling.model_dump() | {
-        "stop": params.stop or None,
         "logit_bias": dict(params.logit_bias) or None,
         "think": params.think,
         "reasoning_effort": params.reasoning_effort,
@@ -54,14 +63,22 @@ def collect_options(params: ChatParams) -> dict[str, object]:
     return {name: value for name, value in options.items() if value is not None}
 
 
-def list_ignored_options(kind: ServerKind, params: ChatParams) -> list[str]:
+def list_ignored_options(server: ServerProfile, params: ChatParams) -> list[str]:
     """Return the request's options that the server lacks, unless their values have no effect."""
+    applied = set(OPTION_NAMES[server.kind])
     neutral = DEFAULT_SAMPLING.model_dump()
+    if "reasoning" in server.lacks:  # The answer has its own warning.
+        applied |= {"think", "reasoning_effort", "reasoning_budget"}
+    elif "reasoning_switch" in server.lacks:
+        if params.think is False:
+            applied.discard("think")
+        if params.reasoning_effort in OLLAMA_LEVELS:
+            applied.add("reasoning_effort")
     options = collect_options(params).items()
-    return [name for name, value in options if name not in OPTION_NAMES[kind] and value != neutral.get(name)]
+    return [name for name, value in options if name not in applied and value != neutral.get(name)]
 
 
-def find_unsupported_feature(kind: ServerKind, params: ChatParams) -> str | None:
+def find_unsupported_feature(server: ServerProfile, params: ChatParams) -> str | None:
     """Return the feature for which the server must refuse a request, if any."""
     last = params.messages[-1]
     is_requested = {
@@ -70,7 +87,6 @@ def find_unsupported_feature(kind: ServerKind, params: ChatParams) -> str | None
         "raw prompts": params.raw and not params.count_only,  # An Ollama client loads a model by such a count.
         "logprobs": params.top_logprobs is not None or params.prompt_logprobs is not None,
         "continuing an assistant message": last.role == "assistant" and not last.calls,
-        "forced tool calls": params.must_call and kind == "ollama",
-        "a JSON schema together with tools": params.json_schema and params.enabled_tools,
+        "forced tool calls": params.must_call and (server.kind == "ollama" or "tools" in server.lacks),
     }
     return next((feature for feature, value in is_requested.items() if value), None)

@@ -8,16 +8,15 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Literal, Self
 from urllib.parse import urlsplit
 
 from pydantic import Field
 
-from exo_cli.engine.core.adoption import ServerKind
+from exo_cli.engine.core.adoption import MAX_SLOTS, ServerKind, ServerProfile
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.ids import derive_id
-from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.placement.engines import ADOPTED
 from exo_cli.engine.system.filesystem.files import atomic_write
 from exo_cli.engine.system.home.paths import Paths, ensure_private_dir, path_error
@@ -39,15 +38,29 @@ class StatusError(ConnectionError):
         self.detail = detail
 
 
-class RemoteServer(FrozenModel):
-    """A server, the name of one of its models, and that model's limits there. Requests raise OSError."""
+class RemoteServer(ServerProfile):
+    """A server, the name of one of its models, and that model's limits there. Requests raise OSError.
+
+    Attributes:
+        variant: The program, if it only shares the API of its `kind`.
+        digest: What an Ollama tag points to.
+        has_fixed_slots: Whether the user chose `n_slots`. Older records do not say.
+    """
 
     url: str
     key: str | None = Field(default=None, repr=False)
     kind: ServerKind = "openai"
     model: str = ""
     context_tokens: int | None = Field(default=None, ge=1, le=1_000_000_000)
-    n_slots: int = Field(default=1, ge=1, le=1024)
+    n_slots: int = Field(default=1, ge=1, le=MAX_SLOTS)
+    has_fixed_slots: bool = True
+    variant: Literal["sglang", "llama-swap"] | None = None
+    digest: str | None = None
+    is_loaded: bool = True
+
+    @property
+    def name(self) -> str:
+        return self.variant or self.kind
 
     @property
     def engine(self) -> str:
@@ -62,6 +75,10 @@ class RemoteServer(FrozenModel):
         except (OSError, ValueError):
             hint = Hint("exo adopt URL", "on the node's own machine")
             raise NotFoundError(f"this node has not adopted {engine!a}", hint) from None
+
+    def amend(self, **changes: object) -> Self:
+        """Return a changed copy. Raises ValueError if a value is invalid."""
+        return self.model_validate(dict(self) | changes)
 
     def save(self, paths: Paths) -> None:
         path = _locate_record(paths, self.engine)
@@ -100,7 +117,7 @@ class RemoteServer(FrozenModel):
     def read_error(self, reply: Mapping[str, Any]) -> str:
         """Return the message of an error in any server's format, without the key."""
         error = reply.get("error", reply)
-        message = str(error.get("message", "") if isinstance(error, dict) else error)
+        message = str(error.get("message", error.get("detail", "")) if isinstance(error, dict) else error)
         return (message.replace(self.key, "KEY") if self.key else message)[:500]
 
 

@@ -1,20 +1,25 @@
 """The adopted engine against a fake server. The suite `adopted` runs real ones."""
 
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack
 from itertools import repeat
 
 import pytest
 
+from exo_cli.commands.adopt import _explain_failure, _parse_url
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, GroupLostError, TextDelta
 from exo_cli.engine.inference.adopted import engine as engine_module
 from exo_cli.engine.inference.adopted.request import build_request
+from exo_cli.engine.inference.health_check import is_suspect
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.remote_server import RemoteServer
-from exo_cli.engine.system.server_probe import detect_kind, read_limits
+from exo_cli.engine.system.server_probe import identify_server, poll_model, run_model, take_turn
 from tests.support.builders import make_instance
 from tests.support.fake_chat_server import HANG, make_event, serve_chat
+from tests.support.fake_servers import serve_fake
 
 HELLO = (ChatMessage(role="user", content="Hello"),)
 
@@ -26,16 +31,29 @@ def server():
 
 
 @pytest.fixture
-def engine(server, tmp_path, monkeypatch):
+def create_engine(tmp_path, monkeypatch):
     monkeypatch.setenv("EXO_HOME", str(tmp_path))
     monkeypatch.setattr(engine_module, "RETRY_SECONDS", 0)
     monkeypatch.setattr(engine_module, "POLL_SECONDS", 0.01)
-    record = RemoteServer(url=server.url, key="sesame", kind="vllm", model="m")
-    record.save(find_paths())
-    instance = make_instance().model_copy(update={"engine": record.engine, "context_tokens": 4096})
-    engine = engine_module.AdoptedEngine(EngineConfig(instance, instance.shards[0], 1, "auto", tmp_path), "")
-    yield engine
-    engine.close()
+
+    def create(record):
+        record.save(find_paths())
+        instance = make_instance().model_copy(update={"engine": record.engine, "context_tokens": record.context_tokens})
+        engine = engine_module.AdoptedEngine(EngineConfig(instance, instance.shards[0], 1, "auto", tmp_path), "")
+        stack.callback(engine.close)
+        return engine
+
+    with ExitStack() as stack:
+        yield create
+
+
+@pytest.fixture
+def engine(server, create_engine):
+    return create_engine(RemoteServer(url=server.url, key="sesame", kind="vllm", model="m", context_tokens=4096))
+
+
+def inspect(server):
+    return run_model(identify_server(RemoteServer(url=server.url, model="m", has_fixed_slots=False)))
 
 
 def generate(engine, cancels_after=1000, **params):
@@ -53,7 +71,7 @@ def test_text_reasoning_usage_and_ignored_options_after_a_busy_moment(engine, se
     assert deltas == [TextDelta("hm?", 1, "reasoning"), TextDelta("from ", 1), TextDelta("afar", 1)]
     assert (result.reason, result.usage.prompt_tokens, result.usage.tokens) == ("stop", 7, 3)
     assert result.usage.warning == "a model adopted from vllm ignores repetition_context"
-    sent = {"top_k": 3, "seed": result.seed, "chat_template_kwargs": {"enable_thinking": False}}
+    sent = {"top_k": 3, "seed": result.seed, "chat_template_kwargs": {"enable_thinking": False, "thinking": False}}
     assert server.body | sent == server.body
 
 
@@ -76,14 +94,33 @@ def test_silent_request_shows_signs_of_life_and_cancelling_it_hangs_up(engine, s
     assert server.has_hung_up.wait(60)
 
 
-@pytest.mark.parametrize("status", [None, 307, 401, 404, 429])
+@pytest.mark.parametrize("status", [307, 401, 404, 429])
 def test_outage_quotes_nothing_and_follows_no_redirect(engine, server, monkeypatch, status):
     monkeypatch.setattr(engine_module, "BUSY_SECONDS", 0)
-    server.statuses, server.events = repeat(status), [make_event(content="cut off")]
-    with pytest.raises(GroupLostError, match=str(status or "incomplete")) as raised:
-        generate(engine)
+    server.statuses = repeat(status)
+    assert is_suspect(generate(engine)[-1])
+    with pytest.raises(EngineError, match=f"unavailable.*{status}") as raised:
+        engine.check_health(lambda: False)
     assert "Bearer" not in str(raised.value)
-    assert server.keys == {"/v1/chat/completions": "Bearer sesame"}
+    assert server.keys == dict.fromkeys(("/v1/chat/completions", "/v1/models"), "Bearer sesame")
+
+
+@pytest.mark.parametrize("ending", [None, "error", "abort", "repetition", "content_filter"])
+def test_abnormal_ending_fails_its_request_and_is_an_outage_only_if_a_poll_fails(engine, server, ending):
+    server.events = [make_event(ending, content="half")]
+    result = generate(engine)[-1]
+    assert (result.reason, result.code) == ("error", "generation_failed")
+    assert (ending or "incomplete") in result.error
+    server.routes = {}
+    with pytest.raises(GroupLostError, match="unavailable"):
+        generate(engine)
+
+
+def test_schema_leaves_the_model_free_to_call_a_tool(engine, server):
+    server.events = [make_event("tool_calls", content="Sure.", tool_calls=[{"function": {"name": "f"}}])]
+    *deltas, call, result = generate(engine, tools=(Tool(name="f"),), json_schema="{}")
+    assert ({delta.text for delta in deltas}, call.name, result.reason) == ({""}, "f", "stop")
+    assert "response_format" not in server.body
 
 
 @pytest.mark.parametrize(("text", "code"), [("no", "bad_request"), ("maximum context length is 9", "context_overflow")])
@@ -118,11 +155,85 @@ def test_what_ollama_cannot_do_is_refused(params):
         build_request(RemoteServer(url="", kind="ollama"), ChatParams(messages=HELLO, **params), 0)
 
 
-def test_lm_studio_has_its_loaded_context_and_an_old_ollama_is_refused(server):
-    record, models = RemoteServer(url=server.url, model="m"), {"/v1/models": {"data": [{"id": "m"}]}}
+def test_old_lm_studio_has_its_loaded_context_and_an_old_ollama_is_refused(server):
     entry = {"id": "m", "max_context_length": 131072, "loaded_context_length": 2048}
-    server.routes = models | {"/api/v0/models": {"data": [entry]}}
-    assert read_limits(record.model_copy(update={"kind": detect_kind(record)})).context_tokens == 2048
-    server.routes = models | {"/api/ps": {"models": []}, "/api/version": {"version": "0.9.6"}}
-    with pytest.raises(ConnectionError, match="upgrade"):
-        read_limits(record.model_copy(update={"kind": detect_kind(record)}))
+    server.routes = {"/v1/models": {"data": [{"id": "m"}]}, "/api/v0/models": {"data": [entry]}}
+    assert inspect(server).context_tokens == 2048
+    with serve_fake("ollama", version="0.9.6") as old, pytest.raises(ConnectionError, match="upgrade"):
+        inspect(old)
+
+
+@pytest.mark.parametrize(("name", "n_slots"), [("ollama", 1), ("llama-swap", 4), ("vllm", 16), ("sglang", 4)])
+def test_server_is_asked_what_it_can_do(name, n_slots):
+    with serve_fake(name, parses_tools=False) as server:
+        record = inspect(server)
+    assert (record.name, record.context_tokens, record.n_slots) == (name, 1024, n_slots)
+    assert set(record.lacks) == {"tools", "reasoning"}
+
+
+@pytest.mark.parametrize("name", ["ollama", "llama-swap", "lm-studio"])
+def test_start_and_poll_load_no_model(create_engine, tmp_path, name):
+    with serve_fake(name) as server:
+        record = inspect(server)
+        server.fake.is_loaded = False
+        create_engine(record).load(tmp_path, print, lambda: False)
+        assert not poll_model(record, is_in_use=True).is_loaded
+        assert not server.fake.is_loaded
+
+
+@pytest.mark.parametrize(("template", "lacks"), [("</think>", ()), ("You may give your reasoning.", ("reasoning",))])
+def test_llama_server_reasons_if_its_template_has_the_markup(template, lacks):
+    with serve_fake("llama-swap", template=template) as server:
+        assert inspect(server).lacks == lacks
+
+
+def test_changed_tag_is_noticed_and_gpt_oss_gets_levels(create_engine):
+    with serve_fake("ollama") as server:
+        engine = create_engine(inspect(server))
+        vars(server.fake).update(digest="b2", can_think=True, family="gptoss")
+        engine.check_health(lambda: False)
+        warning = generate(engine, think=True, reasoning_effort="xhigh")[-1].usage.warning
+        assert (server.body["think"], warning) == ("high", "the server's model has changed since it was adopted")
+        assert "ignores think" in generate(engine, think=False)[-1].usage.warning
+        assert server.body["think"] == "low"
+
+
+def test_lm_studio_gets_no_prompt_after_reloading_with_less_context(create_engine):
+    with serve_fake("lm-studio") as server:
+        engine = create_engine(inspect(server))
+        server.fake.n_slots = 2
+        assert (generate(engine)[-1].reason, engine.max_concurrent_requests) == ("stop", 2)
+        server.fake.is_loaded, server.fake.context = False, 512
+        with pytest.raises(GroupLostError, match="shrunk to 512"):
+            generate(engine)
+        assert not server.body["stream"]
+
+
+def test_lm_studio_loads_nothing_during_another_answer(create_engine):
+    with serve_fake("lm-studio") as server, ThreadPoolExecutor() as pool:
+        engine = create_engine(record := inspect(server))
+        with take_turn(find_paths(), record):
+            assert generate(engine)[-1].reason == "stop"
+            server.fake.is_loaded = False
+            answer = pool.submit(generate, engine)
+            wait([answer], timeout=0.2)
+            assert not server.fake.is_loaded
+        assert answer.result(60)[-1].reason == "stop"
+
+
+@pytest.mark.parametrize(
+    ("path", "base"),
+    [
+        ("/v1/chat/completions", ""),
+        ("/#/chat/1 ", ""),
+        ("/api/tags", "/api"),
+        ("/api/v0/models", "/api"),
+        ("/a/v1/", "/a"),
+    ],
+)
+def test_pasted_url(path, base):
+    assert _parse_url(f"pc:1{path}") == f"http://pc:1{base}"
+
+
+def test_missing_port_is_suggested():
+    assert "exo adopt http://pc:11434" in _explain_failure(RemoteServer(url="https://pc"), TimeoutError()).hints[0]

@@ -37,7 +37,9 @@ _HINT_BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
         _RESTART, "first raise the limits on open files and processes on {host} (ulimit -n, -u) and restart its node"
     ),
     FailureCause.INSTALLATION: Hint(_RESTART, "first reinstall what is missing on {host}; exo doctor there says how"),
-    FailureCause.SERVER: Hint(_RESTART, "first start the server; if its model or key has changed, repeat exo adopt"),
+    FailureCause.SERVER: Hint(
+        _RESTART, "first start the server; if its model, context or key changed, repeat exo adopt"
+    ),
     FailureCause.SIGNAL: Hint(_RESTART, "first stop the program that kills runners on {host}, such as earlyoom"),
 }
 # For the errors that a retry would repeat.

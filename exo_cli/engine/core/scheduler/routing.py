@@ -302,9 +302,9 @@ def prefer_capable(state: State, replicas: Sequence[Instance], request: ChatPara
 
     def rate_shortcomings(replica: Instance) -> tuple[bool, bool, bool]:
         server = replica.model_card.server
-        refuses = bool(server and find_unsupported_feature(server.kind, request))
+        refuses = bool(server and find_unsupported_feature(server, request))
         omits_images = bool(request.images) and "vision" not in instance_capabilities(state, replica)
-        ignores_options = bool(server and list_ignored_options(server.kind, request))
+        ignores_options = bool(server and list_ignored_options(server, request))
         return refuses, omits_images, ignores_options
 
     least = min(map(rate_shortcomings, replicas))

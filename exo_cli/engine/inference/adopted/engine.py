@@ -1,18 +1,17 @@
 """Forward each task to an adopted server. An outage fails the runner, so ordinary recovery and routing apply."""
 
 import queue
-import re
 import socket
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 from exo_cli.engine.core.failure_causes import SERVER_UNAVAILABLE
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
+from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import (
     Cancelled,
     EngineConfig,
@@ -24,28 +23,25 @@ from exo_cli.engine.inference import (
     Progress,
     TextDelta,
 )
-from exo_cli.engine.inference.adopted.request import build_request
-from exo_cli.engine.inference.adopted.response import ResponseParser
+from exo_cli.engine.inference.adopted.request import OVERFLOW, build_request, find_refused_option
+from exo_cli.engine.inference.adopted.response import EndingError, ResponseParser
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.json_http import parse_object
 from exo_cli.engine.system.random_ids import random_seed
 from exo_cli.engine.system.remote_server import MAX_REPLY_BYTES, RemoteServer, StatusError
-from exo_cli.engine.system.server_probe import find_model, read_limits
+from exo_cli.engine.system.server_probe import poll_model, run_model, take_turn
 
 POLL_SECONDS = 5.0
 BUSY_SECONDS, RETRY_SECONDS = 5.0, 0.5
 _STEP_SECONDS = 0.03
-_BUSY_STATUSES = frozenset({429, 503})
-_REQUEST_ERROR_CODES = {400: "bad_request", 413: "bad_request", 422: "bad_request", 500: "generation_failed"}
-_OVERFLOW = re.compile(r"context (?:length|size|window)|maximum model length", re.IGNORECASE)
+_BUSY_STATUSES = frozenset({429, 502, 503})
 
 
 @dataclass(slots=True)
 class _Task:
-    route: str
-    body: dict[str, Any]
-    parser: ResponseParser
+    seed: int
     cancelled: Cancelled
+    dropped_options: list[str] = field(default_factory=list)
     connection: socket.socket | None = None
     is_refused: bool = False
 
@@ -56,31 +52,39 @@ class _Task:
 
     def hang_up(self) -> None:
         """End the request on the server, and wake the thread that reads it."""
+        self.cancelled = lambda: True  # The runner forgets a task that has ended.
         if self.connection:
             with suppress(OSError):
                 socket.socket.shutdown(self.connection, socket.SHUT_RDWR)  # A TLS socket's own is not thread-safe.
 
 
 class AdoptedEngine:
-    """Runs a thread per task, and one that polls the server while it sends nothing."""
+    """Runs a thread per task, and one that polls the server. Only a failed poll or health check is an outage."""
 
     cache_bytes = 0
 
     def __init__(self, config: EngineConfig, _argument: str) -> None:
         self._config = config
         self._server = RemoteServer.load(find_paths(), config.instance.engine)
-        self.max_concurrent_requests = self._server.n_slots
+        self._adopted_digest = self._server.digest
         self._tasks = dict[str, _Task]()
         self._outputs = queue.SimpleQueue[tuple[str, EngineOutput]]()
         self._last_event_at = 0.0
         self._closed = threading.Event()
 
+    @property
+    def max_concurrent_requests(self) -> int:
+        return self._server.n_slots
+
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Do nothing: there is one rank."""
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
-        self.check_health(cancelled)
-        return LoadResult(model_bytes=0, note=f"adopted from {self._server.kind}")
+        if outage := self._poll():
+            raise EngineError(str(outage))
+        if self._server.is_loaded:  # Otherwise a node's start would make the server load each of its models.
+            self.check_health(cancelled)
+        return LoadResult(model_bytes=0, note=f"adopted from {self._server.name}")
 
     def warmup(self, cancelled: Cancelled) -> None:
         threading.Thread(target=self._watch_server, daemon=True).start()
@@ -88,9 +92,8 @@ class AdoptedEngine:
     def check_health(self, cancelled: Cancelled) -> None:
         """Raise EngineError unless the server still runs the model, with the context that clients were promised."""
         try:
-            n_tokens = read_limits(self._server).context_tokens
-            if n_tokens and n_tokens < self._config.instance.context_tokens:
-                raise ConnectionError(f"its context has shrunk to {n_tokens} tokens")
+            with take_turn(find_paths(), self._server) as server:
+                self._update_server(run_model(server))
         except OSError as error:
             raise EngineError(self._describe_outage(error)) from None
 
@@ -98,9 +101,8 @@ class AdoptedEngine:
         if not isinstance(params, ChatParams):
             raise EngineError("an adopted model only generates text", "unsupported")
         seed = random_seed() if params.sampling.seed is None else params.sampling.seed
-        route, body = build_request(self._server, params, seed)
-        task = self._tasks[task_id] = _Task(route, body, ResponseParser(self._server.kind, params, seed), cancelled)
-        threading.Thread(target=self._run_task, args=(task_id, task), daemon=True).start()
+        task = self._tasks[task_id] = _Task(seed, cancelled)
+        threading.Thread(target=self._run_task, args=(task_id, task, params), daemon=True).start()
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         """Yield what arrives within `_STEP_SECONDS`, or until a task ends. Raises GroupLostError in an outage."""
@@ -131,32 +133,71 @@ class AdoptedEngine:
     def close(self) -> None:
         self._closed.set()
 
-    def _run_task(self, task_id: str, task: _Task) -> None:
-        failure: Exception
+    def _run_task(self, task_id: str, task: _Task, params: ChatParams) -> None:
         try:
-            for output in self._generate(task):
-                self._outputs.put((task_id, output))
-            return
-        except StatusError as error:
-            if code := _REQUEST_ERROR_CODES.get(error.status):
-                code = "context_overflow" if _OVERFLOW.search(error.detail) else code
-                failure = EngineError(f"{self._server.kind}: {error.detail or error}", code)
-            else:
-                failure = GroupLostError(self._describe_outage(error))
+            with take_turn(find_paths(), self._server) as server:
+                self._update_server(server)
+                for output in self._answer(task, params):
+                    self._outputs.put((task_id, output))
+        except EngineError as error:
+            self._outputs.put((task_id, error))
         except OSError as error:
-            failure = GroupLostError(self._describe_outage(error))
+            if not task.cancelled():
+                self._outputs.put((task_id, self._classify_failure(error)))
         except Exception as error:
-            failure = EngineError(f"{self._server.kind} sent a malformed response ({type(error).__name__})")
-        self._outputs.put((task_id, failure))
+            message = f"{self._server.name} sent a malformed response ({type(error).__name__})"
+            self._outputs.put((task_id, EngineError(message)))
 
-    def _generate(self, task: _Task) -> Iterator[EngineOutput]:
-        """Yield a task's outputs. A busy server is asked again, until it has served no task for `BUSY_SECONDS`."""
+    def _classify_failure(self, error: OSError) -> EngineOutput:
+        """Return the last output of a failed task. An EngineError without a code makes the runner check the model."""
+        message = f"{self._server.name}: {error.strerror or error}"
+        if isinstance(error, StatusError):
+            message = f"{self._server.name}: {error.detail or error}"
+            if OVERFLOW.search(error.detail):
+                return EngineError(message, "context_overflow")
+            if error.status in {400, 413, 422} or "jinja" in error.detail.lower():  # A template's refusal gets 500.
+                return EngineError(message, "bad_request")
+        if outage := self._poll():
+            return outage
+        if isinstance(error, EndingError):
+            return GenerationResult("error", error=message, code="generation_failed")
+        return EngineError(message)
+
+    def _answer(self, task: _Task, params: ChatParams) -> Iterator[EngineOutput]:
+        """Yield a task's outputs, which may take several requests."""
+        if params.json_schema and params.enabled_tools:
+            # A server's schema rules out calls. Offer the tools first, and apply the schema if the model calls none.
+            is_answered = params.must_call or bool(params.count_only)
+            for output in self._answer(task, params.model_copy(update={"json_schema": None})):
+                is_answered = is_answered or isinstance(output, ToolCall)
+                yield output if is_answered and not isinstance(output, TextDelta) else TextDelta("", 0)
+            if is_answered:
+                return
+            params = params.model_copy(update={"tools": ()})
+        parser = ResponseParser(self._server, params, task.seed)
+        for output in self._generate(task, params, parser):
+            if isinstance(output, GenerationResult) and parser.has_stopped:  # Only a stream's end has the usage.
+                for count in self._answer(task, params.model_copy(update={"count_only": True})):
+                    assert isinstance(count, GenerationResult), "a count has no other output"
+                    usage = output.usage.model_copy(update={"prompt_tokens": count.usage.prompt_tokens})
+                    yield replace(output, usage=usage)
+            else:
+                yield output
+
+    def _generate(self, task: _Task, params: ChatParams, parser: ResponseParser) -> Iterator[EngineOutput]:
+        """Yield the outputs of one request.
+
+        It is sent again without an option that the server refuses, and to a busy server until that has served no task
+        for `BUSY_SECONDS`.
+        """
         started_at = time.monotonic()
+        has_begun = False
         while not task.cancelled():
             task.is_refused = False
+            route, body = build_request(self._server, params, task.seed, task.dropped_options)
             try:
-                with self._server.request(task.route, task.body, task.set_connection) as response:
-                    while line := response.readline(MAX_REPLY_BYTES):
+                with self._server.request(route, body, task.set_connection) as response:
+                    while not parser.has_stopped and (line := response.readline(MAX_REPLY_BYTES)):
                         data = line.removeprefix(b"data:").strip()
                         if not data.startswith(b"{"):
                             continue
@@ -164,10 +205,16 @@ class AdoptedEngine:
                         if event.get("error"):
                             raise StatusError(500, self._server.read_error(event))
                         self._last_event_at = time.monotonic()
-                        yield from task.parser.feed(event)
-                yield from task.parser.finish()
+                        has_begun = True
+                        yield from parser.feed(event)
+                has_model_changed = self._adopted_digest not in {None, self._server.digest}
+                yield from parser.finish(task.dropped_options, has_model_changed=has_model_changed)
                 return
             except StatusError as error:
+                option = find_refused_option(body, error.detail)
+                if option and option not in task.dropped_options and not has_begun:
+                    task.dropped_options.append(option)
+                    continue
                 task.is_refused = True
                 are_all_refused = all(other.is_refused for other in list(self._tasks.values()))
                 is_overdue = time.monotonic() - max(started_at, self._last_event_at) > BUSY_SECONDS
@@ -178,18 +225,31 @@ class AdoptedEngine:
     def _watch_server(self) -> None:
         """Fail the runner once the server is gone or frozen. Until then, tell the node that silent tasks are alive."""
         while not self._closed.wait(POLL_SECONDS):
-            if time.monotonic() - self._last_event_at < POLL_SECONDS:
-                continue
-            try:
-                find_model(self._server)
-            except OSError as error:
-                if not (isinstance(error, StatusError) and error.status == 429):
-                    outage = GroupLostError(self._describe_outage(error))
-                    self._outputs.put(("", outage))
-                    self._config.resources.on_failure(outage)
-                    return
+            outage = self._poll()
+            if outage and not self._is_streaming:
+                self._outputs.put(("", outage))
+                self._config.resources.on_failure(outage)
+                return
             for task_id in list(self._tasks):
                 self._outputs.put((task_id, TextDelta("", 0)))
+
+    @property
+    def _is_streaming(self) -> bool:
+        return time.monotonic() - self._last_event_at < POLL_SECONDS
+
+    def _poll(self) -> GroupLostError | None:
+        """Learn how the server now runs the model, and return any outage."""
+        try:
+            self._update_server(poll_model(self._server, is_in_use=self._is_streaming))
+        except OSError as error:
+            if not (isinstance(error, StatusError) and error.status == 429):
+                return GroupLostError(self._describe_outage(error))
+        return None
+
+    def _update_server(self, server: RemoteServer) -> None:
+        if server.context_tokens and server.context_tokens < self._config.instance.context_tokens:
+            raise ConnectionError(f"its context has shrunk to {server.context_tokens} tokens")
+        self._server = server
 
     def _describe_outage(self, error: OSError) -> str:
         return f"{SERVER_UNAVAILABLE}: {self._server.url} ({error.strerror or error})"

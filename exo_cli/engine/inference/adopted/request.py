@@ -1,68 +1,105 @@
 """Translate a chat request for Chat Completions, or for Ollama's own API."""
 
 import json
+import re
+from collections.abc import Collection
 from typing import Any
 
-from exo_cli.engine.core.adoption import OPTION_NAMES, collect_options, find_unsupported_feature
+from exo_cli.engine.core.adoption import OLLAMA_LEVELS, OPTION_NAMES, collect_options, find_unsupported_feature
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.chat_template import THINKING_VARIABLES, to_template_messages, with_string_arguments
+from exo_cli.engine.inference.text.conversation import normalize_for_unknown_template
+from exo_cli.engine.inference.text.json_schema import build_portable_parameters
+from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT
+from exo_cli.engine.inference.text.tool_parser import to_openai_tools
+from exo_cli.engine.inference.text.tool_prompt import inline_tools
 from exo_cli.engine.system.remote_server import RemoteServer
 from exo_cli.engine.system.server_probe import OLLAMA_NO_TRUNCATION
 
+OVERFLOW = re.compile(r"context (?:length|size|window)|maximum model length|max_model_len", re.IGNORECASE)
+_TOOL_CONSTRAINTS = "the patterns and bounds of tool arguments"
 
-def build_request(server: RemoteServer, params: ChatParams, seed: int) -> tuple[str, dict[str, Any]]:
-    """Return the route and the body of a streaming request. Raises EngineError if the server cannot answer it."""
-    if feature := find_unsupported_feature(server.kind, params):
-        raise EngineError(f"a model adopted from {server.kind} does not support {feature}", "unsupported")
+
+def build_request(
+    server: RemoteServer, params: ChatParams, seed: int, dropped: Collection[str] = ()
+) -> tuple[str, dict[str, Any]]:
+    """Return the route and the body of a streaming request. Raises EngineError if the server cannot answer it.
+
+    `dropped` has the results of `find_refused_option` so far.
+    """
+    if feature := find_unsupported_feature(server, params):
+        raise EngineError(f"a model adopted from {server.name} does not support {feature}", "unsupported")
     try:
-        messages = _build_messages(params, is_ollama=server.kind == "ollama")
         schema = json.loads(params.json_schema or "null")
     except (ValueError, RecursionError):
-        raise EngineError("the schema or a tool call's arguments are not valid JSON", "bad_request") from None
-    body: dict[str, Any] = {"model": server.model, "messages": messages, "stream": True}
-    if tools := params.enabled_tools:
-        fields = {"name", "description", "parameters"}
-        body["tools"] = [{"type": "function", "function": tool.model_dump(include=fields)} for tool in tools]
-
-    requested = collect_options(params) | {"seed": seed}
-    if params.count_only:  # These APIs count a prompt only by running it.
-        requested["max_tokens"] = 1
-    names = OPTION_NAMES[server.kind]
-    options: dict[str, Any] = {names[name]: value for name, value in requested.items() if name in names}
+        raise EngineError("the schema is not valid JSON", "bad_request") from None
+    if schema is True:
+        schema = {}
+    if "tools" in server.lacks:
+        params = inline_tools(params, lambda: GENERIC_FORMAT, lambda: "")
+    body: dict[str, Any] = {"model": server.model, "messages": _build_messages(server, params), "stream": True}
+    for tool in to_openai_tools(params.enabled_tools):
+        function = tool["function"]
+        function["parameters"] = build_portable_parameters(function["parameters"], relax=_TOOL_CONSTRAINTS in dropped)
+        body.setdefault("tools", []).append(tool)
+    options = _build_options(server, params, seed, dropped)
 
     if server.kind == "ollama":
-        body |= {"think": options.pop("think", None), "format": schema, **OLLAMA_NO_TRUNCATION}
+        think = options.pop("think", None)
+        if "reasoning" in server.lacks:
+            think = None
+        elif "reasoning_switch" in server.lacks:
+            think = "low" if think is False else OLLAMA_LEVELS.get(params.reasoning_effort or "")
+        body |= {"think": think, "format": schema, **OLLAMA_NO_TRUNCATION}
         return "/api/chat", body | {"options": options | {"num_ctx": server.context_tokens}}
-    if "enable_thinking" in options:
-        switch = {"enable_thinking": options.pop("enable_thinking")}
-        options["chat_template_kwargs"] = options.get("chat_template_kwargs", {}) | switch
     if schema is not None:
         body["response_format"] = {"type": "json_schema", "json_schema": {"name": "answer", "schema": schema}}
-    if tools:  # A tool that is chosen by name is the only enabled one.
+    if "tools" in body:  # A tool that is chosen by name is the only enabled one.
         body |= {"tool_choice": "required" if params.must_call else "auto", "parallel_tool_calls": params.several_calls}
     return "/v1/chat/completions", body | options | {"stream_options": {"include_usage": True}}
 
 
-def _build_messages(params: ChatParams, *, is_ollama: bool) -> list[dict[str, Any]]:
-    messages = list[dict[str, Any]]()
-    tool_names = dict[str, str]()
-    for message in params.messages:
-        entry: dict[str, Any] = {"role": message.role, "content": message.content}
-        if message.role in {"system", "developer"}:
-            # Many templates allow only a leading system message, and Ollama's move later ones to the top.
-            if len(messages) == 1 and messages[0]["role"] == "system":
-                messages[0]["content"] += f"\n\n{message.content}"
-                continue
-            entry["role"] = "user" if messages else "system"
-        if message.reasoning:
-            entry["thinking" if is_ollama else "reasoning_content"] = message.reasoning
-        for call in message.calls:
-            tool_names[call.id] = call.name
-            function = {"name": call.name, "arguments": json.loads(call.arguments) if is_ollama else call.arguments}
-            entry.setdefault("tool_calls", []).append({"id": call.id, "type": "function", "function": function})
-        if message.call_id:
-            entry["tool_call_id"] = message.call_id
-            if is_ollama:
-                entry["tool_name"] = tool_names.get(message.call_id)
-        messages.append(entry)
-    return messages
+def find_refused_option(body: dict[str, Any], message: str) -> str | None:
+    """Return the option that a server's error blames, if the request can do without it.
+
+    Only the server can count a prompt. If it refuses a token limit, it has room for fewer tokens anyway.
+    """
+    if body.get("max_tokens", 1) > 1 and (OVERFLOW.search(message) or re.search(r"max_\w*tokens", message)):
+        return "max_tokens"
+    if "reasoning_effort" in body and "effort" in message.lower():
+        return "reasoning_effort"
+    if "tools" in body and re.search(r"schema|grammar", message, re.IGNORECASE):
+        return _TOOL_CONSTRAINTS
+    return None
+
+
+def _build_options(server: RemoteServer, params: ChatParams, seed: int, dropped: Collection[str]) -> dict[str, Any]:
+    requested = {name: value for name, value in collect_options(params).items() if name not in dropped}
+    requested["seed"] = seed
+    if params.count_only:  # These APIs count a prompt only by running it.
+        requested["max_tokens"] = 1
+    elif params.sampling.max_tokens and server.context_tokens and "max_tokens" in requested:
+        requested["max_tokens"] = min(params.sampling.max_tokens, server.context_tokens)
+    if server.kind == "vllm" and params.sampling.top_k == 0:  # SGLang rejects 0.
+        requested["top_k"] = -1
+    names = OPTION_NAMES[server.kind]
+    options: dict[str, Any] = {names[name]: value for name, value in requested.items() if name in names}
+    if "enable_thinking" in options:
+        switches = dict.fromkeys(THINKING_VARIABLES, options.pop("enable_thinking"))
+        options["chat_template_kwargs"] = switches | options.get("chat_template_kwargs", {})
+    return options
+
+
+def _build_messages(server: RemoteServer, params: ChatParams) -> list[dict[str, Any]]:
+    messages = to_template_messages(normalize_for_unknown_template(params.messages))
+    for message in messages:
+        reasoning = message.pop("reasoning", None)
+        tool_name = message.pop("name", None)
+        message.pop("thinking", None)
+        if server.kind == "ollama":
+            message.pop("reasoning_content", None)
+            message.update(thinking=reasoning, tool_name=tool_name)
+        elif server.kind == "vllm" and reasoning:
+            message["reasoning"] = reasoning
+    return messages if server.kind == "ollama" else with_string_arguments(messages)

@@ -3,23 +3,36 @@
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from exo_cli.engine.core.adoption import ServerKind, list_ignored_options
-from exo_cli.engine.core.chunks import CallIssue, Usage
+from exo_cli.engine.core.adoption import list_ignored_options
+from exo_cli.engine.core.chunks import CallIssue, FinishReason, Usage
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import ToolCall
-from exo_cli.engine.inference import EngineOutput, GenerationResult, TextDelta
+from exo_cli.engine.inference import EngineError, EngineOutput, GenerationResult, TextDelta
+from exo_cli.engine.inference.text.output_parser import OutputParser, ParsedOutput, ReasoningMarkers
+from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT
+from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 from exo_cli.engine.system.json_http import parse_object
 from exo_cli.engine.system.random_ids import random_id
+from exo_cli.engine.system.remote_server import RemoteServer
+
+_NORMAL_ENDINGS = frozenset({"stop", "length", "tool_calls", "eos", "eos_token", "end_turn"})
+
+
+class EndingError(ConnectionError):
+    """A stream ended without a complete answer."""
 
 
 class ResponseParser:
-    """Passes text on as it arrives, and tool calls at the end. An event counts as a token until the usage arrives."""
+    """Passes text on as it arrives, and tool calls at the end. An event counts as a token until the usage arrives.
 
-    def __init__(self, kind: ServerKind, params: ChatParams, seed: int) -> None:
-        self._kind = kind
+    It applies stop strings itself, because servers also match them in reasoning and do not say which one matched.
+    """
+
+    def __init__(self, server: RemoteServer, params: ChatParams, seed: int) -> None:
+        self._server = server
         self._params = params
         self._seed = seed
         self._started_at = time.monotonic()
@@ -27,11 +40,24 @@ class ResponseParser:
         self._finish_reason: str | None = None
         self._counts = Counter[str]()
         self._calls = defaultdict[int, dict[str, str]](lambda: {"name": "", "arguments": ""})
+        tool_parser = None
+        if params.enabled_tools and "tools" in server.lacks:
+            only_offered = bool(params.only_offered_tools)
+            tool_parser = ToolCallParser(
+                random_id("t"), GENERIC_FORMAT, params.enabled_tools, only_offered_tools=only_offered
+            )
+        markers = None if params.json_schema else ReasoningMarkers()
+        self._text_parser = OutputParser(params.stop, markers, tool_parser, parallel_tool_calls=params.several_calls)
 
-    def feed(self, event: Mapping[str, Any]) -> Iterator[TextDelta]:
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the answer is complete although the server would go on, as after a stop string."""
+        return self._text_parser.is_finished and not self._params.count_only
+
+    def feed(self, event: Mapping[str, Any]) -> Iterator[ParsedOutput]:
         """Yield the text of one event."""
         elapsed_seconds = time.monotonic() - self._started_at
-        if self._kind == "ollama":
+        if self._server.kind == "ollama":
             delta = event.get("message") or {}
             self._finish_reason = event.get("done_reason")
             totals = {"prompt_tokens": event.get("prompt_eval_count"), "tokens": event.get("eval_count")}
@@ -48,7 +74,7 @@ class ResponseParser:
                 "cached_tokens": (usage.get("prompt_tokens_details") or {}).get("cached_tokens"),
             }
         for output in self._read_delta(delta):
-            self._counts["tokens"] += 1
+            self._counts["tokens"] += output.tokens if isinstance(output, TextDelta) else 0
             if self._first_token_seconds is None:
                 self._first_token_seconds = elapsed_seconds
             if not self._params.count_only:
@@ -57,12 +83,12 @@ class ResponseParser:
             if total is not None:
                 self._counts[name] = total
 
-    def _read_delta(self, delta: Mapping[str, Any]) -> Iterator[TextDelta]:
+    def _read_delta(self, delta: Mapping[str, Any]) -> Iterator[ParsedOutput]:
         if reasoning := delta.get("reasoning_content") or delta.get("reasoning") or delta.get("thinking"):
             self._counts["reasoning_tokens"] += 1
             yield TextDelta(_replace_surrogates(reasoning), 1, "reasoning")
         if text := delta.get("content"):
-            yield TextDelta(_replace_surrogates(text), 1)
+            yield from self._text_parser.feed_token(_replace_surrogates(text))
         for piece in delta.get("tool_calls") or ():
             call = self._calls[piece.get("index", len(self._calls))]  # Ollama sends whole calls, without an index.
             function = piece.get("function") or {}
@@ -73,23 +99,58 @@ class ResponseParser:
             call["arguments"] += _replace_surrogates(arguments)
             yield TextDelta("", 1)
 
-    def finish(self) -> Iterator[EngineOutput]:
-        """Yield the tool calls and the result. Raises ConnectionError if the stream has ended early."""
-        if self._finish_reason in {None, "abort"}:
-            raise ConnectionError("the response is incomplete")
-        ignored = ", ".join(list_ignored_options(self._kind, self._params))
-        warning = f"a model adopted from {self._kind} ignores {ignored}" if ignored else None
+    def finish(self, dropped: Collection[str], *, has_model_changed: bool) -> Iterator[EngineOutput]:
+        """Yield the tool calls and the result. `dropped` has the options that the server refused.
+
+        Raises EndingError unless the answer has ended normally.
+        """
+        self._check_ending()
+        self._counts["reasoning_tokens"] += self._text_parser.reasoning_tokens
+        warnings = []
+        ignored = list_ignored_options(self._server, self._params) + [name for name in dropped if name != "max_tokens"]
+        if ignored:
+            warnings.append(f"a model adopted from {self._server.name} ignores {', '.join(ignored)}")
+        wants_reasoning = self._params.reasoning_effort if self._params.think is None else self._params.think
+        if wants_reasoning and "reasoning" in self._server.lacks and not self._counts["reasoning_tokens"]:
+            warnings.append("reasoning was requested, but this model does not reason")
+        if has_model_changed:
+            warnings.append("the server's model has changed since it was adopted")
+        warning = "; ".join(warnings) or None
         if self._params.count_only:
             yield GenerationResult("stop", Usage(prompt_tokens=self._counts["prompt_tokens"], warning=warning))
             return
-        is_truncated = self._finish_reason == "length"
-        issues = Counter[CallIssue]()
+        is_truncated = self._finish_reason == "length" and not self.has_stopped
+        yield from self._text_parser.close(is_complete=not is_truncated)
+        issues = Counter(self._text_parser.call_issues)
+        yield from self._finish_calls(issues, is_truncated=is_truncated)
+        times = {"first_token_seconds": self._first_token_seconds, "seconds": time.monotonic() - self._started_at}
+        usage = Usage.model_validate({**self._counts, **times, "call_issues": issues, "warning": warning})
+        reason: FinishReason = "length" if is_truncated else "stop"
+        yield GenerationResult(reason, usage, self._seed, stopped_by=self._text_parser.stopped_by)
+
+    def _check_ending(self) -> None:
+        reason = self._finish_reason
+        if self.has_stopped:
+            return
+        if reason and reason not in _NORMAL_ENDINGS:
+            raise EndingError(f"the answer ended with {reason[:40]!a}")
+        if self._server.kind == "lm-studio" and not self._counts.total():
+            message = "lm-studio sent an empty response, as it does if the prompt exceeds the context length"
+            raise EngineError(message, "context_overflow")
+        if not reason:
+            cause = ", as when the model keeps repeating a token" if self._server.kind == "ollama" else ""
+            raise EndingError(f"the answer is incomplete{cause}")
+
+    def _finish_calls(self, issues: Counter[CallIssue], *, is_truncated: bool) -> Iterator[ParsedOutput]:
         for call in self._calls.values():
             arguments = call["arguments"] or ("" if is_truncated else "{}")
             try:
                 parse_object(arguments.encode())
             except ConnectionError:
                 issues["truncated" if is_truncated else "malformed"] += 1
+                continue
+            if not call["name"]:
+                issues["malformed"] += 1
                 continue
             if all(tool.name != call["name"] for tool in self._params.enabled_tools):
                 issues["unknown_tool"] += 1
@@ -99,9 +160,6 @@ class ResponseParser:
             yield ToolCall(id=random_id("call"), name=call["name"], arguments=arguments)
             if not self._params.several_calls:
                 break
-        times = {"first_token_seconds": self._first_token_seconds, "seconds": time.monotonic() - self._started_at}
-        usage = Usage.model_validate({**self._counts, **times, "call_issues": issues, "warning": warning})
-        yield GenerationResult("length" if is_truncated else "stop", usage, self._seed)
 
 
 def _replace_surrogates(text: str) -> str:

@@ -27,10 +27,7 @@ def normalize_conversation(
 
     `render` raises EngineError to reject a conversation. With `prefill`, the last message stays an assistant message.
     """
-    merged = _merge_repeated_roles(
-        message.model_copy(update={"role": "system"}) if message.role == "developer" else message
-        for message in messages
-    )
+    merged = _merge_repeated_roles(map(_convert_developer_to_system, messages))
     roles = [message.role for message in merged]
     if roles == ["user"]:  # A lone user message has nothing to rewrite.
         return merged
@@ -48,6 +45,16 @@ def normalize_conversation(
     if prefill:
         return [_build_transcript(merged[:-1]), *merged[-1:]]
     return [_build_transcript(merged)]
+
+
+def normalize_for_unknown_template(messages: Sequence[ChatMessage]) -> list[ChatMessage]:
+    """Rewrite a conversation for a template that cannot be tried: one system message, then turns that a user opens."""
+    merged = _merge_repeated_roles(map(_convert_developer_to_system, messages))
+    return _start_with_user(_convert_system_to_user(_append_system_to_results(merged), start=1))
+
+
+def _convert_developer_to_system(message: ChatMessage) -> ChatMessage:
+    return message.model_copy(update={"role": "system"}) if message.role == "developer" else message
 
 
 def _build_transcript(messages: list[ChatMessage]) -> ChatMessage:

@@ -8,6 +8,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from copy import deepcopy
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -78,6 +79,33 @@ def matches_argument_schema(tool: Tool, arguments: object) -> bool:
         arguments = ordered | arguments
     checker = TextChecker(schema)
     return checker.accept(json.dumps(arguments, ensure_ascii=False)) and checker.is_accepting
+
+
+def build_portable_parameters(parameters: Schema, *, relax: bool) -> Schema:
+    """Restate a tool's schema for servers that decode it into fixed types. `relax` drops patterns and bounds.
+
+    LM Studio requires an object with `properties`. Ollama rejects boolean schemas, and draft 3's `required: true`.
+    """
+
+    def as_object(schema: object) -> object:
+        return schema if isinstance(schema, dict) else {}
+
+    root = deepcopy(parameters) | {"type": "object"}
+    root["properties"] = root.get("properties") or {}
+    for schema in _walk(root):
+        if isinstance(properties := schema.get("properties"), dict):
+            schema["properties"] = {key: as_object(child) for key, child in properties.items() if child is not False}
+        for keyword in _COMBINATORS:
+            if isinstance(children := schema.get(keyword), list):
+                schema[keyword] = [as_object(child) for child in children if child is not False]
+        if schema.get("items") is True:
+            schema["items"] = {}
+        if not isinstance(schema.get("required"), list):
+            schema.pop("required", None)
+        if relax:
+            for keyword in ("pattern", "format", "minLength", "maxLength", "minItems", "maxItems"):
+                schema.pop(keyword, None)
+    return root
 
 
 class Properties(NamedTuple):
