@@ -47,6 +47,7 @@ FINISHED_TASK = Kind(
         Column("STATUS", field_formatter("status")),
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("LOAD", _latency_formatter("load_seconds")),
+        Column("TRANSFER", _latency_formatter("transfer_seconds"), hides_if_empty=True),
         Column("QUEUE", _latency_formatter("queue_seconds")),
         Column("PREFILL", _latency_formatter("prefill_seconds")),
         Column("DECODE", _latency_formatter("decode_seconds")),
@@ -89,11 +90,17 @@ def _format_routing(report: "RequestReport") -> Iterator[str]:
         return
     yield ""
     yield f"routed to {report['task']['instance_id']}: {routing['why']}"
+    has_transfers = any("transfer_seconds" in replica for replica in routing["replicas"])
+    headings = f"{'QUEUE':>10}{'PREFILL':>10}{'DECODE':>10}"
+    if has_transfers:
+        headings = f"{'TRANSFER':>10}{headings}"
     if routing["replicas"]:
-        yield f"  {'REPLICA':<16}{'QUEUE':>10}{'PREFILL':>10}{'DECODE':>10}{'REQUESTS':>10}{'CACHED':>8}  HOSTS"
+        yield f"  {'REPLICA':<16}{headings}{'REQUESTS':>10}{'CACHED':>8}  HOSTS"
     for replica in routing["replicas"]:
         phases = replica["queue_seconds"], replica["prefill_seconds"], replica["decode_seconds"]
         times = "".join(f"{format_latency(seconds):>10}" for seconds in phases)
+        if has_transfers:
+            times = f"{format_latency(replica.get('transfer_seconds')):>10}{times}"
         counts = f"{replica['n_requests']:>10}{replica['cached_tokens']:>8}"
         yield f"  {replica['instance_id']:<16}{times}{counts}  {', '.join(replica['hosts'])}"
 

@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
+from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import TokenizerQuery
@@ -50,10 +51,12 @@ def start(request, tmp_path_factory):
         plan = default_plan(instance, shard, has_gpu=False).model_copy(update={"batch_tokens": FULL_CPU_BATCH_TOKENS})
         fields["shards"] = (shard.model_copy(update={"offload": plan}),)
 
-    def start_runner(*options):
+    def start_runner(*options, **instance_options):
         runner = RunnerProcess(*options, cache=folder / "cache", env=BACKEND_ENVS.get(engine, dict)())
         name = "mlx" if engine == "mlx" else "llamacpp"
-        runner.make_ready(name, model=model, **fields)
+        if name == "mlx" and instance_options:  # A quantized cache needs the card's layout.
+            instance_options["model_card"] = converted_card(card, headers)
+        runner.make_ready(name, model=model, **fields | instance_options)
         runner.send(LimitCache(spare_bytes=(SPARE_BYTES,)))
         return runner
 

@@ -84,12 +84,44 @@ MAX_PREDICTED_SECONDS = 1e6
 _PredictedSeconds = Annotated[float, Field(ge=0, le=MAX_PREDICTED_SECONDS)]
 
 
+MAX_TRANSFER_ERROR_CHARS = 500
+
+
+class TransferResult(FrozenModel):
+    """The cached tokens that one replica has copied to another, and what stopped it, if anything."""
+
+    tokens: int = omitted_if_unset(0)
+    size_bytes: int = omitted_if_unset(0)
+    error_message: str | None = Field(default=None, max_length=MAX_TRANSFER_ERROR_CHARS, exclude_if=is_none)
+
+
+class PrefixTransfer(FrozenModel):
+    """The copy of a prefix from the instance `source_id`, before a task is admitted. Its times are predicted or real.
+
+    Attributes:
+        remote_prefill_seconds: The wait for the source to prefill the prompt first, if it does.
+        seconds: The time of the copy itself.
+        spared_seconds: The predicted time to prefill the same tokens instead.
+        result: None in a prediction.
+    """
+
+    source_id: Identifier
+    remote_prefill_seconds: _PredictedSeconds = omitted_if_unset(0.0)
+    seconds: _PredictedSeconds
+    spared_seconds: _PredictedSeconds
+    result: TransferResult | None = omitted_if_unset(None)
+
+    @property
+    def total_seconds(self) -> float:
+        return self.remote_prefill_seconds + self.seconds
+
+
 class ReplicaPrediction(FrozenModel):
     """How long a request would take on a replica. Zeros are not stored.
 
     Attributes:
         n_requests: The requests that were running or waiting there.
-        cached_tokens: An estimate of the prompt tokens that it held.
+        cached_tokens: An estimate of the prompt tokens that it held, or would hold after `transfer`.
         is_observed: Whether its rates came from recent requests.
     """
 
@@ -100,10 +132,15 @@ class ReplicaPrediction(FrozenModel):
     prefill_seconds: _PredictedSeconds = omitted_if_unset(0.0)
     decode_seconds: _PredictedSeconds = omitted_if_unset(0.0)
     is_observed: bool = omitted_if_unset(False)
+    transfer: PrefixTransfer | None = omitted_if_unset(None)
+
+    @property
+    def transfer_seconds(self) -> float:
+        return self.transfer.total_seconds if self.transfer else 0.0
 
     @property
     def seconds(self) -> float:
-        return self.queue_seconds + self.prefill_seconds + self.decode_seconds
+        return self.transfer_seconds + self.queue_seconds + self.prefill_seconds + self.decode_seconds
 
 
 class Routing(FrozenModel):
@@ -111,15 +148,17 @@ class Routing(FrozenModel):
 
     Attributes:
         prefixes: Short digests of the system prompt and of all messages, under a secret key.
-        predictions: One for each candidate if there were several, the chosen one first.
+        predictions: One for each candidate if there was a choice, the chosen one first.
         n_excluded: The ready replicas that were no candidates, because of their nodes' health or capabilities.
         is_background: Whether the task gets only the seats that nobody else wants.
+        transfer: How the transfer in the first prediction went.
     """
 
     prefixes: tuple[str, ...] = omitted_if_unset(())
     predictions: tuple[ReplicaPrediction, ...] = omitted_if_unset(())
     n_excluded: int = omitted_if_unset(0)
     is_background: bool = omitted_if_unset(False)
+    transfer: PrefixTransfer | None = omitted_if_unset(None)
 
 
 class _GenerationBase(FrozenModel):
@@ -138,6 +177,10 @@ class _GenerationBase(FrozenModel):
     timing: RequestTiming | None = omitted_if_unset(None)
     routing: Routing | None = omitted_if_unset(None)
     is_runner_fault: bool = omitted_if_unset(False)
+
+    @property
+    def transfer(self) -> PrefixTransfer | None:
+        return self.routing.transfer if self.routing else None
 
 
 class TextGeneration(_GenerationBase):

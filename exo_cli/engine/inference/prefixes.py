@@ -1,8 +1,12 @@
 """A cached token sequence, and how much of it a later prompt can reuse on either engine."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple, Protocol, runtime_checkable
+
+from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.tasks import ChatParams
 
 MIN_PREFIX_TOKENS = 8
 """Shorter prefixes are faster to recompute than to copy."""
@@ -48,6 +52,60 @@ class PrefixEntry:
         most_tokens = math.ceil(SUPERSEDED_FRACTION * len(old.tokens))
         last_checkpoint = max(old.checkpoints, default=0)
         return shares_prefix(self.tokens, old.tokens, max(stable_prompt_length, most_tokens, last_checkpoint))
+
+
+class PrefixOffer(FrozenModel):
+    """A cached sequence that one replica offers to another.
+
+    Attributes:
+        checkpoints: The positions of the checkpoints that come with it.
+        is_anchor: Whether other conversations branch off at its end.
+    """
+
+    tokens: list[int]
+    prompt_length: int
+    size_bytes: int
+    checkpoints: tuple[int, ...] = ()
+    is_anchor: bool = False
+
+    def is_covered_by(self, entries: Iterable[PrefixEntry]) -> bool:
+        """Return whether one of `entries` serves nearly all of its tokens."""
+        served = (entry.usable_length(common_prefix_length(entry.tokens, self.tokens)) for entry in entries)
+        return len(self.tokens) - max(served, default=0) < MIN_PREFIX_TOKENS
+
+
+class ExportedPrefix(NamedTuple):
+    """A sequence and its cache, in the format of the engine's saved prefixes. Any thread may iterate over `parts`."""
+
+    offer: PrefixOffer
+    parts: Iterable[bytes | memoryview]
+
+
+class PortableCache(Protocol):
+    """A prefix cache that exchanges sequences with other replicas. It receives one at a time."""
+
+    def export_prefixes(self, prompt: list[int] | None) -> Iterator[ExportedPrefix]:
+        """Yield the sequence that serves most of `prompt`, if any. Without a prompt, yield all, the latest first."""
+
+    def holds_prefix(self, offer: PrefixOffer) -> bool:
+        """Return whether a sequence would add next to nothing to the cache."""
+
+    def begin_import(self, offer: PrefixOffer, *, may_evict: bool) -> bool:
+        """Reserve memory for a sequence until `end_import`, and return whether there was room."""
+
+    def end_import(self, offer: PrefixOffer, parts: list[memoryview]) -> None:
+        """Release the reservation, and move `parts` into the cache. They are empty if the transfer failed."""
+
+
+@runtime_checkable
+class PortableEngine(Protocol):
+    """An optional part of an `Engine` on a single rank, whose prefixes can move to another replica."""
+
+    def get_portable_cache(self) -> tuple[PortableCache, str]:
+        """Return the cache and its format: all that determines its content, besides the weights. Raises EngineError."""
+
+    def tokenize_prompt(self, params: ChatParams) -> list[int]:
+        """Return the tokens by which a request looks up its prefix."""
 
 
 def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Callable[[range], bool]) -> Sequence[int]:

@@ -28,6 +28,7 @@ from exo_cli.engine.core.protocol.messages import (
     PollRequest,
     PollResponse,
     StartGeneration,
+    TransferRequest,
     decode_envelope,
     describe_protocol,
     encode_envelope,
@@ -36,6 +37,7 @@ from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.net.bandwidth import BandwidthServer
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.node.model_sharing import SharingStore
+from exo_cli.engine.node.prefix_transfers import PrefixTransfers
 from exo_cli.engine.rpc.server import RpcRelay
 from exo_cli.engine.store.models import ModelStore
 
@@ -50,6 +52,7 @@ class RequestDispatcher:
     _store: ModelStore  # served to peers only if it is a `SharingStore`
     _bandwidth: BandwidthServer
     _link_health: LinkHealth
+    _transfers: PrefixTransfers
 
     async def handle_control(self, payload: bytes) -> bytes:
         return await self._handle(payload, self._dispatch_control)
@@ -109,7 +112,7 @@ class RequestDispatcher:
         return await self._event_loop.handle_peer_request(envelope)
 
     async def _dispatch_data(self, envelope: Envelope) -> Message:
-        """Answer a request on the data socket: a poll, a link probe, a model request or a generation request."""
+        """Answer a request on the data socket: a poll, a link probe, a transfer, a model request or a generation."""
         body = envelope.body
         if isinstance(body, PollRequest):
             return await self._answer_poll(envelope, body)
@@ -117,6 +120,8 @@ class RequestDispatcher:
             return await self._answer_link_probe(envelope, body)
         if rejection := self._reject_if_other_cluster(envelope):
             return rejection
+        if isinstance(body, TransferRequest):
+            return await self._transfers.handle_request(body)
         if isinstance(body, ModelRequest) and isinstance(self._store, SharingStore):
             return await self._store.handle_request(envelope.source, body)
         return await self._requests.handle_peer_request(body)

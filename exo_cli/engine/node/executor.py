@@ -3,6 +3,7 @@
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -30,6 +31,7 @@ from exo_cli.engine.core.tasks import (
     LoadModel,
     Shutdown,
     StartWarmup,
+    TransferResult,
 )
 from exo_cli.engine.core.topology import address_host
 from exo_cli.engine.dataplane.requests import RequestManager
@@ -52,6 +54,8 @@ from exo_cli.engine.runner.protocol import (
     RunnerCommand,
     StatusReport,
     Step,
+    Transfer,
+    Transferred,
     Warmup,
 )
 from exo_cli.engine.store.gguf_projector import find_projector
@@ -88,6 +92,7 @@ class _RunnerProcess:
     can_rejoin: bool = False
     disconnected: trio.Event | None = None
     is_spare: bool = False
+    transfers: dict[str, trio.MemorySendChannel[TransferResult]] = field(default_factory=dict)
     commands: list[RunnerCommand] = field(default_factory=list[RunnerCommand])
     wakeup: trio.Event = field(default_factory=trio.Event)
 
@@ -212,6 +217,15 @@ class ActionExecutor:
                 process.spare_bytes = spare_bytes
                 process.enqueue(LimitCache(spare_bytes=spare_bytes))
 
+    async def transfer(self, runner_id: str, command: Transfer) -> TransferResult:
+        """Have a runner take its end of a prefix transfer, and wait until it is done or has exited."""
+        if process := self._processes.get(runner_id):
+            process.transfers[command.transfer_id], results = trio.open_memory_channel[TransferResult](1)
+            process.enqueue(command)
+            with suppress(trio.EndOfChannel):
+                return await results.receive()
+        return TransferResult(error_message="the runner has exited")
+
     async def shut_down_all(self) -> None:
         """Stop all runners concurrently and wait until they are reaped."""
         async with trio.open_nursery() as nursery:
@@ -272,6 +286,8 @@ class ActionExecutor:
     def _release(self, process: _RunnerProcess) -> None:
         if self._processes.get(process.local.runner_id) is process:
             del self._processes[process.local.runner_id]
+        for channel in process.transfers.values():
+            channel.close()
         if process.ring_socket is not None:
             process.ring_socket.close()
 
@@ -286,6 +302,9 @@ class ActionExecutor:
                 await self._requests.handle_step(report)
             case Done():
                 await self._requests.handle_done(report, process.local.shard.rank)
+            case Transferred():
+                if channel := process.transfers.pop(report.transfer_id, None):
+                    channel.send_nowait(report.result)
             case Memory():
                 process.memory = report
             case Pong():

@@ -19,6 +19,7 @@ from exo_cli.engine.core.errors import ConflictError, ExoError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import instance_id_from_runner_id
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement.eligibility import is_idle
 from exo_cli.engine.core.placement.engines import AUTO
@@ -30,6 +31,7 @@ from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.scheduler.routing import RoutingTable
 from exo_cli.engine.core.state import State
+from exo_cli.engine.core.tasks import ChatParams, TransferResult
 from exo_cli.engine.core.topology import RING_PORTS
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.log.contract import EventLog
@@ -64,6 +66,7 @@ from exo_cli.engine.node.link_prober import LinkProber
 from exo_cli.engine.node.log_monitor import LogMonitor
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.network_monitor import NetworkMonitor
+from exo_cli.engine.node.prefix_transfers import PrefixTransfers
 from exo_cli.engine.node.process_monitor import CHECK_SECONDS, ProcessMonitor, kill_orphaned_runners
 from exo_cli.engine.node.restart import Restarter
 from exo_cli.engine.node.shutdown import ShutdownTrigger, shut_down
@@ -132,6 +135,7 @@ class Node:
     discovery: Discovery
     _nursery: trio.Nursery
     _link_prober: LinkProber
+    _transfers: PrefixTransfers
     _facts_reporter: FactsReporter
 
     def __init__(
@@ -270,6 +274,7 @@ class Node:
             threads=lambda: self.options.threads or default_thread_count(),
             secret=lambda: self.secret,
         )
+        self._transfers = PrefixTransfers(self, self.executor, enqueue, self._request_data, nursery)
         self.requests.on_abort = self.executor.cancel_aborted_task
         board = self.condition_board
         list_runners = self.executor.list_handles
@@ -288,7 +293,7 @@ class Node:
         self.relay = RpcRelay(nursery, method_table)
         bandwidth = BandwidthServer(nursery, RING_PORTS)
         dispatcher = RequestDispatcher(
-            event_loop, self.relay, self.requests, self.store, bandwidth, self._link_prober.health
+            event_loop, self.relay, self.requests, self.store, bandwidth, self._link_prober.health, self._transfers
         )
         ensure_private_dir(self.paths.control_socket.parent)
         self.control = ControlServer(self.paths.control_socket, partial(hello_item, self), method_table)
@@ -341,6 +346,7 @@ class Node:
             await self.event_loop.enqueue(Tick())
             await self.requests.clean_up()
             self.executor.limit_caches()
+            await self._transfers.tick()
             self.relay.expire_idle_streams()
             self.event_loop.diagnostics.journal.flush_counts(trio.current_time())
             self.output.rotate_if_full()
@@ -452,6 +458,11 @@ class Node:
 
     async def submit(self, submission: Submission) -> CommandResult:
         return await self.event_loop.submit(submission)
+
+    async def copy_prefix(
+        self, source: Instance, target: Instance, request: ChatParams, timeout_seconds: float
+    ) -> TransferResult:
+        return await self._transfers.copy(source, target, request, timeout_seconds)
 
     async def measure_links(self) -> None:
         await self._link_prober.measure_all()

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.errors import ExoError
     from exo_cli.engine.core.events import Record
     from exo_cli.engine.core.health import Condition
+    from exo_cli.engine.core.instance import Instance
     from exo_cli.engine.core.lib.json_values import JsonObject
     from exo_cli.engine.core.protocol import rpc
     from exo_cli.engine.core.protocol.commands import Submission
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.protocol.secret import Secret
     from exo_cli.engine.core.scheduler.routing import RoutingTable
     from exo_cli.engine.core.state import State
+    from exo_cli.engine.core.tasks import ChatParams, TransferResult
     from exo_cli.engine.dataplane.requests import RequestManager
     from exo_cli.engine.log.contract import EventLog
     from exo_cli.engine.runner.protocol import Memory
@@ -112,6 +114,9 @@ class RpcContext(ModelHost, Protocol):
     def start_speed_probe(self) -> bool: ...
 
     async def stop_voting(self) -> None: ...
+    async def copy_prefix(
+        self, source: "Instance", target: "Instance", request: "ChatParams", timeout_seconds: float
+    ) -> "TransferResult": ...
     async def measure_links(self) -> None: ...
     async def read_records(self, first_index: int) -> "list[Record]": ...
     async def request_peer(self, address: str, message: "Message", seconds: float) -> "Envelope": ...

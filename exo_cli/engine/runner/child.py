@@ -19,6 +19,7 @@ import gc
 import os
 import signal
 import sys
+import threading
 import traceback
 from contextlib import suppress
 from pathlib import Path
@@ -72,6 +73,8 @@ from exo_cli.engine.runner.protocol import (
     RunnerCommand,
     StatusReport,
     Stop,
+    Transfer,
+    Transferred,
     Warmup,
 )
 from exo_cli.engine.runner.ring_probe import RingProbe
@@ -83,6 +86,7 @@ from exo_cli.engine.runner.worker import (
     ReportWriter,
     RunnerCommandError,
     SkippedTask,
+    Wakeup,
     Worker,
     detach_stdio_pipes,
     format_exception,
@@ -114,7 +118,9 @@ class RunnerLoop:
         self._model_bytes = 0
         self._precision_note: str | None = None
         self._ring_probe: RingProbe | None = None
+        self._import_lock = threading.Lock()
         inbox.on_ping = self._answer_ping
+        inbox.on_transfer = lambda command: threading.Thread(target=self._transfer, args=[command], daemon=True).start()
 
     def run(self) -> int:
         """Execute commands until Stop or a fatal error, and return the exit code."""
@@ -158,6 +164,7 @@ class RunnerLoop:
             if self._worker.can_admit():  # A request is waiting, and the batch has room for it.
                 break
             self._limit_cache()
+            self._inbox.run_calls()
             self._worker.step()
             self._report_if_idle()
             self._report_new_fallbacks()
@@ -176,6 +183,8 @@ class RunnerLoop:
                     self._report_if_idle()
             case LimitCache():
                 self._limit_cache()
+            case Wakeup():
+                self._inbox.run_calls()
             case MalformedCommand(error):
                 raise RunnerCommandError(f"malformed command: {error}")
             case _:
@@ -309,6 +318,15 @@ class RunnerLoop:
             self._last_cache_limit_command = limit
             engine.set_spare_bytes(limit.spare_bytes)
             self._report_memory()
+
+    def _transfer(self, command: Transfer) -> None:
+        """Run one end of a prefix transfer, on a thread of its own."""
+        from exo_cli.engine.runner.transfer import TransferEnd  # Its cipher is slow to import.
+
+        result = TransferEnd(command, self._assigned_engine, self._inbox, self._import_lock).run()
+        self._writer.send(Transferred(transfer_id=command.transfer_id, result=result))
+        if self._worker is not None:
+            self._inbox.call_between_steps(self._report_memory)
 
     def _answer_ping(self) -> None:
         """Send a Pong with the state of the ring and of the engine's server, if any. The inbox's thread calls this."""

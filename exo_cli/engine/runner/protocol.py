@@ -28,7 +28,7 @@ from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 from exo_cli.engine.core.prompt_checksums import PromptChecksums
 from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.runners import RunnerStatus
-from exo_cli.engine.core.tasks import GenerationParams
+from exo_cli.engine.core.tasks import ChatParams, GenerationParams, TransferResult
 from exo_cli.engine.core.tools import ToolCall
 
 PERMANENT_EXIT_CODES = {
@@ -113,6 +113,19 @@ class LimitThreads(FrozenModel):
     threads: int | None = Field(ge=1)
 
 
+class Transfer(FrozenModel):
+    """Send prefixes to another runner or receive them, if both have the same `weights`. See `TransferRequest`."""
+
+    type: Literal["Transfer"] = "Transfer"
+    transfer_id: Identifier
+    is_sender: bool
+    address: tuple[str, int]
+    key: str = Field(repr=False)
+    weights: str
+    timeout_seconds: float
+    params: ChatParams | None = None
+
+
 class Disconnect(FrozenModel):
     """Cancel all earlier commands, leave the group and report RunnerIdle. The next Load reuses the weights."""
 
@@ -132,7 +145,18 @@ class Stop(FrozenModel):
 
 
 RunnerCommand = Annotated[
-    Assign | Connect | Load | Warmup | Generate | Cancel | LimitCache | LimitThreads | Disconnect | Ping | Stop,
+    Assign
+    | Connect
+    | Load
+    | Warmup
+    | Generate
+    | Cancel
+    | LimitCache
+    | LimitThreads
+    | Transfer
+    | Disconnect
+    | Ping
+    | Stop,
     Field(discriminator="type"),
 ]
 
@@ -190,6 +214,14 @@ class Done(FrozenModel):
     prompt_checksums: PromptChecksums | None = Field(default=None, exclude_if=is_none)
 
 
+class Transferred(FrozenModel):
+    """The end of a Transfer. Only the sender counts what was copied."""
+
+    type: Literal["Transferred"] = "Transferred"
+    transfer_id: Identifier
+    result: TransferResult
+
+
 class Memory(FrozenModel):
     """Memory usage of the process, its weights and its KV caches, with prefix cache counters.
 
@@ -222,7 +254,7 @@ class Pong(FrozenModel):
     is_server_silent: bool = Field(default=False, exclude_if=lambda value: not value)
 
 
-Report = Annotated[StatusReport | Step | Done | Memory | Pong, Field(discriminator="type")]
+Report = Annotated[StatusReport | Step | Done | Transferred | Memory | Pong, Field(discriminator="type")]
 
 COMMAND_ADAPTER: TypeAdapter[RunnerCommand] = TypeAdapter(RunnerCommand)
 REPORT_ADAPTER: TypeAdapter[Report] = TypeAdapter(Report)

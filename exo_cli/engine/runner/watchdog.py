@@ -22,6 +22,7 @@ from exo_cli.engine.runner.protocol import (
     RunnerCommand,
     StatusReport,
     Step,
+    Transferred,
     Warmup,
 )
 
@@ -129,6 +130,8 @@ class Watchdog:
         """Update the outstanding work, and reset the stall timer if the report shows progress. A Pong does not."""
         if isinstance(report, Pong):
             self._pong = report
+            return
+        if isinstance(report, Transferred):  # Its thread runs even if the engine is stuck.
             return
         if isinstance(report, Done):
             is_oldest_task = report.task_id == next(iter(self._tasks), None)

@@ -10,9 +10,10 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import Any, TypeVar, cast
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -50,10 +51,12 @@ from exo_cli.engine.runner.protocol import (
     StepImage,
     StepText,
     Stop,
+    Transfer,
     encode,
 )
 from exo_cli.engine.system.machine.cpu_threads import thread_limit
 
+_T = TypeVar("_T")
 _CHUNK_BYTES = 1 << 16
 _UNKNOWN_CLIENT: ClientId = ()
 _RESOURCE_ERROR = re.compile(r"malloc\]|out of memory|Failed to open|Unable to read|\(os error")
@@ -90,15 +93,20 @@ class _RequestPlaceholder:
     """The position of a request among the commands. The fair queue decides which request, once the batch has room."""
 
 
-InboxEntry = RunnerCommand | SkippedTask | MalformedCommand | EngineFailure
+@dataclass(frozen=True, slots=True)
+class Wakeup:
+    """Makes an idle main loop run the calls that other threads have queued."""
+
+
+InboxEntry = RunnerCommand | SkippedTask | MalformedCommand | EngineFailure | Wakeup
 
 
 class Inbox:
     """A FIFO of commands, filled by a reader thread, and the set of open tasks. Requests leave in fair order.
 
-    The thread acts immediately on Cancel, Ping and LimitThreads, on Stop and Disconnect (which cancel all earlier
-    commands) and on EOF (which exits the process). When the queue is full, rank 0 rejects a request of the client that
-    has the most. A task is open from its arrival until `finish`.
+    The thread acts immediately on Cancel, Ping, Transfer and LimitThreads, on Stop and Disconnect (which cancel all
+    earlier commands) and on EOF (which exits the process). When the queue is full, rank 0 rejects a request of the
+    client that has the most. A task is open from its arrival until `finish`.
 
     A request waits in the fair queue `_waiting`, and adds an anonymous `_RequestPlaceholder` to the FIFO `_entries`.
     When a placeholder reaches the front, the fair queue picks which request gets a *seat*, a place in the engine's
@@ -121,6 +129,8 @@ class Inbox:
         self.may_reject = True  # Only rank 0 may drop a waiting task. The other ranks follow its decisions.
         self.cache_limit: LimitCache | None = None
         self.on_ping: Callable[[], None] = lambda: None
+        self.on_transfer: Callable[[Transfer], None] = lambda _: None
+        self._calls = deque[tuple[Callable[[], Any], Future[Any]]]()
 
     def start(self) -> None:
         threading.Thread(target=self._read_commands, name="commands", daemon=True).start()
@@ -141,13 +151,13 @@ class Inbox:
         """Return whether `next` has an entry that can be handled while a batch is running. This never blocks.
 
         A request qualifies if the batch has a free seat. A client with no running request may also take one of
-        `n_spare_seats` extra seats. `SkippedTask` and `LimitCache` entries need no seat, so they always qualify.
+        `n_spare_seats` extra seats. `SkippedTask`, `LimitCache` and `Wakeup` need no seat, so they always qualify.
         """
         if self._peeked is None:  # The queue cannot peek, so keep its first entry in `_peeked` until `next` takes it.
             with suppress(queue.Empty):
                 self._peeked = self._entries.get_nowait()
         if not isinstance(self._peeked, _RequestPlaceholder):
-            return isinstance(self._peeked, SkippedTask | LimitCache)
+            return isinstance(self._peeked, SkippedTask | LimitCache | Wakeup)
         with self._lock:
             will_yield_skipped_task = bool(self._skipped)
             return will_yield_skipped_task or self._waiting.can_seat(n_free_seats, n_spare_seats)
@@ -165,6 +175,21 @@ class Inbox:
     def fail(self, error: Exception) -> None:
         """Queue a fatal error, from any thread."""
         self._entries.put(EngineFailure(error))
+
+    def call_between_steps(self, function: Callable[[], _T]) -> _T:
+        """From another thread, run a function on the main thread, ahead of any waiting requests."""
+        future = Future[_T]()
+        self._calls.append((function, future))
+        self._entries.put(Wakeup())
+        return future.result()
+
+    def run_calls(self) -> None:
+        while self._calls:
+            function, future = self._calls.popleft()
+            try:
+                future.set_result(function())
+            except Exception as error:
+                future.set_exception(error)
 
     def finish(self, task_id: str) -> None:
         with self._lock:
@@ -196,6 +221,8 @@ class Inbox:
                 self._cancel(command.task_id)
             case Ping():
                 self.on_ping()
+            case Transfer():
+                self.on_transfer(command)
             case Generate():
                 self._admit_request(command)
             case LimitCache():

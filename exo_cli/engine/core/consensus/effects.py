@@ -127,6 +127,13 @@ class TaskAdmitted:
 
 
 @dataclass(frozen=True, slots=True)
+class TransfersChanged:
+    """These local instances are sending prefixes to others, and count as busy until they are done."""
+
+    instance_ids: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class TaskCancelled:
     """Cancellation of a task was requested."""
 
@@ -172,6 +179,7 @@ Input = (
     | AddressChanged
     | TaskAdmitted
     | TaskCancelled
+    | TransfersChanged
     | TaskEnded
     | PeersDiscovered
     | PeersRestored

@@ -32,6 +32,7 @@ from exo_cli.engine.core.consensus.effects import (
     TaskCancelled,
     TaskEnded,
     Tick,
+    TransfersChanged,
 )
 from exo_cli.engine.core.consensus.election import Election
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
@@ -173,7 +174,7 @@ class Replica:
         self._reconcile(now, effects)
         return effects
 
-    def step(self, event: Input, now: Now) -> Effects:
+    def step(self, event: Input, now: Now) -> Effects:  # noqa: C901  # A flat dispatch.
         """Handle one input, let the reconciler plan local actions, and return the effects of both."""
         effects = Effects()
         match event:
@@ -210,6 +211,8 @@ class Replica:
                 self.reconciler.admit_task(event.task, event.is_owner, now.seconds)
             case TaskCancelled():
                 effects.actions += self.reconciler.cancel_task(event.task_id)
+            case TransfersChanged():
+                self.reconciler.sending_instances = event.instance_ids
             case TaskEnded():
                 self.reporter.add(self.reconciler.finish_task(event.task), now, effects)
             case PeersDiscovered() | PeersRestored():

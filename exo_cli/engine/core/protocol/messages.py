@@ -18,7 +18,15 @@ from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none, stored_as
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.model_sharing import FetchStatus
-from exo_cli.engine.core.tasks import GenerationKind, GenerationParams, Migration, Routing
+from exo_cli.engine.core.tasks import (
+    MAX_PREDICTED_SECONDS,
+    ChatParams,
+    GenerationKind,
+    GenerationParams,
+    Migration,
+    Routing,
+    TransferResult,
+)
 from exo_cli.engine.core.topology import NodeFacts
 
 PROTOCOL_VERSION = 8
@@ -408,6 +416,34 @@ class BandwidthTestOffer(FrozenModel):
     token: str = Field(max_length=64)
 
 
+class TransferRequest(FrozenModel):
+    """A request for an instance to take one end of a prefix transfer. The receiver is asked first, and picks the port.
+
+    Attributes:
+        key: A secret for this transfer alone.
+        host: Where the receiver listens.
+        port: None makes this instance the receiver.
+        params: The request whose prefix to send. None sends all prefixes.
+    """
+
+    type: Literal["TransferRequest"] = "TransferRequest"
+    transfer_id: Identifier
+    instance_id: Identifier
+    key: str = Field(max_length=64, repr=False)
+    timeout_seconds: float = Field(gt=0, le=MAX_PREDICTED_SECONDS)
+    host: str = Field(max_length=256)
+    port: int | None = Field(default=None, ge=1, le=65535)
+    params: ChatParams | None = None
+
+
+class TransferResponse(FrozenModel):
+    """The receiver's `port`, or the `result` of a transfer that has ended."""
+
+    type: Literal["TransferResponse"] = "TransferResponse"
+    port: int | None = Field(default=None, ge=1, le=65535)
+    result: TransferResult = TransferResult()
+
+
 class Ack(FrozenModel):
     """An empty success response."""
 
@@ -449,6 +485,8 @@ Message = Annotated[
     | FileChunk
     | LinkProbe
     | BandwidthTestOffer
+    | TransferRequest
+    | TransferResponse
     | Ack,
     Field(discriminator="type"),
 ]

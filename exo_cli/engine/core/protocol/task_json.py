@@ -50,6 +50,8 @@ def finished_task_item(
     if migration is not None:
         item["resumes"] = migration.task_id
         item["pause_seconds"] = migration.pause_seconds
+    if task.transfer is not None:
+        item["transfer_seconds"] = round(task.transfer.total_seconds, 3)
     if timing is not None:
         _add_derived_timings(item, timing, decode_steps=count_decode_steps(task, end))
     return item
@@ -58,7 +60,7 @@ def finished_task_item(
 def _add_derived_timings(item: rpc.FinishedTask, timing: RequestTiming, decode_steps: int) -> None:
     """Set the total time, the decode rate and the cost of a cache miss from the phase timings."""
     phase_seconds = (timing.load_seconds, timing.queue_seconds, timing.prefill_seconds, timing.decode_seconds)
-    item["seconds"] = round(sum(phase_seconds) + item.get("pause_seconds", 0), 3)
+    item["seconds"] = round(sum(phase_seconds) + item.get("pause_seconds", 0) + item.get("transfer_seconds", 0), 3)
     if timing.decode_seconds and decode_steps:
         item["tokens_per_second"] = round(decode_steps / timing.decode_seconds, 1)
     if (miss := timing.cache_miss) is not None:

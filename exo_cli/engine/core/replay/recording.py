@@ -44,6 +44,7 @@ from exo_cli.engine.core.consensus.effects import (
     TaskCancelled,
     TaskEnded,
     Tick,
+    TransfersChanged,
 )
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import format_validation_error
@@ -59,6 +60,7 @@ from exo_cli.engine.core.protocol.messages import (
     Message,
     PollResponse,
     StartGeneration,
+    TransferRequest,
     Vote,
 )
 from exo_cli.engine.core.replay.effect_diff import diff_decisions
@@ -105,6 +107,7 @@ ENCODINGS: dict[type, Encoding] = {
     ConditionsChanged: Encoding("ConditionsChanged", {"conditions": "conditions"}),
     AddressChanged: Encoding("AddressChanged", {"address": "address"}),
     TaskAdmitted: Encoding("ChatAdmitted", {"task": "task", "is_owner": "is_mine"}),
+    TransfersChanged: Encoding("TransfersChanged", {"instance_ids": "instance_ids"}),
     TaskCancelled: Encoding("ChatCancelled", {"task_id": "task_id"}),
     TaskEnded: Encoding("ChatEnded", {"task": "task"}),
     PeersDiscovered: Encoding("Found", {"addresses": "addresses"}),
@@ -187,6 +190,7 @@ _REDACTED_BODIES: dict[type[Message], Message] = {
     ControlRequest: ControlRequest(method="-"),
     ControlResponse: ControlResponse(),
     PollResponse: PollResponse(),
+    TransferRequest: TransferRequest(transfer_id="x", instance_id="i", key="", timeout_seconds=1, host=""),
     StartGeneration: StartGeneration(
         task_id="t", instance_id="i", params=ChatParams(messages=(ChatMessage(role="user", content=""),))
     ),

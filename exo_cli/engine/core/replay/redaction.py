@@ -26,6 +26,7 @@ _ALIAS_PREFIXES: Final = {
     "node": "n", "node_id": "n", "master": "n", "successor": "n", "voters": "n", "sink": "n", "node_ids": "n",
     "nodes": "n", "origin": "n", "observer_id": "n", "peer_id": "n",
     "instance_id": "i", "subject": "i", "replaces": "i", "placement_id": "i", "instance_ids": "i", "yielding": "i",
+    "source_id": "i",
     "runner_id": "r",
     "task_id": "t", "cancelled_task_id": "t", "previous_task_id": "t",
     "model_id": "m",

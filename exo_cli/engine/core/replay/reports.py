@@ -127,7 +127,7 @@ class Cause(TypedDict):
 
 
 class Phase(TypedDict):
-    """A part of a request's time: pause, load, queue, prefill or decode. The usual time is for its token counts."""
+    """A part of a request's time: pause, load, transfer, queue, prefill or decode. The usual time is for its size."""
 
     phase: str
     seconds: float
@@ -162,6 +162,7 @@ class ReplicaReport(TypedDict):
     prefill_seconds: float
     decode_seconds: float
     is_observed: bool
+    transfer_seconds: NotRequired[float]
 
 
 class RoutingReport(TypedDict):

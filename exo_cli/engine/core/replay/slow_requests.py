@@ -17,7 +17,7 @@ from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.miss_report import explain_miss
 from exo_cli.engine.core.replay.overlaps import Span, SpanTracker
 from exo_cli.engine.core.replay.reports import Overlap, Phase, RequestReport
-from exo_cli.engine.core.replay.routing_report import explain_routing
+from exo_cli.engine.core.replay.routing_report import describe_transfer, explain_routing
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, RequestTiming, TaskStatus
 
@@ -51,7 +51,8 @@ class LoggedRequest:
         """When its client began to wait for it."""
         load_seconds = self.end.timing.load_seconds if self.end and self.end.timing else 0
         pause_seconds = self.task.migration.pause_seconds if self.task.migration else 0
-        return _subtract(self.admitted_at, load_seconds + pause_seconds)
+        transfer_seconds = self.task.transfer.total_seconds if self.task.transfer else 0
+        return _subtract(self.admitted_at, load_seconds + pause_seconds + transfer_seconds)
 
     def name_candidate_hosts(self, format_host: Callable[[str], str]) -> dict[str, list[str]]:
         """Return the hosts of each instance that the router considered."""
@@ -280,6 +281,8 @@ def _compare_phases(request: LoggedRequest, end: TaskStatusUpdated, samples: Seq
     own_sample = _Sample(timing, count_decode_steps(task, end))
     timings = [sample.timing for sample in samples]
     add_phase("load", timing.load_seconds, [other.load_seconds for other in timings], "waiting for a ready instance")
+    if transfer := task.transfer:
+        add_phase("transfer", round(transfer.total_seconds, 3), [0.0] * len(samples), describe_transfer(transfer))
     add_phase("queue", timing.queue_seconds, [other.queue_seconds for other in timings], "waiting for the engine")
 
     scaled_prefills = _scale_prefills(own_sample, samples)

@@ -166,6 +166,7 @@ class Reconciler:
     def __init__(self, node_id: str) -> None:
         self.local = LocalState(node_id)
         self.admitted_tasks: dict[str, AdmittedTask] = {}
+        self.sending_instances: tuple[str, ...] = ()
         self._ready_since: dict[str, float] = {}
         self._attempts: dict[str, int] = {}
         self.downloads = DownloadTracker(self.local)
@@ -243,10 +244,9 @@ class Reconciler:
 
     @property
     def busy_instances(self) -> tuple[str, ...]:
-        """The instances with running requests for which this node is rank 0."""
-        return tuple(
-            sorted({admitted.task.instance_id for admitted in self.admitted_tasks.values() if admitted.is_owner})
-        )
+        """The instances with running requests for which this node is rank 0, and those that send prefixes."""
+        running = {admitted.task.instance_id for admitted in self.admitted_tasks.values() if admitted.is_owner}
+        return tuple(sorted(running.union(self.sending_instances)))
 
     def cancel_task(self, task_id: str) -> list[EndTask]:
         """Mark a task as canceled, and abort it immediately if no runner has received it."""

@@ -2,15 +2,17 @@
 
 The prediction adds the wait behind other requests, the prefill of what the replica has not cached, and the decode in
 its batch. Times come from the speed model. Every node learns from the log which replica holds which prefix.
+A replica may first copy the prefix from another, which holds it or is the quicker to prefill it.
 A seat is one of a replica's slots for concurrent requests.
 """
 
 import hmac
-from collections import Counter, OrderedDict, deque
-from collections.abc import Iterator, Sequence
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import cache
 from statistics import fmean
 from typing import NamedTuple
 
@@ -26,6 +28,7 @@ from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.speed import DENSE_POSITION_COST, MIN_SPEED_RATIO
 from exo_cli.engine.core.placement.workloads import CHAT, RequestSize, RequestTime
 from exo_cli.engine.core.runners import SERVING
+from exo_cli.engine.core.scheduler.transfers import SETUP_SECONDS, estimate_transfer_seconds
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import (
     ACTIVE_TASK_STATUSES,
@@ -34,6 +37,7 @@ from exo_cli.engine.core.tasks import (
     EmbeddingParams,
     GenerationParams,
     GenerationTask,
+    PrefixTransfer,
     ReplicaPrediction,
     Routing,
 )
@@ -41,6 +45,8 @@ from exo_cli.engine.core.tasks import (
 MAX_PREFIXES = 4096
 MAX_SPEED_AGE = timedelta(days=1)
 """A replica that was found slow gets no request that could show otherwise, so it is tried again after this time."""
+TRANSFER_RETRY_DELAY = timedelta(minutes=10)
+_UNIT = RequestTime(1, 1)
 _CHARS_PER_TOKEN = 4
 _DIGEST_BYTES = 6
 _RECENT_OUTPUTS = 32
@@ -66,6 +72,7 @@ class _Demand(NamedTuple):
     output_tokens: int = 0
     prefixes: Sequence[_Prefix] = ()
     digests_to_cache: tuple[str, ...] = ()
+    is_transferable: bool = False
 
 
 class _LoadKey(NamedTuple):
@@ -80,6 +87,7 @@ def _build_load_key(instance_id: str, routing: Routing | None) -> _LoadKey:
 class _Prefill(NamedTuple):
     instance_id: str
     ends_at: datetime
+    new_digests: frozenset[str]
 
 
 class _ReplicaSpeeds:
@@ -94,33 +102,45 @@ class _ReplicaSpeeds:
         self.observed_ids = {
             key for key, model in self._models.items() if model.find_source(self._shards[key]) == "observed"
         }
+        self.estimate = cache(self._estimate)
+        self._find_least_slowdown = cache(self._compute_least_slowdown)
 
-    def estimate(self, instance_id: str, request: RequestSize) -> RequestTime:
+    def _estimate(self, instance_id: str, request: RequestSize) -> RequestTime:
         """Return the time of a request that runs alone on a replica."""
         if instance_id not in self._models:  # It has lost a node.
             return RequestTime(MAX_PREDICTED_SECONDS, MAX_PREDICTED_SECONDS)
-        time = self._models[instance_id].estimate(self._shards[instance_id], request)
-        if instance_id in self.observed_ids:
-            return time
-        if instance_id in self._native_ids:
-            guesses = [self._guess_from(key, instance_id, request) for key in self.observed_ids & self._native_ids]
+        is_native = instance_id in self._native_ids
+        peer_ids = self.observed_ids & self._native_ids if is_native else self.observed_ids | self._native_ids
+        if instance_id in self.observed_ids or not peer_ids:
+            return self._models[instance_id].estimate(self._shards[instance_id], request)
+        if is_native:
+            guess = self._estimate_from_hardware(instance_id, request).scale(self._find_least_slowdown(request), _UNIT)
         else:  # An adopted server's hardware is unknown, so it counts as the fastest replica.
-            guesses = [self.estimate(key, request) for key in self.observed_ids | self._native_ids]
-        if not guesses:
-            return time
-        return RequestTime(
-            prefill_seconds=min(guess.prefill_seconds for guess in guesses),
-            decode_seconds=min(guess.decode_seconds for guess in guesses) / _EXPLORATION_BONUS,
-        )
+            guess = _min_by_phase([self.estimate(key, request) for key in peer_ids])
+        return RequestTime(guess.prefill_seconds, guess.decode_seconds / _EXPLORATION_BONUS)
 
-    def _guess_from(self, observed_id: str, instance_id: str, request: RequestSize) -> RequestTime:
-        """Return a replica's time if each phase had the same slowdown as on an observed replica."""
-        observed = self.estimate(observed_id, request)
-        predicted, own = (
-            self._models[key].with_basis(None).estimate(self._shards[key], request)
-            for key in (observed_id, instance_id)
-        )
-        return own.scale(observed, predicted)
+    def _estimate_from_hardware(self, instance_id: str, request: RequestSize) -> RequestTime:
+        return self._models[instance_id].with_basis(None).estimate(self._shards[instance_id], request)
+
+    def _compute_least_slowdown(self, request: RequestSize) -> RequestTime:
+        """Return how long a predicted second of each phase takes on the observed replica where that is shortest."""
+        slowdowns = [
+            _UNIT.scale(self.estimate(key, request), self._estimate_from_hardware(key, request))
+            for key in self.observed_ids & self._native_ids
+        ]
+        return _min_by_phase(slowdowns)
+
+
+def _min_by_phase(times: Sequence[RequestTime]) -> RequestTime:
+    return RequestTime(min(time.prefill_seconds for time in times), min(time.decode_seconds for time in times))
+
+
+class _Source(NamedTuple):
+    """A replica that holds `n_tokens` of a prompt, at once or after prefilling it for `prefill_seconds`."""
+
+    instance: Instance
+    n_tokens: int
+    prefill_seconds: float = 0.0
 
 
 class RoutingTable:
@@ -128,6 +148,8 @@ class RoutingTable:
 
     def __init__(self) -> None:
         self._prefixes = OrderedDict[tuple[str, str], None]()
+        self.successor_ids = dict[str, str]()  # For each draining instance, the one that inherits its prefixes.
+        self._transfer_retry_at = dict[tuple[str, str], datetime]()  # By source and target, after a failure.
         self._output_tokens = deque[int](maxlen=_RECENT_OUTPUTS)
         self._prefills = dict[str, _Prefill]()
         self._in_flight = dict[str, _LoadKey]()
@@ -140,13 +162,21 @@ class RoutingTable:
                 self._record_routing(event.task_id, event.task.instance_id, event.task.routing, now)
         elif isinstance(event, TaskStatusUpdated) and event.task_status not in ACTIVE_TASK_STATUSES:
             self._prefills.pop(event.task_id, None)
-            if event.tokens:
+            if event.tokens and event.tokens > 1:  # A remote prefill ends with its first token.
                 self._output_tokens.append(event.tokens)
         elif isinstance(event, RunnerStatusUpdated) and event.runner_status.type not in SERVING:
             instance_id = instance_id_from_runner_id(event.runner_id)  # Its prefix cache is gone.
-            self._prefixes = OrderedDict.fromkeys(
-                (holder_id, digest) for holder_id, digest in self._prefixes if holder_id != instance_id
-            )
+            successor_id = self.successor_ids.pop(instance_id, None)
+            for holder_id, digest in list(self._prefixes):
+                if holder_id == instance_id:
+                    del self._prefixes[holder_id, digest]
+                    if successor_id:
+                        self._prefixes[successor_id, digest] = None
+
+    def suspend_transfers(self, source_id: str, target_id: str, now: datetime) -> None:
+        """Plan no transfer from one replica to another for a while, because one has failed."""
+        self._transfer_retry_at = {pair: at for pair, at in self._transfer_retry_at.items() if at > now}
+        self._transfer_retry_at[source_id, target_id] = now + TRANSFER_RETRY_DELAY
 
     @contextmanager
     def track_request(self, task_id: str, instance_id: str, routing: Routing | None, now: datetime) -> Iterator[None]:
@@ -168,6 +198,7 @@ class RoutingTable:
 
     def _record_routing(self, task_id: str, instance_id: str, routing: Routing, now: datetime) -> None:
         """Note the prefixes that a replica now caches, and when the task's prefill should end."""
+        new_digests = frozenset(digest for digest in routing.prefixes if (instance_id, digest) not in self._prefixes)
         for digest in routing.prefixes:
             self._prefixes[instance_id, digest] = None
             self._prefixes.move_to_end((instance_id, digest))
@@ -176,26 +207,43 @@ class RoutingTable:
         self._prefills = {key: prefill for key, prefill in self._prefills.items() if prefill.ends_at > now}
         if routing.predictions:
             chosen = routing.predictions[0]
-            self._prefills[task_id] = _Prefill(instance_id, now + timedelta(seconds=chosen.prefill_seconds))
+            self._prefills[task_id] = _Prefill(
+                instance_id, now + timedelta(seconds=chosen.prefill_seconds), new_digests
+            )
 
     def choose(
-        self, state: State, replicas: Sequence[Instance], request: GenerationParams, now: datetime, key: bytes = b""
+        self,
+        state: State,
+        replicas: Sequence[Instance],
+        request: GenerationParams,
+        now: datetime,
+        key: bytes = b"",
+        holders: Sequence[Instance] = (),
     ) -> tuple[Instance, Routing]:
         """Return the replica predicted to finish first, and the routing record to log.
 
         Replicas with nearly full queues rank last. `key` is an HMAC key that keeps prefix digests from being guessed.
+        `holders` are the instances from which a prefix may be copied, even if they take no more requests.
         """
         demand = self._estimate_demand(request, key)
         routing = Routing(prefixes=demand.digests_to_cache, is_background=is_background(request.client_id))
-        if len(replicas) == 1:
+        if routing.is_background or not demand.is_transferable:  # A job wants throughput, and a transfer adds none.
+            holders = ()
+        sources = self._list_sources(holders, demand, now)
+        if len(replicas) == 1 and all(source.instance is replicas[0] for source in sources):
             return replicas[0], routing
         load = self._count_requests(state)
         by_id = {replica.instance_id: replica for replica in replicas}
         predictions = list[ReplicaPrediction]()
         speeds = _ReplicaSpeeds(state, replicas, now)
+        holder_ids = {holder.instance_id for holder in holders}
         for replica in replicas:
             n_ahead = _count_requests_ahead(load, replica, routing)
-            predictions.append(self._predict(replica, speeds, demand, n_ahead, now))
+            local = self._predict(replica, speeds, demand, n_ahead, now)
+            predictions.append(local)
+            if replica.instance_id in holder_ids and local.prefill_seconds:
+                sources.append(_Source(replica, demand.prompt_tokens, local.queue_seconds + local.prefill_seconds))
+        predictions = [self._add_transfer(state, local, sources, speeds, demand, now) for local in predictions]
 
         # Nothing predicts how well an adopted server batches, so a job's queues follow the rows that each has finished.
         follows_throughput = routing.is_background and any(replica.is_adopted for replica in replicas)
@@ -249,7 +297,58 @@ class RoutingTable:
             output_tokens=min(mean_output_tokens, request.sampling.max_tokens or mean_output_tokens),
             prefixes=prefixes,
             digests_to_cache=() if request.count_only else tuple(prefix.digest for prefix in prefixes_to_cache),
+            is_transferable=not request.count_only and request.prompt_logprobs is None,  # These use no prefix.
         )
+
+    def _count_cached_tokens(self, instance_id: str, demand: _Demand, ignored_digests: Container[str] = ()) -> int:
+        for digest, n_tokens in reversed(demand.prefixes):
+            if (instance_id, digest) in self._prefixes and digest not in ignored_digests:
+                return min(n_tokens, demand.prompt_tokens)
+        return 0
+
+    def _list_sources(self, holders: Sequence[Instance], demand: _Demand, now: datetime) -> list[_Source]:
+        """Return the holders that have finished prefilling a prefix of the prompt."""
+        unfinished = defaultdict[str, set[str]](set)
+        for prefill in self._prefills.values():
+            if prefill.ends_at > now:
+                unfinished[prefill.instance_id] |= prefill.new_digests
+        return [
+            _Source(holder, n_tokens)
+            for holder in holders
+            if (n_tokens := self._count_cached_tokens(holder.instance_id, demand, unfinished[holder.instance_id]))
+        ]
+
+    def _add_transfer(
+        self,
+        state: State,
+        local: ReplicaPrediction,
+        sources: Sequence[_Source],
+        speeds: _ReplicaSpeeds,
+        demand: _Demand,
+        now: datetime,
+    ) -> ReplicaPrediction:
+        """Return a replica's prediction with the transfer that shortens its prefill most, if any does."""
+        target_id = local.instance_id
+        best = local
+        for source in sources:
+            source_id = source.instance.instance_id
+            could_win = source.prefill_seconds + SETUP_SECONDS < best.transfer_seconds + best.prefill_seconds
+            is_suspended = self._transfer_retry_at.get((source_id, target_id), now) > now
+            if not could_win or is_suspended or source.n_tokens <= local.cached_tokens:
+                continue
+            seconds = estimate_transfer_seconds(state, source.instance, state.instances[target_id], source.n_tokens)
+            rest = RequestSize(demand.prompt_tokens - source.n_tokens, demand.output_tokens, source.n_tokens)
+            rest_seconds = _round_seconds(speeds.estimate(target_id, rest).prefill_seconds)
+            if source.prefill_seconds + seconds + rest_seconds < best.transfer_seconds + best.prefill_seconds:
+                transfer = PrefixTransfer(
+                    source_id=source_id,
+                    remote_prefill_seconds=_round_seconds(source.prefill_seconds),
+                    seconds=_round_seconds(seconds),
+                    spared_seconds=_round_seconds(local.prefill_seconds - rest_seconds),
+                )
+                changes = {"transfer": transfer, "cached_tokens": source.n_tokens, "prefill_seconds": rest_seconds}
+                best = local.model_copy(update=changes)
+        return best
 
     def _predict(
         self, replica: Instance, speeds: _ReplicaSpeeds, demand: _Demand, n_ahead: int, now: datetime
@@ -257,8 +356,7 @@ class RoutingTable:
         """Predict a request's queue, prefill and decode time on a replica that has `n_ahead` competing requests."""
         instance_id = replica.instance_id
         n_seats = _count_seats(replica)
-        hits = (n_tokens for digest, n_tokens in demand.prefixes if (instance_id, digest) in self._prefixes)
-        cached_tokens = min(max(hits, default=0), demand.prompt_tokens)
+        cached_tokens = self._count_cached_tokens(instance_id, demand)
         request = RequestSize(demand.prompt_tokens - cached_tokens, demand.output_tokens, cached_tokens)
         prefill_seconds, lone_decode_seconds = speeds.estimate(instance_id, request)
 

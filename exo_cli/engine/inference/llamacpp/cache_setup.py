@@ -40,11 +40,7 @@ def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, fi
 
     disk = None
     if config.prefixes_folder is not None:
-        # Saved states are valid only for the same build and cache type, so these select the directory.
-        state_format = [backend.client.call("/props").get("build_info"), settings.cache_type]
-        if _has_long_rope(settings.model_path):  # The cache's size selects the RoPE factors, which affect saved keys.
-            state_format.append(plan.cache_tokens)
-        directory = config.prefixes_folder / fingerprint_server(files, state_format)
+        directory = config.prefixes_folder / fingerprint_server(files, read_state_format(backend))
         disk = DiskStates(CacheFiles(directory, config.prefixes_bytes), is_trimmable=shape.is_trimmable)
 
     # The plan reserves RAM for `n_checkpoints` per slot, but the server may keep fewer. Saved states get the spare RAM.
@@ -52,6 +48,15 @@ def create_slot_pool(backend: Backend, config: EngineConfig, card: ModelCard, fi
     limit_bytes = plan.prompt_cache_bytes + n_unused_checkpoints * memory.checkpoint_bytes(settings.context_tokens)
     slot_files = SlotFiles(backend.client, backend.folder, is_trimmable=shape.is_trimmable)
     return SlotPool(SlotTable(shape, limit_bytes, has_disk=disk is not None), slot_files, disk)
+
+
+def read_state_format(backend: Backend) -> list[object]:
+    """Return the build and the settings for which a server's saved states are valid."""
+    settings = backend.settings
+    state_format = [backend.client.call("/props").get("build_info"), settings.cache_type]
+    if _has_long_rope(settings.model_path):  # The cache's size selects the RoPE factors, which affect saved keys.
+        state_format.append(settings.plan.cache_tokens)
+    return state_format
 
 
 def _describe_cache(backend: Backend, memory: GgufMemory) -> CacheShape:

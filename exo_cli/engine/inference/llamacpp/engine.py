@@ -35,7 +35,7 @@ from exo_cli.engine.inference import (
 )
 from exo_cli.engine.inference.health_check import MINIMAL_CHAT, run_request
 from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk
-from exo_cli.engine.inference.llamacpp.cache_setup import create_slot_pool
+from exo_cli.engine.inference.llamacpp.cache_setup import create_slot_pool, read_state_format
 from exo_cli.engine.inference.llamacpp.completion import Completion
 from exo_cli.engine.inference.llamacpp.mapped_files import MappedFiles
 from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
@@ -50,6 +50,7 @@ from exo_cli.engine.inference.llamacpp.tokenizer import ServerTokenizer
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata, has_same_vocabulary
 from exo_cli.engine.inference.llamacpp.wheel import WheelBackend
 from exo_cli.engine.inference.model_files import read_gguf_headers
+from exo_cli.engine.inference.prefixes import PortableCache
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
 from exo_cli.engine.system.machine.resources import memory_bytes, usable_cpu_count
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV
@@ -76,6 +77,7 @@ class LlamaCppEngine:
         self._plan = setting.shard.offload or default_plan(setting.instance, setting.shard, has_gpu=False)
         self._backend: Backend | None = None
         self._slots: SlotPool | None = None
+        self._cache_format = ""
         self._loss_error: GroupLostError | None = None
         self._tunnels: dict[int, Tunnel] = {}
         self._open_resources = ExitStack()
@@ -127,6 +129,18 @@ class LlamaCppEngine:
         """Set the RAM that saved states may borrow. Rank 0 holds them all."""
         if self._slots is not None:
             self._slots.set_spare_bytes(spare_bytes[0])
+
+    def get_portable_cache(self) -> tuple[PortableCache, str]:
+        if self._backend is None or self._slots is None or not self._slots.chooses_slots:
+            raise EngineError("this llama-server cannot save a slot", "unsupported")
+        if not self._cache_format:
+            self._cache_format = f"llama.cpp {', '.join(map(str, read_state_format(self._backend)))}"
+        return self._slots, self._cache_format
+
+    def tokenize_prompt(self, params: ChatParams) -> list[int]:
+        assert self._backend is not None, "only a loaded model has a cache"
+        request = self._create_request(self._backend, "transfer", params, cancelled=lambda: False)
+        return request.create_claim(self._backend).tokens
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Open a tunnel from this engine, which is always rank 0, to every other rank.
@@ -282,15 +296,16 @@ class LlamaCppEngine:
         if params.tokenizer_query is not None:
             self._answer_tokenizer_query(backend, task_id, params)
             return
-        has_projector = backend.settings.projector_path is not None
-        request = Request(
-            task_id, params, cancelled, self._context_tokens, backend.metadata, has_projector=has_projector
-        )
+        request = self._create_request(backend, task_id, params, cancelled)
         self._running[task_id] = request
         self._poll_seconds = _MIN_POLL_SECONDS
         prefill = _create_prefill(backend, slots, params, cancelled)
         thread_args = (backend, slots, task_id, request, prefill)
         threading.Thread(target=self._run_request, args=thread_args, daemon=True).start()
+
+    def _create_request(self, backend: Backend, task_id: str, params: ChatParams, cancelled: Cancelled) -> Request:
+        has_projector = backend.settings.projector_path is not None
+        return Request(task_id, params, cancelled, self._context_tokens, backend.metadata, has_projector=has_projector)
 
     def _answer_tokenizer_query(self, backend: Backend, task_id: str, params: ChatParams) -> None:
         tokenizer = ServerTokenizer(backend, raw=bool(params.raw))

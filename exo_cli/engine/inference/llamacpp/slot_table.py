@@ -22,6 +22,7 @@ from typing import NamedTuple
 from exo_cli.engine.inference.prefixes import (
     BOUNDARY_TOLERANCE_TOKENS,
     MIN_PREFIX_TOKENS,
+    RESTORE_SPEEDUP,
     SUPERSEDED_FRACTION,
     PrefixEntry,
     common_prefix_length,
@@ -141,11 +142,12 @@ class SlotTable:
         self.running: dict[int, SlotClaim] = {}
         self.idle: dict[int, PrefixEntry] = {}
         self.saved: list[SavedState] = []
+        self.importing_bytes = 0  # Reserved for a state that another replica is sending.
         self._last_sent_lengths: dict[int, int] = {}  # The length of the last prompt that each slot was sent.
 
     @property
     def saved_bytes(self) -> int:
-        return sum(len(state.data) for state in self.saved)
+        return self.importing_bytes + sum(len(state.data) for state in self.saved)
 
     @property
     def free_tokens(self) -> int:
@@ -160,6 +162,18 @@ class SlotTable:
         """Return the longest prefix of a prompt that an idle slot or a saved state can serve."""
         entries = (*self.idle.values(), *(state.entry for state in self.saved))
         return max((match_prompt(entry, claim.tokens) for entry in entries), default=0)
+
+    def list_exports(self, prompt: list[int] | None) -> list[PrefixEntry]:
+        """Return the saved or idle sequence that serves most of a prompt, or without one all, the most useful first."""
+        saved = [state.entry for state in reversed(self.saved) if prompt or not state.is_demoted]
+        idle = [entry for entry in reversed(self.idle.values()) if self._is_worth_saving(entry)]
+        # The copy of an untrimmable slot serves only a prompt that repeats its response exactly.
+        entries = idle + saved if self.shape.is_trimmable else saved + idle
+        if prompt is None:
+            return entries
+        copies = [replace(entry, checkpoints={}) for entry in entries]
+        index = find_best_entry(copies, prompt, 0, RESTORE_SPEEDUP)
+        return [] if index is None else [entries[index]]
 
     def follow(self, claim: SlotClaim) -> bool:
         """Return whether `claim` should wait for a prefix that another request (the leader) is prefilling.
@@ -302,7 +316,7 @@ class SlotTable:
         if incoming_bytes <= budget_bytes:  # Make no room for a state that could never fit.
             budget_bytes -= incoming_bytes
         self.saved = [state for state in self.saved if len(state.data) <= self.limit_bytes]
-        while self.saved_bytes > budget_bytes or len(self.saved) > _MAX_STATES:
+        while self.saved and (self.saved_bytes > budget_bytes or len(self.saved) > _MAX_STATES):
             del self.saved[0]
 
     def refresh(self, claim: SlotClaim) -> None:
@@ -475,7 +489,7 @@ class SlotTable:
         slots_to_erase = list[int]()
         # Demoted states may be evicted to make room, so their RAM counts as spare.
         kept_bytes = sum(len(state.data) for state in self.saved if not state.is_demoted)
-        spare_bytes = self.limit_bytes - pending_bytes - kept_bytes
+        spare_bytes = self.limit_bytes - self.importing_bytes - pending_bytes - kept_bytes
         for slot, entry in list(self.idle.items()):
             size_bytes = self.shape.count_bytes(len(entry.tokens))
             needs_saving = self._has_unsaved_tokens(entry)

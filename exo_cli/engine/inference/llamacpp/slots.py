@@ -10,7 +10,7 @@ so that the slot can be saved. The `StateKind` says what a state is for: `STEP` 
 
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
 from exo_cli.engine.inference import Cancelled
@@ -18,7 +18,7 @@ from exo_cli.engine.inference.fallbacks import log_note
 from exo_cli.engine.inference.llamacpp.disk_states import DiskStates
 from exo_cli.engine.inference.llamacpp.slot_files import SlotFileError, SlotFiles
 from exo_cli.engine.inference.llamacpp.slot_table import PREFILL_UNFINISHED, SavedState, SlotClaim, SlotTable, StateKind
-from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, PrefixEntry
+from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, ExportedPrefix, PrefixEntry, PrefixOffer
 
 _POLL_SECONDS = 0.05
 _SLOW_PREFILL_TOKENS_PER_SECOND = 200
@@ -154,6 +154,45 @@ class SlotPool:
             self._table.evict()
             self._condition.notify_all()
 
+    def export_prefixes(self, prompt: list[int] | None) -> Iterator[ExportedPrefix]:
+        """See `PortableCache`, as for the next three methods. An idle slot is saved first."""
+        with self._condition:
+            entries = self._table.list_exports(prompt)
+        for entry in entries:
+            with self._condition:  # Requests may have displaced the entry in the meantime.
+                state = next((state for state in self._table.saved if state.entry is entry), None)
+                for slot, idle_entry in self._table.idle.items():
+                    if idle_entry is entry:
+                        state = self._save(slot, entry)
+            if state is not None:
+                offer = PrefixOffer(
+                    tokens=state.entry.tokens,
+                    prompt_length=state.entry.prompt_length,
+                    size_bytes=len(state.data),
+                    is_anchor=state.kind is not StateKind.STEP,
+                )
+                yield ExportedPrefix(offer, [state.data])
+
+    def holds_prefix(self, offer: PrefixOffer) -> bool:
+        with self._condition:
+            return offer.is_covered_by([*self._table.idle.values(), *(state.entry for state in self._table.saved)])
+
+    def begin_import(self, offer: PrefixOffer, *, may_evict: bool) -> bool:
+        with self._condition:
+            if may_evict:
+                self._table.evict(offer.size_bytes)
+            if self._table.saved_bytes + offer.size_bytes > self._table.limit_bytes:
+                return False
+            self._table.importing_bytes = offer.size_bytes
+            return True
+
+    def end_import(self, offer: PrefixOffer, parts: list[memoryview]) -> None:
+        with self._condition:
+            self._table.importing_bytes = 0
+            if parts:
+                entry = PrefixEntry(offer.tokens, self._table.shape.is_trimmable, {}, offer.prompt_length)
+                self._keep(SavedState(entry, parts.pop(), StateKind.ANCHOR if offer.is_anchor else StateKind.STEP))
+
     def close(self) -> None:
         if self._disk is not None:
             self._disk.close()
@@ -199,7 +238,7 @@ class SlotPool:
             with suppress(SlotFileError):  # The server also clears idle slots when its cache is full.
                 self._files.erase(slot)
 
-    def _save(self, slot: int, entry: PrefixEntry, kind: StateKind = StateKind.STEP) -> None:
+    def _save(self, slot: int, entry: PrefixEntry, kind: StateKind = StateKind.STEP) -> SavedState | None:
         """Save a slot, whose tokens `entry` lists, in RAM and on any disk tier. Drop a failed or unusable copy."""
         assert self._files is not None, "without files, the table has no room for states"
         estimated_bytes = self._table.shape.count_bytes(len(entry.tokens))
@@ -208,15 +247,19 @@ class SlotPool:
             data, n_copied = self._files.save(slot, estimated_bytes)
         except SlotFileError as error:
             log_note("a prefix was not kept", str(error))
-            return
+            return None
         # After a cancellation, the server may have processed more tokens than `entry` lists.
         has_untrimmable_excess = n_copied > len(entry.tokens) and not entry.is_trimmable
         if n_copied < MIN_PREFIX_TOKENS or has_untrimmable_excess:
-            return
+            return None
         tokens = entry.tokens[:n_copied]
         prompt_length = min(entry.prompt_length, n_copied)
         copied_entry = PrefixEntry(tokens, entry.is_trimmable, checkpoints={}, prompt_length=prompt_length)
         state = SavedState(copied_entry, data, kind)
+        self._keep(state)
+        return state
+
+    def _keep(self, state: SavedState) -> None:
         self._table.add(state)
         self._table.evict()  # The real size may still exceed the limit.
         if self._disk is not None:

@@ -27,6 +27,7 @@ from exo_cli.engine.inference.health_check import MINIMAL_CHAT, is_suspect, run_
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.cpu.gemm.huge_pages import wait_for_huge_pages
 from exo_cli.engine.inference.mlx.mode_checks import check_device, check_kv_range
+from exo_cli.engine.inference.prefixes import PortableCache
 from exo_cli.engine.inference.text.structured_output import GrammarQueue
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
 
@@ -299,6 +300,15 @@ class MlxEngine:
             self._scheduler.set_spare_bytes(spare_bytes)
         if (rank_cache := self._rank_cache) is not None:  # The model is loaded.
             rank_cache.shrink(spare_bytes)  # Evicts this rank's excess now if the engine is idle. Otherwise a no-op.
+
+    def get_portable_cache(self) -> tuple[PortableCache, str]:
+        if self._loaded.cache_format is None:
+            raise EngineError("this architecture's caches cannot be copied", "unsupported")
+        return self._active_scheduler.portable_cache, self._loaded.cache_format
+
+    def tokenize_prompt(self, params: ChatParams) -> list[int]:
+        counting = params.model_copy(update={"count_only": True})
+        return self._active_scheduler.create_request("transfer", counting, cancelled=lambda: False).tokens
 
     def close(self) -> None:
         """Finish saving the prefix cache and release the model and ring before the process exits."""

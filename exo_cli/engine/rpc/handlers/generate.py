@@ -7,6 +7,7 @@ import math
 import os
 from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from typing import cast
 
@@ -44,8 +45,17 @@ from exo_cli.engine.core.scheduler.instances import replacement_command
 from exo_cli.engine.core.scheduler.placement_advice import suggest_context
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import CAUSE_BY_ERROR_CODE, MigrationPolicy
+from exo_cli.engine.core.scheduler.transfers import choose_transfer_timeout
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.tasks import ChatParams, EmbeddingParams, GenerationParams, ImageParams, Migration
+from exo_cli.engine.core.tasks import (
+    ChatParams,
+    EmbeddingParams,
+    GenerationParams,
+    ImageParams,
+    Migration,
+    Routing,
+    TransferResult,
+)
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
@@ -225,15 +235,19 @@ class _Generation:
     async def _count_tokens(self, route: Route, request: ChatParams) -> float:
         """Ask a runner for a prompt's token count. Return infinity if it overflows, and 0 after any other error."""
         request = request.model_copy(update={"count_only": True, "report_prompt": None, "prompt_logprobs": None})
+        try:
+            result = await self._run_side_task(_new_task_id(), route, request)
+        except ExoError as error:  # Other errors can be ignored here, because the real request will meet them again.
+            return math.inf if error.code == "context_overflow" else 0
+        return result["item"]["usage"]["prompt_tokens"]
+
+    async def _run_side_task(self, task_id: str, route: Route, request: ChatParams) -> rpc.ItemResult[rpc.Generation]:
+        """Run a task whose output the client does not see."""
         progress = RequestProgress(self._node, discard_event)
         generation = _Generation(
             self._node, self._router, request, params={"client": self._client}, preset=None, progress=progress
         )
-        try:
-            result = await generation.stream_task(_new_task_id(), route, ResponseTracker(request, trio.current_time()))
-        except ExoError as error:  # Other errors can be ignored here, because the real request will meet them again.
-            return math.inf if error.code == "context_overflow" else 0
-        return result["item"]["usage"]["prompt_tokens"]
+        return await generation.stream_task(task_id, route, ResponseTracker(request, trio.current_time()))
 
     async def _run_attempts(self, route: Route) -> rpc.ItemResult[rpc.Generation]:
         """Run the request, and after each recoverable interruption resume it as a new task on a new route."""
@@ -245,6 +259,7 @@ class _Generation:
             task_id = _new_task_id()
             try:
                 with self._router.track_request(task_id, route):
+                    route = await self._transfer_prefix(route)
                     return await self.stream_task(task_id, route, response)
             except ExoError as error:
                 ran_on_this_node = route.address is None
@@ -254,6 +269,45 @@ class _Generation:
                 route = await self._recover(error, policy, response)
                 self._save_migration(task_id, policy, response)
                 policy.start(self._node.state, route.instance)  # Record where the next attempt runs.
+
+    async def _transfer_prefix(self, route: Route) -> Route:
+        """Carry out any transfer that the router has planned, and add its outcome to the route's record."""
+        node, routing, target = self._node, route.routing, route.instance
+        plan = routing.predictions[0].transfer if routing and routing.predictions else None
+        if routing is None or plan is None or (source := node.state.instances.get(plan.source_id)) is None:
+            return route
+        request = cast("ChatParams", self._omit_unreadable_images(self._request, target))
+        host = node.state.name_of(source.node_ids[0])
+        started_at = prefilled_at = trio.current_time()
+        try:
+            if plan.remote_prefill_seconds:
+                await self._emit({"type": "waiting", "text": f"prefilling on {host}"})
+                await self._prefill_on(source, request, routing)
+                prefilled_at = trio.current_time()
+            await self._emit({"type": "waiting", "text": f"copying the conversation's cache from {host}"})
+            result = await node.copy_prefix(source, target, request, choose_transfer_timeout(plan))
+        except ExoError as error:
+            if error.details.get("finish_reason") == "cancelled":
+                raise
+            prefilled_at = trio.current_time()
+            result = TransferResult(error_message=f"the remote prefill failed ({error.code})")
+        if result.error_message or (plan.remote_prefill_seconds and not result.tokens):
+            node.routing_table.suspend_transfers(source.instance_id, target.instance_id, node.now().at)
+        outcome = {
+            "remote_prefill_seconds": round(prefilled_at - started_at, 3),
+            "seconds": round(trio.current_time() - prefilled_at, 3),
+            "result": result,
+        }
+        return replace(route, routing=copy_with(routing, {"transfer": copy_with(plan, outcome)}))
+
+    async def _prefill_on(self, instance: Instance, request: ChatParams, routing: Routing) -> None:
+        """Run a request up to its first token, as a task of its own, so that an instance caches its prompt."""
+        request = copy_with(request, {"sampling": copy_with(request.sampling, {"max_tokens": 1})})
+        predictions = tuple(each for each in routing.predictions if each.instance_id == instance.instance_id)
+        route = self._router.route_to(instance, Routing(prefixes=routing.prefixes, predictions=predictions))
+        task_id = _new_task_id()
+        with self._router.track_request(task_id, route):
+            await self._run_side_task(task_id, route, request)
 
     def _save_migration(self, failed_task_id: str, policy: MigrationPolicy, response: ResponseTracker) -> None:
         """Save how a task was interrupted, so that the next task can report the migration in the event log."""

@@ -35,6 +35,7 @@ from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume, is_deleted_by_user
 from exo_cli.engine.core.scheduler.routing import prefer_capable, prefer_unimpaired
+from exo_cli.engine.core.scheduler.transfers import can_exchange
 from exo_cli.engine.core.state import PendingPlacement, State, is_serving
 from exo_cli.engine.core.tasks import (
     ChatParams,
@@ -333,8 +334,14 @@ class RequestRouter:
         if len(ready) > 1:
             ready = prefer_unimpaired(state, ready, node.list_conditions(), request)
         ready = prefer_not_draining(state, ready)
+        serving = [instance for instance in state.instances.values() if is_serving(state, instance)]
+        holders = [
+            each
+            for each in serving
+            if suspects.isdisjoint(each.node_ids) and any(can_exchange(each, replica) for replica in ready)
+        ]
         digest_key = node.secret.key if node.secret else self._fallback_digest_key
-        instance, routing = node.routing_table.choose(state, ready, request, node.now().at, digest_key)
+        instance, routing = node.routing_table.choose(state, ready, request, node.now().at, digest_key, holders)
         return self.route_to(instance, copy_with(routing, {"n_excluded": n_ready - len(ready)}))
 
     def route_to(self, instance: Instance, routing: Routing | None = None) -> Route:

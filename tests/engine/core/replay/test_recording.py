@@ -34,6 +34,7 @@ from exo_cli.engine.core.protocol.messages import (
     PollResponse,
     Snapshot,
     StartGeneration,
+    TransferRequest,
 )
 from exo_cli.engine.core.replay.recording import (
     EFFECT_KEYS,
@@ -230,6 +231,7 @@ def test_chat_content_is_stripped_from_misrouted_messages():
         StartGeneration(task_id="t", instance_id="i", params=params),
         StartGeneration(task_id="t", instance_id="i", params=ImageParams(prompt=CANARY, image=CANARY)),
         PollResponse(frames={"t": (chunk, image, call)}, control={"s": ({"text": CANARY},)}),
+        TransferRequest(transfer_id="x", instance_id="i", key=CANARY, timeout_seconds=1, host="h", params=params),
         ControlRequest(method="chat", params={"text": CANARY}),
         ControlResponse(result={"text": CANARY}),
     )
@@ -246,7 +248,11 @@ def test_chat_content_is_stripped_from_misrouted_messages():
             assert type(decoded.envelope.body) is type(message)
     # No other message type can carry chat content.
     content_types = {ChatParams, ImageParams, TokenChunk, CallChunk, ImageChunk, Finish}
-    assert {kind for kind in MESSAGES if contains_type(kind, content_types)} == {StartGeneration, PollResponse}
+    assert {kind for kind in MESSAGES if contains_type(kind, content_types)} == {
+        StartGeneration,
+        PollResponse,
+        TransferRequest,
+    }
 
 
 def contains_type(hint: Any, targets: set[type]) -> bool:
@@ -329,6 +335,7 @@ def test_released_tags_and_keys_are_unchanged():
         "ChatAdmitted": "task is_mine",
         "ChatCancelled": "task_id",
         "ChatEnded": "task",
+        "TransfersChanged": "instance_ids",
         "Found": "addresses",
         "Remembered": "addresses",
         "Publish": "topic message",

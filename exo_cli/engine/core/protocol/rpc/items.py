@@ -723,7 +723,8 @@ class FinishedTask(TypedDict):
     """A finished request, without its text. `seconds` is the sum of its phases: load, queue, prefill and decode.
 
     `load_seconds` is the wait for a ready instance. The phases are null if the request ended with its instance or node.
-    A task that `resumes` an interrupted one starts with a pause.
+    A task that `resumes` an interrupted one starts with a pause. `transfer_seconds` is a further phase, in which
+    another replica supplied its prefix, and may have prefilled it first.
     """
 
     task_id: str
@@ -747,6 +748,7 @@ class FinishedTask(TypedDict):
     tokens_per_second: float | None
     resumes: NotRequired[str]
     pause_seconds: NotRequired[float]
+    transfer_seconds: NotRequired[float]
     cache_miss: NotRequired[CacheMiss]
 
 

@@ -1,13 +1,15 @@
 """KV cache management for the scheduler: the memory budget, prefix reuse, checkpoints and eviction."""
 
 import itertools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from weakref import WeakKeyDictionary
 
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHECKPOINTS, CacheBudget
-from exo_cli.engine.inference.mlx.caches.kv_cache import NO_CACHE_ID, PromptCache
+from exo_cli.engine.inference.mlx.caches.kv_cache import NO_CACHE_ID, PromptCache, iter_leaf_caches, select_checkpointed
 from exo_cli.engine.inference.mlx.caches.prefix_cache import PrefixIndex, Trim
 from exo_cli.engine.inference.mlx.disk_cache.coordinator import DiskCoordinator
+from exo_cli.engine.inference.mlx.disk_cache.layers import export_layers, import_layers
 from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.prefixes import (
@@ -15,7 +17,9 @@ from exo_cli.engine.inference.prefixes import (
     MIN_PREFIX_TOKENS,
     RESTORE_SPEEDUP,
     Checkpoints,
+    ExportedPrefix,
     PrefixEntry,
+    PrefixOffer,
     common_prefix_length,
     space_checkpoints,
 )
@@ -57,6 +61,7 @@ class KVCacheManager:
         self._optional_positions = WeakKeyDictionary[Request, Sequence[int]]()
         self._allocated_checkpoint_ids: set[int] = set()  # The cache IDs of all saved checkpoints, of both kinds.
         self._optional_checkpoint_ids: set[int] = set()
+        self._incoming: PrefixOffer | None = None
         self._cache_ids = itertools.count(1)
         self.supports_batched_prefill = model_runner.kv_caches.supports_batched_prefill()
 
@@ -327,6 +332,86 @@ class KVCacheManager:
             self._model_runner.kv_caches.put(cache_id, cache)
             self._cache_prefix(cache_id, tokens, checkpoints={}, prompt_length=len(tokens))
 
+    def export_prefixes(self, prompt: list[int] | None) -> Iterator[ExportedPrefix]:
+        """See `PortableCache`, as for the next three methods. Steps may run between two items."""
+        with self._between_steps():
+            if prompt is None:
+                entries = reversed(self._prefixes.entries.items())
+                wanted = [(cache_id, len(entry.tokens)) for cache_id, entry in entries if not entry.is_demoted]
+            else:
+                wanted = [self._prefixes.find_longest(prompt)]
+        for cache_id, length in wanted:
+            with self._between_steps():
+                exported = self._export_prefix(cache_id, length)
+            if exported:
+                yield exported
+
+    def _export_prefix(self, cache_id: int, length: int) -> ExportedPrefix | None:
+        """Return a view of the start of a cached sequence and its regular checkpoints, or None if it was evicted."""
+        entry = self._prefixes.entries.get(cache_id)
+        if entry is None or len(entry.tokens) < length:
+            return None
+        store = self._model_runner.kv_caches
+        checkpoints = {
+            position: checkpoint_id
+            for position, checkpoint_id in entry.checkpoints.items()
+            if position < length and checkpoint_id not in self._optional_checkpoint_ids
+        }
+        fork_id = self.next_cache_id()
+        store.fork(fork_id, cache_id, length)
+        if not entry.is_trimmable and length < len(entry.tokens):
+            store.restore_checkpoint(fork_id, entry.checkpoints[length])
+        cache_ids = [fork_id, *checkpoints.values()]
+        leaves = [leaf for each in cache_ids for leaf in iter_leaf_caches(store.get(each))]
+        offer = PrefixOffer(
+            tokens=entry.tokens[:length],
+            prompt_length=min(entry.prompt_length, length),
+            size_bytes=sum(map(store.cache_bytes, cache_ids)),
+            checkpoints=tuple(checkpoints),
+        )
+        store.drop(fork_id)
+        return ExportedPrefix(offer, export_layers(leaves, length))
+
+    def holds_prefix(self, offer: PrefixOffer) -> bool:
+        with self._between_steps():
+            return offer.is_covered_by(self._prefixes.entries.values())
+
+    def begin_import(self, offer: PrefixOffer, *, may_evict: bool) -> bool:
+        with self._between_steps():
+            self._incoming = offer
+            if may_evict:
+                self.evict_prefixes(self._running_lengths())
+            if self._count_excess_bytes(self._running_lengths(), self._spare_bytes):
+                self._incoming = None
+            return self._incoming is not None
+
+    def end_import(self, offer: PrefixOffer, parts: list[memoryview]) -> None:
+        self._incoming = None
+        if not parts:
+            return
+        store = self._model_runner.kv_caches
+        cache_id = self.next_cache_id()
+        checkpoints = {position: self.next_cache_id() for position in offer.checkpoints}
+        caches = {cache_id: store.new_cache()}
+        caches |= {checkpoint_id: select_checkpointed(store.new_cache()) for checkpoint_id in checkpoints.values()}
+        leaves = [leaf for cache in caches.values() for leaf in iter_leaf_caches(cache)]
+        import_layers(leaves, len(offer.tokens), parts)
+        with self._between_steps():
+            for each_id, cache in caches.items():
+                store.put(each_id, cache)
+            self._allocated_checkpoint_ids.update(checkpoints.values())
+            self._cache_prefix(cache_id, offer.tokens, checkpoints, offer.prompt_length)
+
+    @contextmanager
+    def _between_steps(self) -> Iterator[None]:
+        """Allow changes to the index outside a step. They would invalidate the eviction plan of an idle engine."""
+        self.prepare_step()
+        try:
+            yield
+        finally:
+            if not self._checkpoints_by_request:
+                self.prepare_idle()
+
     def clear(self) -> None:
         """Free all caches, including those of running requests."""
         self._prefixes = PrefixIndex()
@@ -376,6 +461,9 @@ class KVCacheManager:
         """
         prefix_lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]
         n_checkpoints = len(self._used_checkpoints())
+        if self._incoming:
+            prefix_lengths.append(len(self._incoming.tokens))
+            n_checkpoints += len(self._incoming.checkpoints)
         n_snapshots = max(n_snapshots, self._model_runner.kv_caches.count_snapshots())
         # A snapshot is as large as a checkpoint, so the budget counts them together.
         return self._budget.excess_bytes(prefix_lengths + running_lengths, n_checkpoints + n_snapshots, spare_bytes)

@@ -22,18 +22,27 @@ class HostArray:
     dtype: str
 
 
+def view_on_host(tree: Any) -> Any:
+    """Replace each MLX array of a tree with a `HostArray` that shares its memory."""
+
+    def view(array: mx.array) -> HostArray:
+        dtype = "bool_" if array.dtype == mx.bool_ else str(array.dtype).rpartition(".")[2]
+        return HostArray(np.asarray(array.view(_UNSIGNED_DTYPES[array.dtype.size])), dtype)
+
+    return tree_map(lambda leaf: view(leaf) if isinstance(leaf, mx.array) else leaf, tree)
+
+
 def encode_tree(tree: Any) -> list[memoryview]:
     """Return a file's header and the bytes of each array. They are copies, which another thread may safely write."""
     parts: list[memoryview] = []
 
-    def append_array(array: mx.array) -> dict[str, object]:
+    def append_array(array: HostArray) -> dict[str, object]:
         """Append an array's bytes to `parts`, and return its entry in the header."""
-        bits = np.array(array.view(_UNSIGNED_DTYPES[array.dtype.size]), order="C")
+        bits = np.array(array.bits, order="C")
         parts.append(bits.reshape(-1).view(np.uint8).data)
-        dtype = "bool_" if array.dtype == mx.bool_ else str(array.dtype).rpartition(".")[2]
-        return {"dtype": dtype, "shape": array.shape}
+        return {"dtype": array.dtype, "shape": bits.shape}
 
-    header = json.dumps(tree, default=append_array).encode()
+    header = json.dumps(view_on_host(tree), default=append_array).encode()
     return [memoryview(len(header).to_bytes(_LENGTH_BYTES) + header), *parts]
 
 

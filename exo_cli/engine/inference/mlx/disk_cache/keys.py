@@ -64,6 +64,11 @@ def fingerprint_model(
     return _hash_folder(model, identify, extra_text=f"{compute_mode}, adapter {adapter_hash}")
 
 
+def describe_format(compute_mode: str) -> str:
+    """Name what determines KV values besides the weights, in the same words on every machine."""
+    return f"mlx {version('mlx')}, mlx-lm {version('mlx-lm')}, corrections {_CORRECTIONS_VERSION}, {compute_mode}"
+
+
 def _hash_folder(folder: Path, identify: Callable[[Path], list[tuple[object, ...]]], extra_text: str) -> str:
     """Hash the identity of a folder's files, `extra_text`, and the versions of the code that computes KV values."""
     versions = [version(name) for name in ("mlx", "mlx-lm")]

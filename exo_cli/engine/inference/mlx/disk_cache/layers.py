@@ -7,7 +7,7 @@ A key names either a block (a range of tokens in the full-attention layers) or a
 
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -20,7 +20,7 @@ from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.mlx.caches.kv_cache import cache_state, compact_checkpoint, keeps_all_positions
 from exo_cli.engine.inference.mlx.caches.quantization import requantize
 from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache
-from exo_cli.engine.inference.mlx.disk_cache.codec import HostArray, decode_tree, encode_tree, to_device
+from exo_cli.engine.inference.mlx.disk_cache.codec import HostArray, decode_tree, encode_tree, to_device, view_on_host
 from exo_cli.engine.inference.mlx.disk_cache.keys import is_block, key_positions
 
 Layers = Mapping[int, Any]
@@ -111,6 +111,27 @@ def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
         layers[index].offset = n_tokens
     mx.eval(cache_state(list(layers.values())))
     return has_all_files
+
+
+def export_layers(leaves: Sequence[Any], n_tokens: int) -> Iterator[bytes]:
+    """Return an iterator, for any thread, that copies and encodes one leaf cache at a time, as a block or a state."""
+    layers = dict(enumerate(leaves))
+    states = [(index, leaf.state) for index, leaf in layers.items() if not keeps_all_positions(leaf)]
+    views = view_on_host(_select_block(layers, slice(n_tokens)) + states)
+    return (b"".join(encode_tree(view)) for view in views)
+
+
+def import_layers(leaves: Sequence[Any], n_tokens: int, parts: list[memoryview]) -> None:
+    """Fill empty leaf caches with the output of `export_layers`, freeing each part once it is on the device."""
+    while parts:
+        index, saved = to_device(decode_tree(parts.pop()))
+        leaf = leaves[index]
+        if keeps_all_positions(leaf):
+            leaf.keys, leaf.values = saved
+            leaf.offset = n_tokens
+        else:
+            leaf.state = saved
+        mx.eval(saved)
 
 
 def _insert_block(layer_kv: Any, block_kv: Any, key: str, n_tokens: int) -> Any:

@@ -217,6 +217,7 @@ class Scheduler:
             model_runner, config.budget, config.available_bytes, uses_disk=config.uses_disk
         )
         self._uses_checkpoints = model_runner.kv_caches.needs_checkpoints()
+        self.portable_cache = self._cache_manager
         self.import_prefixes = self._cache_manager.import_prefixes
         self.set_spare_bytes = self._cache_manager.set_spare_bytes
         self.prepare_idle = self._cache_manager.prepare_idle
@@ -232,8 +233,8 @@ class Scheduler:
     def has_unfinished_requests(self) -> bool:
         return bool(self._prefill_queue or self._count_only_queue or self._decoding)
 
-    def add_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
-        """Queue a request for prefill. Raises EngineError if the request is invalid."""
+    def create_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> Request:
+        """Tokenize a request and propose its checkpoints. Raises EngineError if the request is invalid."""
         tokenizer = self._tokenizer
         images = None
         if params.images:
@@ -248,6 +249,11 @@ class Scheduler:
                 params, request.prompt_text, tokenizer, tokenizer.encode, len(request.prompt)
             )
             self._cache_manager.checkpoint_positions[request] = boundaries
+        return request
+
+    def add_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
+        """Queue a request for prefill. Raises EngineError if the request is invalid."""
+        request = self.create_request(task_id, params, cancelled)
         if params.count_only and not request.scorer:  # Counting tokens needs no forward pass.
             self._count_only_queue.append(request)
         else:

@@ -25,7 +25,12 @@ from exo_cli.engine.inference.fallbacks import report_fallback
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx.caches.quantized_cache import quantize_kv_cache
-from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model, identify_conversion, identify_files
+from exo_cli.engine.inference.mlx.disk_cache.keys import (
+    describe_format,
+    fingerprint_model,
+    identify_conversion,
+    identify_files,
+)
 from exo_cli.engine.inference.mlx.disk_cache.legacy import FAST_KERNELS_MODE, read_legacy_prefixes
 from exo_cli.engine.inference.mlx.generation.scheduler import (
     INTERLEAVED_CHUNK_TOKENS,
@@ -77,6 +82,7 @@ class LeaderShard:
     profiler: RankProfiler | None
     legacy_prefixes: Iterable[tuple[list[int], PromptCache]]
     suppressed_tokens: tuple[int, ...] = ()
+    cache_format: str | None = None  # None if its caches cannot be serialized.
 
 
 class ShardLoader:
@@ -262,6 +268,9 @@ class ShardLoader:
                 config.prefixes_folder, folder.path, self._compute_mode, config.resources.adapter_path
             )
         sampling_defaults = find_sampling_defaults(config.instance.model_card.model_id, folder.sampling)
+        cache_format = describe_format(self._compute_mode)
+        if self._is_gguf and not self._can_run_raw_gguf:
+            cache_format += ", converted"
         return LeaderShard(
             model_runner=runner,
             tokenizer=replace(self._tokenizer, sampling_defaults=sampling_defaults),
@@ -270,6 +279,7 @@ class ShardLoader:
             profiler=profiler,
             legacy_prefixes=legacy_prefixes,
             suppressed_tokens=folder.suppressed_tokens,
+            cache_format=None if runs_on_mlx_vlm(folder.config) else cache_format,
         )
 
     def _create_scheduler_config(
