@@ -9,7 +9,7 @@ from typing import Annotated, cast
 from pydantic import ConfigDict, Field, WithJsonSchema
 
 from exo_cli import __version__
-from exo_cli.api import ExoError, rpc
+from exo_cli.api import ConflictError, ExoError, UsageError, rpc
 from exo_serve.apis import ollama, openai
 from exo_serve.context import ServerContext
 from exo_serve.generation import ChoiceDelta, NodeRequest
@@ -70,7 +70,7 @@ _MAX_LOG_INDEX = 1 << 52
 
 
 class EventsQuery(RequestModel):
-    """Query of `GET /events`. Streaming starts after index `after` (-1: all retained records; default: the latest)."""
+    """Query of `GET /events`. Start after `cursor`, or the index `after` (-1: all records; default: the latest)."""
 
     model_config = ConfigDict(extra="forbid", json_schema_extra=None)
 
@@ -79,10 +79,13 @@ class EventsQuery(RequestModel):
         Field(ge=-1, le=_MAX_LOG_INDEX),
         WithJsonSchema({"type": "integer", "minimum": -1, "maximum": _MAX_LOG_INDEX}),
     ] = None
+    cursor: Annotated[
+        str | None, Field(pattern=rpc.CURSOR_PATTERN), WithJsonSchema({"type": "string", "pattern": rpc.CURSOR_PATTERN})
+    ] = None
 
 
 async def show_state(context: ServerContext, exchange: Exchange) -> None:
-    """Respond with the committed cluster state. Pass its `index` to `/events` to follow later changes."""
+    """Respond with the committed cluster state. `/events?cursor=INDEX:TERM:CLUSTER_ID` continues it."""
     await exchange.reply(200, (await context.node.call(rpc.state()))["item"])
 
 
@@ -90,30 +93,40 @@ async def follow_events(context: ServerContext, exchange: Exchange) -> None:
     """Stream committed log records as server-sent events, resuming from `Last-Event-ID` if present."""
     query = exchange.request.query_params.multi_items()
     if last_event_id := exchange.request.headers.get("last-event-id"):
-        query = [(name, value) for name, value in query if name != "after"]
-        query.append(("after", last_event_id))
-    after = parse_query(query, EventsQuery).after
+        query = [(name, value) for name, value in query if name not in EventsQuery.model_fields]
+        query.append(("cursor" if ":" in last_event_id else "after", last_event_id))
+    start = parse_query(query, EventsQuery)
     await exchange.read_body()  # Required before a stream can watch for a disconnect.
     if exchange.request.method == "HEAD":  # the stream would never end
         exchange.start_response(200, {"content-type": RecordSerializer.content_type})
         await exchange.end()
         return
-    params: rpc.EventsParams = {"follow": True} if after is None else {"follow": True, "after": after}
+    params = cast("rpc.EventsParams", {"follow": True, **start.model_dump(exclude_none=True)})
     with context.open_generation("events-", NodeRequest(rpc.events, [params])) as generation:
-        await stream_generation(exchange, generation, RecordSerializer())
+        await stream_generation(exchange, generation, RecordSerializer(has_cursor_ids=start.cursor is not None))
 
 
 class RecordSerializer(StreamSerializer):
-    """Serializes log records as server-sent events, using the log index as the event ID."""
+    """Serializes log records as server-sent events. Their IDs are indexes, or cursors if the client sent one."""
+
+    def __init__(self, *, has_cursor_ids: bool) -> None:
+        self._has_cursor_ids = has_cursor_ids
+        self._cursor: str | None = None
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Serialize a log record, or the initial comment that gives the starting index."""
         event = cast("rpc.RecordEvent", piece.event)
+        self._cursor = event.get("cursor")
+        if self._has_cursor_ids and self._cursor is None:
+            raise UsageError("the running node is too old for cursors", "exo node restart")
         if event["type"] == "record":
-            record = event["record"]
-            return b"id: %d\n" % record["index"] + encode_sse(record)
-        return f": after {event['after']}\n\n".encode()
+            record = {**event["record"], "cursor": self._cursor} if self._cursor else event["record"]
+            event_id = self._cursor if self._has_cursor_ids else record["index"]
+            return f"id: {event_id}\n".encode() + encode_sse(record)
+        warning = f": warning: {event['warning']}\n" if "warning" in event else ""
+        return f": after {event['after']}\n{warning}\n".encode()
 
     def serialize_error(self, error: ExoError) -> bytes:
-        """Serialize an error in OpenAI format. Browsers reconnect automatically."""
-        return openai.encode_stream_error(error)
+        """Serialize an error in OpenAI format. Browsers reconnect with the last ID, which must fail if it expired."""
+        id_line = f"id: {self._cursor}\n" if isinstance(error, ConflictError) and self._cursor else ""
+        return id_line.encode() + openai.encode_stream_error(error)

@@ -4,12 +4,13 @@ import json
 import shlex
 import shutil
 import subprocess
+from collections.abc import Iterator
 from datetime import datetime
 from typing import Annotated, Literal, get_args
 
 import typer
 
-from exo_cli.api import EndpointOption, FailedError, Host, NotFoundError, UsageError
+from exo_cli.api import ConflictError, EndpointOption, FailedError, Host, NotFoundError, UsageError
 from exo_cli.cmdutil.log_position import parse_position
 from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption
 from exo_cli.engine.client.watch_client import ReconnectingClient
@@ -17,6 +18,7 @@ from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.event_cursor import parse_cursor
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
@@ -31,14 +33,17 @@ def events(
     after: Annotated[
         str | None,
         typer.Option(
-            metavar="INDEX|TIME",
-            help="Start after this log index or time (e.g. 20:21, or 10m for 10 minutes ago).",
+            metavar="CURSOR|TIME",
+            help="Start after this cursor, log index or time (e.g. 20:21, or 10m for 10 minutes ago).",
             show_default="the oldest record; with --follow, now",
         ),
     ] = None,
     command: Annotated[
         str | None, typer.Option("--exec", metavar="COMMAND", help="Pipe each event to COMMAND instead of printing it.")
     ] = None,
+    rewind: Annotated[
+        bool, typer.Option("--rewind", help="If a partition undoes events, warn and resume at the last shared record.")
+    ] = False,
     reconnect_timeout: ReconnectOption = RECONNECT_SECONDS,
     output: Annotated[
         Literal["json", "jsonl"], typer.Option("--output", "-o", help="Output format (always JSON lines).")
@@ -49,23 +54,25 @@ def events(
 
     Events are the records of the event log, which never contains prompts or responses. The --exec command is split by
     shell rules but runs without a shell, and receives event data only on stdin.
+
+    Each event has a cursor to resume from. If the log no longer continues it, as on the losing side of a partition, the
+    command exits with code 11 (cursor_expired). List the state again, and continue from there.
     """
     host = Host.of(ctx)
     _check_types(types or [])
     hook_argv = None if command is None else _parse_exec_command(command)
 
-    # --after is a log index, which the node applies, or a time, which the loop below filters by.
-    after_index, after_time = _parse_after(after)
+    cursor = parse_cursor(after or "")
+    # The node applies a cursor or an index, and the loop below filters by a time.
+    after_index, after_time = (cursor.last_index, None) if cursor else _parse_after(after)
     # Read from the oldest record, unless an index is given or only new events are wanted.
     reads_whole_log = after_index is None and (after_time is not None or not follow)
-    request = rpc.events(follow=follow, after=after_index, whole=reads_whole_log)
+    params = rpc.EventsParams(follow=follow, after=after_index, cursor=after if cursor else None, whole=reads_whole_log)
 
     n_failed = 0
     with host.connect() as client:
-        for message in ReconnectingClient(client, host.console.info, reconnect_timeout).stream(request):
-            if message.get("type") != "record":
-                continue
-            record = message["record"]
+        reconnecting_client = ReconnectingClient(client, host.console.info, reconnect_timeout)
+        for record in _stream_records(host, reconnecting_client, params, rewind=rewind):
             if after_time is not None and datetime.fromisoformat(record["at"]) <= after_time:
                 continue
             after_time = None  # Stop filtering: later records may have earlier times if the clock was set back.
@@ -77,6 +84,30 @@ def events(
                 n_failed += 1
     if hook_argv and n_failed:
         raise FailedError(f"{hook_argv[0]} failed for {format_count(n_failed, 'event')}", "exo events --help")
+
+
+def _stream_records(
+    host: Host, client: ReconnectingClient, params: rpc.EventsParams, *, rewind: bool
+) -> Iterator[JsonObject]:
+    """Yield each record with its cursor. Raises ConflictError if the cursor expires and cannot be rewound."""
+    while True:
+        try:
+            for event in client.stream(rpc.events(**params)):
+                cursor = event.get("cursor")
+                if cursor is None and (rewind or params.get("cursor")):
+                    raise UsageError("the running node is too old for cursors", "exo node restart")
+                if warning := event.get("warning"):
+                    host.console.warning(warning)
+                if event.get("type") == "record":
+                    yield {**event["record"], "cursor": cursor} if cursor else event["record"]
+        except ConflictError as error:
+            shared_cursor = error.details.get("shared_cursor")
+            if not (rewind and shared_cursor):
+                raise
+            host.console.warning(f"the events after {shared_cursor} were undone; resuming there, so some may repeat")
+            params = {**params, "cursor": str(shared_cursor)}
+        else:
+            return
 
 
 def _parse_after(after: str | None) -> tuple[int | None, datetime | None]:

@@ -36,10 +36,11 @@ LIST_TYPES = (
     documents.Setting,
 )  # fmt: skip
 _OPTIONS_CLASSES: dict[type, type] = {rpc.Instance: InstanceOptions, rpc.Model: PresetOptions}
+_RECORD = create_model("Record", __base__=Record, __doc__=Record.__doc__, cursor=(str, None))
 # Kinds that are printed without an envelope.
 UNWRAPPED_KINDS: dict[str, tuple[TypeAdapter[Any], str]] = {
     "Delta": (TypeAdapter(to_pydantic(documents.Delta)), "A line of --watch -o jsonl."),
-    "Record": (TypeAdapter(Record), "A line of exo events."),
+    "Record": (TypeAdapter(_RECORD), "A line of exo events."),
     "State": (state.ADAPTER, "Output of exo state."),
 }
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from exo_cli.api import NotFoundError
+from exo_cli.api import ConflictError, NotFoundError
 from exo_serve.auth import AccessPolicy
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 
@@ -55,6 +55,18 @@ async def test_event_stream_resumes_from_query_or_last_event_id(node, api, path,
 async def test_invalid_events_query_returns_400(api, query):
     response = await api.request("GET", f"/events?{query}")
     assert (response.status, response.error["param"]) == (400, query.partition("=")[0])
+
+
+async def test_reconnect_after_an_expired_cursor_fails(node, api):
+    expired = ConflictError("expired", code="cursor_expired")
+    fake = node(events=reply_with_events({**RECORDS[0], "cursor": "7:1:c"}, outcome=expired))
+    record, error, *_ = (await api.request("GET", "/events")).data.decode().split("\n\n")
+    assert (record.splitlines()[0], error.splitlines()[0]) == ("id: 7", "id: 7:1:c")
+    assert '"cursor":"7:1:c"' in record
+    assert '"code":"cursor_expired"' in error
+    response = await api.request("GET", "/events?after=3", last_event_id="6:1:c")
+    assert response.data.startswith(b"id: 7:1:c\n")
+    assert fake.requests[-1]["params"] == {"follow": True, "cursor": "6:1:c"}
 
 
 async def test_head_events_returns_without_streaming(api):

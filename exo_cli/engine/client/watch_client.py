@@ -158,8 +158,10 @@ class ReconnectingClient:
 
 
 def _resume_params(event: JsonObject) -> JsonObject:
-    """Return the parameters that resume a stream after `event`: its log index and any term. {} if it has none."""
+    """Return the parameters that resume a stream after `event`: its position in the log, or {} if it has none."""
     match event:
+        case {"cursor": cursor}:
+            return {"cursor": cursor}
         case {"type": "begun", "after": after, "term": term} | {"type": "changed", "revision": after, "term": term}:
             return {"after": after, "term": term}
         case {"type": "begun", "after": after} | {"type": "record", "record": {"index": after}}:

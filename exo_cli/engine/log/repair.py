@@ -6,7 +6,7 @@ snapshot. The state always comes from the snapshot; the records only keep the hi
 """
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import islice
 
 from exo_cli.engine.core.events import Record
@@ -20,18 +20,26 @@ MAX_REPAIR_BYTES = 2 << 20
 
 def build_snapshot_request(log: EventLog) -> GetSnapshot:
     """Build a snapshot request that describes the follower's log."""
-    return GetSnapshot(term_ends=tuple(islice(_iter_term_ends(log), MAX_TERM_ENDS)) or None)
+    return GetSnapshot(term_ends=tuple(islice(iter_term_ends(log, log.last_index), MAX_TERM_ENDS)) or None)
 
 
 def attach_repair(log: EventLog, request: GetSnapshot, snapshot: Snapshot) -> Snapshot:
     """Add to `snapshot` the last position that both logs share, if any, and the master's records after it."""
-    follower_end_by_term = dict(request.term_ends or ())
-    for term, master_end in islice(_iter_term_ends(log), MAX_TERM_ENDS):
-        if term in follower_end_by_term:
-            shared_index = min(master_end, follower_end_by_term[term], snapshot.index)
-            lines = _encode_records_between(log, shared_index, snapshot.index)
-            return snapshot.model_copy(update={"repair": LogRepair(index=shared_index, term=term, lines=lines)})
-    return snapshot
+    shared = find_shared_position(log, dict(request.term_ends or ()))
+    if shared is None:
+        return snapshot
+    index, term = shared
+    index = min(index, snapshot.index)
+    lines = _encode_records_between(log, index, snapshot.index)
+    return snapshot.model_copy(update={"repair": LogRepair(index=index, term=term, lines=lines)})
+
+
+def find_shared_position(log: EventLog, other_term_ends: Mapping[int, int]) -> tuple[int, int] | None:
+    """Return the last (index, term) that `log` shares with another log, given the last index of each of its terms."""
+    for term, end in islice(iter_term_ends(log, log.last_index), MAX_TERM_ENDS):
+        if term in other_term_ends:
+            return min(end, other_term_ends[term]), term
+    return None
 
 
 def _encode_records_between(log: EventLog, after_index: int, last_index: int) -> tuple[str, ...]:
@@ -59,10 +67,9 @@ def verify_repair(log: EventLog, repair: LogRepair, header: SegmentHeader) -> li
     return records if has_expected_count and is_consecutive else []
 
 
-def _iter_term_ends(log: EventLog) -> Iterator[tuple[int, int]]:
-    """Yield (term, last index), newest first. Terms never decrease, so each boundary takes a binary search."""
+def iter_term_ends(log: EventLog, index: int) -> Iterator[tuple[int, int]]:
+    """Yield (term, last index) from `index` back. Terms never decrease, so each boundary takes a binary search."""
     first = max(0, log.first_index - 1)  # The log also knows the term of the snapshot that it starts from.
-    index = log.last_index
     while index >= first:
         term = log.term_at(index)
         if term is None:

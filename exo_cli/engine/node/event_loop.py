@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from time import time_ns
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
@@ -34,6 +34,7 @@ from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.commands import Submission
+from exo_cli.engine.core.protocol.event_cursor import EventCursor
 from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_record
 from exo_cli.engine.core.protocol.messages import (
     CommandResult,
@@ -53,6 +54,7 @@ from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.scheduler.routing import RoutingTable
 from exo_cli.engine.log.contract import EventLog
+from exo_cli.engine.log.feed import READ_BATCH_BYTES, get_head
 from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request, verify_repair
 from exo_cli.engine.net.contract import Transport
@@ -73,6 +75,7 @@ WARNINGS = {
     "snapshot refused": "rejected the master's snapshot: {why}",
 }
 _MAX_TRACKED_WARNINGS = 256
+_ResultT = TypeVar("_ResultT")
 _LOG = logging.getLogger(__name__)
 
 
@@ -116,8 +119,6 @@ class Diagnostics:
 
 
 MAX_TAIL_BYTES = 1 << 20
-# Keep batches small: reads block appends.
-READ_BATCH_BYTES = 1 << 17
 RESPONSE_TIMEOUT_SECONDS = 10.0
 SUBMIT_TIMEOUT_SECONDS = 10.0
 ROTATE_RETRY_SECONDS = 60.0
@@ -216,16 +217,24 @@ class EventLoop:
             NotFoundError: the log no longer retains `first_index`.
             BadDataError: its files are damaged, unreadable or gone.
         """
-        async with self._disk_lock:
-            last_index = self.replica.state.index
-            if first_index > last_index:
+        async with self._disk_lock:  # An append in progress ends first.
+            if first_index > self.replica.state.index:
                 return []
-            read = partial(self.log.read, first_index, limit_bytes=READ_BATCH_BYTES)
+
+        def read(log: EventLog, head: EventCursor) -> list[Record]:
+            records = log.read(first_index, limit_bytes=READ_BATCH_BYTES)
+            return [record for record in records if record.index <= head.last_index]
+
+        return await self.read_log(read)
+
+    async def read_log(self, read: Callable[[EventLog, EventCursor], _ResultT]) -> _ResultT:
+        """Call `read` with the locked log and the state's position, which may be behind it. Raises BadDataError."""
+        async with self._disk_lock:
+            operation = partial(read, self.log, get_head(self.replica.state))
             try:
-                records = await trio.to_thread.run_sync(read) if self._writes_to_disk else read()
+                return await trio.to_thread.run_sync(operation) if self._writes_to_disk else operation()
             except OSError as error:
                 raise BadDataError(f"cannot read the event log: {error}", "exo status") from error
-        return [record for record in records if record.index <= last_index]  # The log may be ahead of the state.
 
     async def _apply_effects(self, initial: Effects) -> None:
         """Perform a step's effects, then those that its append causes, and finally rotate the log if that is due."""

@@ -25,7 +25,9 @@ from exo_cli.engine.core.placement.eligibility import is_idle
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import Submission
+from exo_cli.engine.core.protocol.event_cursor import EventCursor
 from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, InvalidMessageError, Message
+from exo_cli.engine.core.protocol.rpc.request import ResultT
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.scheduler.reconciler import EndTask
@@ -469,6 +471,9 @@ class Node:
 
     def now(self) -> Now:
         return self.event_loop.now()
+
+    async def read_log(self, read: Callable[[EventLog, EventCursor], ResultT]) -> ResultT:
+        return await self.event_loop.read_log(read)
 
     async def read_records(self, first_index: int) -> list[Record]:
         return await self.event_loop.read_records(first_index)

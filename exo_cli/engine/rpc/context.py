@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from exo_cli.engine.core.consensus.effects import Now
@@ -14,7 +15,9 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.lib.json_values import JsonObject
     from exo_cli.engine.core.protocol import rpc
     from exo_cli.engine.core.protocol.commands import Submission
+    from exo_cli.engine.core.protocol.event_cursor import EventCursor
     from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, Message
+    from exo_cli.engine.core.protocol.rpc.request import ResultT
     from exo_cli.engine.core.protocol.secret import Secret
     from exo_cli.engine.core.scheduler.routing import RoutingTable
     from exo_cli.engine.core.state import State
@@ -118,6 +121,7 @@ class RpcContext(ModelHost, Protocol):
         self, source: "Instance", target: "Instance", request: "ChatParams", timeout_seconds: float
     ) -> "TransferResult": ...
     async def measure_links(self) -> None: ...
+    async def read_log(self, read: "Callable[[EventLog, EventCursor], ResultT]") -> "ResultT": ...
     async def read_records(self, first_index: int) -> "list[Record]": ...
     async def request_peer(self, address: str, message: "Message", seconds: float) -> "Envelope": ...
     async def request_restart(self, options: "JsonObject") -> None: ...

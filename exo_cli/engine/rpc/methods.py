@@ -8,6 +8,7 @@ from exo_cli.engine.rpc.handlers.benchmark import BenchmarkHandlers
 from exo_cli.engine.rpc.handlers.cluster import DrainHandlers, LeadershipHandlers, MembershipHandlers
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
 from exo_cli.engine.rpc.handlers.completion import CompletionHandlers
+from exo_cli.engine.rpc.handlers.event_log import EventLogHandlers
 from exo_cli.engine.rpc.handlers.finished_tasks import FinishedTaskHandlers
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
@@ -19,7 +20,7 @@ from exo_cli.engine.rpc.handlers.rollout import RolloutHandlers
 from exo_cli.engine.rpc.handlers.secret_rotation import SecretRotationHandlers
 from exo_cli.engine.rpc.handlers.self_test import SelfTestHandlers
 from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
-from exo_cli.engine.rpc.handlers.status import EventLogHandlers, StatusHandlers
+from exo_cli.engine.rpc.handlers.status import StatusHandlers
 from exo_cli.engine.rpc.handlers.tasks import TaskHandlers
 from exo_cli.engine.rpc.handlers.topology import TopologyHandlers
 from exo_cli.engine.rpc.handlers.tune import TuneHandlers

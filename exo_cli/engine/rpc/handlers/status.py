@@ -1,16 +1,13 @@
-"""Read-only RPC handlers for the committed state and the event log. Neither contains prompts or completions."""
+"""Read-only RPC handlers that list and describe nodes, runners and instances."""
 
-import json
 from collections.abc import Iterable
 from typing import cast
 
 import trio
 
 from exo_cli.engine.core.desired_state import desired_instances, unloaded_instances
-from exo_cli.engine.core.errors import NotFoundError, UsageError
-from exo_cli.engine.core.events import Record
+from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.hints import format_hint_inline
-from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import (
@@ -20,7 +17,6 @@ from exo_cli.engine.core.protocol.instance_json import (
     pending_runner_items,
     runner_items,
 )
-from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.scheduler.explain import explain_matching_runners
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
@@ -41,52 +37,6 @@ from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.hardware import describe_installation
 
 _REMOTE_MEMORY_SECONDS = 1.0
-
-
-class EventLogHandlers:
-    """Handlers that expose the raw state and event log."""
-
-    def __init__(self, node: RpcContext) -> None:
-        self._node = node
-
-    async def state(self, _params: rpc.Empty, _emit: object) -> rpc.ItemResult[JsonObject]:
-        """Return the committed state in the snapshot format of a log segment header."""
-        return {"revision": self._node.state.index, "item": self._node.state.dump()}
-
-    async def events(self, params: rpc.EventsParams, emit: rpc.Emit[rpc.RecordEvent]) -> rpc.Revision:
-        """Emit `begun`, then a `record` event for each committed record after index `after`; `follow` awaits more."""
-        newest_index = self._node.state.index
-        oldest_retained_index = self._node.event_log.first_index
-        default_after = oldest_retained_index - 1 if params.get("whole") else newest_index
-        after = params.get("after", default_after)
-        if after is None or after < -1:
-            raise UsageError("after must be a record index or -1")
-        await emit({"type": "begun", "after": after})
-        while True:
-            records = await self._read_records(after + 1)
-            for record in records:
-                after = record.index
-                await emit({"type": "record", "record": _record_item(record)})
-            if records:
-                continue
-            if not params.get("follow"):
-                return {"revision": after}
-            await self._node.wait_changed(1.0)
-
-    async def _read_records(self, first_index: int) -> list[Record]:
-        try:
-            return await self._node.read_records(first_index)
-        except NotFoundError:
-            oldest_index = self._node.event_log.first_index
-            raise NotFoundError(
-                f"record {first_index} is no longer retained: this node's log starts at {oldest_index}"
-            ) from None
-
-
-def _record_item(record: Record) -> JsonObject:
-    item: JsonObject = json.loads(encode_record(record))
-    del item["crc"]
-    return item
 
 
 def runner_items_with_logs(node: RpcContext, state: State | None = None) -> list[rpc.Runner]:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
+from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundError, UsageError
 from exo_cli.engine.core.events import TaskDeleted
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.state import State, load
@@ -13,7 +13,7 @@ from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.log.reader import log_size_bytes
 from exo_cli.engine.node.event_loop import EventLoop
-from exo_cli.engine.rpc.handlers.status import EventLogHandlers
+from exo_cli.engine.rpc.handlers.event_log import EventLogHandlers
 from tests.support.builders import make_record, make_state
 
 BASE_INDEX = 4
@@ -23,12 +23,12 @@ class FakeNode:
     """Append a batch of records on each `wait_changed` call, leaving the last record unapplied."""
 
     def __init__(self, log):
-        self.state, self.log, self.batches = State(index=BASE_INDEX), log, []
+        self.state, self.log, self.batches = State(index=BASE_INDEX, term=1, cluster_id="c"), log, []
         self.event_loop = EventLoop(
             SimpleNamespace(state=self.state), log, None, None, None, None, None, None,
             writes_to_disk=isinstance(log, DiskLog),
         )  # fmt: skip
-        self.event_log, self.read_records = log, self.event_loop.read_records
+        self.event_log, self.read_log = log, self.event_loop.read_log
         self.append_records(3)
 
     def append_records(self, count):
@@ -93,6 +93,25 @@ async def test_pruned_or_invalid_start_index_is_rejected(node):
         await collect_events(node, after=3)
     with pytest.raises(UsageError):
         await collect_events(node, after=-2)
+
+
+async def test_cursor_resumes_only_its_own_history(node):
+    assert await collect_events(node, cursor="5:1:c") == (5, [6])
+    for params in ({"cursor": "5:2:c"}, {"cursor": "5:1:other"}, {"cursor": "2:1:c"}, {"after": 5, "term": 2}):
+        with pytest.raises(ConflictError) as caught:
+            await collect_events(node, **params)
+        assert (caught.value.code, caught.value.details) == ("cursor_expired", {})
+    with pytest.raises(UsageError):
+        await collect_events(node, cursor="5")
+
+
+@pytest.mark.parametrize("node", ["memory"], indirect=True)
+async def test_index_beyond_the_end_fails_unless_the_node_catches_up(node, autojump_clock):
+    node.batches = [4]
+    assert await collect_events(node, after=9) == (9, [10])
+    node.wait_changed = trio.sleep
+    with pytest.raises(NotFoundError, match="record 9999 does not exist"):
+        await collect_events(node, after=9999)
 
 
 @pytest.mark.parametrize("node", ["disk"], indirect=True)

@@ -8,6 +8,7 @@ from typing import Any, Generic, Literal, Never, NotRequired, Required, TypedDic
 
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import UNLOAD_WHEN_IDLE_SECONDS as UNLOAD_WHEN_IDLE_SECONDS
+from exo_cli.engine.core.protocol.event_cursor import CURSOR_PATTERN as CURSOR_PATTERN
 from exo_cli.engine.core.protocol.rpc import items
 from exo_cli.engine.core.protocol.rpc.request import Emit as Emit
 from exo_cli.engine.core.protocol.rpc.request import Method as Method
@@ -572,9 +573,20 @@ cancel_task = Method("cancel_task", TaskParams, ItemResult[items.Task], Never)
 # State, watches and logs
 
 
-class EventsParams(Cursor, total=False):
-    """`after` is -1 for the beginning. It defaults to the latest record, or with `whole` to the oldest retained."""
+class StateResult(ItemResult[JsonObject]):
+    """The state, and the `cursor` from which `events` continues it."""
 
+    cursor: str
+
+
+class EventsParams(Cursor, total=False):
+    """Start after `cursor`, or else after the index `after`, which is -1 for the beginning.
+
+    The default is the latest record, or with `whole` the oldest retained. If the log does not continue a cursor, the
+    stream fails with `cursor_expired`. Its details have the `shared_cursor` of the last shared record, if known.
+    """
+
+    cursor: str | None
     whole: bool
     follow: bool
 
@@ -584,6 +596,8 @@ class RecordEvent(Cursor):
 
     type: Literal["begun", "record"]
     record: NotRequired[JsonObject]
+    cursor: NotRequired[str]
+    warning: NotRequired[str]
 
 
 class WatchParams(Cursor, total=False):
@@ -676,7 +690,7 @@ class Completions(TypedDict):
     lines: list[str]
 
 
-state = Method("state", Empty, ItemResult[JsonObject], Never)
+state = Method("state", Empty, StateResult, Never)
 events = Method("events", EventsParams, Revision, RecordEvent)
 watch = Method("watch", WatchParams, Never, ListChanged)
 wait = Method("wait", WaitParams, WaitResult, ProgressEvent)

@@ -1,0 +1,88 @@
+"""RPC handlers for the raw state and the event stream."""
+
+import json
+from functools import partial
+
+import trio
+
+from exo_cli.engine.core.errors import NotFoundError, UsageError
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.event_cursor import EventCursor, parse_cursor
+from exo_cli.engine.core.protocol.log_format import encode_record
+from exo_cli.engine.log.contract import EventLog
+from exo_cli.engine.log.feed import EventFeed, get_head
+from exo_cli.engine.rpc.context import RpcContext
+
+_CATCH_UP_SECONDS = 3.0
+
+
+class EventLogHandlers:
+    """Handlers that expose the raw state and event log."""
+
+    def __init__(self, node: RpcContext) -> None:
+        self._node = node
+
+    async def state(self, _params: rpc.Empty, _emit: object) -> rpc.StateResult:
+        """Return the committed state in the snapshot format of a log segment header."""
+        state = self._node.state
+        return {"revision": state.index, "cursor": str(get_head(state)), "item": state.dump()}
+
+    async def events(self, params: rpc.EventsParams, emit: rpc.Emit[rpc.RecordEvent]) -> rpc.Revision:
+        """Emit `begun`, then a `record` event for each later committed record; `follow` awaits more."""
+        cursor = parse_cursor(params.get("cursor") or "")
+        if cursor is None and "cursor" in params:
+            raise UsageError("cursor must have the form INDEX:TERM:CLUSTER_ID")
+        after = cursor.last_index if cursor else params.get("after")
+        if after is not None:
+            if after < -1:
+                raise UsageError("after must be a record index or -1")
+            with trio.move_on_after(_CATCH_UP_SECONDS):  # The position may come from a node that is slightly ahead.
+                while self._node.state.index < after:
+                    await self._node.wait_changed(1.0)
+
+        warning = None
+        if cursor is None:
+            cursor, warning = await self._node.read_log(partial(_find_start, params))
+        feed = await self._node.read_log(partial(EventFeed, cursor))
+        begun: rpc.RecordEvent = {"type": "begun", "after": cursor.last_index, "cursor": str(cursor)}
+        if warning:
+            begun["warning"] = warning
+        await emit(begun)
+        while True:
+            records = await self._node.read_log(feed.read)
+            for record in records:
+                item = json.loads(encode_record(record))
+                del item["crc"]
+                cursor = EventCursor(record.index, record.term, feed.cursor.cluster_id)
+                await emit({"type": "record", "record": item, "cursor": str(cursor)})
+            if records:
+                continue
+            if not params.get("follow"):
+                return {"revision": cursor.last_index}
+            is_current = feed.cursor == get_head(self._node.state)  # The state may have changed during the read.
+            await self._node.wait_changed(1.0 if is_current else 0.05)
+
+
+def _find_start(params: rpc.EventsParams, log: EventLog, head: EventCursor) -> tuple[EventCursor, str | None]:
+    """Return the cursor for a request without one, and a warning if its index is ambiguous. Raises NotFoundError."""
+    after = params.get("after")
+    if after is None:
+        if not params.get("whole"):
+            return head, None
+        after = log.first_index - 1
+    elif "term" in params:
+        return EventCursor(after, params["term"], head.cluster_id), None
+
+    hint = Hint("exo events", "prints all retained records")
+    if after + 1 < log.first_index:
+        message = f"record {after + 1} is no longer retained: this node's log starts at {log.first_index}"
+        raise NotFoundError(message, hint)
+    term = log.term_at(after)
+    if term is None:
+        raise NotFoundError(f"record {after} does not exist: this node's log ends at {log.last_index}", hint)
+    warning = None
+    old_head = log.header.adopted_from or {}
+    if log.first_index <= after <= old_head.get("index", -1) and log.term_at(old_head["index"]) != old_head.get("term"):
+        warning = f"record {after} may have been replaced after a partition; pass its cursor instead, which can tell"
+    return EventCursor(after, term, head.cluster_id), warning

@@ -1,0 +1,47 @@
+"""Every kind of follower learns that a partition has replaced its events, on two real nodes."""
+
+import json
+
+import pytest
+
+from exo_cli.api import ConflictError, rpc
+from tests.e2e.cluster import wait_until
+from tests.e2e.namespaces import create_lan
+from tests.support.system_requirements import require_programs
+
+pytestmark = [pytest.mark.accept, pytest.mark.system]
+
+
+def test_deletion_during_a_partition_is_not_lost(homes_root, cache, script):
+    require_programs("curl")
+    with create_lan(homes_root, "desk", "lap", cache=cache, forks=True) as (desk, lap):
+        join_argv = desk.exo("cluster", "init", "--name", "desk").ok().out.split()
+        lap.exo(*join_argv[1:], "--name", "lap").ok()
+        url = f"http://{lap.address}"
+        lap.spawn("serve", "--port", lap.port)
+        wait_until(lambda: lap.shell(f"curl -sf --noproxy '*' {url}/state").code == 0, "the server")
+        deleted = desk.place("one", script("echo"), nodes=["desk"])
+        plain = lap.spawn("events", "--follow", "--after", 0)
+        hook = lap.spawn("events", "--follow", "--after", 0, "--rewind", "--exec", "cat")
+        http = lap.spawn_shell(f"curl -sN --noproxy '*' {url}/events?after=0")
+
+        lap.set_connected(False)
+        wait_until(lambda: lap.show()["master"] and len(desk.call("state")["item"]["nodes"]) == 1, "two masters")
+        desk.delete(deleted)
+        placed = lap.place("two", script("echo"))
+        for follower in (plain, hook, http):
+            follower.wait_for_output(placed)
+        stored = json.loads(lap.exo("events", "--type", "InstanceCreated").ok().out.splitlines()[-1])
+        lap.set_connected(True)
+
+        plain.wait().failed(11, "has expired", "exo state")
+        assert '"cursor_expired"' in http.wait().out
+        hook.wait_for_output(f'"InstanceDeleted", "instance_id": "{deleted}", "reason": "requested"')
+        assert "were undone" in hook.err
+        lap.exo("events", "--after", stored["cursor"], "-o", "json").failed(11, '"cursor_expired"')
+        assert "may have been replaced" in lap.exo("events", "--after", stored["index"]).ok().err
+        assert " 409" in lap.shell(f"curl -si --noproxy '*' {url}/events?cursor={stored['cursor']}").out
+        with lap.client() as client:
+            with pytest.raises(ConflictError):
+                list(client.stream(rpc.events(cursor=stored["cursor"])))
+            desk.exo("events", "--after", client.call(rpc.state())["cursor"]).ok()
