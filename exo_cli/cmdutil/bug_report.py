@@ -6,6 +6,7 @@ The command calls each node itself and reads this machine's files directly, so i
 import json
 import os
 import platform
+import shlex
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -21,7 +22,7 @@ from exo_cli import __version__
 from exo_cli.api import Client, ExoError, FailedError, Host
 from exo_cli.cmdutil.check_result import CheckResult
 from exo_cli.engine.client.endpoint import RESPONSE_TIMEOUT_SECONDS, Endpoint, local_endpoint
-from exo_cli.engine.core.events import NodeGatheredInfo, NodeJoined, Record, RunnerStatusUpdated
+from exo_cli.engine.core.events import InstanceCreated, NodeGatheredInfo, NodeJoined, Record, RunnerStatusUpdated
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases
@@ -38,6 +39,7 @@ from exo_cli.engine.system.filesystem.files import check_new_file, open_atomic, 
 from exo_cli.engine.system.filesystem.log_files import MAX_READ_BYTES, read_lines_after
 from exo_cli.engine.system.hardware import describe_installation
 from exo_cli.engine.system.home.known_peers import MAX_KNOWN_PEERS, peers_file, read_peers
+from exo_cli.engine.system.home.remembered_options import read_options
 from exo_cli.engine.system.waits import waiting_for
 
 MAX_RECORDS = 10_000
@@ -45,6 +47,9 @@ MAX_LOG_LINES = 300
 MAX_LINE_CHARS = 2000
 MAX_RUNNER_LOGS = 8
 _STATUS_KEYS = ("version", "build", "phase", "index", "options", "read_only", "peer_errors", "server")
+_ADDRESS_VARIABLES = ("EXO_ENDPOINT", "HF_ENDPOINT", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY")
+_MIN_SECRET_CHARS = 6
+_SKIP_POLICY = SkipPolicy(skip_bad=True, skip_unknown=True)
 _LogMask = Callable[[Iterable[str]], Iterable[str]]
 
 
@@ -83,19 +88,26 @@ class BugReport:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._redactor = create_redactor()
+        self._known_values: list[object] = []
         self._nodes: dict[str, NodeEvidence] = {}
         self._runner_nodes: dict[str, str | None] = {}
         self._missing: list[str] = []
 
     def build(self, results: Sequence[CheckResult]) -> JsonObject:
         """Return the redacted report, with the `results` of the doctor's checks."""
-        redactor = self._redactor
-        redactor.learn_names({"name": platform.node(), "user": os.environ.get("USER"), "path": os.environ.get("HOME")})
-        with waiting_for("the nodes' logs"), tempfile.NamedTemporaryFile() as export:
-            with Path(export.name).open("wb") as stream:
+        with waiting_for("the nodes' logs"), tempfile.TemporaryDirectory() as directory:
+            original, export = Path(directory, "original"), Path(directory, "redacted")
+            with original.open("wb") as stream:
                 state = self._gather(stream)
-            events = [line.decode().rstrip() for line in export]
-            incidents = replay(export.name)["item"]["incidents"] if events else []
+            # Every node knows the cluster's ID, and no report has it, so it keys the same aliases everywhere.
+            redactor = self._redactor = create_redactor(alias_key=state.cluster_id)
+            self._learn_values()
+            with export.open("wb") as stream:
+                if original.stat().st_size:
+                    with LogSource(str(original)) as source:
+                        fold_native_log(ExportFold(ExportWriter(stream, redactor, first=None)), source, _SKIP_POLICY)
+            events = [line.decode() for line in export.read_bytes().splitlines()]
+            incidents = replay(str(export))["item"]["incidents"] if events else []
         nodes = [self._redact_node(node_id, node) for node_id, node in self._nodes.items()]
         paths = self._host.paths
         runner_files: list[Path] = []
@@ -127,24 +139,45 @@ class BugReport:
             "events": events,
         }
 
+    def _learn_values(self) -> None:
+        """Tell the redactor what the nodes and this machine know, before it sees any text that may mention that."""
+        learn = self._redactor.learn_names
+        learn({"name": platform.node(), "user": os.environ.get("USER"), "path": os.environ.get("HOME")})
+        learn(self._known_values)
+        with self._tolerate("read the remembered options"):
+            learn(read_options(self._host.paths))
+        for node in self._nodes.values():
+            learn({"name": node.name, "address": [*node.addresses, *(node.status.get("peer_errors") or ())]})
+            for option in shlex.split(node.status.get("options") or ""):
+                flag, _, value = option.removeprefix("--").partition("=")
+                learn(value, flag.replace("-", "_"))
+        for name, value in os.environ.items():
+            if name.upper() in _ADDRESS_VARIABLES:
+                learn(value, "address")
+            elif name.startswith(("EXO_", "HF_", "XDG_")):
+                if name.endswith(("_TOKEN", "_KEY", "_SECRET")) and len(value) >= _MIN_SECRET_CHARS:
+                    learn(value, "secret")
+                else:
+                    learn(value.split(os.pathsep), "path")
+
     def _gather(self, stream: BinaryIO) -> State:
         """Export the event log to `stream`, find and query the nodes, and return the cluster's latest state."""
         paths = self._host.paths
-        writer = ExportWriter(stream, self._redactor, first=None)
+        writer = ExportWriter(stream, redaction=None, first=None)
         fold = ExportFold(writer)
         fold.add_observer(self._note_event)
         with self._tolerate("read the known peers"):
             peers = read_peers(peers_file(paths))
             for node_id, address in peers.addresses.items():
                 self._nodes[node_id] = NodeEvidence(peers.names.get(node_id, ""), (address,))
-            self._redactor.learn_names({"name": list(peers.names.values()), "address": list(peers.addresses.values())})
+            self._known_values.append({"name": list(peers.names.values()), "address": list(peers.addresses.values())})
         with self._tolerate("read all of the event log"):
             segments = list_segments(paths.log) if paths.log.exists() else []
             if segments:
                 writer.first = (read_last_index(str(paths.log)) or 0) - MAX_RECORDS + 1
             for segment in segments[-2:]:  # The newest may have just begun.
                 with LogSource(str(segment)) as source:
-                    fold_native_log(fold, source, SkipPolicy(skip_bad=True, skip_unknown=True))
+                    fold_native_log(fold, source, _SKIP_POLICY)
         if fold.result()["notes"].keys() & {"damaged_lines", "unknown_events"}:
             self._missing.append("cannot read all of the event log: damaged or unknown records were skipped")
         self._note_state(fold.state)
@@ -174,19 +207,21 @@ class BugReport:
         return newest_state
 
     def _note_event(self, state: State, entry: IndexedEvent, _size: int) -> None:
-        """Remember the hardware of nodes and their failed runners, which may both leave the state."""
+        """Remember nodes, instances and failed runners, which may all leave the state."""
         match entry.event:
             case NodeJoined(node_id=node_id, facts=facts) | NodeGatheredInfo(node_id=node_id, facts=facts):
-                self._redactor.learn_names(facts.model_dump(mode="json"))
+                self._known_values.append(facts.model_dump(mode="json"))
                 if node_id in self._nodes:
                     self._nodes[node_id].facts = facts
+            case InstanceCreated(instance=instance):
+                self._known_values.append(instance.model_dump(mode="json"))
             case RunnerStatusUpdated(runner_id=runner_id, runner_status=RunnerFailed()):
                 self._runner_nodes[runner_id] = state.node_of_runner(runner_id)
             case _:
                 pass
 
     def _note_state(self, state: State) -> None:
-        self._redactor.learn_names(state.dump())
+        self._known_values.append(state.dump())
         for node_id, member in state.nodes.items():
             node = self._nodes.setdefault(node_id, NodeEvidence())
             node.facts = member.facts
@@ -206,6 +241,7 @@ class BugReport:
                         node.error = f"another node answers at {endpoint}"
                         continue
                     item = client.call(rpc.node(installed=True))["item"]
+                    self._known_values.append({"log_dir": item.get("log_dir")})
                     node.installed = item.get("installed")
                     node.status = {key: item.get(key) for key in _STATUS_KEYS}
                     faults = client.call(rpc.status())["item"].get("faults", ())
@@ -230,7 +266,6 @@ class BugReport:
 
     def _redact_node(self, node_id: str, node: NodeEvidence) -> JsonObject:
         redactor = self._redactor
-        redactor.learn_names(node.name, "name")
         alias = redactor.redact_field("name", node.name)
         self._host.console.info(f"{node.name} is called {alias} in the report")
         return {
@@ -261,7 +296,9 @@ class BugReport:
         if size_bytes > MAX_READ_BYTES:  # The page may begin inside a traceback.
             lines = [OMITTED, *lines]
         unique_lines = [line for line, _repeats in groupby(mask(lines))]
-        return [self._redactor.redact_text(line[:MAX_LINE_CHARS]) for line in unique_lines[-MAX_LOG_LINES:]]
+        # A value that is cut in two might not be recognized, so the last cut follows the redaction.
+        lines = [line[: 4 * MAX_LINE_CHARS] for line in unique_lines[-MAX_LOG_LINES:]]
+        return [self._redactor.redact_text(line)[:MAX_LINE_CHARS] for line in lines]
 
     @contextmanager
     def _tolerate(self, action: str) -> Iterator[None]:

@@ -1,11 +1,15 @@
 """`exo doctor --report` on real nodes, some of which are down."""
 
 import json
+from random import Random
 
 import pytest
 
+from exo_cli.api import ExoError
 from exo_cli.engine.core.runners import OutputSection
 from tests.e2e.cluster import wait_until
+from tests.e2e.namespaces import create_lan, run_ip
+from tests.support.private_values import PrivateValues
 
 pytestmark = pytest.mark.long
 ERROR = "the flux capacitor is cold"
@@ -53,7 +57,64 @@ def test_report_without_a_local_node_has_what_happened_since(new_home, script, t
     segment.write_bytes(segment.read_bytes().replace(b"RunnerLoading", b"RunnerLoadinG", 1))
     report, warnings = make_report(other, tmp_path / "damaged.json")
     assert "cannot read all of the event log" in warnings
+    assert f"cellar is called {node['name']}" in warnings, "aliases are the same on every machine"
     assert ERROR in str(report["runner_logs"])
+
+
+@pytest.mark.accept
+@pytest.mark.parametrize("seed", range(2))
+def test_values_planted_in_options_and_errors_stay_out(seed, homes_root, cache, tmp_path):
+    """The node is alone in a network namespace, which has every address that it dials."""
+    values = PrivateValues(Random(seed))
+    folder = tmp_path / f"{values.word()}'s {values.word()}"
+    folder.mkdir()
+    name, token, key, prompt, answer, model = (values.word() for _ in range(6))
+    (folder / "keys").write_text(key)
+    (folder / "keys").chmod(0o600)
+    known = f"{name} {token} {folder} {model}"
+    scripts = {
+        "load": [*(f"on load print {values.message()}" for _ in range(100)), f"on load raise {ERROR} {known}"],
+        "exit": [f"on load print gears jammed: {values.message()} {known}", "on load exit 3"],
+        "request": [
+            *("request 1:", f"raise CUDA error: warp drive offline near {values.ipv6()} {prompt}"),
+            *("request 2:", f"token {answer}", "sleep 0.1", f"raise choked on {answer}"),
+            *("request 3:", f"print {values.message()} {prompt} DeviceLost", "abort"),
+        ],
+    }
+    with create_lan(homes_root / f"planted{seed}", "a", cache=cache, forks=True) as [home]:
+        address, peer = values.ipv6(), values.ipv6()
+        for own_address in (address, peer):
+            run_ip("-n", home.namespace, "address", "add", own_address, "dev", "lo")
+        endpoint = f"http://{values.word()}:{values.word()}@[{peer}]/{values.word()}"
+        home.environment |= {"HF_TOKEN": token, "USER": values.word(), "HF_ENDPOINT": endpoint}
+        home.exo("cluster", "init").ok()
+        home.exo("node", "stop").ok()
+        options = ["--name", name, "--listen", f"[{address}]:25020", "--advertise", f"[{address}]:25020"]
+        options += ["--record", folder / values.word()]
+        options += ["--serve", f"[{address}]:25050", "--api-key-file", folder / "keys"]
+        home.exo("node", "start", "--detach", *options).ok()
+        wait_until(lambda: home.show()["master"], "a master")
+        for route, lines in scripts.items():
+            (folder / route).write_text("\n".join(lines))
+            placed = home.call("place", model=f"{route}/{model}", engine=f"scripted:{folder / route}")["item"]
+            if route == "request":
+                home.wait_for(placed["instance_id"], "ready")
+                for _ in range(2):
+                    with pytest.raises(ExoError):
+                        home.call("chat", model=placed["model"], messages=[{"role": "user", "content": prompt}])
+                home.spawn("chat", "--model", placed["model"], prompt)
+            wait_until(lambda: any(runner["error"] for runner in home.runners()), "a failure")
+            home.clear()
+        report, _ = make_report(home, tmp_path / "report.json")
+        home.exo("node", "stop").ok()
+        home.spawn("node", "start", "--peer", f"[{peer}]:7101")
+        wait_until(lambda: (home.show() or {}).get("peer_errors"), "an unreachable peer")
+        later, _ = make_report(home, tmp_path / "later.json")
+    text = json.dumps([report, later], ensure_ascii=False)
+    assert values.find_leaks(text) == []
+    causes = (ERROR, "gears jammed", "CUDA error: warp drive offline near HOST", "choked on", "DeviceLost")
+    assert [cause for cause in causes if cause not in text] == []
+    assert report["nodes"][0]["name"] == later["nodes"][0]["name"]
 
 
 def test_report_of_a_machine_that_never_ran_a_node(new_home, tmp_path):

@@ -15,12 +15,12 @@ pytestmark = [pytest.mark.accept, pytest.mark.system]
 def test_deletion_during_a_partition_is_not_lost(homes_root, cache, script):
     require_programs("curl")
     with create_lan(homes_root, "desk", "lap", cache=cache, forks=True) as (desk, lap):
-        join_argv = desk.exo("cluster", "init", "--name", "desk").ok().out.split()
-        lap.exo(*join_argv[1:], "--name", "lap").ok()
+        join_argv = desk.exo("cluster", "init").ok().out.split()
+        lap.exo(*join_argv[1:]).ok()
         url = f"http://{lap.address}"
         lap.spawn("serve", "--port", lap.port)
         wait_until(lambda: lap.shell(f"curl -sf --noproxy '*' {url}/state").code == 0, "the server")
-        deleted = desk.place("one", script("echo"), nodes=["desk"])
+        deleted = desk.place("one", script("echo"), nodes=[desk.show()["node_id"]])
         plain = lap.spawn("events", "--follow", "--after", 0)
         hook = lap.spawn("events", "--follow", "--after", 0, "--rewind", "--exec", "cat")
         http = lap.spawn_shell(f"curl -sN --noproxy '*' {url}/events?after=0")

@@ -43,10 +43,10 @@ _DEFAULT_HEADER = SegmentHeader(
 )
 
 
-def create_redactor() -> Redactor:
+def create_redactor(alias_key: str = "") -> Redactor:
     """Return a redactor that keeps the names of models from the catalog's publishers."""
     public_entries = load_builtin_catalog().values()
-    return Redactor({model_id.partition("/")[0] for entry in public_entries for model_id in entry.model_ids})
+    return Redactor({model_id.partition("/")[0] for entry in public_entries for model_id in entry.model_ids}, alias_key)
 
 
 def export_log(

@@ -4,10 +4,12 @@ Constants, timestamps, numbers, versions and hardware are preserved, and error m
 is replaced by a consistent alias, so the redacted log yields the same findings.
 """
 
+import hmac
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cache
+from itertools import count
 from typing import Any, Final, cast, get_args
 
 from exo_cli.engine.core.chunks import FinishReason
@@ -16,10 +18,10 @@ from exo_cli.engine.core.health import MAX_DETAIL_CHARS
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.placement.engines import ENGINES, LLAMACPP_CPU, LLAMACPP_GPU
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
-from exo_cli.engine.core.replay.scrubbing import extract_error_phrases, mask_error, scrub_path, scrub_text
+from exo_cli.engine.core.replay.private_spans import HOST, PATH, SECRET, Span
+from exo_cli.engine.core.replay.scrubbing import extract_error_phrases, mask_error, scrub_text
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.strategies import STRATEGIES
-from exo_cli.engine.core.topology import address_host
 
 # The alias prefix for each field that holds an ID or a name.
 _ALIAS_PREFIXES: Final = {
@@ -68,10 +70,14 @@ _MESSAGE_FIELDS: Final = frozenset(
 # A host, user or model with such a name identifies nobody, and replacing the word would garble errors.
 _COMMON_NAMES: Final = frozenset({
     "root", "user", "model", "server", "node", "gpu", "exo", "llama", "mlx", "host",
-    "cuda", "rocm", "vulkan", "metal", "nvidia", "runner",
+    "cuda", "rocm", "vulkan", "metal", "nvidia", "runner", "off", "auto", "wheel", "::",
 })  # fmt: skip
-_HOME_OWNER: Final = re.compile(r"/(?:home|Users)/([^/]+)")
-_ID: Final = r"[a-z]-[a-z0-9]+(?:-\d+)?"
+_ADDRESS_FIELDS: Final = frozenset({"address", "addresses", "listen", "advertise", "peer", "serve"})
+_PATH_FIELDS: Final = frozenset({"path", "log_dir", "record", "api_key_file", "llama_server"})
+_HOME_OWNER: Final = re.compile(r"[/\\](?:home|Users)[/\\]([^/\\]+)")
+_ADDRESS: Final = re.compile(r"(?:\w+://)?(?:[^/]*@)?(?:\[(.+?)\]|([^:/#]*))")
+_ID: Final = re.compile(r"(?<![^\W_])[a-z]-[a-z0-9]+(?:-\d+)?(?![^\W_])")
+_ALIAS_DIGITS: Final = 5
 _MAX_RANK_DIGITS: Final = 4
 _SHA256_HEX_CHARS: Final = 64
 
@@ -114,16 +120,25 @@ def _resolve_field(key: str, fields: Mapping[str, object]) -> str:
     return key
 
 
+def _fold_case(text: str) -> str:
+    """Return a lowercase text of the same length. Only the dotted I would grow."""
+    return text.replace("\u0130", "i").lower()
+
+
 class Redactor:
     """Replaces sensitive strings with aliases. Use one redactor per log to keep the aliases consistent."""
 
-    def __init__(self, public_owners: Collection[str] = ()) -> None:
-        """Models of the Hugging Face accounts in `public_owners` keep their names."""
+    def __init__(self, public_owners: Collection[str] = (), alias_key: str = "") -> None:
+        """Models of the Hugging Face accounts in `public_owners` keep their names.
+
+        Aliases count up from 1. With a private `alias_key`, they are keyed hashes, which do not depend on the order.
+        """
+        self._alias_key = alias_key
+        self._used_aliases: set[str] = set()
         self.aliases: dict[str, str] = {}
         self._alias_counts: Counter[str] = Counter()
         self._public_owners = public_owners
         self._names: dict[str, str] = {}  # What replaces each name in free text, by its lowercase form.
-        self._paths: set[str] = set()
         self._messages: dict[str, str] = {}
         self._mask_request: Callable[[str], str] = mask_error
 
@@ -137,18 +152,32 @@ class Redactor:
                 self.learn_names(item, key)
         elif not isinstance(value, str):
             return
-        elif key in {"path", "log_dir"}:
-            if " " in value:  # A pattern cannot tell where such a path ends.
-                self._paths.add(value)
+        elif key in _PATH_FIELDS:
+            # A parser cannot tell where a name with spaces ends, so learn the path up to each such name.
+            for name_match in re.finditer(r"[ ,][^/\\]*?(?=[/\\]|(?:\.gguf)?$)", value):
+                self._learn(value[: name_match.end()], PATH)
             self.learn_names(_HOME_OWNER.findall(value), "user")
-        elif key in {"address", "addresses"}:
-            self._names.setdefault(address_host(value).lower(), "HOST")
+        elif key in _ADDRESS_FIELDS and (address := _ADDRESS.match(value)):
+            self._learn(address[1] or address[2], HOST)
+        elif key == "secret":
+            self._learn(value, SECRET)
+        elif key == "engine":  # Its argument is a path, or an adopted server's URL and model.
+            location, _, model = value.partition(":")[2].partition("#")
+            self.learn_names({"address" if "://" in location else "path": location, "model_id": model})
         elif _ALIAS_PREFIXES.get(key) in {"host", "user", "m"}:
             alias = self._redact_string(key, value)
-            self._names[value.lower()] = alias
-            short_name = re.split("[.@]" if key == "name" else "[:@]", value.lower())[0].rpartition("/")[2]
-            if alias != value and not short_name.isdecimal():
-                self._names.setdefault(short_name, alias)
+            self._names[_fold_case(value)] = alias
+            if alias != value:
+                self._learn(value, alias)
+                self._learn(re.split("[.@]" if key == "name" else "[:@]", value)[0].rpartition("/")[2], alias)
+
+    def _learn(self, value: str, replacement: str) -> None:
+        """Replace `value` in free text, also as Python, a shell and a URL would quote it."""
+        if value.isdecimal() and replacement != SECRET:
+            return
+        quoted = ascii(value)[1:-1], repr(value)[1:-1], value.replace("'", "'\"'\"'"), value.replace(" ", "%20")
+        for form in (value, *quoted):
+            self._names.setdefault(_fold_case(form), replacement)
 
     def redact_record(self, record: Record) -> Record:
         fields = record.model_dump(mode="json", exclude_none=True)
@@ -186,16 +215,15 @@ class Redactor:
 
     def redact_text(self, text: str) -> str:
         """Scrub a text that cannot quote a request, and replace the known names and IDs in it."""
-        for path in sorted(self._paths, key=len, reverse=True):
-            text = text.replace(path, f"/{scrub_path(path)}")
-        names = sorted(filter(None, self._names.keys() - _COMMON_NAMES), key=len, reverse=True)
-        alternatives = "|".join([*map(re.escape, names), _ID])
-        name_pattern = re.compile(rf"(?<![^\W_])(?:{alternatives})(?![^\W_])", re.IGNORECASE)
-
-        def replace_name(match: re.Match[str]) -> str:
-            return self._names.get(match[0].lower()) or self.aliases.get(match[0], match[0])
-
-        return name_pattern.sub(replace_name, scrub_text(text, known_names=self._names))
+        known = [
+            Span(*match.span(), self.aliases[match[0]]) for match in _ID.finditer(text) if match[0] in self.aliases
+        ]
+        lowercase_text = _fold_case(text)
+        for name, replacement in self._names.items():
+            if name and name in lowercase_text and name not in _COMMON_NAMES:
+                matches = re.finditer(rf"(?:(?<![^\W_])|(?<=\\n)){re.escape(name)}(?![^\W_])", lowercase_text)
+                known += (Span(*match.span(), replacement) for match in matches)
+        return scrub_text(text, known)
 
     def redact_messages(self, value: Any) -> Any:
         """Treat every string in a JSON value as an error message: mask any quoted request, and scrub the rest."""
@@ -269,5 +297,11 @@ class Redactor:
             return text
         if text not in self.aliases:
             self._alias_counts[prefix] += 1
-            self.aliases[text] = f"{prefix}{self._alias_counts[prefix]}"
+            alias = f"{prefix}{self._alias_counts[prefix]}"
+            if self._alias_key:
+                digits = str(int.from_bytes(hmac.digest(self._alias_key.encode(), ascii(text).encode(), "sha256")))
+                candidates = (prefix + digits[-length:] for length in count(_ALIAS_DIGITS))
+                alias = next(candidate for candidate in candidates if candidate not in self._used_aliases)
+                self._used_aliases.add(alias)
+            self.aliases[text] = alias
         return self.aliases[text]

@@ -1,14 +1,14 @@
 """Removal of private details from free text. `Redactor` adds the names that it has learned.
 
-Secrets, paths and addresses have a shape, so patterns remove them. A prompt has none. Wherever text may quote a
+Secrets, paths and addresses have a shape, so `private_spans` parses them. A prompt has none. Wherever text may quote a
 request, only known error phrases are kept.
 """
 
-import ipaddress
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from exo_cli.engine.core.failure_causes import find_shortage
+from exo_cli.engine.core.replay.private_spans import Span, find_private_spans
 from exo_cli.engine.core.runners import OutputSection
 
 OMITTED = "[omitted: may quote a request]"
@@ -43,84 +43,51 @@ _QUOTATION_START = re.compile(
 )
 _LOG_RECORD = re.compile(r"\d{4}-\d\d-\d\dT[\d:]{8}Z [A-Z]+ [\w.]+: ")
 _SERVER_RECORD = " INFO exo_cli.engine.node.http_server: "
-
-_SECRET = re.compile(
-    r"""
-    ( \b(?:bearer|authorization:\ basic)\ | --(?:api-key|(?:hf-)?token|password)\ ["']?
-    | (?:_token|\btoken(?==)|(?:[-_]|api)key|secret|password)["']?[=:]\ ?["']? )[^\s"',]+
-    | \b(?:hf(?=_[a-z0-9]{8})|sk|ghp|xox[a-z])[-_][\w-]{8,}
-    """,
-    re.IGNORECASE | re.VERBOSE,
-)
-_LONG_WORD = re.compile(r"[\w+-]{32,}")
-_SYMBOL = re.compile(r"(?:_Z|kIOGPU)\w+|(?:[A-Z][a-z]{2,})+|(?:[a-z0-9]{0,14}_)+[a-z0-9]{1,14}|[A-Z_]+")
-_URL = re.compile(r"\b([a-z]{2,9}://)(?:[^/\s]*@)?([^/\s\"']*)[^\s\"')]*")
-_PUBLIC_HOSTS = frozenset({"huggingface.co", "github.com"})
-_PATH = re.compile(
-    r"""
-    (?<=["'])~?/[^"\n]*?(?=["'](?!\w))
-    # Without quotes, up to three more words belong to a path if the last of them continues it.
-    | (?<![^\s=(\[])~?/[^\s",]*(?:(?<![:;])(?:\ [^\s/",:;]+){1,3}/[^\s",]*)*(?<![:;.)\]])
-    | (?<![^\s"'=(\[])(?![a-z]+://)[^\s"'=(\[]*?(?:/[^\s"',]+|\.gguf)(?<![:;.)\]])
-    """,
-    re.VERBOSE,
-)
-_PUBLIC_PATH = re.compile(
-    r"\w+/s|[\d./]+|I/O|Input/output"
-    r"|(?:/usr/lib|/usr/bin|/proc/(?!\w+/root)|/dev/(?:dri|nvidia|kfd)|exo_cli/|exo_serve/|site-packages/)"
-    r"[\w/.+-]*(?::\d+)?"
-)
-_PUBLIC_PATH_END = re.compile(
-    r"""
-    (?: /(?:site-packages|ggml/src)/[\w/.-]+ | /exo_(?:cli|serve)/[\w/]+\.py | /lib[\w+-]+\.(?:so|dylib)[\d.]*
-    | /[\w-]+\.(?:c|cpp|cu|cuh|h|m) | /llama-server | /(?:config|tokenizer|tokenizer_config)\.json
-    | /model[\dof-]*\.safetensors | \.(?:gguf|safetensors|json|log|sock|py) )(?::\d+)?$
-    """,
-    re.VERBOSE,
-)
-_IPV6 = re.compile(r"(?i)(?<![\w:])[0-9a-f]{0,4}(?::[0-9a-f]{0,4}){1,6}:[0-9a-f]{1,4}\b(?:%\w+)?")
-_HOST = re.compile(
-    r"""
-    (?<![\w.-])(?: [1-9]\d{0,2}(?:\.\d{1,3}){3} | (?:[0-9a-f]{2}:){5}[0-9a-f]{2} | [\w.+-]+@[\w.-]+\.[a-z]{2,}
-    | (?![\w.-]+\.(?:c|cc|cpp|cu|cuh|h|m|py|rs):)[\d.-]*[a-z][\w.-]*(?=:\d{4,5}\b)
-    | (?!github\.com)[\w.-]+\.(?:local|lan|home|internal|box|arpa|com|net|org|edu)(?!\.\w) )\b
-    | (?:(?<=--peer[ =])|(?<=--advertise[ =])|(?<=host='))[\w.-]+
-    """,
-    re.IGNORECASE | re.VERBOSE,
-)
-_GGUF_METADATA = re.compile(r"(\bgeneral\.(?!architecture|file_type)[\w.]+ [^=\n]*= ).*")
+_REQUEST_ERROR_RECORD = " INFO exo_cli.engine.dataplane.requests: "
+_VALUE_START = re.compile(r"""[^ -~]|["`\\{<]|(?<![a-z])'|\bb'|\[-?\d""")
+_ERROR_LABEL = re.compile(r"(?i)(?:error|exception|failed|llama\.cpp|\d|\]|\)):$")
+# A long prompt has all of these, so one of them alone is no sign that an error quotes it.
+_ERROR_WORDS = frozenset({
+    "a", "an", "and", "are", "at", "be", "by", "for", "from", "in", "is", "no", "not", "of", "on", "or", "out", "the",
+    "to", "too", "was", "with", "access", "argument", "array", "buffer", "cache", "cannot", "context", "cpp", "cuda",
+    "device", "error", "expected", "failed", "file", "index", "invalid", "kernel", "llama", "memory", "model", "range",
+    "request", "server", "shape", "size", "token", "tokens", "type", "unexpected", "unknown", "unsupported", "value",
+})  # fmt: skip
 
 
-def scrub_text(text: str, known_names: Collection[str]) -> str:
-    """Replace secrets, paths and addresses with SECRET, PATH and HOST. Source files and libraries keep their names.
-
-    `known_names`, in lowercase, are left for the caller to replace, even if they look like paths or secrets.
-    """
-    text = _SECRET.sub(r"\1SECRET", text)
-    text = _GGUF_METADATA.sub(r"\1NAME", text)
-    text = _URL.sub(lambda url: url[1] + (url[2] if url[2] in _PUBLIC_HOSTS else "HOST"), text)
-    text = _PATH.sub(lambda path: path[0] if path[0].lower() in known_names else scrub_path(path[0]), text)
-    for word in _LONG_WORD.findall(text):
-        if not _SYMBOL.fullmatch(word) and not any(word.lower() in name for name in known_names):
-            text = text.replace(word, "SECRET")
-    text = _HOST.sub("HOST", text)
-    return _IPV6.sub(_scrub_ipv6, text)
+def scrub_text(text: str, known: Iterable[Span]) -> str:
+    """Replace the `known` spans and all parsed ones. Of nested spans the outer applies, and of equal ones the known."""
+    pieces: list[str] = []
+    position = 0
+    for span in sorted((*known, *find_private_spans(text)), key=lambda span: (span.start, -span.end)):
+        if span.end <= position:
+            continue
+        continues_previous = span.start < position and pieces[-1] == span.replacement
+        if not continues_previous:
+            pieces += (text[position : span.start], span.replacement)
+        position = span.end
+    return "".join(pieces) + text[position:]
 
 
-def scrub_path(path: str) -> str:
-    """Reduce a path to the part that its owner did not choose."""
-    if _PUBLIC_PATH.fullmatch(path):
-        return path
-    end = _PUBLIC_PATH_END.search(path)
-    return f"PATH{end[0]}" if end else "PATH"
-
-
-def _scrub_ipv6(match: re.Match[str]) -> str:
-    try:
-        ipaddress.IPv6Address(match[0])
-    except ValueError:  # A time of day, for example.
-        return match[0]
-    return "HOST"
+def mask_request_error(message: str, request_texts: Sequence[str]) -> str:
+    """Keep an engine's error up to the first value or word of a request, and only known phrases after that."""
+    requests = " ".join(request_texts).lower()
+    words = message.split()
+    n_kept = 0
+    for word in words:
+        own_parts = set(re.findall(r"[a-z]+|\d{3,}", word.lower())) - _ERROR_WORDS
+        if _VALUE_START.search(word) or any(part in requests for part in own_parts):
+            break
+        n_kept += 1
+        if word.endswith(":") and not _ERROR_LABEL.search(word):  # Output that was never sent may follow.
+            break
+    # The quotation may have begun with common words.
+    n_kept = next((start for start in range(n_kept - 1) if " ".join(words[start:n_kept]).lower() in requests), n_kept)
+    kept = " ".join(words[:n_kept])
+    if n_kept == len(words):
+        return kept
+    phrases = [phrase for phrase in extract_error_phrases(message).split(" ... ") if phrase not in kept]
+    return " ... ".join(filter(None, (kept, *phrases)))
 
 
 def extract_error_phrases(text: str) -> str:
@@ -165,7 +132,9 @@ def mask_node_log(lines: Iterable[str]) -> Iterator[str]:
         elif line == OMITTED or "Traceback (most recent call last)" in line:
             may_quote_request = True
         prefix = record[0] if record else ""
-        if may_quote_request:
+        if prefix.endswith(_REQUEST_ERROR_RECORD):  # `mask_request_error` has masked it.
+            yield line
+        elif may_quote_request:
             yield prefix + extract_error_phrases(line.removeprefix(prefix))
         else:
             yield mask_error(line)

@@ -5,6 +5,7 @@ import typing
 from datetime import datetime
 from enum import Enum
 from itertools import count
+from random import Random
 
 import pytest
 from hypothesis import given, settings
@@ -20,6 +21,8 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import Task
 from tests.support.builders import make_instance, make_record
 from tests.support.hypothesis_strategies import LOGS
+from tests.support.private_values import CAUSES, PrivateValues
+from tests.support.tiers import sample
 
 SECRET = "Secret"
 PUBLIC_MODEL = "unsloth/Qwen3-Coder-30B-A3B-Instruct-GGUF:Q4_K_M"
@@ -114,6 +117,25 @@ def test_error_is_scrubbed_unless_upstream_exo_wrote_it(is_upstream):
     redactor.redact_header(SegmentHeader(**fields, state={}, timed=not is_upstream), State())
     expected = "KeyError ... [omitted: may quote a request]" if is_upstream else "KeyError: rope in PATH"
     assert redactor.redact_field("error_message", "KeyError: rope in /home/jo/x") == expected
+
+
+@pytest.mark.parametrize("seed", sample(range(20), 0, rest=pytest.mark.accept))
+def test_no_part_of_an_unknown_value_survives_but_the_cause_does(seed):
+    rng = Random(seed)
+    for _ in range(500):
+        values = PrivateValues(rng)
+        message = values.message()
+        redacted = Redactor().redact_field(rng.choice(sorted(MESSAGE_FIELDS)), message)
+        assert values.find_leaks(redacted) == [], (message, redacted)
+        assert any(cause in redacted for cause in CAUSES), (message, redacted)
+
+
+def test_keyed_aliases_depend_on_the_key_and_not_on_the_order():
+    forward = Redactor(alias_key="c-1").redact_field("name", ["desk", "lap"])
+    assert Redactor(alias_key="c-1").redact_field("name", ["lap", "new", "desk"])[::-2] == forward
+    assert set(Redactor(alias_key="c-2").redact_field("name", ["desk", "lap"])).isdisjoint(forward)
+    task_ids = [f"t-{number}" for number in range(2000)]
+    assert len(set(Redactor(alias_key="c-1").redact_field("task_id", task_ids))) == len(task_ids)
 
 
 def test_host_named_after_its_gpu_does_not_garble_errors():

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from exo_cli.engine.core.replay.scrubbing import OMITTED, mask_error, mask_node_log, mask_runner_log
+from exo_cli.engine.core.replay.scrubbing import OMITTED, mask_error, mask_node_log, mask_request_error, mask_runner_log
 from exo_cli.engine.core.runners import OutputSection
 from exo_cli.engine.inference.llamacpp.process import ServerProcess
 
@@ -46,6 +46,25 @@ def test_crash_of_llama_server_does_not_quote_a_token(ending):
     message = str(server.loss_error())
     assert PROMPT in message
     assert mask_error(message).endswith(f": empty grammar stack ... {OMITTED}")
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("RuntimeError: CUDA error: an illegal memory access was encountered", None),
+        ("llama.cpp: the flux capacitor is cold", None),
+        ("ValueError: bad role Zebra", "ValueError: bad role"),
+        ("ValueError: bad input is the zebr", "ValueError: bad input"),
+        ("ValueError: bad PIN 4711", "ValueError: bad PIN"),
+        ("KeyError: 'unsent'", "KeyError:"),
+        ("IndexError: bad tokens [17, 4]", "IndexError: bad tokens"),
+        ("llama.cpp: rejected piece: unsent", "llama.cpp: rejected piece:"),
+        ("OSError: zebra CUDA error", "OSError: ... CUDA error"),
+    ],
+)
+def test_request_error_is_kept_until_it_may_quote_a_request(message, expected):
+    masked = mask_request_error(message, ["Is the zebra out of memory?", "4711 is an error"])
+    assert masked == (f"{expected} ... {OMITTED}" if expected else message)
 
 
 def test_runner_log_is_masked_unless_a_heading_clears_it():
