@@ -71,12 +71,13 @@ def scrub_text(text: str, known: Iterable[Span]) -> str:
 
 def mask_request_error(message: str, request_texts: Sequence[str]) -> str:
     """Keep an engine's error up to the first value or word of a request, and only known phrases after that."""
-    requests = " ".join(request_texts).lower()
+    requests = re.sub(r"\\[nrt]", " ", " ".join(request_texts)).lower()  # A request may be JSON.
+    short_words = set(re.findall(r"\b[a-z]{1,2}\b", requests))  # As substrings, these would match any request.
     words = message.split()
     n_kept = 0
     for word in words:
         own_parts = set(re.findall(r"[a-z]+|\d{3,}", word.lower())) - _ERROR_WORDS
-        if _VALUE_START.search(word) or any(part in requests for part in own_parts):
+        if _VALUE_START.search(word) or any(part in (requests if len(part) > 2 else short_words) for part in own_parts):
             break
         n_kept += 1
         if word.endswith(":") and not _ERROR_LABEL.search(word):  # Output that was never sent may follow.

@@ -1,6 +1,6 @@
 """Every RPC method, with its parameters, result and stream events.
 
-A parameter that is null counts as omitted, and a node ignores unknown ones, about which the clients warn. Nodes,
+A parameter that is null counts as omitted, and a node ignores unknown ones, which the clients check for. Nodes,
 instances and tasks are selected by ID, name or a unique prefix.
 """
 
@@ -242,9 +242,10 @@ class InstanceList(ListResult[items.Instance]):
 
 
 class PlaceParams(CommandMetadata, Conditional, total=False):
-    """A model or preset to place. Every placement option is accepted; those that code sets or reads by name are listed.
+    """A model or preset to place. Every placement option of `exo place --help` is accepted.
 
     Attributes:
+        context: Another name for `context_tokens`.
         again: Default to the model's saved placement, instead of replacing it.
         takes_turns: The client repeats the call while instances in use block it, so they must eventually yield.
         stored_only: Refuse a model that would have to be downloaded from the hub.
@@ -259,7 +260,19 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
 
     model: str
     engine: str | None
+    context: int | None
     context_tokens: int | None
+    nodes: Any
+    min_nodes: int
+    layers: Any
+    strategy: str | None
+    transport: str | None
+    keep_alive_seconds: int | None
+    threads: int | None
+    batch_tokens: int | None
+    processor: str | None
+    mmap_experts: bool
+    expert_cache: bool | None
     kv_bits: int | None
     draft: str | None
     adapter: str | None
@@ -359,7 +372,7 @@ class NewModelParams(TypedDict, total=False):
 
 
 class PresetParams(items.BaseModelName, total=False):
-    """A preset of the model or preset `from`. The placement options of a preset are accepted too.
+    """A preset of the model or preset `from`. `context` is another name for `context_tokens`.
 
     A null in `sampling` unsets an inherited value. An error that one parameter caused names it in `details.field`.
     """
@@ -370,6 +383,11 @@ class PresetParams(items.BaseModelName, total=False):
     system: Any
     stop: Any
     messages: Any
+    context: int | None
+    context_tokens: int | None
+    kv_bits: int | None
+    draft: str | None
+    adapter: str | None
     replace: bool
 
 

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, cast, get_args
 
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol.rpc.calls import format_help
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases as add_aliases_for_kind
 
 if TYPE_CHECKING:
@@ -28,9 +29,19 @@ class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
         self.name = name
         self.params = params
         self._result = result
+        self._event = event
         self.is_streaming = cast("object", event) is not Never
 
-    def __call__(self, *_args: Keywords.args, **params: Keywords.kwargs) -> "Request[ResultT, EventT]":
+    @property
+    def __doc__(self) -> str:  # type: ignore[override]  # `help(rpc.drain)` reads it from the instance.
+        return format_help(self.name, self.params, self._result, self._event if self.is_streaming else None)
+
+    def __repr__(self) -> str:
+        return f"<RPC method {self.name}>"
+
+    def __call__(self, *args: Keywords.args, **params: Keywords.kwargs) -> "Request[ResultT, EventT]":
+        if args:
+            raise TypeError(f"{self.name}() takes only keyword arguments")
         return Request(self, params)
 
     def add_aliases(self, result: Any) -> Any:
