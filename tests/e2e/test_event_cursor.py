@@ -18,7 +18,7 @@ def test_deletion_during_a_partition_is_not_lost(homes_root, cache, script):
         join_argv = desk.exo("cluster", "init").ok().out.split()
         lap.exo(*join_argv[1:]).ok()
         url = f"http://{lap.address}"
-        lap.spawn("serve", "--port", lap.port)
+        lap.spawn("serve", "--listen", lap.address)
         wait_until(lambda: lap.shell(f"curl -sf --noproxy '*' {url}/state").code == 0, "the server")
         deleted = desk.place("one", script("echo"), nodes=[desk.show()["node_id"]])
         plain = lap.spawn("events", "--follow", "--after", 0)
