@@ -21,9 +21,10 @@ def test_deletion_during_a_partition_is_not_lost(homes_root, cache, script):
         lap.spawn("serve", "--listen", lap.address)
         wait_until(lambda: lap.shell(f"curl -sf --noproxy '*' {url}/state").code == 0, "the server")
         deleted = desk.place("one", script("echo"), nodes=[desk.show()["node_id"]])
-        plain = lap.spawn("events", "--follow", "--after", 0)
-        hook = lap.spawn("events", "--follow", "--after", 0, "--rewind", "--exec", "cat")
-        http = lap.spawn_shell(f"curl -sN --noproxy '*' {url}/events?after=0")
+        index = lap.show()["index"]
+        plain = lap.spawn("events", "--follow", "--after", index)
+        hook = lap.spawn("events", "--follow", "--after", index, "--rewind", "--exec", "cat")
+        http = lap.spawn_shell(f"curl -sN --noproxy '*' {url}/events?after={index}")
 
         lap.set_connected(False)
         wait_until(lambda: lap.show()["master"] and len(desk.call("state")["item"]["nodes"]) == 1, "two masters")

@@ -78,6 +78,7 @@ def test_python_example_lists_nodes_and_chats(run_example):
 @pytest.mark.system
 def test_log_check_passes_and_watch_examples_report_changes(desk, run_example, script):
     run_example(*extract_examples("Check the log in CI"))
+    run_example(*extract_examples("Resume from a cursor"))
     watch, events = (desk.spawn_shell(snippet) for snippet in extract_examples("React to changes"))
     engine = f"scripted:{script('on load raise no')}"
     deleted = []

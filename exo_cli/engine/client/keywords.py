@@ -88,7 +88,7 @@ def _find_intended(key: str, accepted: Iterable[str]) -> str | None:
     for keyword in own:
         if any(get_close_matches(word, keyword.split("_"), cutoff=0.75) for word in words):
             return keyword
-    if key in _TARGET_WORDS or any(word.removesuffix("s") in _TARGET_WORDS for word in words):
+    if key in _TARGET_WORDS or words.intersection(_TARGET_WORDS):
         return next((keyword for keyword in own if keyword.startswith("node")), key)
     return None
 
