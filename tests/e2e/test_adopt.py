@@ -59,6 +59,14 @@ def test_native_replica_takes_over_in_an_outage(home, server, script):
     assert home.exo("chat", "-m", instance_id, "three").ok().out == "from afar\n"
 
 
+def test_request_does_not_wait_out_the_restarts_of_a_server_that_is_down(home, server):
+    instance_id = home.exo("adopt", server.url).ok().out.strip()
+    server.statuses, server.routes = repeat(500), {}
+    result = home.exo("chat", "-m", instance_id, "Hi").failed(ExitCode.BAD_STATE, "is unavailable", "start the server")
+    assert "times in a row" not in result.err
+    assert {event["action"] for event in home.events("RecoveryDecided")} == {"restart"}
+
+
 def test_unloaded_replica_returns_in_an_outage_and_outlives_the_adopted_one(home, server, script):
     home.place("both", script("echo"))
     [native] = home.call("instances")["items"]

@@ -21,6 +21,7 @@ from exo_cli.engine.core.errors import (
     UsageError,
 )
 from exo_cli.engine.core.events import DeleteReason
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint, format_hint_inline, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -400,7 +401,11 @@ def _find_capability_error(state: State, model: str | None, capability: Capabili
 def _choose_instance_to_await(
     node: RpcContext, starting: Sequence[Instance], pending: Sequence[PendingPlacement]
 ) -> tuple[Instance, str]:
-    """Return an instance that should serve soon, and its progress. Raises UnavailableError if there is none."""
+    """Return an instance that should serve soon, and its progress. Raises ExoError if there is none."""
+    outages = [_find_server_outage(node.state, instance) for instance in starting]
+    starting = [instance for instance, outage in zip(starting, outages, strict=True) if outage is None]
+    if not starting and not pending:
+        raise next(filter(None, outages))
     if starting:
         starting = prefer_not_draining(node.state, starting)
         if starting[0].instance_id in node.state.yielding:
@@ -421,6 +426,15 @@ def _choose_instance_to_await(
         Hint(f"exo delete {stuck.instance.instance_id}", "to place it differently"),
         code="placement_pending",
     )
+
+
+def _find_server_outage(state: State, instance: Instance) -> BadStateError | None:
+    """Return the error of an adopted model whose server was still down when its runner restarted."""
+    failures = state.failures.get(instance.instance_id)
+    if failures is None or failures.cause is not FailureCause.SERVER or failures.count == 1:
+        return None
+    message = f"no ready instance of {instance.model_card.model_id}: {failures.last_error}"
+    return BadStateError(message, *list_failure_hints(state, instance), code="not_ready")
 
 
 def _not_placed_error(state: State, model: str | None, capability: Capability) -> NotFoundError:
