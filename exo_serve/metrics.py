@@ -20,6 +20,16 @@ _MISS_CAUSES = (
     "reloaded",
     "other_replica",
 )
+_CALL_ISSUES = (
+    "repaired",
+    "unknown_tool",
+    "malformed",
+    "truncated",
+    "unconstrained",
+    "fenced",
+    "stray_marker",
+    "unfinished_reasoning",
+)
 # (key in the node's status, metric name, help text)
 _NODE_GAUGES = (
     ("index", "exo_log_events", "Events in the cluster log"),
@@ -50,11 +60,11 @@ class Metrics:
             self._lost_tokens.labels(cause)
         self._call_issues = Counter(
             "exo_tool_call_issues",
-            "Tool calls that were repaired, named an unknown tool, were malformed or truncated, or had no grammar",
+            "Faults in the tool calls and reasoning markers of responses",
             ["issue"],
             registry=registry,
         )
-        for issue in ("repaired", "unknown_tool", "malformed", "truncated", "unconstrained"):
+        for issue in _CALL_ISSUES:
             self._call_issues.labels(issue)
         self._cache_bytes = Gauge(
             "exo_kv_cache_bytes", "KV caches of a runner when it was last idle", ["model", "runner"], registry=registry

@@ -24,8 +24,17 @@ class RankTime(FrozenModel):
     wait_seconds: float
 
 
-CallIssue = Literal["repaired", "unknown_tool", "malformed", "truncated", "unconstrained"]
-"""What can be amiss with a tool call. A malformed or truncated one does not reach the client as a call."""
+CallIssue = Literal[
+    "repaired",
+    "unknown_tool",
+    "malformed",
+    "truncated",
+    "unconstrained",
+    "fenced",
+    "stray_marker",
+    "unfinished_reasoning",
+]
+"""What can be amiss with a tool call or with reasoning. A malformed, truncated or fenced call stays text."""
 
 
 class Usage(FrozenModel):
@@ -34,7 +43,7 @@ class Usage(FrozenModel):
     `cached_tokens` counts the prompt tokens that were served from the prefix cache.
     `reasoning_tokens` are part of `tokens`.
     Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
-    `call_issues` counts the tool calls with each issue.
+    `call_issues` counts each issue of its tool calls and reasoning.
     `warning` says why requested reasoning is missing or, with `reasoning_tokens`, that it was cut short.
     """
 

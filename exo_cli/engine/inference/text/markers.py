@@ -48,7 +48,7 @@ class QuoteTracker:
     """Follows Markdown's code fences and block quotes, and the code spans and quotation marks of the current line."""
 
     def __init__(self) -> None:
-        self.line = ""
+        self.line = self.previous_line = ""
         self._fence: Quote | None = None
         self._n_nested_fences = 0
 
@@ -58,6 +58,7 @@ class QuoteTracker:
             self.line += text
             return
         *lines, self.line = (self.line + text).split("\n")
+        self.previous_line = lines[-1]
         for line in lines:
             self._update_fence(line)
 

@@ -1,10 +1,11 @@
 """Split streamed model output into content, reasoning and tool calls, and apply stop strings.
 
 The parsers work on text, not tokens. Their output does not depend on how the stream is chunked. A marker counts only
-where the model's format allows it, and is text everywhere else.
+where the model's format allows it. Elsewhere it is text, except that a stray reasoning marker is dropped.
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -20,7 +21,7 @@ from exo_cli.engine.inference.text.call_templates import Partial
 from exo_cli.engine.inference.text.markers import MarkerFinder, Quote, QuoteTracker
 from exo_cli.engine.inference.text.structured_output import Choice, Constraint
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, get_harmony_recipient
-from exo_cli.engine.inference.text.tool_grammar import GuidedCalls, requires_tool_grammar
+from exo_cli.engine.inference.text.tool_grammar import GuidedCalls, HeldCallGuide, requires_tool_grammar
 from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, ToolCallParser
 from exo_cli.engine.inference.text.tool_prompt import select_tool_format
 from exo_cli.engine.inference.text.tool_stream import CallStreamer
@@ -195,6 +196,9 @@ _MarkerStep = Generator[ParsedOutput, None, _Outcome]
 _BLANK_LINES = re.compile(r"(?:[ \t]*\r?\n)*")
 _UP_TO_FOUR_NON_SPACES = r"\S{0,4}"
 """What may lie between a quoted end of reasoning and the closing quote, as in the pattern `"</think>\\s*"`."""
+_CODE_INDENTS = ("    ", "\t")
+_END_OF_THOUGHT = re.compile(r"(?:^|[\w.!?\u3002])$")
+"""The line before a stray end of reasoning. Prose that mentions the marker has a space or a bracket there."""
 _NO_TOKENS = 0
 """The token count of a new delta. `annotate_last_delta` adds the real count later."""
 _MIN_ANSWER_TOKENS = 8
@@ -265,6 +269,8 @@ class OutputParser:
         self._forbids_further_content = False  # Some tool calls must be the last part of the response.
         self._may_start_reasoning = initial_state == "text" and not has_reasoned
         self._has_content = bool(prefill)
+        self._has_mentioned_reasoning = bool(reasoning_markers and reasoning_markers.start in prefill)
+        self._issues = tool_parser.issues if tool_parser else Counter[CallIssue]()
 
         # The current section.
         self._state: ParserState = initial_state
@@ -273,6 +279,7 @@ class OutputParser:
         self._looks_for_leading_markers = bool(reasoning_markers or tool_parser) and not self._has_content
         self._drops_leading_blank_lines = initial_state == "reasoning"  # The prompt then ends with a marker.
         self._guide: GuidedCalls | None = None  # This follows the open tool call while a grammar constrains it.
+        self._held_guide: HeldCallGuide | None = None  # This follows a call that lacks its start marker.
         self._call_text = ""  # The text of the open tool call, if there is no guide.
         if tool_parser and initial_state == "call":
             self._open_call(tool_parser.call_prefix)
@@ -311,6 +318,8 @@ class OutputParser:
         """What a finished response lacks that the request asked for."""
         if self._was_reasoning_cut and self._is_budget_automatic:
             return REASONING_CUT_WARNING
+        if self._issues["unfinished_reasoning"] and not self._was_truncated:
+            return "the model stopped inside its reasoning, without an answer"
         return None if self.reasoning_tokens else self._explain_missing_reasoning()
 
     @property
@@ -318,28 +327,28 @@ class OutputParser:
         """The constraint on the output. Whenever this becomes another object, the engine starts a new grammar."""
         if self._is_over_reasoning_budget and self._is_reasoning:
             return self._end_of_reasoning
-        return self._guide.constraint if self._guide else self._content_constraint
+        return self._any_guide.constraint if self._any_guide else self._content_constraint
 
     @property
     def step_text(self) -> str:
         """The text generated so far under the current grammar of a tool call, or "" if no call is constrained."""
-        return self._guide.step_text if self._guide else ""
+        return self._any_guide.step_text if self._any_guide else ""
 
     def allows(self, text: str) -> bool:
         """Whether the current grammar of a tool call, if any, allows `text` next."""
-        return self._guide is None or self._guide.allows(text)
+        return self._any_guide is None or self._any_guide.allows(text)
 
     def drop_constraint(self) -> bool:
         """Continue the open call without its grammar. Return False if it has none, or the request requires one."""
-        if self._guide is None or self._guide.constraint is None or self._calls.requires_grammar:
+        if self._any_guide is None or self._any_guide.constraint is None or self._calls.requires_grammar:
             return False
-        self._guide.abandon()
+        self._any_guide.abandon()
         return True
 
     @property
     def call_issues(self) -> dict[CallIssue, int]:
-        """The counts of the problems with this response's calls. The unary plus drops counts of zero."""
-        return dict(+self._tool_parser.issues) if self._tool_parser else {}
+        """The counts of the problems with this response's calls and reasoning. The unary plus drops zeros."""
+        return dict(+self._issues)
 
     @property
     def buffered_characters(self) -> int:
@@ -355,6 +364,14 @@ class OutputParser:
     @property
     def _is_reasoning(self) -> bool:
         return self._state == "reasoning"
+
+    @property
+    def _any_guide(self) -> GuidedCalls | None:
+        return self._guide or self._held_guide
+
+    @property
+    def _reasoning_tags(self) -> tuple[str, ...]:
+        return (self._markers.start, self._markers.end) if self._markers else ()
 
     @property
     def _calls(self) -> ToolCallParser:
@@ -392,6 +409,9 @@ class OutputParser:
         yield from self._parse("")
         if not self.is_finished and self._state == "call":
             yield from self._finish_call(is_complete=is_complete)
+        has_answer = self._has_content or (self._tool_parser and self._tool_parser.n_calls)
+        if self._state == "reasoning" and not has_answer:
+            self._issues["unfinished_reasoning"] = 1
         yield from self._flush_stop_filter()
 
     def _parse(self, text: str) -> Iterator[ParsedOutput]:
@@ -425,10 +445,19 @@ class OutputParser:
             yield from self._emit(self._take(len(self._pending)))
             return False
 
+        seeks_calls = self._tool_parser is not None and self._state == "text"
+        if seeks_calls and not self._quote_tracker.line and not self._pending[0].isspace():
+            outcome = yield from self._on_call_in_prose()
+            if outcome is not _Outcome.PLAIN_TEXT:
+                return outcome is _Outcome.CONSUMED
+
         # Without a whole marker, `marker` is "", and `text_length` excludes any incomplete marker at the end.
         text_length, marker = self._finders[self._state].find(self._pending)
         if self._at_eof and not marker:  # An incomplete marker at the end of the stream is text.
             text_length = len(self._pending)
+        if seeks_calls and (line_length := self._pending.find("\n", 0, text_length) + 1):
+            yield from self._emit(self._take(line_length))  # The next line may begin a call.
+            return True
         yield from self._emit(self._take(text_length))
         if not marker or self.is_finished:
             return False
@@ -446,9 +475,47 @@ class OutputParser:
             return (yield from self._on_marker_in_call(marker))
         if self._tool_parser and marker in self._tool_parser.start_markers:
             return (yield from self._on_call_marker(marker, marker_index=0))
-        if self._state == "text":  # The only other markers in content are closers, such as `</answer>`.
+        if self._state == "reasoning":
+            return self._on_end_of_reasoning(marker)
+        if self._markers and marker in self._markers.closers:  # Such as `</answer>`.
             return (yield from self._on_closer())
-        return self._on_end_of_reasoning(marker)
+        if marker in self._reasoning_tags:
+            return self._on_reasoning_tag_in_content(marker)
+        return (yield from self._on_call_in_prose())  # The marker begins a header, as `<function=` does.
+
+    def _on_reasoning_tag_in_content(self, marker: str) -> _Outcome:
+        """Drop an end of reasoning that nothing has opened, unless the content is about such markers."""
+        start, _ = self._reasoning_tags
+        self._has_mentioned_reasoning |= marker == start
+        tracker = self._quote_tracker
+        if self._has_mentioned_reasoning or tracker.quote or not _END_OF_THOUGHT.search(tracker.line):
+            return _Outcome.PLAIN_TEXT
+        self._take(len(marker))
+        self._issues["stray_marker"] += 1
+        self._quote_tracker = QuoteTracker()
+        return _Outcome.CONSUMED
+
+    def _on_call_in_prose(self) -> _MarkerStep:
+        """Handle content that may be a call without its start marker, because it begins a line or a header's tag."""
+        tracker = self._quote_tracker
+        begins_fence = tracker.quote is not None and tracker.quote.is_empty and not tracker.line
+        follows_quoted_marker = (tracker.line or tracker.previous_line).rstrip().endswith(self._calls.start_markers)
+        if follows_quoted_marker or tracker.line.startswith(_CODE_INDENTS) or (tracker.quote and not begins_fence):
+            return _Outcome.PLAIN_TEXT
+        match = self._calls.match_offered_call(self._pending)
+        if match is Partial.MATCH and not self._at_eof:
+            return _Outcome.NEEDS_MORE_TEXT
+        if match is not True:
+            return _Outcome.PLAIN_TEXT
+        if begins_fence:  # Some models call like this, but an example looks the same.
+            self._issues["fenced"] += 1
+        else:
+            outcome = yield from self._on_misplaced_call(self._pending)
+            if outcome is not _Outcome.PLAIN_TEXT:
+                return outcome
+            self._issues["truncated" if self._was_truncated else "malformed"] += 1
+        yield from self._emit(self._take(1))  # The rest no longer begins a call, so it is counted once.
+        return _Outcome.CONSUMED
 
     def _on_marker_in_call(self, marker: str) -> _MarkerStep:
         """Finish the open tool call at `marker`, which is either its end marker or the next call's start marker."""
@@ -512,10 +579,19 @@ class OutputParser:
         if (markers := self._markers) is None:
             return _Outcome.PLAIN_TEXT
         reasoning_start = markers.start
-        candidates = (*markers.wrappers, reasoning_start) if self._may_start_reasoning else markers.wrappers
+        expected = (*markers.wrappers, reasoning_start) if self._may_start_reasoning else markers.wrappers
+        candidates = expected if self._has_content else (*expected, *self._reasoning_tags)
         for marker in candidates:
             if stripped_pending.startswith(marker.lstrip()):
-                self._pending = stripped_pending.removeprefix(marker.lstrip())
+                rest = stripped_pending.removeprefix(marker.lstrip())
+                if marker == reasoning_start and marker not in expected:
+                    if not rest.strip(" ") and not self._at_eof:
+                        return _Outcome.NEEDS_MORE_TEXT
+                    if re.match(" +[a-z]", rest):  # The marker is the subject of a sentence.
+                        return _Outcome.PLAIN_TEXT
+                if marker not in expected:
+                    self._issues["stray_marker"] += 1
+                self._pending = rest
                 starts_another_message = marker == markers.message_start
                 self._may_start_reasoning = starts_another_message  # Each message may begin with its own reasoning.
                 self._enter_section("reasoning" if marker == reasoning_start else "text")
@@ -531,7 +607,9 @@ class OutputParser:
         starts_with_marker = self._pending[:marker_index].strip() == ""
         if starts_with_marker and whole_marker in self._calls.start_markers:
             return (yield from self._on_call_marker(whole_marker, marker_index))
-        if starts_with_marker and not self._at_eof:  # More text may still complete a call's start marker.
+        if (
+            starts_with_marker and not whole_marker and not self._at_eof
+        ):  # More text may still complete a call's start marker.
             return _Outcome.NEEDS_MORE_TEXT
         if self._json_schema is not None:  # The text is the requested JSON value, even if it looks like a call.
             return _Outcome.PLAIN_TEXT
@@ -541,8 +619,7 @@ class OutputParser:
         """Handle content that may begin with a tool call, although it has no start marker such as `<tool_call>`."""
         format_requires_marker = bool(self._calls.start)
         if format_requires_marker:
-            # A forgotten marker is forgiven only before any content, and only for a tool that the request offers.
-            if self._has_content:
+            if self._has_content:  # The stricter rule of `_on_call_in_prose` applies.
                 return _Outcome.PLAIN_TEXT
             return (yield from self._on_possible_call(stripped_pending, allows_unknown_tool=False))
 
@@ -610,17 +687,33 @@ class OutputParser:
         ignorable_markers = self._markers.wrappers if self._markers else ()  # An example is `</answer>`.
         # Split the text into one piece per call. Until the stream ends, the text may end with an unfinished call.
         call_texts = self._calls.split_sections(text, ignorable_markers, is_complete=self._at_eof)
+        self._guide_held_calls(call_texts or ())
         if call_texts is None:  # The text has something besides calls.
             return _Outcome.PLAIN_TEXT
         if not self._at_eof:
             return _Outcome.NEEDS_MORE_TEXT
-        tool_calls = [] if self._was_truncated else self._calls.parse_misplaced(call_texts)
+        tool_calls = (
+            [] if self._was_truncated else self._calls.parse_misplaced(call_texts, follows_content=self._has_content)
+        )
         if not tool_calls:  # The calls are truncated or invalid.
             return _Outcome.PLAIN_TEXT
         self._pending = ""
         yield from self._flush_stop_filter()
         yield from self._emit_up_to_call_limit(tool_calls)
         return _Outcome.CONSUMED
+
+    def _guide_held_calls(self, call_texts: Sequence[str]) -> None:
+        """Constrain the last of the calls that are held back, once the first is recognizable as an unmarked call."""
+        if not call_texts or self._at_eof or not self._calls.is_constrained:
+            self._held_guide = None
+            return
+        may_be_mention = self._quote_tracker.line.strip() and "\n" not in call_texts[0]
+        if may_be_mention or self._calls.match_offered_call(call_texts[0]) is not True:
+            return
+        index = len(call_texts) - 1
+        if self._held_guide is None or self._held_guide.index != index:
+            self._held_guide = HeldCallGuide(self._calls, index, self._reasoning_tags)
+        self._held_guide.follow(call_texts[index])
 
     def _on_closer(self) -> _MarkerStep:
         """Drop the closers, such as `</answer>`, at the start of the pending text, if they really end the content.
@@ -654,8 +747,7 @@ class OutputParser:
         self._may_start_reasoning = False
         engine_supports_grammar = self._calls.is_constrained
         if may_use_grammar and engine_supports_grammar:
-            markers_allowed_in_strings = (self._markers.start, self._markers.end) if self._markers else ()
-            self._guide = GuidedCalls(self._calls, marker, tool, markers_allowed_in_strings)
+            self._guide = GuidedCalls(self._calls, marker, tool, self._reasoning_tags)
         else:
             self._call_text = marker
             self._calls.issues["unconstrained"] += 1
@@ -784,8 +876,10 @@ def _create_marker_finders(markers: ReasoningMarkers | None, calls: ToolCallPars
     call_ends = (calls.end,) if calls else ()
     reasoning_ends = (markers.end,) if markers else ()
     content_ends = markers.closers if markers else ()  # Some reasoning models close their content, as with `</answer>`.
+    header_tags = (calls.format.header_tag,) if calls else ()
+    reasoning_tags = (markers.start, markers.end) if markers else ()
     return {
-        "text": MarkerFinder([*call_starts, *content_ends]),
+        "text": MarkerFinder([*call_starts, *content_ends, *header_tags, *reasoning_tags]),
         "reasoning": MarkerFinder([*call_starts, *reasoning_ends]),
         "call": MarkerFinder([*call_starts, *call_ends]),
     }

@@ -9,8 +9,10 @@ late. Only the chosen tool's schema is compiled, so large tool sets are cheap an
 tools. A string that its format does not escape has no constraint at all.
 """
 
+import copy
 import json
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
@@ -293,12 +295,13 @@ class GuidedCalls:
         The state stays "between" (two calls) while the text is too short to tell.
         """
         # Each matcher returns a `re.Match`, None, or `Partial.MATCH` if more text could complete a match.
-        separator = self._separator_matcher.match(self.text)
-        while isinstance(separator, re.Match):
-            self.text = self.text[separator.end() :]
+        while True:
             separator = self._separator_matcher.match(self.text)
-        end_marker = self._end_marker_matcher.match(self.text)
-        next_call = self._parser.opener.match(self.text)
+            end_marker = self._end_marker_matcher.match(self.text)
+            next_call = self._parser.opener.match(self.text)
+            if end_marker or next_call or not isinstance(separator, re.Match):  # A tag may begin with `]` too.
+                break
+            self.text = self.text[separator.end() :]
         has_partial_match = Partial.MATCH in (separator, end_marker, next_call)
         may_match_later = has_partial_match and len(self.text) <= _MAX_SEPARATOR_CHARACTERS
         if isinstance(end_marker, re.Match):  # The model ended its calls properly, as with `</tool_call>`.
@@ -500,6 +503,33 @@ class GuidedCalls:
             python_constants = _list_python_constants(schema)  # `True`, `False` or `None`, if the schema allows them.
             return form._replace(value=(GAP, Choice(literals=python_constants, schema=_dump(schema))))
         return form._replace(kind="unconstrained")
+
+
+class HeldCallGuide(GuidedCalls):
+    """Supplies the grammar for a call that is held back, because it may yet turn out to be text.
+
+    It only constrains: the held text is parsed, validated and counted when the response ends. So it works on a copy of
+    the parser, and uses no form that would have to be rewritten.
+    """
+
+    def __init__(self, parser: ToolCallParser, index: int, text_markers: Sequence[str]) -> None:
+        """Follow the held call with this `index`."""
+        parser = copy.copy(parser)
+        parser.issues = Counter()
+        parser.requires_grammar = False
+        parser.n_calls += index
+        super().__init__(parser, parser.start, None, text_markers)
+        self.index = index
+        self._n_characters = 0
+
+    def follow(self, call_text: str) -> None:
+        """Advance to the end of `call_text`, the whole call so far."""
+        body = self._parser.strip_start(call_text)
+        list(self.feed(body[self._n_characters :]))
+        self._n_characters = len(body)
+
+    def _constrain_tagged_string(self, form: _ArgumentForm, schema: Schema, *, is_strict: bool) -> _ArgumentForm | None:
+        return super()._constrain_tagged_string(form, schema, is_strict=False)
 
 
 def _build_non_string_grammar(schema: Schema, types: set[str], closing_tag: str) -> tuple[Part, ...]:

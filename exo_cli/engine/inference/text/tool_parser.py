@@ -29,7 +29,7 @@ from exo_cli.engine.inference.text.tool_literals import (
     find_literal_end,
     list_json_repairs,
 )
-from exo_cli.engine.inference.text.tool_values import coerce_to_schema
+from exo_cli.engine.inference.text.tool_values import coerce_to_schema, has_broken_container
 
 PYTHON_TAG = "<|python_tag|>"
 _MAX_ID_CHARACTERS = 256
@@ -43,6 +43,7 @@ _JSON_OPENER = OPTIONAL_SPACE + _OPTIONAL_LIST_BRACKET + "{"
 _BARE_JSON_OPENERS = tuple(
     f"{_JSON_OPENER}\n{quote}{key}{quote}" for quote in PYTHON_QUOTES for key in sorted(_CALL_KEYS)
 )
+_NAMED_JSON_OPENER = PrefixMatcher(f'{_JSON_OPENER}\n"name":\n"{NAME}",\n"{key}":' for key in _ARGUMENT_KEYS)
 
 Schemas = Mapping[str, Mapping[str, Any]]
 """The parameters of each tool, by its name."""
@@ -74,6 +75,12 @@ class ToolCallFormat(ToolSyntax):
         """The text before a call's arguments, with the whitespace that JSON allows."""
         header = re.sub(r"(?<=[{:,]) ?", "\n", self.header).rstrip() if self.header.startswith("{") else self.header
         return self.call_start + header
+
+    @property
+    def header_tag(self) -> str:
+        """The fixed start of a header, such as `<function=`, if that is a tag. Otherwise it is empty."""
+        tag = re.match(r'[^$\n"]*<[^$\n"]*', self.header_template.removeprefix("$("))
+        return tag[0] if tag else ""
 
     @property
     def allows_list(self) -> bool:
@@ -246,6 +253,15 @@ class ToolCallParser:
         """Matches the start of a response that may be a call without its markers."""
         return PrefixMatcher([*self._header_templates, *_BARE_JSON_OPENERS])
 
+    def match_offered_call(self, text: str) -> bool | Partial:
+        """Whether `text` begins a call to an offered tool, without a start marker, in a way that prose would not."""
+        match = _NAMED_JSON_OPENER.match(text) or self._header.match(text)
+        if not isinstance(match, re.Match):
+            return match or False
+        markup = text[: match.start("name")] + text[match.end("name") : match.end()]
+        could_be_code = self.format.allows_list and not re.search(r"[\w\[]", markup)  # As in `read(` or `{"read":`.
+        return match["name"] in self.tools and not could_be_code
+
     def match_unmarked_call(self, text: str) -> bool | Partial:
         """Whether a response starts with a call to an offered tool, in a format that has no start marker."""
         match = None if self.start else self._header.match(text)
@@ -312,7 +328,7 @@ class ToolCallParser:
             return [self.create_call(*call) for call in calls if grammar_enforces_schema or self._is_allowed(call)]
         return []
 
-    def parse_misplaced(self, sections: Sequence[str]) -> list[ToolCall]:
+    def parse_misplaced(self, sections: Sequence[str], *, follows_content: bool = False) -> list[ToolCall]:
         """Parse calls that lack their markers, or were found in reasoning or a quotation. Return [] if in doubt."""
         parse_results = [self._parse_with_repairs(section, needs_arguments=True) for section in sections]
         calls_by_section = [section_calls for section_calls, _is_repaired in parse_results]
@@ -322,7 +338,7 @@ class ToolCallParser:
         # Some formats have no start marker at all. Their calls are well formed if they begin with the usual header.
         format_has_start_marker = bool(self.start)
         if not format_has_start_marker and all(_has_complete_match(self._header, section) for section in sections):
-            return self._accept(calls, is_repaired=False)
+            return self._accept(calls, is_repaired=follows_content)
         # The text may only resemble calls, so accept it only if every call names a tool that the request offers.
         are_all_tools_offered = all(call.name in self.tools for call in calls)
         return self._accept(calls, is_repaired=True) if are_all_tools_offered else []
@@ -358,6 +374,8 @@ class ToolCallParser:
     def _is_allowed(self, call: ParsedCall) -> bool:
         if (tool := self.tools.get(call.name)) is None:
             return self._allows_unknown_tools
+        if has_broken_container(call.arguments, tool.parameters):
+            return False
         return not tool.strict or matches_argument_schema(tool, call.arguments)
 
     def strip_start(self, text: str) -> str:
@@ -401,7 +419,7 @@ class ToolCallParser:
                 yield parse, repaired
 
     def _list_tag_repairs(self, body: str) -> Iterator[str]:
-        """Yield alternative repairs of a call's `body`, each of which adds one closing tag that may be missing."""
+        """Yield alternative repairs of a call's `body`, each of which adds one closing tag or bracket."""
         value_end = self.format.arguments.value_end  # Such as `</parameter>`.
         call_end = self.format.arguments.closing  # Such as `</function>`.
         value_end_depends_on_key = KEY in value_end  # As in `</city>`.
@@ -410,7 +428,14 @@ class ToolCallParser:
         yield body + call_end
         before_call_end, found_call_end, after_call_end = body.rpartition(call_end)
         if found_call_end and not after_call_end.strip():  # The call is closed, but its last value may not be.
+            if not self.format.arguments.padding:  # The line break before the call's end is not part of the value.
+                before_call_end = before_call_end.removesuffix("\n")
             yield before_call_end + value_end + call_end
+        before_key, _, after_key = self.format.arguments.argument.partition(KEY)
+        repaired, n_open_tags = re.subn(rf"(?m)^{re.escape(before_key)}[\w-]+$", r"\g<0>>", body)
+        tag_ends_line = after_key + self.format.arguments.padding == ">\n"
+        if tag_ends_line and n_open_tags == 1:  # A second one could be part of a value.
+            yield repaired
 
     def _to_parsed_call(self, parsed: dict[str, Any]) -> ParsedCall:
         """Validate a call's name, decode arguments that are JSON text, and drop an unusable ID. Raises ValueError."""

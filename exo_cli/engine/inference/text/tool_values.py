@@ -37,6 +37,19 @@ def coerce_to_schema(value: Any, schema: Any, root_schema: Any) -> Any:
     return value
 
 
+def has_broken_container(arguments: Any, schema: Mapping[str, Any]) -> bool:
+    """Whether an argument that cannot be a string is the text of an array or object that did not parse."""
+    properties = schema.get("properties")
+    if not isinstance(arguments, dict) or not isinstance(properties, dict):
+        return False
+    for key, value in arguments.items():
+        if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
+            json_types = {json_type for json_type, _ in list_allowed_types(properties.get(key), schema)}
+            if json_types and "string" not in json_types:
+                return True
+    return False
+
+
 def _coerce_children(value: Any, schema: Mapping[str, Any], root_schema: Any) -> Any:
     if isinstance(value, dict) and isinstance(properties := schema.get("properties"), dict):
         return {name: coerce_to_schema(item, properties.get(name), root_schema) for name, item in value.items()}

@@ -1,6 +1,7 @@
 """A marker counts only where the format allows it. Elsewhere it is text, at any chunk boundary."""
 
 import random
+import re
 
 import pytest
 
@@ -69,11 +70,17 @@ def test_any_text_survives_as_a_string_argument(name, rounds):
 
 
 def is_content(markers, name, text):
-    """Content cannot begin with a blank line, a wrapper or a bare call, nor open a call or end with a closer."""
+    """Content cannot begin with a blank line, a marker or a bare call, nor open a call or end with a closer.
+
+    Its first reasoning marker can be an end marker only as a mention, after a space or punctuation.
+    """
     tool_format, bare = TOOL_FORMATS[name], text.lstrip()
     return bool(
         text.partition("\n")[0].strip()
-        and not bare.startswith(("write", *(marker.lstrip() for marker in markers.wrappers)))
+        and not bare.startswith(
+            ("write", *(marker.lstrip() for marker in (markers.start, markers.end, *markers.wrappers)))
+        )
+        and not re.search(rf"(?m)(^|\w){re.escape(markers.end)}", text.partition(markers.start)[0])
         and not any(rest.lstrip()[:1] in "<] " for closer in markers.closers for rest in text.split(closer)[1:])
         and all(rest[:1] in tuple("`\\,)é😀") for rest in text.split(tool_format.start or "<|python_tag|>")[1:])
         and not (markers == HARMONY_MARKERS and any(rest[:1] in ("", "<") for rest in text.split(markers.end)[1:]))
@@ -114,7 +121,7 @@ RENAME = 'text = re.sub(r"<think>.*?</think>\\s*", "", text)'
     [
         (RENAME, None),
         ("Open it with <think> and go on.", None),
-        ("<think>a</think><think>b</think>c", ("a", "<think>b</think>c", [])),
+        ("<think>a</think><think>b</think>c", ("ab", "c", [])),
         ("\n<think>a\n</think>\n\n    indented", ("a\n", "    indented", [])),
         (f"<think>Write {RENAME}\nor `</think>`.</think>So", (f"Write {RENAME}\nor `</think>`.", "So", [])),
         ('<think>It is 5" or "five.</think>He said "hi"', ('It is 5" or "five.', 'He said "hi"', [])),

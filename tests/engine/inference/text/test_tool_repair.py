@@ -47,6 +47,7 @@ def wrap(body):
         ("qwen3_coder", f"{FUNCTION}\n</tool_call>", "a"),
         ("qwen3_coder", wrap(FUNCTION.replace("</function>", "")), "a"),
         ("qwen3_coder", wrap(FUNCTION.replace("</parameter>\n", "")), "a"),
+        ("qwen3_coder", wrap(FUNCTION.replace("text>", "text")), "a"),
         ("glm", '<tool_call>write\n{"text": "a"}</tool_call>', "a"),
         ("pythonic", '[write(text="a")]', "a"),
     ],
@@ -103,19 +104,19 @@ def test_ambiguous_call_stays_text(body):
 
 @pytest.mark.parametrize("is_constrained", [False, True])
 @pytest.mark.parametrize(
-    "text",
+    ("text", "issues"),
     [
-        f"{BODY} is what I would send.",
-        f"I would send {BODY}",
-        f"```json\n{BODY}\n```",
-        BODY.replace("write", "other"),
-        BODY[:-1],
-        '{"name": "write"}',
-        '{"name": "write", "description": "A tool", "parameters": {}}',
+        (f"{BODY} is what I would send.", {"malformed"}),
+        (f"I would send {BODY}", set()),
+        (f"```json\n{BODY}\n```", {"fenced"}),
+        (BODY.replace("write", "other"), set()),
+        (BODY[:-1], {"malformed"}),
+        ('{"name": "write"}', set()),
+        ('{"name": "write", "description": "A tool", "parameters": {}}', set()),
     ],
 )
-def test_answer_that_is_more_or_less_than_a_call_stays_text(text, is_constrained):
-    assert parse(text, is_constrained=is_constrained) == (text, [], set())
+def test_answer_that_is_more_or_less_than_a_call_stays_text(text, issues, is_constrained):
+    assert parse(text, is_constrained=is_constrained) == (text, [], issues)
 
 
 @pytest.mark.parametrize("name", EVERY_FORMAT)

@@ -763,7 +763,8 @@ class Usage(TypedDict):
     """Token counts and timings of a finished request. `cached_tokens` of the prompt came from the prefix cache.
 
     Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
-    `call_issues` counts the tool calls that were repaired, unknown_tool, malformed, truncated or unconstrained.
+    `call_issues` counts the tool calls that were repaired, unknown_tool, malformed, truncated, fenced or
+    unconstrained, and each stray_marker and unfinished_reasoning.
     `warning` says why requested reasoning is missing or, with `reasoning_tokens`, that it was cut short.
     """
 
