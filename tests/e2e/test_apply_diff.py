@@ -1,8 +1,12 @@
 """`exo apply` and `exo diff` against a real node."""
 
 from concurrent.futures import ThreadPoolExecutor
+from random import Random
 
 import pytest
+
+from tests.e2e.cluster import wait_until
+from tests.support.placement_files import check_cluster_equals, edit_models, format_models
 
 MANIFEST = '[models.one]\nkeep-alive = "10m"\n[models."org/two"]\nreplicas = 2\ncontext = 512\n'
 
@@ -68,3 +72,38 @@ def test_concurrent_runs_from_two_nodes_converge(new_home, script):
         deleted = {item["instance_id"] for items in reports for item in items if item["action"] == "deleted"}
         assert (len(created), len(deleted)) == (n_created, n_deleted)
         homes[0].exo("diff", "-f", "-", stdin=manifest).ok()
+
+
+@pytest.mark.accept
+def test_edits_converge_among_drains_and_losses_and_end_no_answer(new_home, script):
+    engine, desk, lap = script("seats 8", "rate 10", 'repeat 100 token "w{n} "'), new_home(), new_home()
+    desk.start(engine=engine, name="desk")
+    lap.start(engine=engine, name="lap", peer=desk)
+    hosts = {node["node_id"]: node["name"] for node in desk.nodes()}
+
+    def apply_while_streaming(models):
+        chats = [desk.spawn("chat", "-m", item["placement_id"], "hi") for item in desk.call("instances")["items"]]
+        for chat in chats:
+            chat.wait_for_output("w0 ")
+        text = format_models(models)
+        desk.spawn("apply", "--prune", "-f", "-", stdin=text).wait(120).ok()
+        for chat in chats:
+            assert chat.wait().ok().out.split() == [f"w{number}" for number in range(100)]
+        check_cluster_equals(models, desk.call("instances")["items"], hosts)
+        desk.exo("diff", "--prune", "-f", "-", stdin=text).ok()
+
+    models = {"org/a": {"replicas": 2, "context": 512}}
+    apply_while_streaming(models)
+    desk.exo("node", "drain", "lap").ok()
+    desk.exo("node", "uncordon", "lap").ok()
+    desk.exo("diff", "-f", "-", stdin=format_models(models)).failed(10)
+    apply_while_streaming(models)
+    lap.kill()
+    with desk.fast_forward():
+        wait_until(lambda: len(desk.nodes()) == 1, "the loss of lap")
+    lap.start(engine=engine, name="lap", peer=desk)
+    apply_while_streaming(models)
+    models["org/a"] = {"replicas": 1, "context": 256}
+    apply_while_streaming(models)
+    edit_models(Random(1), models, ["desk", "lap"])
+    apply_while_streaming(models)

@@ -82,3 +82,13 @@ def test_drain_without_spare_capacity_keeps_instance_running(nodes):
     desk.exo("node", "drain", "laptop").failed(9, instance_id, "no capacity", "exo node uncordon")
     assert laptop.exo("chat", "hello", "--max-tokens", 2).ok().out == "w0 w1 \n"
     desk.exo("node", "drain", "unknown").failed(3, "node 'unknown' not found")
+
+
+def test_blocked_drain_offers_an_uncordon_and_a_forced_one_names_its_deletion(nodes):
+    desk, _ = nodes
+    instance_id = desk.exo("place", "m", "--nodes", "laptop").ok().out.strip()
+    desk.exo("node", "drain", "desk").ok()
+    assert desk.exo("node", "drain", "laptop").failed(9).err.split("hint: ")[1] == "exo node uncordon desk\n"
+    messages = desk.exo("node", "drain", "laptop", "--force", "--timeout", 0.5).ok().err
+    assert (f"the drain deleted m ({instance_id})" in messages, "stays" in messages) == (True, False)
+    assert "exo node drain laptop --force deleted it" in desk.exo("replay", "--why", instance_id).out

@@ -70,7 +70,34 @@ def test_changed_package_is_reported_until_a_restart_loads_it(new_home, script, 
     wait_until(lambda: "package on" in home.exo("status", "--check").err, "the condition")
     home.exo("node", "restart").failed(1, "keeps running", "half_installed")
     module.write_text(f"{source}# upgraded\n")
+    log_format = package / "engine" / "core" / "protocol" / "log_format.py"
+    current = log_format.read_text()
+    log_format.write_text(f"{current}LOG_FORMAT_VERSION = 6\n")
+    home.exo("node", "restart").failed(1, "keeps running", "reads only up to 6")
+    log_format.write_text(current)
     home.exo("node", "restart").ok()
     assert home.show()["build"] != before["build"]
     assert home.exo("chat", "a b").ok().out == "a b\n"
     home.exo("status", "--check").ok()
+
+
+@pytest.mark.accept
+def test_rolling_upgrade_of_a_strict_pair_exits_0_and_keeps_a_model_that_may_not_move(new_home, script, tmp_path):
+    desk, lap = new_home(forks=False), new_home(forks=False)
+    for name, home in (("desk", desk), ("lap", lap)):
+        shutil.copytree(Path(exo_cli.__file__).parent, tmp_path / name / "exo_cli")
+        home.environment["PYTHONPATH"] = str(tmp_path / name)
+    desk.start("--strict", engine=script("echo"), name="desk")
+    lap.start(engine=script("echo"), name="lap", peer=desk)
+    desk.exo("place", "m", "--nodes", "lap", "--no-reschedule").ok()
+
+    def upgrade(name, home):
+        module = tmp_path / name / "exo_cli" / "engine" / "core" / "protocol" / "messages.py"
+        module.write_text(module.read_text().replace("\nPROTOCOL_VERSION = ", "\nPROTOCOL_VERSION = 1 + "))
+        return home.spawn("node", "restart").wait(100).ok().err
+
+    messages = upgrade("lap", lap)
+    assert "warning: m was placed with --no-reschedule" in messages
+    assert "rejoins once all nodes run the same version" in messages
+    assert "protocol" not in upgrade("desk", desk)
+    assert desk.exo("chat", "-m", "m", "--no-place", "a b").ok().out == "a b\n"

@@ -29,7 +29,7 @@ from exo_cli.engine.core.consensus.effects import (
     Tick,
 )
 from exo_cli.engine.core.consensus.replica import Replica
-from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted
+from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted
 from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.messages import (
@@ -195,7 +195,7 @@ class SimNode:
         index = self.replica.state.index
         if index != previous_index:
             ended = self.replica.state.ended_placements.items()
-            self.deleted_placements |= {key for key, reason in ended if reason is DeleteReason.REQUESTED}
+            self.deleted_placements |= {key for key, reason in ended if reason.is_requested}
             if index > self.disk.last_index and effects.reset_log is None:
                 self.world.fail(f"{self.name} applied {index}, its disk holds {self.disk.last_index}")
             if index % HASH_EVERY == 0:

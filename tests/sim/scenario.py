@@ -7,6 +7,7 @@ from random import Random
 from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS
 from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.protocol.commands import RestartInstance
+from tests.sim.availability import watch_availability
 from tests.sim.hardware import enable_hardware
 from tests.sim.invariants import check_all, get_pending_proposals
 from tests.sim.lasting_faults import run_lasting_faults
@@ -90,6 +91,7 @@ def run(
 
 def run_faults_then_recovery(world: World) -> None:
     clients, faults = Clients(world), FaultInjector(world)
+    watch_availability(world)
     if world.has_impairments:
         faults.schedule_impairments(FAULTS_SECONDS)
     for node in world.nodes.values():

@@ -7,7 +7,7 @@ import pytest
 from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.desired_state import PAUSE_SECONDS
 from exo_cli.engine.core.events import NodeTimedOut
-from exo_cli.engine.core.protocol.commands import DeleteInstance
+from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, ReportNodeLost
 from exo_cli.engine.core.protocol.instance_json import instance_item
 from exo_cli.engine.core.tasks import TaskStatus
 from tests.sim.chats import SimChat
@@ -192,3 +192,33 @@ def test_placement_follows_a_reinstalled_host(layers, seconds):
     cluster.submit(again)
     [moved] = cluster.settle()
     assert (moved.placement_id, moved.node_ids) == (instance.placement_id, ("n0", "n2"))
+
+
+@pytest.mark.parametrize(("away_seconds", "is_kept"), [(30, True), (140, False)])
+def test_model_that_may_not_move_waits_for_a_restart(away_seconds, is_kept):
+    cluster = Cluster(2)
+    cluster.place(reschedule=False)
+    [instance] = cluster.nodes[0].replica.state.instances.values()
+    node = cluster.world.nodes[instance.node_ids[0]]
+    node.deliver(FactsChanged(node.facts.model_copy(update={"is_stopping": True, "is_restarting": True})))
+    cluster.run(1)
+    node.kill()
+    cluster.run(away_seconds)
+    node.start()
+    assert [each.shards for each in cluster.settle()] == [instance.shards] * is_kept
+
+
+def test_retirement_ends_a_pause_and_a_cordon():
+    cluster, instance = start_split()
+    master = cluster.nodes[0].replica
+    cluster.nodes[1].kill()
+    cluster.run(15)
+    assert master.state.pending_placements[instance.placement_id].is_paused
+    cluster.submit(ReportNodeLost(node_id="n1", reason="retired"))
+    assert not master.state.pending_placements[instance.placement_id].holds_requests
+    cluster.nodes[1].start()
+    cluster.run(10)
+    cluster.submit(CordonNode(node_id="n1"))
+    cluster.nodes[1].kill()
+    cluster.submit(ReportNodeLost(node_id="n1", reason="left"))
+    assert master.state.cordons == {}

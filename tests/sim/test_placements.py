@@ -22,10 +22,11 @@ pytestmark = pytest.mark.long
 class Cluster:
     """A simulated cluster without random faults. `n0` starts as the master."""
 
-    def __init__(self, n_nodes):
+    def __init__(self, n_nodes, *, is_strict=False):
         self.world = make_world(1, n_nodes)
         self.nodes, self._command_ids = list(self.world.nodes.values()), count()
         for node in self.nodes:
+            node.facts = node.facts.model_copy(update={"founds_strict": is_strict or None})
             node.start()
         self.run(8)
 

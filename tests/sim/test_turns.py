@@ -4,12 +4,16 @@ from itertools import count
 
 import pytest
 
+from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.events import By
 from exo_cli.engine.core.protocol.commands import DeleteInstance, PromoteNode, Submission
 from exo_cli.engine.core.scheduler import turns
 from exo_cli.engine.core.scheduler.instances import restore_command
 from exo_cli.engine.core.state import is_serving
+from tests.sim.availability import watch_availability
+from tests.sim.impairments import set_impairment
 from tests.sim.test_placements import Cluster
+from tests.sim.world import InvariantViolationError
 from tests.support.builders import make_card, make_task
 
 pytestmark = pytest.mark.long
@@ -48,10 +52,11 @@ class SteadyClient:
 
 
 @pytest.fixture
-def cluster(monkeypatch):
-    """Node n1 has room for one of the models a, b and c, and holds a."""
+def cluster(monkeypatch, request):
+    """Node n1 has room for one of the models a, b and c, and holds a. The parameter makes the cluster strict."""
     monkeypatch.setattr(turns, "TURN_SECONDS", TURN_SECONDS)
-    cluster = Cluster(2)
+    cluster = Cluster(2, is_strict=getattr(request, "param", False))
+    watch_availability(cluster.world)
     for name in "cba":
         layer_bytes = cluster.nodes[1].facts.memory_available_bytes // 2 // make_card().n_layers
         card = make_card(name, layer_bytes=layer_bytes)
@@ -108,3 +113,36 @@ def test_deletion_of_an_unloaded_model_survives_a_partition(cluster, side):
     cluster.submit(DeleteInstance(instance_id=cluster.nodes[0].replica.state.saved_placements["b"].instance_id), side)
     cluster.settle()
     assert cluster.nodes[0].replica.state.saved_placements.keys() == {"a", "c"}
+
+
+MASTER_FAULTS = {
+    "killed": lambda cluster: cluster.nodes[0].kill(),
+    "cut off": lambda cluster: cluster.isolate("n0"),
+    "asleep": lambda cluster: cluster.nodes[0].freeze(70),
+    "cannot write": lambda cluster: set_impairment(cluster.nodes[0], "failing_appends", True),
+}
+
+
+def lose_master_after_a_turn(cluster, fault):
+    steady, leaving = SteadyClient(cluster, "a", 1), SteadyClient(cluster, "b", 1)
+    leaving.is_active = False
+    cluster.run(TURN_SECONDS + 2)
+    assert cluster.nodes[1].replica.state.yielding
+    steady.is_active, cluster.world.has_impairments = False, True
+    MASTER_FAULTS[fault](cluster)
+    cluster.run(60)
+
+
+@pytest.mark.parametrize("cluster", [False, True], indirect=True)
+@pytest.mark.parametrize("fault", MASTER_FAULTS)
+def test_model_stops_yielding_when_the_master_is_lost(cluster, fault):
+    lose_master_after_a_turn(cluster, fault)
+    survivor = cluster.nodes[1]
+    assert not (survivor.replica.state.yielding and survivor.replica.has_working_master(survivor.now().seconds))
+
+
+@pytest.mark.parametrize("cluster", [True], indirect=True)
+def test_turn_that_outlives_its_master_violates_availability(cluster, monkeypatch):
+    monkeypatch.setattr(Replica, "has_working_master", lambda *_: True)
+    with pytest.raises(InvariantViolationError, match="which is loaded"):
+        lose_master_after_a_turn(cluster, "killed")

@@ -67,8 +67,9 @@ class Clients:
             node.cancel_chat()
         elif instances:
             instance_id = rng.choice(instances)
+            drain = self.world.has_hardware and len(self.commands) % 2 == 0  # Mutations pin the other seeds.
             self.send(
-                DeleteInstance(instance_id=instance_id)
+                DeleteInstance(instance_id=instance_id, drain=drain)
                 if kind == "delete"
                 else RestartInstance(instance_id=instance_id)
             )

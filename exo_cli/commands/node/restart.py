@@ -6,11 +6,12 @@ to a single start and are not saved. A "typed" option is one that the user gave 
 
 import platform
 import shlex
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
 
-from exo_cli.api import Client, ConflictError, EndpointOption, Host, UsageError
+from exo_cli.api import Client, ConflictError, EndpointOption, Host, NotFoundError, UsageError
 from exo_cli.commands.node.options import collect_typed_options, parse_node_options, suggest_restart
 from exo_cli.commands.node.server import check_typed_server, report_server
 from exo_cli.commands.node.start import start_detached
@@ -47,7 +48,7 @@ def restart(
     """Restart any node of the cluster with the same options, and wait until it rejoins.
 
     The node loads the installed version of exo, and stays in its terminal, in the background or in its service. It
-    keeps running if that version would not start. A local node that is stopped is started.
+    keeps running if that version would not start or cannot read its log. A local node that is stopped is started.
 
     For the local node, options of exo node start are added to the remembered ones.
     """
@@ -72,6 +73,7 @@ def restart(
         _start_stopped_node(ctx, _merge_with_remembered(host, cli_options, reset=reset))
         return
     with client:
+        _warn_of_unmovable_models(host, client, node_selector)
         try:
             target = _request_restart(client, node_selector, cli_options, reset=reset)
         except UsageError as error:
@@ -107,6 +109,19 @@ def _check_options(ctx: typer.Context, node_selector: str | None, cli_options: J
         _check_http_server_options(host, cli_options, reset=reset)
 
 
+def _warn_of_unmovable_models(host: Host, client: Client, node_selector: str | None) -> None:
+    """Name the placements that end unless they can load on the restarted node again."""
+    with suppress(NotFoundError):  # The restart itself explains an unknown node.
+        for instance in client.call(rpc.instances())["items"]:
+            if instance.get("reschedule", True):
+                continue
+            if client.call(rpc.node(node_id=node_selector))["item"]["node_id"] in instance["nodes"]:
+                host.console.info(
+                    f"warning: {sanitize(instance['model'])} was placed with --no-reschedule, so it is deleted "
+                    "if it no longer fits on the node, or if the node does not rejoin in time"
+                )
+
+
 def _wait_and_report(host: Host, target: rpc.Restarting, timeout: float, *, is_connected_node: bool) -> None:
     """Wait until `target` rejoins. `is_connected_node` means that it is the node that this command talks to."""
     is_local = is_connected_node and host.selected_endpoint is None
@@ -114,7 +129,9 @@ def _wait_and_report(host: Host, target: rpc.Restarting, timeout: float, *, is_c
     mismatch = wait_for_restart(host.endpoint, target, timeout, warn=host.console.info, is_local=is_local)
     host.console.end_progress()
     if mismatch:
-        host.console.info(f"warning: {sanitize(mismatch)}; it rejoins once all nodes run the same version")
+        host.console.info(
+            f"warning: {sanitize(mismatch)}; the restarted node rejoins once all nodes run the same version"
+        )
     elif is_connected_node:
         _describe_restarted(host, host.call(rpc.node())["item"], is_local=is_local)
     host.console.data(f"restarted {sanitize(target['node_id'])}")

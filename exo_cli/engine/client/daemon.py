@@ -23,6 +23,7 @@ from exo_cli.engine.system.waits import waiting_for
 # -P stops an exo_cli directory in the working directory from shadowing the package.
 NODE_ARGV = (sys.executable, "-P", "-m", "exo_cli", "node", "start")
 START_TIMEOUT_SECONDS = 60.0  # a first start lists llama.cpp's devices and probes MLX, which both wake the GPUs
+MISMATCH_WAIT_SECONDS = 15.0  # a restarted node may still join the peers of its own version
 PEER_WAIT_SECONDS = 5.0  # diagnosis of an unresponsive peer starts after 2 s
 STOP_TIMEOUT_SECONDS = 15.0
 RESTART_NOTICE_SECONDS = 15.0
@@ -302,22 +303,38 @@ def wait_for_restart(
     node_id = old["node_id"]
     faults: list[rpc.Fault] = []
     reported_kinds: set[str] = set()
+    mismatch: str | None = None
+    mismatch_since = 0.0
     while (elapsed_seconds := time.monotonic() - started_at) < timeout_seconds:
+        mismatch = None
         with suppress(UnavailableError), Client(endpoint) as client:  # The endpoint may itself be restarting.
             if _has_rejoined(client, old):
                 return None
-            cluster_faults = client.call(rpc.status())["item"]["faults"]
-            faults = [fault for fault in cluster_faults if fault["id"] == node_id]
+            is_own_view = client.hello.get("node_id") == node_id
+            faults = []
+            for fault in client.call(rpc.status())["item"]["faults"]:
+                is_about_node = fault["id"] == node_id
+                if fault.get("kind") != "version_mismatch":
+                    if is_about_node:
+                        faults.append(fault)
+                elif is_about_node and not is_own_view:
+                    return fault["what"]
+                elif is_own_view and not is_about_node:  # A mismatch about itself is from before its upgrade.
+                    mismatch = fault["what"]
+        if mismatch is None:
+            mismatch_since = elapsed_seconds
+        elif elapsed_seconds - mismatch_since >= MISMATCH_WAIT_SECONDS:
+            break
         for fault in faults:
             kind = fault.get("kind")
-            if kind == "version_mismatch":
-                return fault["what"]
             if kind and kind not in reported_kinds and elapsed_seconds >= RESTART_NOTICE_SECONDS:
                 reported_kinds.add(kind)
                 warn(f"waiting: {fault['what']}")
         if is_local and not _is_process_alive(old["pid"]):
             raise FailedError("the node exited instead of restarting", "exo node logs", "exo node start --detach")
         time.sleep(0.2)
+    if mismatch:
+        return mismatch
     message = f"node {node_id} has not rejoined its cluster within {timeout_seconds:g} s of its restart"
     cause = f": {faults[0]['what']}" if faults else ""
     raise WaitTimeoutError(message + cause, "exo status", Hint("exo node logs", "on that machine"))

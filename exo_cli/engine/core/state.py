@@ -248,6 +248,10 @@ class State:
         """Return whether a node is a member, or was lost and may return."""
         return node_id in self.nodes or node_id in self.roster or node_id in self.voters
 
+    def is_retired(self, node_id: str) -> bool:
+        """Return whether a former member has left for good. An older log, which has no roster, cannot tell."""
+        return bool(self.roster) and node_id not in self.roster and node_id not in self.nodes
+
     def cordon_generation(self, node_id: str) -> int:
         """Return a node's entry in `cordon_generations`. An older log has none, even for a cordoned node."""
         return self.cordon_generations.get(node_id, int(node_id in self.cordons))

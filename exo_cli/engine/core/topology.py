@@ -108,6 +108,7 @@ class NodeFacts(FrozenModel):
         max_memory_bytes: The limit that `--max-memory` sets for all its runners.
         free_disk_bytes: The free space for downloads. Null from older versions.
         is_stopping: Whether it has begun a clean shutdown.
+        is_restarting: Whether that shutdown is for `exo node restart`.
         had_clean_stop: Whether its previous run ended with one, which a master may have missed.
         saves_prefixes: Whether it runs with `--save-prefixes`.
         host: Its machine and that machine's RAM. Null before protocol 5, whose nodes also list no `devices`.
@@ -145,6 +146,7 @@ class NodeFacts(FrozenModel):
     max_memory_bytes: int | None = Field(default=None, ge=0, exclude_if=is_none)
     free_disk_bytes: int | None = Field(default=None, ge=0, exclude_if=is_none)
     is_stopping: bool = omitted_if_unset(False)
+    is_restarting: bool = omitted_if_unset(False)
     had_clean_stop: bool = omitted_if_unset(False)
     saves_prefixes: bool = omitted_if_unset(False)
     rdma: RdmaFacts | None = Field(default=None, exclude_if=is_none)

@@ -13,9 +13,13 @@ from exo_cli.engine.core.errors import ExitCode, FailedError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.log_format import LOG_FORMAT_VERSION
 from exo_cli.engine.system.home.remembered_options import to_arguments
+from exo_cli.engine.system.software.build import running_package
 
 _LOG = logging.getLogger(__name__)
+# The `--check` of a released version does not look at the log, but each one has this constant.
+_PRINT_LOG_FORMAT = "import exo_cli.engine.core.protocol.log_format as module; print(module.LOG_FORMAT_VERSION)"
 
 
 class Restarter:
@@ -27,18 +31,20 @@ class Restarter:
         self.next_options: JsonObject | None = None
 
     async def check(self, options: JsonObject) -> None:
-        """Run `exo node start --check`, and raise FailedError unless the installed package accepts the options.
+        """Raise FailedError unless the installed package accepts the options and can read the log.
 
         This runs before the node stops, because nobody may be at the machine to recover from a failed restart.
         """
         with trio.move_on_after(rpc.RESTART_CHECK_SECONDS):
             if (refusal := await self._run_check(options)) is not None:
                 raise refusal
+            if await trio.to_thread.run_sync(running_package().describe_change):
+                await self._check_log_format()
             return
         raise _build_refusal(f"its check took over {rpc.RESTART_CHECK_SECONDS:g} s")
 
     async def _run_check(self, options: JsonObject) -> FailedError | None:
-        """Run the check in a subprocess, and return the error to raise if it fails."""
+        """Run `exo node start --check` in a subprocess, and return the error to raise if it fails."""
         argv = [*_build_argv(options), "--check", "--color=never"]
         try:
             process = await trio.run_process(
@@ -53,6 +59,18 @@ class Restarter:
         error_line = next((line for line in lines if line.startswith("error: ")), lines[-1])
         exit_code = ExitCode.USAGE if process.returncode == ExitCode.USAGE else ExitCode.FAILED
         return _build_refusal(error_line.removeprefix("error: "), exit_code=exit_code)
+
+    async def _check_log_format(self) -> None:
+        argv = [sys.executable, "-P", "-c", _PRINT_LOG_FORMAT]
+        process = await trio.run_process(argv, capture_stdout=True, check=False, env=self._environment)
+        version = process.stdout.strip()
+        if version.isdigit() and int(version) < LOG_FORMAT_VERSION:
+            raise FailedError(
+                f"the node keeps running, because its log has format {LOG_FORMAT_VERSION}, "
+                f"and the installed version reads only up to {int(version)}",
+                Hint.advice("install the newer version again on that machine"),
+                Hint("exo cluster leave", "there, to go back instead; this drops its log and its placements"),
+            )
 
     def execute(self, options: JsonObject) -> NoReturn:
         """Exec a new node with `options`, once this process's node has stopped. Raises FailedError."""

@@ -71,10 +71,27 @@ def explain_causes(
         status, explanation = _explain_deleted(fold, instance_id, info, incidents)
         causes.append(_make_cause(instance_id, info, names, incidents, status=status, explanation=explanation))
 
+    if not node and not any(cause["id"] in fold.state.instances for cause in causes):
+        causes += _explain_dropped(query, names, incidents)
     if causes or node:  # A question that is limited to a node is only about instances.
         return causes, verdicts
     node_ids = [node_id for node_id in names.hosts if names.matches(query, ("node", node_id))]
     return [_make_host_cause(node_id, fold, names, incidents) for node_id in node_ids], verdicts
+
+
+def _explain_dropped(query: str, names: Names, incidents: Sequence[Incident]) -> Iterator[Cause]:
+    """Explain the matching placements that a merge dropped, of which the log itself has no record."""
+    for incident in incidents:
+        ids = (*incident["instance_ids"], *incident["model_ids"])
+        if incident["kind"] == "placement_dropped" and any(names.matches_id(query, each) for each in ids):
+            yield {
+                "id": incident["instance_ids"][0],
+                "model": next(iter(incident["models"]), None),
+                "hosts": [],
+                "status": "deleted",
+                "cause": incident["cause"],
+                "incidents": [incident],
+            }
 
 
 def _select_deleted_ids(fold: LogFold, matching_ids: Collection[str], *, has_placed_match: bool) -> list[str]:
@@ -188,6 +205,8 @@ def _describe_deletion(instance_id: str, info: InstanceInfo, incidents: Sequence
     """Say why and when an instance was deleted. For a lost node, name the node and how it departed, if known."""
     assert info.deleted is not None
     reason = _DELETE_REASONS.get(info.delete_reason, info.delete_reason)
+    if info.drained_node_id:
+        reason = f"exo node drain {info.drained_node_id} --force deleted it"
     if info.delete_reason == DeleteReason.NODE_LOST:
         for incident in incidents:
             if incident["kind"] in _DEPARTURES and instance_id in incident["instance_ids"]:

@@ -143,11 +143,23 @@ def _describe_dropped_placements(
                 model_id = instance.model_id
                 query = f"exo replay {quote(log)} --explain {instance_id}"
         cause = f"{model_id or instance_id} was placed on the losing side of a partition, and the merge dropped it"
+        if recovery := _find_recovery(fold, at):
+            command = f"exo cluster recover on {recovery.node_id}"
+            cause = f"{model_id or instance_id} was placed on machines that were cut off, and {command} discarded that"
         incident = Incident("placement_dropped", "partition", _NO_RECORD, "", cause, _NO_RECORD, model_id=model_id)
         is_placed = any(each.model_card.model_id == model_id for each in desired_instances(fold.state))
         incident.note = "the model has another placement" if is_placed else "place it again if it is still needed"
         item = _describe_incident(incident, fold, Names.of_fold(fold))
         yield {**item, "at": at, "instance_ids": [instance_id], "next": query}
+
+
+def _find_recovery(fold: LogFold, merged_at: str) -> Incident | None:
+    """Return the `exo cluster recover` that chose the master of a merge, unless another was chosen in between."""
+    for fault in reversed(fold.incidents.incidents):
+        is_earlier = fault.start.at is not None and _format_sortable_time(fault.start.at) <= merged_at
+        if is_earlier and fault.kind in {"cluster_recovered", "master_changed"}:
+            return fault if fault.kind == "cluster_recovered" else None
+    return None
 
 
 def _describe_abandoned(fold: LogFold, abandoned: Mapping[Path, LogFold], period: Period) -> Iterator[reports.Incident]:
@@ -369,6 +381,9 @@ def _describe_outage(outage: Outage, fold: LogFold) -> str:
     down_state = f"pending ({outage.blocker})" if outage.blocker else "down"
     if outage.serving_ids:
         return f"{model} kept serving on {', '.join(outage.serving_ids)}, but its move was held up"
+    if outage.replica_ids:
+        outcome = "was held up" if outage.status == "recovered" else "failed"
+        return f"{model} kept serving, but the change that added {outage.instance_ids[0]} {outcome}"
     match outage.status:
         case "recovered" if outage.is_resumed:
             return f"{model} was paused until its nodes were back"

@@ -33,7 +33,7 @@ from exo_cli.engine.log.reader import ScannedLine, ScanPosition
 from exo_cli.engine.replay.source import LogSource, SkipPolicy
 
 # Increment whenever the stored content changes: fold metadata, rendered text or invariant rules.
-VERSION = 15
+VERSION = 16
 BLOCK_ROWS = 256
 MAX_SIDECARS = 8
 _SQLITE_MAX_INTEGER = (1 << 63) - 1

@@ -58,6 +58,9 @@ def _iter_remedies(
         instance = state.instances.get(outage.latest_instance_id)
         pending = state.pending_placements.get(outage.placement_id)
         if deleted and outage.status == "unplaced":
+            if deleted.place_commands:
+                as_placed, on_any_nodes = deleted.place_commands
+                yield as_placed if state.nodes.keys() >= {*deleted.node_ids} else on_any_nodes
             yield f"exo place {quote(deleted.path or shorten_model_name(outage.model_id))}"
         elif instance and (not is_impaired or has_given_up(outage, fold)):  # Else it waits for the impairment to end.
             yield from list_failure_hints(state, instance, is_retried=True)

@@ -541,3 +541,22 @@ def test_journal_is_found_without_exo_home(exo, tmp_path, monkeypatch):
         journal.record(MISSING_VOTERS_ENTRY, voters=["n-a", "n-b"])
     _, incident = read_incidents(exo, str(paths.log))
     assert (incident["kind"], incident["status"]) == ("no_master", "ongoing")
+
+
+@pytest.mark.parametrize(
+    ("deleted_ids", "effect"),
+    [([], "added i-new failed"), (["i-new"], "added i-new failed"), (["i-old"], "is down and is no longer retried")],
+)
+def test_failed_rollout_is_no_outage_while_the_old_instance_serves(exo, write_log, deleted_ids, effect):
+    failure = report("i-new-0", "Failed", error_message="cannot load", is_permanent=True)
+    deletions = [events.InstanceDeleted(instance_id=key, reason="drained") for key in deleted_ids]
+    [incident] = read_incidents(exo, write_log([*SERVING, place("i-new", placement_id="i-new"), failure, *deletions]))
+    assert incident["effect"].endswith(effect)
+
+
+@pytest.mark.parametrize(("later", "nodes"), [([], ""), ([join("n-b", 2)], " --nodes n-b")])
+def test_ended_placement_is_offered_with_its_options(exo, write_log, later, nodes):
+    placement = Placement(placement_id="i-old", nodes=("n-b",), reschedule=False, pin=True)
+    created = events.InstanceCreated(instance=make_instance("i-old", ("n-b",), make_card("m"), placement=placement))
+    [incident] = read_incidents(exo, write_log([*CLUSTER, created, *LOSS[2:], *later]))
+    assert incident["remedy"] == f"exo place m{nodes} --context 512 --pin --no-reschedule"

@@ -10,6 +10,7 @@ from bench.synthetic_logs import write_segments
 from exo_cli.engine.core import events
 from exo_cli.engine.core.consensus.effects import Effects
 from exo_cli.engine.core.consensus.handlers import _journal_discarded_state
+from exo_cli.engine.core.events import MajorityRequired, TermStarted, VotersChanged
 from exo_cli.engine.log.journal import LINK_CONDITIONS_ENTRY, MISSING_VOTERS_ENTRY, Journal
 from exo_cli.engine.system.home.paths import find_paths
 from tests.commands.replay.test_incident_causes import fold_steps, lost, raised, stopping
@@ -90,3 +91,19 @@ def test_dropped_placement_is_listed(exo, paths, has_abandoned_log, name):
     assert (incident["kind"], incident["instance_ids"]) == ("placement_dropped", ["i-old"])
     assert incident["cause"].startswith(f"{name} was placed")
     assert_runs(exo, incident["next"])
+
+
+@pytest.mark.parametrize(
+    ("node_id", "host", "others"), [("n-a", "studio", "laptop.local, mini"), ("n-c", "mini", "studio, laptop.local")]
+)
+def test_recovery_is_named_as_the_cause_of_a_dropped_placement(exo, paths, node_id, host, others):
+    strict = [*CLUSTER, MajorityRequired(), VotersChanged(voters=("n-a", "n-b", "n-c"))]
+    write_segments(paths.log, [*strict, TermStarted(master=node_id, cluster_id="c-bench", is_takeover=True)])
+    write_segments(paths.log / "abandoned" / "first", SERVING)
+    write_journal(paths, "undone", why="acknowledged while partitioned (created i-old)")
+    recovery, dropped = read_incidents(exo, str(paths.log))
+    assert recovery["cause"] == f"the cluster had no quorum, and exo cluster recover was run on {host}"
+    assert f"only {others} stored" in recovery["effect"]
+    assert f"exo cluster recover on {host} discarded" in dropped["cause"]
+    assert f"was deleted: {dropped['cause']}" in exo("replay", "--why", "qwen3-4b").out
+    assert_runs(exo, recovery["next"])

@@ -1,12 +1,14 @@
 """An unloaded model returns as its owner placed it, checked through the real handlers."""
 
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import trio
 
-from exo_cli.engine.core.errors import InfeasibleError, NotFoundError
+from exo_cli.engine.core.errors import InfeasibleError, NotFoundError, UnavailableError
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
+from exo_cli.engine.core.protocol.commands import ReportNodeLost
 from exo_cli.engine.core.state import load
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.store.adapters import card_from_adapter_config
@@ -140,3 +142,18 @@ def test_guest_cannot_download_the_base_of_a_stored_adapter(monkeypatch):
     with pytest.raises(NotFoundError, match=f"{base}' is neither placed nor stored"):
         make_node(stored_ids=["org/lora"]).place("org/lora", stored_only=True)
     assert make_node(stored_ids=["org/lora", base]).place("org/lora", stored_only=True)["item"]["model"] == "org/lora"
+
+
+@pytest.mark.parametrize("options", [{"nodes": ["b"]}, {"nodes": ["b", "a"], "layers": [10, 26]}])
+def test_saved_placement_waits_for_a_lost_node_but_not_for_a_retired_one(options):
+    node = make_node()
+    node.state.roster = {"a": 0, "b": 1}
+    node.discovery = SimpleNamespace(known_peers=SimpleNamespace(lost_names={"b": "lap"}))
+    instance_id = node.place(MODEL, engine="mlx", context_tokens=2048, pin=True, **options)["item"]["instance_id"]
+    call(node, "delete", instance_id=instance_id, unload=True)
+    trio.run(InstanceHandlers(node).submit, ReportNodeLost(node_id="b"), {})
+    with pytest.raises(UnavailableError, match="lap, which is not in contact"):
+        reload(node)
+    trio.run(InstanceHandlers(node).submit, ReportNodeLost(node_id="b", reason="retired"), {})
+    item = reload(node)
+    assert (item["nodes"], item["context_tokens"], item["pin"]) == (["a"], 2048, True)

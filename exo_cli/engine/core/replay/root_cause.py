@@ -27,6 +27,7 @@ _CAUSAL_ORDER: Final[Sequence[IncidentKind]] = (
     "runner_crashed",
     "placement_failed",
     "master_changed",
+    "cluster_recovered",
     "connection_lost",
     "placement_pending",
     "request_migrated",

@@ -36,7 +36,9 @@ from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import CONDITION_TYPES, Condition, ConditionKind
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import diagnose_link, find_blocked_hop
+from exo_cli.engine.core.placement.command_line import format_place_command
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
+from exo_cli.engine.core.scheduler.instances import restore_command, without_node_constraints
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, TaskStatus, TextEmbedding, TextGeneration
 from exo_cli.engine.core.topology import Edge, NodeFacts, address_host, edge_key
@@ -59,6 +61,7 @@ SignalKind = Literal[
     "port_blocked",
     "link_restored",
     "master_changed",
+    "cluster_recovered",
     "instance_created",
     "instance_ready",
     "instance_down",
@@ -93,6 +96,7 @@ class Signal(NamedTuple):
         is_timeout: The runner or download failed because it made no progress.
         task_ids: The requests that were running on the instance.
         files: The damaged files that a download replaces.
+        place_commands: The commands that would place a lost instance again: as it was, and on any nodes.
         conditions: As JSON, the condition that was raised or cleared, or all those of a snapshot.
     """
 
@@ -124,6 +128,7 @@ class Signal(NamedTuple):
     boot_id: str = ""
     is_stopping: bool = False
     had_clean_stop: bool = False
+    place_commands: tuple[str, ...] = ()
 
 
 SignalSink = Callable[[Signal, int, datetime | None], None]
@@ -320,12 +325,24 @@ def _on_runner_status(state: State, event: RunnerStatusUpdated) -> Signal | None
 
 
 def _on_instance_deleted(state: State, event: InstanceDeleted) -> Signal:
-    """Signal an instance's deletion, and list its placement in `placement_ids` if the placement survives."""
+    """Signal an instance's deletion, and list its placement in `placement_ids` if the placement survives.
+
+    `node_id` is the node whose forced drain deleted it, if any.
+    """
     task_ids = _list_active_requests(state, event.instance_id)
     signal = Signal("instance_deleted", instance_id=event.instance_id, detail=event.reason.value, task_ids=task_ids)
     instance = state.instances.get(event.instance_id)
     if instance is None or instance.placement is None:
         return signal
+    if event.reason is DeleteReason.EVICTED:
+        forced_ids = (key for key, cordon in state.cordons.items() if cordon.ends_after_seconds is not None)
+        signal = signal._replace(node_id=next((key for key in forced_ids if key in instance.node_ids), ""))
+    if instance.is_terminating and event.reason is DeleteReason.NODE_LOST:
+        return signal._replace(detail=DeleteReason.DRAINED.value)
+    if event.reason is DeleteReason.NODE_LOST and not instance.placement.reschedule and not instance.is_adopted:
+        command = restore_command(instance)
+        place_commands = format_place_command(command), format_place_command(without_node_constraints(command))
+        signal = signal._replace(place_commands=place_commands)
     will_resume = event.is_paused  # A pause is logged as a deletion.
     will_be_rescheduled = event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule
     has_other_instance = len(placement_instances(state, instance.placement_id)) > 1  # `state` precedes the deletion.
@@ -435,6 +452,10 @@ def _is_affected_by_link(state: State, instance: Instance, edge: Edge, is_lost: 
 
 
 def _on_term_started(state: State, event: TermStarted) -> Signal | None:
+    if state.is_strict and event.is_takeover:  # Only `exo cluster recover` takes over a strict cluster.
+        return Signal(
+            "cluster_recovered", event.master, node_ids=tuple(key for key in state.voters if key != event.master)
+        )
     if state.master in {"", event.master}:
         return None
     detail = "transfer" if state.successor == event.master else "election"

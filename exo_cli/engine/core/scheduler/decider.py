@@ -7,7 +7,7 @@ invalid transition never becomes an event. A repeated command gets the same resu
 from collections.abc import Collection, Iterator, Sequence
 from typing import assert_never
 
-from exo_cli.engine.core.desired_state import desired_instances, placement_status
+from exo_cli.engine.core.desired_state import desired_instances, placement_status, unloaded_instances
 from exo_cli.engine.core.diagnostics import NO_QUORUM
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
@@ -20,6 +20,8 @@ from exo_cli.engine.core.events import (
     NodeJoined,
     NodeRefused,
     NodeTimedOut,
+    NodeUncordoned,
+    PlacementDeleted,
     RunnerStatusUpdated,
     SuccessorNamed,
     TaskCreated,
@@ -226,7 +228,8 @@ def _join_node(state: State, report: ReportNode) -> Decision:
     events += _shut_down_node_runners(state, report.node_id)
     if report.node_id in state.nodes:
         for instance in find_over_limit(state, report.node_id, report.facts):
-            events += _omit_redundant_events(_pause_or_delete(state, instance, node_may_return=False), earlier=events)
+            deletion = instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST)
+            events += _omit_redundant_events([*deletion], earlier=events)
     return (*events, *link_tracker.stale_edge_events(state, report), joined)
 
 
@@ -238,26 +241,36 @@ def _decide_node_lost(state: State, report: ReportNodeLost) -> Decision:
     """
     if report.node_id not in state.nodes:
         if report.reason == "retired":  # The node was lost earlier. Log that it will not return.
-            return (NodeTimedOut(node_id=report.node_id, reason=report.reason),)
+            return (*_retire_node(state, report.node_id), NodeTimedOut(node_id=report.node_id, reason=report.reason))
         return ()
     events = _fail_node_tasks(state, report.node_id, f"node {report.node_id} was lost")
     events += _shut_down_node_runners(state, report.node_id)
     for instance in state.instances.values():
         if report.node_id in instance.node_ids:
-            instance_events = _pause_or_delete(state, instance, node_may_return=report.may_return)
+            instance_events = _pause_or_delete(state, instance, report)
             events += _omit_redundant_events(instance_events, earlier=events)  # Do not end a task or runner twice.
+    if report.reason in {"left", "retired"}:
+        events += _retire_node(state, report.node_id)
     is_temporary_stop = report.may_return and state.nodes[report.node_id].facts.is_stopping
     return (*events, NodeTimedOut(node_id=report.node_id, reason="stopped" if is_temporary_stop else report.reason))
 
 
-def _pause_or_delete(state: State, instance: Instance, *, node_may_return: bool) -> list[Event]:
+def _retire_node(state: State, node_id: str) -> Iterator[Event]:
+    """Yield the events that end a departed node's cordon and limits, and forget the models that only it stored."""
+    is_cordoned = node_id in state.cordons
+    if is_cordoned or any(limit.node_id == node_id for limit in state.memory_limits):
+        generation = state.cordon_generation(node_id) + is_cordoned
+        yield NodeUncordoned(node_id=node_id, resets_limits=True, generation=generation)
+    for saved in unloaded_instances(state):
+        if saved.node_ids == (node_id,) and any(card.origin == node_id for card in saved.cards_on_node(node_id)):
+            yield PlacementDeleted(placement_id=saved.placement_id, reason=DeleteReason.NODE_LOST)
+
+
+def _pause_or_delete(state: State, instance: Instance, report: ReportNodeLost) -> list[Event]:
     """Return the events that pause an instance that has lost a node, or that delete it if it cannot resume."""
-    if (
-        node_may_return
-        and instance.placement is not None
-        and instance.placement.reschedule
-        and not instance.is_terminating
-    ):
+    is_restart = state.nodes[report.node_id].facts.is_restarting
+    may_wait = instance.placement is not None and (instance.placement.reschedule or is_restart)
+    if report.may_return and may_wait and not instance.is_terminating:
         return pause.pause_events(state, instance, DeleteReason.NODE_LOST)
     return list(instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST))
 

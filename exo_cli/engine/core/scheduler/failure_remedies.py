@@ -10,17 +10,15 @@ from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP, NON_FINITE_
 from exo_cli.engine.core.hints import Hint, fill_hint
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
+from exo_cli.engine.core.placement.command_line import format_place_command
 from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.core.scheduler.instances import restore_command
 from exo_cli.engine.core.state import State
 
 _RESTART = "exo runners restart {instance}"
 _RETRY = Hint(_RESTART, "after fixing the cause")
 _LOGS = Hint("exo runners logs {runner_id}", "this shows what the runner did before it failed")
 _SHORTEN = "or place the model with a smaller --context"
-_PLACE_MODEL_AGAIN = Hint(
-    "exo delete {instance} && exo place {source}",
-    "this loads {path} as it is now: run it where the model was placed, with the same options",
-)
 _SUSPECT_HARDWARE = "if it is intact, the memory or the GPU of {host} may be faulty"
 _RESTORE_MODEL = Hint(_RESTART, f"first restore {{source}} on {{host}} from a good copy; {_SUSPECT_HARDWARE}")
 _VERIFY_MODEL = Hint("exo models verify {model}", f"run this on {{host}} to check the model; {_SUSPECT_HARDWARE}")
@@ -82,6 +80,10 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
     Without a known remedy, suggest the logs and a restart, unless exo still retries the instance (`is_retried`).
     """
     failure = find_failure(state, instance)
+    if failure.cause is FailureCause.FILE_CHANGED and instance.model_card.path:  # A local model cannot be fetched.
+        place = format_place_command(restore_command(instance), instance.model_card.path)
+        advice = f"this loads {failure.path} as it is now: run it where the model was placed"
+        return [Hint(f"exo delete {instance.instance_id} && {place}", advice)]
     templates = _list_specific_hints(state, instance, failure)
     if not templates and not is_retried:
         templates = (_LOGS, _RETRY) if failure.runner_id else (_RETRY,)
@@ -93,8 +95,6 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
 
 def _list_specific_hints(state: State, instance: Instance, failure: Failure) -> tuple[str, ...]:
     """Return the hint templates for a failure whose remedy is known, or none."""
-    if failure.cause is FailureCause.FILE_CHANGED and instance.model_card.path:  # A local model cannot be fetched.
-        return (_PLACE_MODEL_AGAIN,)
     if failure.cause in _HINT_BY_CAUSE:
         return (_HINT_BY_CAUSE[failure.cause],)
     return _list_runner_hints(state, instance, failure.runner_id) if failure.runner_id else ()

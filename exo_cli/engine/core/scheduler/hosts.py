@@ -63,3 +63,24 @@ def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
     original_shards = remap_nodes(placement.original_shards) if placement.original_shards else None
     placement = copy_with(placement, {"nodes": nodes, "original_shards": original_shards})
     return copy_with(lost, {"placement": placement, "shards": remap_nodes(lost.shards)})
+
+
+def without_retired_nodes(state: State, saved: Instance) -> Instance:
+    """Return a saved instance whose constraints follow any reinstalled host, and omit the nodes that left for good."""
+    placement = saved.placement
+    if placement is None or not any(map(state.is_retired, (*placement.nodes, *saved.node_ids))):
+        return saved
+    names = dict(zip(placement.nodes, placement.node_names, strict=False))
+    ids_by_name = _members_by_name(state)
+    nodes = list[str]()
+    for node_id in placement.nodes:
+        current_id = ids_by_name.get(names.get(node_id, "")) if state.is_retired(node_id) else node_id
+        if current_id and current_id not in nodes:
+            nodes.append(current_id)
+    updates = {
+        "nodes": tuple(nodes),
+        "layers": placement.layers if len(nodes) == len(placement.nodes) else None,
+        "min_nodes": min(placement.min_nodes, len(nodes or state.roster)),
+        "force": False,  # That consent was for the original nodes.
+    }
+    return copy_with(saved, {"placement": copy_with(placement, updates)})

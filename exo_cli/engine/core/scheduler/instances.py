@@ -180,8 +180,7 @@ def replacement_command(instance: Instance) -> PlaceInstance:
 
 def restore_command(saved: Instance) -> PlaceInstance:
     """Build the command that a saved instance's owner gave, with the engine and files that were chosen for it."""
-    placement = saved.placement
-    assert placement is not None, "only a placement can be saved"
+    placement = saved.placement or Placement(placement_id=saved.instance_id)
     fields = {key: getattr(placement, key) for key in ("min_nodes", "nodes", "layers", "force", "reschedule")}
     if placement.default_context_tokens and not placement.min_context_tokens:
         fields["context_tokens"] = None
@@ -190,6 +189,14 @@ def restore_command(saved: Instance) -> PlaceInstance:
     return copy_with(
         replacement_command(saved), fields | {"new": False, "is_saved": True, "pin": placement.pin or None}
     )
+
+
+def without_node_constraints(command: PlaceInstance) -> PlaceInstance:
+    """Return a command with all its options but those that need particular nodes, or several."""
+    updates: dict[str, object] = {"nodes": (), "layers": None, "min_nodes": 1, "force": False}
+    if command.strategy != AUTO_STRATEGY:
+        updates["strategy"] = None
+    return copy_with(command, updates)
 
 
 def plan_with_evictions(

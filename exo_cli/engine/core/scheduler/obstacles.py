@@ -13,8 +13,9 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.command_line import format_place_command
+from exo_cli.engine.core.scheduler.drainer import plan_replacement
 from exo_cli.engine.core.scheduler.hosts import follow_hosts, host_names
-from exo_cli.engine.core.scheduler.instances import replacement_command
+from exo_cli.engine.core.scheduler.instances import restore_command, without_node_constraints
 from exo_cli.engine.core.scheduler.rescheduler import plan_to_fit
 from exo_cli.engine.core.state import PendingPlacement, State
 
@@ -39,8 +40,7 @@ def diagnose_pending(state: State, pending: PendingPlacement, absent: Mapping[st
     obstacles = _find_obstacles(state, pending, lost) if is_blocked else []
     cause = "; ".join([cause, *(obstacle.cause for obstacle in obstacles)])
     if obstacles:
-        later_steps = (f"then {format_hint_inline(obstacle.remedy)}" for obstacle in obstacles[1:])
-        remedy = Hint(obstacles[0].remedy, "; ".join(later_steps))
+        remedy = _join_remedies(obstacles)
         if all(obstacle.is_harmless for obstacle in obstacles):
             return Diagnostic(cause, remedy)
     elif pending.reason is PendingReason.DOWNLOAD_DEFERRED:
@@ -60,17 +60,41 @@ def diagnose_pending(state: State, pending: PendingPlacement, absent: Mapping[st
     return Diagnostic(cause, remedy)
 
 
+def suggest_drain_remedy(state: State, instance: Instance) -> Hint | None:
+    """Return the smallest change on other nodes that would let a draining instance move, if there is one."""
+    if isinstance(plan_replacement(state, instance), Plan):
+        return None
+    drained_ids = state.cordons.keys() & {*instance.node_ids}
+    others = replace(state, nodes={key: node for key, node in state.nodes.items() if key not in drained_ids})
+    candidates = list(_list_obstacles(without_instances(others, [instance])))
+    obstacles = _minimize(state, candidates, lambda trial: isinstance(plan_replacement(trial, instance), Plan))
+    return _join_remedies(obstacles) if obstacles else None
+
+
+def _join_remedies(obstacles: Sequence[_Obstacle]) -> Hint:
+    later_steps = (f"then {format_hint_inline(obstacle.remedy)}" for obstacle in obstacles[1:])
+    return Hint(obstacles[0].remedy, "; ".join(later_steps))
+
+
 def _find_obstacles(state: State, pending: PendingPlacement, lost: Instance) -> list[_Obstacle]:
     """Return a minimal set of obstacles without which the master would place `lost`, or [] if there is none."""
     is_deferred = pending.reason is PendingReason.DOWNLOAD_DEFERRED
+
+    def fits(trial: State) -> bool:
+        return isinstance(plan_to_fit(trial, lost, allow_download=not is_deferred, may_shorten_context=True), Plan)
+
+    return _minimize(state, [each for each in _list_obstacles(state) if each.is_harmless or not is_deferred], fits)
+
+
+def _minimize(state: State, needed: list[_Obstacle], fits: Callable[[State], bool]) -> list[_Obstacle]:
+    """Return a minimal subset of obstacles without which a model `fits`, preferring earlier ones, or else []."""
 
     def fits_without(obstacles: Sequence[_Obstacle]) -> bool:
         trial = state
         for obstacle in obstacles:
             trial = obstacle.undo(trial)
-        return isinstance(plan_to_fit(trial, lost, allow_download=not is_deferred, may_shorten_context=True), Plan)
+        return fits(trial)
 
-    needed = [obstacle for obstacle in _list_obstacles(state) if obstacle.is_harmless or not is_deferred]
     if not needed or not fits_without(needed):
         return []
     for obstacle in needed[::-1]:
@@ -119,7 +143,7 @@ def _lift_max_memory(node_id: str, state: State) -> State:
 
 def _suggest_other_options(state: State, lost: Instance) -> Hint:
     """Suggest placing a model without its node constraints if it then fits, and otherwise a dry run."""
-    command = copy_with(replacement_command(lost), {"min_nodes": 1, "strategy": None})
+    command = copy_with(without_node_constraints(restore_command(lost)), {"new": True})
     plan = choose_plan(state, command)
     placement = lost.placement
     if placement and isinstance(plan, Plan) and not plan.missing_bytes:

@@ -133,11 +133,16 @@ def _reconcile_pending(
         return creation_events(state, copy_with(lost, {"is_resumed": True}))
     if pending.reason is PendingReason.REJOINING and not has_all_nodes and not command.is_rejoin_overdue:
         return ()  # A network partition has just healed, so give the instance's other nodes time to rejoin.
-    if not _get_placement(lost).reschedule:  # `--no-reschedule` forbids a replacement.
-        return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.NODE_LOST),)
-    # A pause ends when its time is up, or when all nodes are back and the instance still could not resume.
-    ends_pause = pending.is_paused and (has_all_nodes or command.is_pause_over)
-    return _reschedule(state, pending, lost, command_id, allow_download=command.allow_download, ends_pause=ends_pause)
+    has_retired_node = pending.reason is not PendingReason.REJOINING and any(map(state.is_retired, lost.node_ids))
+    # A pause ends when its time is up, when a node will never return, or when all are back and it cannot resume.
+    ends_pause = pending.is_paused and (has_all_nodes or has_retired_node or command.is_pause_over)
+    if not _get_placement(lost).reschedule:  # `--no-reschedule` forbids a replacement, and waits only for a restart.
+        if ends_pause or not pending.is_paused or pending.reason is PendingReason.REJOINING:
+            return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.NODE_LOST),)
+        blocked = PlacementBlocked(placement_id=command.placement_id, reason=PendingReason.INSUFFICIENT_NODES)
+        return () if pending.reason is blocked.reason else (blocked,)
+    allow_download = command.allow_download or has_retired_node
+    return _reschedule(state, pending, lost, command_id, allow_download=allow_download, ends_pause=ends_pause)
 
 
 def _reschedule(

@@ -5,17 +5,22 @@ from typing import TYPE_CHECKING, cast
 
 import trio
 
+from exo_cli.engine.core.desired_state import placement_status
 from exo_cli.engine.core.errors import ConflictError, InfeasibleError, UnavailableError, WaitTimeoutError
+from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import CordonNode, PromoteNode, ReportNodeLost, UncordonNode
 from exo_cli.engine.core.protocol.invitation import ClusterCredentials
-from exo_cli.engine.core.scheduler.drainer import DrainBlocker, find_drain_blockers
+from exo_cli.engine.core.scheduler.drainer import DrainBlocker, find_drain_blockers, instances_on_node
+from exo_cli.engine.core.scheduler.obstacles import suggest_drain_remedy
+from exo_cli.engine.core.state import State
 from exo_cli.engine.net.addresses import join_address, split_address
 from exo_cli.engine.net.interfaces import list_usable_hosts
 from exo_cli.engine.net.pairing import PairingServer
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.handlers.placement_resolver import plan_in_thread
 from exo_cli.engine.rpc.names import resolve_item, resolve_node
 from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, node_items
 
@@ -58,6 +63,7 @@ class DrainHandlers:
         node_id = self._resolve_node_id(params)
         timeout = params.get("timeout_seconds", 600.0)
         force = bool(params.get("force"))
+        hosted = instances_on_node(self._node.state, node_id)
         command = CordonNode(node_id=node_id, ends_after_seconds=timeout if force else None)
         result = await self._commands.submit(command, params)
         await self._commands.wait_applied(result)
@@ -66,6 +72,10 @@ class DrainHandlers:
         grace_seconds = FORCE_GRACE_SECONDS if force else 0.0
         with trio.move_on_after(timeout + grace_seconds):
             await self._wait_drained(node_id, emit, force=force)
+            for instance in hosted:
+                if placement_status(self._node.state, instance.instance_id).ended is DeleteReason.EVICTED:
+                    name = f"{instance.served_card.model_id} ({instance.instance_id})"
+                    await emit({"type": "warning", "text": f"the drain deleted {name}, which could not move"})
             return self._node_response(node_id, result)
         blockers = find_drain_blockers(self._node.state, node_id)
         raise WaitTimeoutError(
@@ -91,8 +101,8 @@ class DrainHandlers:
                 return
             is_stuck = bool(blockers) and all(blocker.is_permanent for blocker in blockers)
             if is_stuck and not force:
-                raise _drain_blocked_error(node_id, blockers)
-            progress = [_blocker_item(blocker) for blocker in blockers]
+                raise await plan_in_thread(self._node, _drain_blocked_error, node_id, blockers)
+            progress = [_blocker_item(blocker, force=force) for blocker in blockers]
             if progress != last_progress:
                 last_progress = progress
                 for item in progress:
@@ -116,22 +126,27 @@ class DrainHandlers:
         return {"revision": self._node.state.index, "item": {**node_item, "changed": result.changed}}
 
 
-def _blocker_item(blocker: DrainBlocker) -> rpc.ProgressItem:
+def _blocker_item(blocker: DrainBlocker, *, force: bool = False) -> rpc.ProgressItem:
     """Describe an instance that blocks the drain, for a `progress` event."""
     instance = blocker.instance
+    status = "moving"
+    if blocker.is_permanent:
+        status = "to be deleted" if force else "stays"
     return {
         "instance_id": instance.instance_id,
         "model": instance.served_card.model_id,
-        "status": "moving" if not blocker.is_permanent else "stays",
+        "status": status,
         "progress": blocker.reason,
     }
 
 
-def _drain_blocked_error(node_id: str, blockers: list[DrainBlocker]) -> InfeasibleError:
+def _drain_blocked_error(state: State, node_id: str, blockers: list[DrainBlocker]) -> InfeasibleError:
+    remedies = dict.fromkeys(suggest_drain_remedy(state, blocker.instance) for blocker in blockers)
     return InfeasibleError(
         _format_blockers(f"node {node_id} is cordoned, but some of its instances cannot migrate", blockers),
+        *filter(None, remedies),
+        Hint(f"exo node uncordon {node_id}", "cancel the drain"),
         Hint(f"exo node drain {node_id} --force --timeout 0", "delete the remaining instances"),
-        f"exo node uncordon {node_id}",
         details={"left": list(map(_blocker_item, blockers))},
     )
 

@@ -13,6 +13,7 @@ from pydantic import ValidationError
 from exo_cli.engine.core.adoption import AdoptedServer
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import desired_instances, unloaded_instances
+from exo_cli.engine.core.diagnostics import NODE_LOST
 from exo_cli.engine.core.errors import (
     AuthError,
     ConflictError,
@@ -41,6 +42,7 @@ from exo_cli.engine.core.placement_options import (
 )
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.scheduler.hosts import without_retired_nodes
 from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions, restore_command
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, Variant, choose_variant, plan_request
@@ -273,7 +275,7 @@ class PlacementResolver:
         if tuning_note:
             resolved.notes["tuning_note"] = tuning_note
         if self.saved and not find_existing_instance(self._node.state, tuned_command):
-            command_line = format_place_command(restore_command(self.saved))
+            command_line = format_place_command(restore_command(without_retired_nodes(self._node.state, self.saved)))
             resolved.notes["format_note"] = f"using the saved placement: {command_line}"
         remembered = {"is_saved": is_saved, "dropped_head": self.saved.dropped_head if self.saved else None}
         return resolved._replace(command=tuned_command.model_copy(update=remembered), preset=preset)
@@ -281,15 +283,19 @@ class PlacementResolver:
     async def _restore(self, saved: Instance, params: rpc.PlaceParams) -> tuple[str, rpc.PlaceParams, bool]:
         """Fill in `params` from a saved placement. Return the model's name, those, and whether they change nothing."""
         state = self._node.state
-        command = restore_command(saved)
+        command = restore_command(without_retired_nodes(state, saved))
         options: dict[str, Any] = place_params(command)
         options |= {"nodes": list(command.nodes), "keep_alive_seconds": command.keep_alive_seconds or 0}
         merged: dict[str, Any] = options | {key: value for key, value in params.items() if value is not None}
         if command.context_tokens and params.get("takes_turns"):  # A request's context is only a minimum.
             merged["context_tokens"] = max(merged["context_tokens"], command.context_tokens)
+        absent_ids = [node_id for node_id in command.nodes if node_id not in state.nodes]
         if not command.layers:  # As in rescheduling, some of the candidate nodes may be away.
-            absent_ids = set(command.nodes) - state.nodes.keys()
             merged["nodes"] = [node for node in merged["nodes"] if node not in absent_ids] or merged["nodes"]
+        if absent_ids and absent_ids[0] in merged["nodes"] and saved in unloaded_instances(state):
+            host = self._node.discovery.known_peers.lost_names.get(absent_ids[0], absent_ids[0])
+            message = f"{saved.served_card.model_id} was placed on {host}, which is not in contact"
+            raise UnavailableError(message, NODE_LOST.fill(host=host).remedy)
         if saved not in unloaded_instances(state):  # A client must not be able to pin a second copy.
             merged["pin"] = None
         if merged.get("context_tokens", 0) > saved.context_tokens:

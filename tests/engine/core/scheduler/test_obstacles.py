@@ -70,3 +70,8 @@ def test_constrained_model_is_placed_again_before_it_is_deleted(constraint):
 def test_former_node_that_became_a_client_is_named():
     diagnostic = diagnose({"z": {"is_client": True, "backends": ()}})
     assert (diagnostic.command, diagnostic.advice) == ("exo node restart node/host-z --no-client", "on host-z")
+
+
+def test_remedy_keeps_the_other_options():
+    command = diagnose({"a": {}}, allowed=("z",), pin=True, is_auto=True).command
+    assert command == "exo place wanted --strategy auto --context 512 --new --pin && exo delete i"

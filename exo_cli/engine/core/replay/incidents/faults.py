@@ -35,6 +35,7 @@ IncidentKind = Literal[
     "link_lost",
     "port_blocked",
     "master_changed",
+    "cluster_recovered",
     "runner_crashed",
     "connection_lost",
     "placement_failed",
@@ -121,6 +122,8 @@ class InstanceInfo:
     deleted: Position | None = None
     delete_reason: str = ""
     is_rescheduled: bool = False
+    drained_node_id: str = ""
+    place_commands: tuple[str, ...] = ()
 
     @classmethod
     def from_signal(cls, signal: Signal) -> "InstanceInfo":
@@ -140,7 +143,7 @@ class Outage:
     `instance_ids` holds the instance and its latest replacement, if any. A "pending" model will be rescheduled, and an
     "unplaced" one will not. A "superseded" outage outlasted its fault and continues in another incident. `blocker` is
     the last reason that rescheduling had to wait. If only the target of a move failed, `serving_ids` has the nodes of
-    the original.
+    the original. If only an added placement failed, `replica_ids` has the instances that serve its model.
     """
 
     model_id: str
@@ -151,6 +154,7 @@ class Outage:
     blocker: str = ""
     is_resumed: bool = False
     serving_ids: tuple[str, ...] = ()
+    replica_ids: tuple[str, ...] = ()
     end: Position | None = None
 
     @property
@@ -242,8 +246,9 @@ class Incident:
 
     @property
     def is_deliberate(self) -> bool:
-        """Whether a user caused the fault, by stopping a node or transferring the master role."""
-        return self.root_cause == "stop" or (self.kind, self.root_cause) == ("master_changed", "other")
+        """Whether a user caused the fault, by stopping a node or choosing a master."""
+        chose_master = self.kind in {"master_changed", "cluster_recovered"} and self.root_cause == "other"
+        return self.root_cause == "stop" or chose_master
 
     @property
     def can_recur(self) -> bool:

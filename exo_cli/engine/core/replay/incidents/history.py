@@ -102,9 +102,13 @@ class FaultHistory:
     def open_outage(self, incident: Incident, instance_id: str, instance: InstanceInfo) -> None:
         """Add an instance's outage to `incident`, with the requests that were interrupted or moved to a replica."""
         outage = Outage(instance.model_id, instance.placement_id, [instance_id], instance.node_ids)
-        for other in self.instances.values():
-            if other.placement_id == instance.placement_id and other.is_serving and not instance.was_ready:
+        for other_id, other in self.instances.items():
+            if instance.was_ready or not other.is_serving:
+                continue
+            if other.placement_id == instance.placement_id:
                 outage.serving_ids = () if incident.node_id in other.node_ids else other.node_ids
+            elif other.model_id == instance.model_id and instance_id == instance.placement_id:
+                outage.replica_ids += (other_id,)
         incident.outages.append(outage)
         if instance.deleted is not None:
             self.apply_deletion(outage, instance)

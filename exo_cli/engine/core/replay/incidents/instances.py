@@ -88,9 +88,14 @@ def on_placement_blocked(history: FaultHistory, signal: Signal, _now: Position) 
 
 
 def on_placement_deleted(history: FaultHistory, signal: Signal, now: Position) -> None:
-    """End the outages of a deleted placement."""
+    """End the outages of a deleted placement, unless it ended for a lost node."""
     for _, outage in history.list_open_outages():
-        if outage.placement_id == signal.placement_id:
+        if outage.placement_id != signal.placement_id:
+            continue
+        lost = history.deleted_instances.get(outage.latest_instance_id)
+        if signal.detail == DeleteReason.NODE_LOST and lost and lost.place_commands:
+            outage.status = "unplaced"
+        else:
             outage.status = "deleted"
             outage.end = now
 
@@ -113,8 +118,14 @@ def on_instance_down(history: FaultHistory, signal: Signal, now: Position) -> No
     """Record when an instance stopped serving, and which requests it dropped. Blame any recent address change."""
     if (instance := history.instances.get(signal.instance_id)) is not None:
         instance.down_since = instance.down_since or now
+        _forget_replica(history, signal.instance_id)
         _open_outage_if_address_changed(history, signal.instance_id, instance, now)
     _record_interrupted_requests(history, signal, now)
+
+
+def _forget_replica(history: FaultHistory, instance_id: str) -> None:
+    for _, outage in history.list_open_outages():
+        outage.replica_ids = tuple(key for key in outage.replica_ids if key != instance_id)
 
 
 def _open_outage_if_address_changed(
@@ -186,6 +197,9 @@ def on_instance_deleted(history: FaultHistory, signal: Signal, now: Position) ->
 
     instance.deleted = now
     instance.delete_reason = reason
+    instance.drained_node_id = signal.node_id
+    instance.place_commands = signal.place_commands
+    _forget_replica(history, signal.instance_id)
     surviving_placement_ids = signal.placement_ids  # A placement that survives the deletion gets another instance.
     instance.is_rescheduled = instance.placement_id in surviving_placement_ids
     put_bounded(history.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)

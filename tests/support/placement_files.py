@@ -1,0 +1,45 @@
+"""Random placement files, and a check of a cluster against one that shares no code with `exo diff`."""
+
+import json
+from collections import Counter
+
+_KEEP_ALIVE_SECONDS = {"1h": 3600, "forever": None}
+
+
+def edit_models(rng, models, hosts):
+    """Change, add or remove a few of the tables and keys in `models`."""
+    choices = {
+        "replicas": [1, 2, 2, 3],
+        "context": [128, 256, 512],
+        "keep-alive": [*_KEEP_ALIVE_SECONDS],
+        "pin": [True, False],
+        "nodes": [rng.sample(hosts, 1), rng.sample(hosts, 2), hosts],
+    }
+    if len(models) > 1 and rng.random() < 0.3:
+        del models[rng.choice([*models])]
+    table = models.setdefault(rng.choice(["org/a", "org/a", "org/b"]), {"replicas": 2})
+    for key in rng.sample([*choices], 2):
+        table[key] = rng.choice(choices[key])
+
+
+def format_models(models):
+    lines = []
+    for name, table in models.items():
+        lines += [f'[models."{name}"]', *(f"{key} = {json.dumps(value)}" for key, value in table.items())]
+    return "\n".join(lines)
+
+
+def check_cluster_equals(models, items, hosts_by_id):
+    """Check the listed instances against each stated value, and that replicas are spread evenly."""
+    assert Counter(item["model"] for item in items) == {name: table["replicas"] for name, table in models.items()}
+    for name, table in models.items():
+        n_replicas_by_host = dict.fromkeys(table.get("nodes", hosts_by_id.values()), 0)
+        for item in (item for item in items if item["model"] == name):
+            assert item["status"] == "ready"
+            assert table.get("context") in {None, item["context_tokens"]}
+            assert table.get("pin") in {None, item.get("pin", False)}
+            if "keep-alive" in table:
+                assert item["keep_alive_seconds"] == _KEEP_ALIVE_SECONDS[table["keep-alive"]]
+            [node_id] = item["nodes"]
+            n_replicas_by_host[hosts_by_id[node_id]] += 1
+        assert max(n_replicas_by_host.values()) - min(n_replicas_by_host.values()) <= 1, n_replicas_by_host
