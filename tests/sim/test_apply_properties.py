@@ -67,8 +67,10 @@ class Operator(stand_in_node.StandInNode):
         self.state, name = self.replica.state, request.method.name
         if name == "instances":
             return {"items": instance_items(self.state)}
-        rollouts = {"plan_rollout": RolloutHandlers(self).plan, "plan_spread": RolloutHandlers(self).plan_spread}
-        return trio.run(rollouts.get(name) or getattr(InstanceHandlers(self), name), request.params, None)
+        commands, rollouts = InstanceHandlers(self), RolloutHandlers(self)
+        handlers = {"place": commands.place, "delete": commands.delete, "keep": commands.set_keep_alive}
+        handlers |= {"plan_rollout": rollouts.plan, "plan_spread": rollouts.plan_spread}
+        return trio.run(handlers[name], request.params, None)
 
     def connect(self):
         return nullcontext(self)
