@@ -48,6 +48,7 @@ class FactsProbe:
         self._options = options
         self._paths = paths
         self._secret = secret
+        self.is_restarting = False
         self._stopping = stopping
         self.had_clean_stop = False
         self.speed_probe = SpeedProbe(paths, options.cpu_dtype, self._llama_server)
@@ -84,6 +85,7 @@ class FactsProbe:
             probe_rpc, self._llama_server, has_secret=has_secret, trusts_local_users=self._options.trust_local_users
         )
         updates["llama_rpc"] = await trio.to_thread.run_sync(probe_llama_rpc)
+        updates["is_restarting"] = self.is_restarting
         updates |= {"is_stopping": self._stopping.is_set(), "build": running_package().build}
         return self.speed_probe.add_speeds(facts.model_copy(update=updates))
 

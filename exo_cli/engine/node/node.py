@@ -253,7 +253,9 @@ class Node:
             if self._on_ready is not None:
                 self._on_ready(local_node_item(self))
             await self._stop.requested.wait()
-            await shut_down(self.name, self.event_loop, self.requests, self.executor)
+            await shut_down(
+                self.name, self.event_loop, self.requests, self.executor, is_restart=self._facts_probe.is_restarting
+            )
             self._nursery.cancel_scope.cancel()
 
     def _create_data_plane(self, host: ProcessHost) -> None:
@@ -456,6 +458,7 @@ class Node:
         if self._stop.requested.is_set():
             raise ConflictError("the node is already stopping or restarting", "exo node list")
         self.restarter.next_options = options
+        self._facts_probe.is_restarting = True
         self._stop.requested.set()
 
     async def submit(self, submission: Submission) -> CommandResult:

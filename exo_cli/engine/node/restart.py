@@ -19,7 +19,9 @@ from exo_cli.engine.system.software.build import running_package
 
 _LOG = logging.getLogger(__name__)
 # The `--check` of a released version does not look at the log, but each one has this constant.
-_PRINT_LOG_FORMAT = "import exo_cli.engine.core.protocol.log_format as module; print(module.LOG_FORMAT_VERSION)"
+_EXIT_WITH_LOG_FORMAT = (
+    "import exo_cli.engine.core.protocol.log_format as log; raise SystemExit(log.LOG_FORMAT_VERSION)"
+)
 
 
 class Restarter:
@@ -61,13 +63,13 @@ class Restarter:
         return _build_refusal(error_line.removeprefix("error: "), exit_code=exit_code)
 
     async def _check_log_format(self) -> None:
-        argv = [sys.executable, "-P", "-c", _PRINT_LOG_FORMAT]
-        process = await trio.run_process(argv, capture_stdout=True, check=False, env=self._environment)
-        version = process.stdout.strip()
-        if version.isdigit() and int(version) < LOG_FORMAT_VERSION:
+        argv = [sys.executable, "-P", "-c", _EXIT_WITH_LOG_FORMAT]
+        process = await trio.run_process(argv, check=False, env=self._environment)
+        version = process.returncode
+        if 1 < version < LOG_FORMAT_VERSION:  # Python exits with 1 on an error.
             raise FailedError(
                 f"the node keeps running, because its log has format {LOG_FORMAT_VERSION}, "
-                f"and the installed version reads only up to {int(version)}",
+                f"and the installed version reads only up to {version}",
                 Hint.advice("install the newer version again on that machine"),
                 Hint("exo cluster leave", "there, to go back instead; this drops its log and its placements"),
             )

@@ -53,12 +53,21 @@ class ShutdownTrigger:
         self.requested.set()
 
 
-async def shut_down(node_name: str, event_loop: EventLoop, requests: RequestManager, executor: ActionExecutor) -> None:
+async def shut_down(
+    node_name: str,
+    event_loop: EventLoop,
+    requests: RequestManager,
+    executor: ActionExecutor,
+    *,
+    is_restart: bool = False,
+) -> None:
     """Announce the stop, end open streams with an error, stop the runners, and wait until these steps are logged."""
     replica = event_loop.replica
     if replica.is_member:
         with trio.move_on_after(STOP_LOG_SECONDS):  # The queue is full while the disk hangs.
-            await event_loop.enqueue(FactsChanged(replica.facts.model_copy(update={"is_stopping": True})))
+            await event_loop.enqueue(
+                FactsChanged(replica.facts.model_copy(update={"is_stopping": True, "is_restarting": is_restart}))
+            )
     for task_id in requests.streams.open_ids():
         await requests.abort(EndTask(task_id, "node_stopping", f"node {node_name} is stopping"))
     with trio.move_on_after(STOP_TIMEOUT_SECONDS):

@@ -13,7 +13,7 @@ from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.hints import Hint, quote, split_hint
 from exo_cli.engine.core.replay.fold import LogFold
-from exo_cli.engine.core.replay.incidents import ABSENCE_KINDS, RUNNER_KINDS, Incident, Outage
+from exo_cli.engine.core.replay.incidents import ABSENCE_KINDS, RUNNER_KINDS, Incident, InstanceInfo, Outage
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
 from exo_cli.engine.core.state import PendingPlacement
@@ -58,10 +58,7 @@ def _iter_remedies(
         instance = state.instances.get(outage.latest_instance_id)
         pending = state.pending_placements.get(outage.placement_id)
         if deleted and outage.status == "unplaced":
-            if deleted.place_commands:
-                as_placed, on_any_nodes = deleted.place_commands
-                yield as_placed if state.nodes.keys() >= {*deleted.node_ids} else on_any_nodes
-            yield f"exo place {quote(deleted.path or shorten_model_name(outage.model_id))}"
+            yield _suggest_place_command(deleted, fold)
         elif instance and (not is_impaired or has_given_up(outage, fold)):  # Else it waits for the impairment to end.
             yield from list_failure_hints(state, instance, is_retried=True)
         elif pending and not _is_kept_away(incident):
@@ -74,6 +71,14 @@ def _iter_remedies(
         if instance := state.instances.get(outage.latest_instance_id):
             yield from list_failure_hints(state, instance, is_retried=not has_given_up(outage, fold))
         yield Hint(f"exo wait {quote(shorten_model_name(outage.model_id))}", "the cluster is still trying")
+
+
+def _suggest_place_command(lost: InstanceInfo, fold: LogFold) -> str:
+    """Return the command that places a lost instance again, with its node constraints only if its nodes are back."""
+    if not lost.place_commands:
+        return f"exo place {quote(lost.path or shorten_model_name(lost.model_id))}"
+    as_placed, on_any_nodes = lost.place_commands
+    return as_placed if fold.state.nodes.keys() >= {*lost.node_ids} else on_any_nodes
 
 
 def diagnose_placement(fold: LogFold, pending: PendingPlacement) -> Diagnostic:

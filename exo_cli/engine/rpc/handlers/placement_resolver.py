@@ -292,12 +292,12 @@ class PlacementResolver:
         absent_ids = [node_id for node_id in command.nodes if node_id not in state.nodes]
         if not command.layers:  # As in rescheduling, some of the candidate nodes may be away.
             merged["nodes"] = [node for node in merged["nodes"] if node not in absent_ids] or merged["nodes"]
-        if absent_ids and absent_ids[0] in merged["nodes"] and saved in unloaded_instances(state):
+        if saved not in unloaded_instances(state):  # A client must not be able to pin a second copy.
+            merged["pin"] = None
+        elif absent_ids and absent_ids[0] in merged["nodes"]:
             host = self._node.discovery.known_peers.lost_names.get(absent_ids[0], absent_ids[0])
             message = f"{saved.served_card.model_id} was placed on {host}, which is not in contact"
             raise UnavailableError(message, NODE_LOST.fill(host=host).remedy)
-        if saved not in unloaded_instances(state):  # A client must not be able to pin a second copy.
-            merged["pin"] = None
         if merged.get("context_tokens", 0) > saved.context_tokens:
             merged["force"] = params.get("force")
         for component in saved.components:
