@@ -350,7 +350,9 @@ def test_endless_reasoning_leaves_a_quarter_of_the_room_for_an_answer(child, max
     bias = ((GGUF_VOCAB.index("x"), 100),)
     done, texts = generate(child, messages, logit_bias=bias, sampling={"max_tokens": max_tokens})
     room = max_tokens or CONTEXT - done.usage.prompt_tokens
-    assert "".join(text.text for text in texts if text.kind == "reasoning") == "x" * (room - room // 4)
+    # This model spells the conclusion in characters, so the budget ends within it.
+    reasoning = "...\n\nTime to".rjust(room - room // 4, "x")
+    assert "".join(text.text for text in texts if text.kind == "reasoning") == reasoning
     assert "".join(text.text for text in texts if text.kind == "text")
     assert "cut short" in done.usage.warning
 

@@ -51,6 +51,12 @@ def test_reasoning_is_separate_from_the_answer(chat, record_property):
     assert "think>" not in answer["reasoning"] + answer["text"]
 
 
+def test_answers_after_its_reasoning_is_cut(chat):
+    answer = chat("--max-tokens", 64, "What is 17 times 3?")
+    assert answer["reasoning"].endswith("Time to give the final answer.\n")
+    assert "51" in answer["text"]
+
+
 def test_chooses_a_valid_tool_call(chat, tmp_path):
     (tmp_path / "tools.json").write_text(json.dumps(TOOLS))
     answer = chat("--no-think", "--tools", tmp_path / "tools.json", MESSAGES[0]["content"])

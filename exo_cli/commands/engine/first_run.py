@@ -72,7 +72,7 @@ class GpuSetup:
             self._console.info(reason)
         try:
             packages = installer.drop_unfit(installer.select_release(tag, _read_install_setting("mirror"), backend))
-        except ExoError as error:  # Nobody has asked for the installation, so the command goes on.
+        except ExoError as error:  # Nobody has asked for the installation, so the command continues.
             self._console.warning(error.message, *error.hints)
             return
         sizes = ", or else ".join(f"{each.variant} ({format_bytes(each.size_bytes)})" for each in packages)

@@ -204,6 +204,10 @@ _NO_TOKENS = 0
 _MIN_ANSWER_TOKENS = 8
 """A smaller reserve would hold little more than the end of the reasoning."""
 _MAX_ANSWER_TOKENS = 8192
+_CONCLUSION = "...\n\nTime to give the final answer.\n"
+"""Ends reasoning that is cut short. After a bare end marker, a model continues its sentence instead of answering."""
+_CONCLUSION_TOKENS = 12
+_MIN_BUDGET_TO_CONCLUDE = 24
 
 
 class OutputParser:
@@ -258,6 +262,7 @@ class OutputParser:
         self.reasoning_tokens = 0
         self._reasoning_budget: int | None = None
         self._end_of_reasoning: Choice | None = None
+        self._end_marker = self._unwritten_conclusion = ""
         self._is_over_reasoning_budget = self._is_budget_automatic = self._was_reasoning_cut = False
         self._explain_missing_reasoning: Callable[[], str | None] = lambda: None  # This supplies `warning`.
 
@@ -289,7 +294,9 @@ class OutputParser:
     def limit_reasoning(self, tokens: int | None, end_marker: str) -> None:
         """Force the model to emit `end_marker` after `tokens` tokens of reasoning, or as `reserve_answer` decides."""
         self._reasoning_budget = tokens
-        self._end_of_reasoning = Choice((end_marker,))
+        self._end_marker = end_marker
+        self._unwritten_conclusion = _CONCLUSION if (tokens or 0) >= _MIN_BUDGET_TO_CONCLUDE else ""
+        self._end_of_reasoning = Choice((self._unwritten_conclusion + end_marker,))
         self._is_over_reasoning_budget = tokens == 0
 
     def reserve_answer(self, free_context_tokens: int, max_tokens: int | None) -> None:
@@ -301,7 +308,7 @@ class OutputParser:
         if self._end_of_reasoning is None or n_reserved < _MIN_ANSWER_TOKENS:
             return
         if self._reasoning_budget is None or room - n_reserved < self._reasoning_budget:
-            self._reasoning_budget = room - n_reserved
+            self.limit_reasoning(room - n_reserved, self._end_marker)
             self._is_budget_automatic = True
 
     @property
@@ -380,23 +387,35 @@ class OutputParser:
 
     def feed(self, text: str, tokens: int = 0) -> Iterator[ParsedOutput]:
         """Parse the `text` of the next `tokens` tokens, and yield its outputs, including any tool call deltas."""
+        was_forced = self._is_over_reasoning_budget
         if self._is_reasoning:
             self.reasoning_tokens += tokens
             # Empty text means that a multi-byte character is incomplete. The budget must not end the reasoning there.
-            if text and self._reasoning_budget is not None:
-                self._is_over_reasoning_budget = self.reasoning_tokens >= self._reasoning_budget
+            if text and self._reasoning_budget is not None and not was_forced:
+                n_concluding = _CONCLUSION_TOKENS if self._unwritten_conclusion else 0
+                self._is_over_reasoning_budget = self.reasoning_tokens + n_concluding >= self._reasoning_budget
         yield from self._parse(text)
         if self._is_over_reasoning_budget and self._is_reasoning and self._end_of_reasoning:
             self._was_reasoning_cut = True
-            # A response that resumes in a smaller context replays reasoning beyond its budget. Start the grammar anew.
-            if text and not self._pending:
-                self._end_of_reasoning = Choice(self._end_of_reasoning.literals)
+            if was_forced and text and not self._pending:
+                self._follow_conclusion(text)
         is_in_call = self._state == "call" and not self.is_finished
         if self._call_streamer and is_in_call:
             # A guide's `preview` is the text of the open call, or None if that text cannot be streamed yet.
             open_call_text = self._guide.preview if self._guide else self._call_text
             if open_call_text:
                 yield from self._emit_up_to_call_limit(self._call_streamer.update(open_call_text))
+
+    def _follow_conclusion(self, text: str) -> None:
+        """Leave only the end marker to write, if the budget is spent or `text` does not continue the conclusion.
+
+        The latter happens when a response resumes in a smaller context, and replays reasoning beyond its new budget.
+        """
+        if self._unwritten_conclusion.startswith(text) and self.reasoning_tokens < (self._reasoning_budget or 0):
+            self._unwritten_conclusion = self._unwritten_conclusion.removeprefix(text)
+        else:
+            self._unwritten_conclusion = ""
+            self._end_of_reasoning = Choice((self._end_marker,))
 
     def feed_token(self, text: str) -> list[ParsedOutput]:
         """Consume one token's text and count the token on the last delta."""

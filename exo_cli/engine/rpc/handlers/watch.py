@@ -373,7 +373,7 @@ class WaitTarget:
     def _bind_and_find_item(self, state: State) -> JsonObject | None:
         """Return the JSON item of the awaited resource, or None if the resource is absent.
 
-        The first match binds the target to a kind and an ID. If an instance is replaced, the target is bound anew.
+        The first match binds the target to a kind and an ID. If an instance is replaced, the target is bound again.
         """
         if "instance" in self._candidate_kinds:
             self._bind_to_latest_instance(state)

@@ -125,10 +125,15 @@ def test_reasoning_leaves_room_for_an_answer(load, free_tokens, max_tokens, budg
     params = ChatParams(messages=make_conversation("u"), reasoning_budget=budget)
     _, parser = prepare_prompt("t", params, load("<think>", ["<think>", "</think>"]))
     parser.reserve_answer(free_tokens, max_tokens)
-    list(parser.feed("a", expected - 1))
+    conclusion = ["...\n\n", "Time", " to", " give", " the", " final", " answer", ".\n"]
+    list(parser.feed("a", expected - 13))
     assert (parser.constraint, parser.warning) == (None, None)
     list(parser.feed("a", 1))
-    assert parser.constraint.literals == ("</think>",)
+    constraint = parser.constraint
+    assert constraint.literals == ("".join(conclusion) + "</think>",)
+    for token in conclusion:
+        parser.feed_token(token)
+        assert parser.constraint is constraint
     assert bool(parser.warning) == (expected != budget)
 
 
