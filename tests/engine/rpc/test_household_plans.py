@@ -39,6 +39,13 @@ def list_gpu_layers(item):
     return [range(*part["layers"]) for part in item.get("reservations", ()) if part["device_id"] != "cpu"]
 
 
+@pytest.mark.parametrize(("model", "context_tokens"), [("phi4", 16_384), ("gemma3-12b", 32_768)])
+def test_faster_card_does_not_cost_the_default_context_that_a_mac_holds(model, context_tokens):
+    item = plan("mac-and-pc-cable", model)
+    assert (item["nodes"], item["context_tokens"]) == (["mac"], context_tokens)
+    assert plan("mac-and-pc-cable", model, context_tokens=8192)["nodes"] == ["pc"]
+
+
 def test_documented_install_places_the_recommended_model_and_says_what_the_card_needs():
     item = plan("nvidia-pc", "qwen3.6-35b-a3b")
     assert (item["engine"], item["context_tokens"] >= 32_768) == ("llamacpp", True)

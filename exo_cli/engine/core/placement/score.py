@@ -21,6 +21,7 @@ from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT
 from exo_cli.engine.core.placement.replicas import Sharing
 from exo_cli.engine.core.placement.speed import MAX_SHARED_ERROR, MIN_SPEED_RATIO
+from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 
 LARGE_DOWNLOAD_BYTES = 1 << 30
 AUTO_TOLERANCE = 1.05
@@ -165,6 +166,23 @@ def _select_long_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
     return [candidate for candidate in candidates if useful_tokens(candidate) >= min_tokens]
 
 
+def _select_agent_contexts(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Drop the plans with less of an agent's context than another node has room for on its GPUs.
+
+    `extend_context` moves a plan of one engine for the same reason. A downloaded format yields only to another.
+    """
+    rivals = [each for each in candidates if each.plan.gpu_fraction == 1 and len(each.plan.shards) == 1]
+
+    def is_outdone(candidate: Candidate) -> bool:
+        return any(
+            candidate.plan.context_tokens < min(rival.plan.context_tokens, AGENT_CONTEXT_TOKENS)
+            for rival in rivals
+            if rival.plan.node_ids != candidate.plan.node_ids and (rival.is_stored or not candidate.is_stored)
+        )
+
+    return [candidate for candidate in candidates if not is_outdone(candidate)]
+
+
 def _select_wholly_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep only the plans that are wholly on GPUs, unless all of them are far slower than the fastest plan.
 
@@ -288,6 +306,7 @@ CRITERIA = (
     *_SAFEGUARDS,
     Criterion("runs mostly on CPUs", _select_relying_on_gpus),
     Criterion("has a shorter context", _select_long_contexts),
+    Criterion("has a shorter context", _select_agent_contexts),
     Criterion("runs partly on CPUs", _select_wholly_on_gpus),
     Criterion("changes more of the former layout", _least(_measure_change)),
     Criterion("is slower", _select_enough_nodes),
