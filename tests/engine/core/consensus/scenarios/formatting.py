@@ -2,11 +2,12 @@
 
 import re
 
-from exo_cli.engine.core.consensus.effects import Effects, Publish, SendRequest
+from exo_cli.engine.core.consensus.effects import Effects, Publish, SendRequest, SendResponse
+from exo_cli.engine.core.consensus.terms import format_term
 from exo_cli.engine.core.events import Event, InstanceCreated, NodeDownloadProgress, RunnerStatusUpdated
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.log_format import decode_line
-from exo_cli.engine.core.protocol.messages import LogBatch
+from exo_cli.engine.core.protocol.messages import LogBatch, VoteRequest, VoteResponse
 from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.state import State
 
@@ -44,7 +45,9 @@ class TranscriptFormatter:
         ]
         if effects.reset_log is not None:
             lines.append(f"reset log at {effects.reset_log.base_index}")
-        lines += [f"append {entry.index}.{entry.term} {format_event(entry.event)}" for entry in effects.records]
+        lines += [
+            f"append {entry.index}/{format_term(entry.term)} {format_event(entry.event)}" for entry in effects.records
+        ]
         lines += [text for entry in effects.messages if (text := _format_send(entry))]
         for action in effects.actions:
             if isinstance(action, EndTask):
@@ -66,7 +69,9 @@ class TranscriptFormatter:
         return "".join(f" {value}" for value in fields.values())
 
     def format_state(self, state: State) -> list[str]:
-        lines = [f"index {state.index} term {state.term} master {state.master} nodes {' '.join(state.nodes)}"]
+        lines = [
+            f"index {state.index} term {format_term(state.term)} master {state.master} nodes {' '.join(state.nodes)}"
+        ]
         lines += [f"instance {_format_instance(entry)}" for entry in state.instances.values()]
         lines += [f"runner {name} {entry.status.type}@{entry.attempt}" for name, entry in state.runners.items()]
         lines += [
@@ -106,6 +111,11 @@ def _format_send(send: object) -> str | None:
             return f"publish {indexes[0]} to {indexes[-1]}"
         case Publish() if send.message.type not in _HEARTBEAT_TYPES:
             return f"publish {send.message.type}"
+        case SendRequest(message=VoteRequest() as request):
+            kind = "pre-vote" if request.is_pre_vote else "vote"
+            return f"request {send.address.partition(':')[0]} {kind} for term {format_term(request.term)}"
+        case SendResponse(message=VoteResponse() as response):
+            return f"{'grant' if response.granted else 'refuse'} {'pre-vote' if response.is_pre_vote else 'vote'}"
         case SendRequest():
             return f"request {send.address.partition(':')[0]} {send.message.type}"
         case _:

@@ -35,6 +35,7 @@ from exo_cli.engine.core.protocol.commands import (
     Command,
     DeleteInstance,
     ForgetRunner,
+    PromoteNode,
     ReportRunner,
     RestartInstance,
     Submission,
@@ -57,7 +58,6 @@ from tests.support.builders import (
     wall_time,
 )
 
-TICK_SECONDS = 0.5
 LAYER_MIB_BY_MODEL = {"tiny": 10, "big": 400}
 
 
@@ -97,6 +97,7 @@ class ScenarioCluster:
         self._subscribers: dict[tuple[str, str], list[str]] = {}
         self._message_queue: deque[tuple[str, str, Input]] = deque()
         self._command_count = 0
+        self._is_strict = False
 
     def execute(self, line: str) -> list[str]:
         """Run one command, deliver all resulting messages and return the output lines."""
@@ -112,11 +113,21 @@ class ScenarioCluster:
         """start NODE [SEED...]: start a replica from the node's stored log."""
         node = self.nodes.setdefault(name, ScenarioNode(name, tuple(f"{peer}:7101" for peer in seeds)))
         node.incarnation += 1
-        facts = make_node_facts(name, memory_bytes=2048 * MIB)
+        facts = make_node_facts(name, memory_bytes=2048 * MIB, founds_strict=self._is_strict or None)
         node.replica = Replica(
             node.node_id or name, node.incarnation, f"{name}:7101", facts, node.replay_log(), "1", node.seeds
         )
         self._execute_effects(node, node.replica.start(self._read_clock()))
+
+    def do_cluster(self, mode: str, founder: str, *others: str) -> None:
+        """cluster default|strict NODE...: form a cluster, and print only its state."""
+        self._is_strict = mode == "strict"
+        self.do_start(founder)
+        for name in others:
+            self.do_start(name, founder)
+        self.do_tick("15")
+        self.lines = []
+        self.do_state(founder)
 
     def do_clone(self, name: str, clone_name: str, *seeds: str) -> None:
         """clone NODE CLONE [SEED...]: copy a node's ID and log, and start the copy at another address."""
@@ -158,11 +169,11 @@ class ScenarioCluster:
         """free_disk NODE: make log appends succeed again."""
         self.nodes[name].disk_full = False
 
-    def do_tick(self, seconds: str) -> None:
-        """tick SECONDS: advance the clock, ticking every node in turn."""
+    def do_tick(self, seconds: str, step_seconds: str = "0.5") -> None:
+        """tick SECONDS [STEP]: advance the clock, ticking every node in turn. An election needs a real node's 0.25."""
         until = self.now + float(seconds)
         while self.now < until:
-            self.now += TICK_SECONDS
+            self.now += float(step_seconds)
             for node in self.nodes.values():
                 self._step(node, Tick())
             self._deliver()
@@ -181,6 +192,10 @@ class ScenarioCluster:
     def do_restart(self, name: str, instance: str) -> None:
         """restart NODE INSTANCE: submit RestartInstance through the node."""
         self._submit(name, RestartInstance(instance_id=self.formatter.expand_id(instance)))
+
+    def do_recover(self, name: str) -> None:
+        """recover NODE: submit what `exo cluster recover` does on the node."""
+        self._submit(name, PromoteNode(node_id=name, force=True))
 
     def do_forget(self, name: str, runner: str) -> None:
         """forget NODE RUNNER: submit ForgetRunner through the node."""
