@@ -1,4 +1,4 @@
-"""What each client of `tests/soak.py` was told, checked against the guarantees under "Consistency" in ARCHITECTURE.md.
+"""What each client of `tests/soak.py` was told, checked against the guarantees in core/consensus/README.md.
 
 Every `place` names a new model. A command that failed may still take effect, so it promises nothing.
 """
