@@ -351,6 +351,12 @@ def test_model_remapping():
 
 
 @pytest.mark.long
+def test_tokenizer_wrapper():
+    source = inspect.getsource(import_mlx_lm_full("tokenizer_utils").TokenizerWrapper.apply_chat_template)
+    assert all(name in source for name in ("enable_thinking", "self._chat_template", "self._tokenizer."))
+
+
+@pytest.mark.long
 def test_bytes_to_unicode():
     patches.restore_bytes_to_unicode()
     from transformers.models.gpt2.tokenization_gpt2 import bytes_to_unicode

@@ -145,6 +145,11 @@ PATCHES = {
         ".system.software.model_libraries",
         "Reads `MODEL_REMAPPING` from the source, so that a node can list the model types without importing MLX.",
     ),
+    "tokenizer_wrapper": Patch(
+        "mlx-lm",
+        ".inference.text.tokenizer",
+        "Renders with the wrapped tokenizer, because the wrapper overrides a template's default for reasoning.",
+    ),
     "bytes_to_unicode": Patch(
         "transformers",
         ".inference.text.tokenizer",
