@@ -383,11 +383,11 @@ class PresetParams(items.BaseModelName, total=False):
     system: Any
     stop: Any
     messages: Any
-    context: int | None
-    context_tokens: int | None
-    kv_bits: int | None
-    draft: str | None
-    adapter: str | None
+    context: Any
+    context_tokens: Any
+    kv_bits: Any
+    draft: Any
+    adapter: Any
     replace: bool
 
 
