@@ -112,7 +112,10 @@ def _stream_records(
 
 def _parse_after(after: str | None) -> tuple[int | None, datetime | None]:
     """Parse --after into (log index, time), of which at most one is set. Raises UsageError."""
-    start = None if after is None else parse_position(after, "--after")
+    try:
+        start = None if after is None else parse_position(after, "--after")
+    except UsageError as error:
+        raise UsageError(error.message.replace("(expected ", "(expected a cursor, "), "exo events --help") from None
     if isinstance(start, datetime):
         return None, start
     if start is not None and start < -1:

@@ -63,7 +63,7 @@ _CODE_ROOTS = frozenset({
 _CODE_SUFFIXES = frozenset({
     "cc", "cpp", "cu", "cuh", "hpp", "mm", "metal", "py", "rs", "so", "dylib", "dll", "exe", "json", "jsonl", "toml",
     "txt", "jinja", "log", "sock", "lock", "service", "bin", "gguf", "safetensors", "partial", "zst",
-    "weight", "bias", "scales", "biases", "type", "factor",
+    "weight", "bias", "scales", "biases", "proj", "norm", "type", "factor", "error", "gaierror", "timeout",
 })  # fmt: skip
 
 
@@ -84,11 +84,12 @@ def _find_hosts(text: str) -> Iterator[Span]:
 
 
 def _is_domain(name: str) -> bool:
-    first, *_, last = name.split(".")
+    first, *middle, last = name.split(".")
     if last.lower() in _COMMON_DOMAINS:
         return True
     is_word = last.isalpha() and (last.islower() or name.isupper())
-    return is_word and "_" not in name and first not in _CODE_ROOTS
+    is_code = "_" in name or first in _CODE_ROOTS or "layers" in middle
+    return is_word and not is_code
 
 
 _URL = re.compile(r"(?i)\b[a-z][a-z0-9+]{1,15}://([^\s\"<>]*[^\s\"<>'),.:;])")
@@ -102,12 +103,13 @@ def _find_urls(text: str) -> Iterator[Span]:
 
 
 _ROOT = re.compile(r"~?/|[A-Za-z]:[\\/]|\\\\|%\w+%[\\/]")
-_SEPARATOR = re.compile(r"""/|(?<=[\w%:).])\\(?![nt"']|x[0-9a-f]{2}|u[0-9a-f]{4})""")
+_SEPARATOR = re.compile(r"""/|^[A-Z][A-Z\d-]+\\\w|(?<=[\w%:).])\\(?![nt"']|x[0-9a-f]{2}|u[0-9a-f]{4})""")
 _PATH_WORD = re.compile(r"""[^\s"'`=(\[{<,](?:\\ |[^\s"`,=]|,(?=\w))*""")
 _QUOTED = re.compile(r"""(["'`])(?>'"'"'|'\\''|.)*?(?!'"'"')\1(?![\w/\\])""")  # A shell has two ways to escape `'`.
 _FILE_NAME_END = re.compile(r"\.[a-z][a-z0-9]{0,10}$")
 _PUNCTUATION = ":;.)]}>'"
 _MAX_WORDS_IN_NAME = 5
+_PROSE = re.compile(r" (?:is|was|has|does|not|cannot|to|for|on|in|at|as|with|from|and|\w+ed)\b| \(")
 _PUBLIC_PATH = re.compile(
     r"\w+/s|[\d./]+|I/O|Input/output"
     r"|(?:/usr/lib/|/usr/bin/|/proc/(?!\w+/(?:root|cwd))|/dev/(?:dri|nvidia|kfd)|exo_cli/|exo_serve/|site-packages/)"
@@ -159,7 +161,8 @@ def _find_path_end(text: str, first: re.Match[str]) -> int:
         if has_clause_ended or _ROOT.match(name.lstrip("'([")) or name.startswith("--") or "://" in name:
             break
         has_separator = "/" in name or "\\" in name
-        is_name_end = _FILE_NAME_END.search(name) or (n_skipped == 0 and name[:1].isupper())
+        precedes_reason = word[0].endswith(":") and not _PROSE.search(text, end, word.end())
+        is_name_end = precedes_reason or _FILE_NAME_END.search(name) or (n_skipped == 0 and name[:1].isupper())
         if has_separator or (is_name_end and not _FILE_NAME_END.search(text, start, end)):
             end = word.start() + len(name)
             n_skipped = 0
