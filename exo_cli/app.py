@@ -134,6 +134,7 @@ READ_ONLY_COMMANDS = frozenset(
         "bench", "cluster show", "config explain", "diff", "doctor", "doctor network", "models", "models fit",
         "models list", "models search", "models show", "node list", "node logs", "node show", "plugin doctor",
         "plugin list", "runners", "runners list", "runners why", "status", "tasks", "tasks list", "tasks show",
+        "history", "history list", "history search", "history show",
     }
 )  # fmt: skip
 ColorMode = Literal["auto", "always", "never"]

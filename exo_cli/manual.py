@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import typer
-from typer.core import TyperArgument, TyperGroup, TyperOption
+from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
 from exo_cli import __version__
 from exo_cli.app import LazyGroup, app, load_builtin_command
@@ -323,6 +323,19 @@ def render_command_page(command: Any, context: Any, path: tuple[str, ...]) -> st
     return "\n".join(lines) + "\n"
 
 
+def _render_alias_page(name: str) -> str:
+    """Render the page of one of Ollama's commands, which refers to the command that it stands for."""
+    from exo_cli.commands.ollama import ALIAS_SPECS
+
+    command: Any
+    if alias := ALIAS_SPECS.get(name):
+        description = f"{alias.summary}\n\nAlso accepts the options in: exo help {ALIASES[name]}"
+        command = TyperCommand(name, help=description, options_metavar=alias.usage, add_help_option=False)
+    else:
+        command = load_builtin_command(name, "exo_cli.commands.ollama.ps:app")
+    return render_command_page(command, typer.Context(command, info_name=name), ("exo", name))
+
+
 def _page_date() -> str:
     """Return a reproducible page date: SOURCE_DATE_EPOCH if set, otherwise the Unix epoch."""
     seconds = int(os.environ.get("SOURCE_DATE_EPOCH", "0"))
@@ -389,8 +402,10 @@ def render_generated_files() -> dict[str, str]:
     setting_keys = [key for key, _ in config_options(command_tree)]
     command_pages = render_command_pages()
     topic_pages = {f"man/{page.parent.name}/{page.name}": page.read_text(encoding="utf-8") for page in TOPIC_PAGES}
+    alias_pages = {f"man/man1/exo-{name}.1": _render_alias_page(name) for name in ALIASES}
     return {
         **schemas,
+        **alias_pages,
         **command_pages,
         **render_reference_pages(command_pages | topic_pages, setting_keys),
         "man/man7/exo-scripting.7": scripting_page,

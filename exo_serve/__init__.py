@@ -34,7 +34,7 @@ def serve(
         typer.Option(
             "--auto-place/--no-auto-place",
             help="Let clients load, unload, pull, create and delete models.",
-            show_default="in a node's server; on a temporary node, unless there are keys or origins",
+            show_default="in a node's server; at a terminal or on a temporary node, unless there are keys or origins",
         ),
     ] = None,
     endpoint: EndpointOption = None,
@@ -73,7 +73,8 @@ def serve(
         connect = host.connect_or_start if host.paths.control_socket.exists() else host.connect_and_set_up
         has_temporary_node = bool(ctx.with_resource(connect("server")).hello.get("solo"))
     if auto_place is None:
-        auto_place = supervised or (has_temporary_node and not keys and not allow_origin)
+        admits_others = bool(keys or allow_origin)
+        auto_place = supervised or ((host.is_interactive or has_temporary_node) and not admits_others)
     context = ServerContext(host.async_client(), policy, aliases, auto_place, back_up_preset=host.back_up_preset)
     if supervised:
         run_supervised_server(host, listen, context, api_key_file)

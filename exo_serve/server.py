@@ -2,9 +2,11 @@
 
 import errno
 import json
+import logging
 import os
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -22,6 +24,19 @@ _OnListening = Callable[[list[str], trio.Event], Awaitable[None]]
 """Receives the server's URLs, and the event that stops it."""
 
 
+class _TerminalLog(logging.Handler):
+    """Prints warnings, wrapped between words."""
+
+    def __init__(self, host: Host) -> None:
+        super().__init__(logging.WARNING)
+        self._console = host.console
+
+    def emit(self, record: logging.LogRecord) -> None:
+        with suppress(OSError):  # A closed terminal must not fail a request.
+            for line in self.format(record).split("\n"):
+                self._console.note(line)
+
+
 def run_server(host: Host, listen: str, context: ServerContext) -> None:
     """Serve until a signal arrives. A second signal exits immediately.
 
@@ -29,6 +44,8 @@ def run_server(host: Host, listen: str, context: ServerContext) -> None:
         UsageError: the address is invalid, or is not loopback and there are no API keys.
         ConflictError: the address cannot be bound.
     """
+    if host.console.can_redraw:
+        logging.getLogger("exo_serve").addHandler(_TerminalLog(host))
     _run(host, listen, context, partial(_report_startup, host, context))
 
 
@@ -140,6 +157,6 @@ async def _report_startup(host: Host, context: ServerContext, urls: list[str], _
         host.console.info(f"warning: {error.message}; requests will fail until a node is running")
         return
     if host.is_interactive and context.auto_place:
-        host.console.info("a request loads the model that it names; clients can also pull and delete models")
+        host.console.note("a request loads the model that it names; clients can also pull and delete models")
     elif host.is_interactive and not reply["items"]:
         host.console.info("warning: no model is loaded; to let requests load one, add --auto-place")

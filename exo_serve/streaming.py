@@ -189,7 +189,8 @@ async def collect_deltas(exchange: Exchange, generation: Generation) -> list[Cho
     deltas = list[ChoiceDelta]()
     while (events := await generation.receive_events(WAIT_LOG_SECONDS)) is not None:
         if not events and (reason := generation.wait_reason):
-            _LOG.warning("%s: %s", generation.generation_id, reason)
+            model = generation.request.choices[0].get("model")
+            _LOG.warning("%a, %s: %s", model, generation.generation_id, re.sub(r"^waiting for i-\w+: ", "", reason))
             reason = redact_wait_reason(exchange, reason)
             exchange.headers["x-exo-wait-reason"] = reason.encode("ascii", "replace").decode().strip()
         deltas += (event for event in events if isinstance(event, ChoiceDelta))

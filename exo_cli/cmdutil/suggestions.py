@@ -38,6 +38,7 @@ _FOREIGN_COMMANDS = {
 }
 """Equivalents of Ollama, LM Studio, vLLM, docker, gh and kubectl commands. `{NAME}` stands for the arguments."""
 _GROUP_SYNONYMS = {
+    "history": "chats conversations",
     "models": "model images",
     "node": "nodes no",
     "plugin": "plugins extension",
@@ -53,9 +54,16 @@ _SUBCOMMAND_SYNONYMS = {
     "show": "describe view inspect info status",
     "why": "describe view inspect show",
 }
+_SUBCOMMANDS_FOR_NAMES = {"runners": "why", "history": "show", "tasks": "show"}
+"""The subcommand that a user has left out in `exo runners MODEL`."""
+_FIRST_CODE_BLOCK = "awk '/^```/ {n++; next} n == 1'"
 _FOREIGN_OPTIONS = {
     "--context": "--ctx-size --num-ctx --context-length --max-model-len",
-    "--file": "--filename",
+    "--file": "--filename -f --fragment",
+    "--conversation": "--cid",
+    "--out": "-o --output",
+    "--preview": "--limit",
+    "--template": "--prompt",
     "--lines": "--tail",
     "--follow": "--watch -w",
     "--keep-alive": "--keepalive --ttl",
@@ -64,12 +72,12 @@ _FOREIGN_OPTIONS = {
     "--print": "--config",
     "--raw": "--nowordwrap",
     "--repetition-penalty": "--repeat-penalty",
-    "--system": "--system-prompt",
+    "--system": "--system-prompt -s",
     "--temperature": "--temp",
     "--continue": "--resume",
     "--api-key-file": "--api-key",
 }
-"""The names that Ollama, llama.cpp, vLLM, mlx-lm and kubectl have for each option."""
+"""The names that Ollama, llm, llama.cpp, vLLM, mlx-lm and kubectl have for each option."""
 
 
 def suggest_commands(path: Sequence[str], words: Sequence[str], commands: Iterable[str]) -> list[str]:
@@ -82,6 +90,8 @@ def suggest_commands(path: Sequence[str], words: Sequence[str], commands: Iterab
     if not matches:
         names = commands if path else [*commands, *load_command_table()["aliases"]]
         matches = [[match] for match in get_close_matches(name, names, cutoff=_MIN_SIMILARITY)]
+    if not matches and (subcommand := _SUBCOMMANDS_FOR_NAMES.get(" ".join(path))):
+        matches = [[subcommand, name]]
     return [_join(["exo", *path, *match, *arguments]) for match in matches[:2]]
 
 
@@ -127,6 +137,8 @@ def suggest_options(ctx: Any, option: str, argv: Sequence[str]) -> list[str]:
     if translation := _translate_option(argv, position, flags, ctx.command_path):
         return [_join(["exo", *translation])]
     before, after = argv[:position], argv[position + 1 :]
+    if option in {"-x", "--extract"} and ctx.command.name == "chat":  # as in llm
+        return [Hint(f"{_join(['exo', *before, *after])} | {_FIRST_CODE_BLOCK}", "prints the first code block")]
     if any((param.metavar or "").startswith("[-- ") for param in ctx.command.params):
         forwarded = [argv[position], *(word for word in after if word != "--")]
         return [Hint(_join(["exo", *before, "--", *forwarded]), "arguments after -- are passed on")]

@@ -3,13 +3,14 @@
 import shutil
 import subprocess
 import sysconfig
+from collections.abc import Iterable
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from exo_cli.api import Host, NotFoundError
+from exo_cli.api import FailedError, Host, NotFoundError, UsageError
 from exo_cli.commands import ALIASES
 from exo_cli.engine.system.software.installation import reinstall_command
 from exo_cli.ui.roff import roff_to_text
@@ -30,10 +31,19 @@ def show_help(
             show_default="a list of commands and topics",
         ),
     ] = None,
+    install: Annotated[
+        bool, typer.Option("--install", help="Link the pages into ~/.local/share/man, for man.")
+    ] = False,
 ) -> None:
     """Show the manual page for a command or topic."""
     host = Host.of(ctx)
     pages = _find_man_pages()
+    if install:
+        if about:
+            raise UsageError("--install takes no topic", "exo help --install")
+        _link_pages(host, pages.values())
+        return
+    pages = {name: page for name, page in pages.items() if name not in ALIASES}  # An alias gets its command's page.
     if not about:
         topics = sorted(name for name, page in pages.items() if page.suffix != ".1")  # Section 1 has the commands.
         host.console.data(f"{ctx.find_root().get_help()}\n\nTopics:\n  {'  '.join(topics)}")
@@ -47,6 +57,22 @@ def show_help(
     if host.console.on_terminal and (man := shutil.which("man")):
         raise typer.Exit(subprocess.run([man, str(page)], check=False).returncode)
     host.console.text(roff_to_text(page.read_text(encoding="utf-8")))
+
+
+def _link_pages(host: Host, pages: Iterable[Path]) -> None:
+    """Link the pages to where `man` looks if ~/.local/bin is on the PATH. Unlike pipx, uv does not."""
+    directory = Path.home() / ".local/share/man"
+    try:
+        for page in pages:
+            link = directory / page.parent.name / page.name
+            link.parent.mkdir(parents=True, exist_ok=True)
+            if link.is_symlink() and link != page:
+                link.unlink()
+            if not link.exists():
+                link.symlink_to(page)
+    except OSError as error:
+        raise FailedError(f"cannot write to {directory}: {error.strerror}", "exo help") from None
+    host.console.info(f"linked the manual pages into {directory}")
 
 
 def _suggest_help(host: Host, name: str, pages: dict[str, Path]) -> list[str]:

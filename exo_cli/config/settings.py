@@ -18,8 +18,11 @@ CONFIG_FILE = "config.toml"
 NO_CONFIG_ENV = "EXO_NO_CONFIG"
 # These options only make sense for a single invocation. Use EXO_NO_PLUGINS to disable plugins.
 UNCONFIGURABLE_OPTIONS = frozenset(
-    {"continue", "detach", "help", "interactive", "plugins", "preview", "print", "reset", "version", "watch", "why"}
-)
+    {
+        "continue", "conversation", "detach", "help", "install", "interactive", "plugins", "preview", "print", "reset",
+        "version", "watch", "why",
+    }
+)  # fmt: skip
 # These commands must work with a broken config: they help to fix it, or run at shell startup.
 CONFIG_EXEMPT_COMMANDS = frozenset({"completion", "doctor", "help", "schema", "version"})
 _CONTEXT_KEY = "exo.settings"

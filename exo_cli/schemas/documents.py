@@ -85,9 +85,22 @@ class Delta(TypedDict):
 
 
 class Chat(Completion):
-    """A chat completion."""
+    """A chat completion. `dropped_messages` counts the old messages that did not fit the context."""
 
     text: str
+    dropped_messages: NotRequired[int]
     reasoning: NotRequired[str]
     calls: NotRequired[list[JsonObject]]
     logprobs: NotRequired[JsonObject]
+
+
+class Conversation(TypedDict):
+    """A saved chat. `excerpt` is from its first prompt or a search's match. Lists omit `messages` and `settings`."""
+
+    id: int
+    updated_at: str
+    model: str | None
+    turns: int
+    excerpt: str
+    messages: NotRequired[list[JsonObject]]
+    settings: NotRequired[JsonObject]

@@ -26,14 +26,14 @@ class Replay(reports.Replay):
 
 ITEM_TYPES = (
     rpc.Cluster, rpc.Instance, rpc.Invitation, rpc.Model, rpc.Node, rpc.Rotation, rpc.Runner, rpc.SelfTest, rpc.Status,
-    rpc.Task, documents.Chat, documents.Version,
+    rpc.Task, documents.Chat, documents.Conversation, documents.Version,
     Replay, reports.EditCheck, reports.LogComparison, reports.ReducerComparison, reports.Rerun, reports.Timeline,
 )  # fmt: skip
 LIST_TYPES = (
     rpc.Benchmark, rpc.Instance, rpc.Link, rpc.Model, rpc.ModelFit, rpc.Node, rpc.NodeModel, rpc.PlanOption, rpc.Reason,
     rpc.FinishedTask, rpc.Recommendation, rpc.Runner, rpc.SearchResult, rpc.Task, rpc.TuningTrial, rpc.WaitTarget,
     documents.Change, documents.Finding, documents.Image, documents.LogLine, documents.Plugin, PortProbe,
-    documents.Setting,
+    documents.Conversation, documents.Setting,
 )  # fmt: skip
 _OPTIONS_CLASSES: dict[type, type] = {rpc.Instance: InstanceOptions, rpc.Model: PresetOptions}
 _RECORD = create_model("Record", __base__=Record, __doc__=Record.__doc__, cursor=(str, None))

@@ -15,7 +15,7 @@ _Row = tuple[str, str]
 
 COMMAND_GROUPS = {
     "": {
-        "Run models": "chat launch batch embed image serve",
+        "Run models": "chat history launch batch embed image serve",
         "Manage models": "place adopt delete models apply diff",
         "Manage the cluster": "node cluster engine",
         "Monitor": "status top runners tasks bench",
@@ -45,7 +45,8 @@ _STRUCTURED_OUTPUT = "--labels --schema --json-schema --format --tools"
 OPTION_GROUPS = {
     "chat": {
         "Model options": "--model --place --start --keep-alive --timeout",
-        "Input options": "--file --image --system --system-file --stdin --interactive --continue --history",
+        "Input options": "--file --image --system --system-file --stdin --interactive",
+        "History options": "--continue --conversation --history",
         "Response options": "--max-tokens --stop --top-logprobs --raw --stats",
         "Structured output options": _STRUCTURED_OUTPUT,
         "Reasoning options": "--think --reasoning-effort --hide-thinking",
@@ -115,6 +116,23 @@ EXAMPLES = {
         "Ask about piped text": 'git diff | exo chat "Write a commit message"',
         "Get JSON with these fields": 'exo chat --schema "country, population int" "Describe Paris"',
     },
+    "history": {
+        "Find an old answer": "exo history search sourdough",
+        "Print that conversation": "exo history show 12",
+        "Continue it": "exo chat --conversation 12",
+    },
+    "run": {
+        "Start an interactive session": "exo run qwen3-4b",
+        "Ask one question": 'exo run qwen3-4b "Why is the sky blue?"',
+    },
+    "pull": {"Download a model from the catalog": "exo pull qwen3-4b"},
+    "ls": {"List the models whose names start with qwen": "exo ls qwen"},
+    "list": {"List the models whose names start with qwen": "exo list qwen"},
+    "show": {"Show a model's size, context and sampling": "exo show qwen3-4b"},
+    "stop": {"Free a model's memory": "exo stop qwen3-4b"},
+    "rm": {"Free a model's disk space": "exo rm qwen3-4b"},
+    "create": {"Create a preset from ./Modelfile": "exo create brief"},
+    "cp": {"Add a name that shares the model's files": "exo cp qwen3-4b mine"},
     "launch": {
         "Choose a model, and run Claude Code on it": "exo launch claude",
         "Run Codex on a given model": "exo launch codex -m qwen3-4b",

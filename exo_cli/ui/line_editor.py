@@ -13,8 +13,10 @@ from prompt_toolkit import PromptSession
 from prompt_toolkit.application import create_app_session
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion, PathCompleter
 from prompt_toolkit.document import Document
+from prompt_toolkit.filters import is_searching
 from prompt_toolkit.history import History
 from prompt_toolkit.key_binding import KeyBindings
+from prompt_toolkit.key_binding.bindings.named_commands import get_by_name
 from prompt_toolkit.layout.processors import TabsProcessor
 from prompt_toolkit.output import ColorDepth, create_output
 
@@ -46,11 +48,23 @@ class InputHistory(History):
     def store_string(self, string: str) -> None:
         """Store an entry, rereading the file to keep those of concurrent sessions."""
         if self._is_enabled() and len(string) <= MAX_ENTRY_CHARACTERS:
-            entries = [string, *self.load_history_strings()][:MAX_HISTORY_ENTRIES]
             with suppress(OSError, ExoError):
-                ensure_dir(self._path.parent)
-                with open_atomic(self._path, replace=True) as file:
-                    file.write(json.dumps(entries).encode())
+                self._write([string, *self.load_history_strings()][:MAX_HISTORY_ENTRIES])
+
+    def forget(self, text: str) -> None:
+        """Delete the stored entries that became whole lines of `text`. Raises ExoError."""
+        lines = {line.strip('" \t') for line in text.split("\n")} | {""}
+        kept = []
+        for entry in self.load_history_strings():
+            message = entry.removeprefix("/set system").removeprefix("/system")
+            if any(line.strip('" \t') not in lines for line in message.split("\n")):
+                kept.append(entry)
+        self._write(kept)
+
+    def _write(self, entries: list[str]) -> None:
+        ensure_dir(self._path.parent)
+        with open_atomic(self._path, replace=True) as file:
+            file.write(json.dumps(entries).encode())
 
 
 class CommandCompleter(Completer):
@@ -87,6 +101,7 @@ def open_editor(
     output = create_output(terminal)
     bindings = KeyBindings()
     bindings.add("escape", "enter")(lambda event: event.current_buffer.insert_text("\n"))  # Alt-Enter adds a line.
+    bindings.add("c-g", filter=~is_searching)(get_by_name("edit-and-execute-command"))  # Ollama's Ctrl-X Ctrl-E
     saved_attributes = termios.tcgetattr(sys.stdin)
     with create_app_session(output=output):
         session = PromptSession[str](

@@ -108,6 +108,28 @@ def test_conversations(setup):
     assert home.find_files_containing(b"A script asks") == []
 
 
+def test_a_chat_outlives_its_context(setup):
+    home, model, _ = setup
+    home.exo("place", model, "--context", 512, seconds=180).ok()
+    arguments = ["chat", "--max-tokens=4", "--temperature=0", "-o", "jsonl"]
+    prompts = [f"What is {turn} + 1?" for turn in range(200)]
+    usages = []
+    environment = home.environment | {"TERM": "dumb"}
+    with pexpect.spawn(str(home.program), arguments, env=environment, encoding="utf-8", timeout=120) as chat:
+        chat.delaybeforesend = None
+        for prompt in prompts:
+            chat.sendline(prompt)
+            assert chat.expect([r'(\{"object"[^\n]*"usage"[^\n]*)\n', '"error"']) == 0
+            usages.append(json.loads(chat.match[1])["usage"])
+            chat.expect_exact("> ")
+    messages = home.exo("history", "show", "-o", "json").ok().item["messages"]
+    assert [message["content"] for message in messages[::2]] == prompts
+    n_hits = sum(2 * usage["cached_tokens"] > usage["prompt_tokens"] for usage in usages)
+    print(f"{n_hits} of 200 turns took most of their prompt from the cache")
+    assert n_hits >= 160
+    assert min(usage["prompt_tokens"] for usage in usages[20:]) > 512 // 3, "a step leaves the recent turns"
+
+
 def test_presets(setup, tmp_path):
     home, _, start = setup
     start(

@@ -70,7 +70,7 @@ NODE_COMMANDS = {
 LOCAL_COMMANDS = (
     "completion bash", "completion zsh", "completion fish",
     "config path", "config explain", "config set color never", "config get color", "help",
-    "help place", "config unset place.timeout",
+    "help place", "config unset place.timeout", "history list", "history search a",
     "plugin list", "plugin doctor", "schema", "schema Node", "version",
 )  # fmt: skip
 # Commands covered by the named test module.
@@ -84,7 +84,7 @@ TESTED_ELSEWHERE = {
     "node service uninstall": "test_node_service", "node start": "test_node_start", "replay": "test_replay",
     "node restart": "test_node_restart",
     "serve": "test_serve", "bench": "test_bench", "embed": "test_embed", "image": "test_diffusion",
-    "launch": "test_launch", "batch": "test_batch",
+    "launch": "test_launch", "batch": "test_batch", "history show": "test_history", "history rm": "test_history",
     "engine install": "test_engine", "engine rollback": "test_engine", "engine uninstall": "test_engine",
 }  # fmt: skip
 RPC_ERRORS = (

@@ -147,6 +147,7 @@ def test_finished_requests_keep_their_timings(home, release):
 @pytest.mark.long
 def test_last_chat_continues(home, release, tmp_path):
     (home.path / "state" / "last-question.json").unlink(missing_ok=True)  # It would take precedence.
+    shutil.copyfile(release / "home/state/last-chat.json", home.path / "state/last-chat.json")  # Chats move it.
     run_chat_session(home, f"/save {tmp_path / 'chat.json'}", "--continue")
     released = read_fixture("home/state/last-chat.json", release)
     assert json.loads((tmp_path / "chat.json").read_text()) == released["messages"]
@@ -158,7 +159,8 @@ def test_last_question_continues_with_its_settings(home, release):
     file = home.path / "state" / "last-question.json"
     shutil.copyfile(release / "home" / "state" / file.name, file)
     home.exo("chat", "--continue", "--history", "And south?").ok()
-    saved, released = json.loads(file.read_text()), read_fixture("home/state/last-question.json", release)
+    saved = home.exo("history", "show", "-o", "json").ok().item
+    released = read_fixture("home/state/last-question.json", release)
     assert (saved["messages"][:-2], saved["settings"]) == (released["messages"], released["settings"])
 
 

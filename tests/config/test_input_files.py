@@ -10,7 +10,7 @@ import pytest
 import zstandard
 
 from exo_cli.cmdutil.placement_file import load_model_specs
-from exo_cli.commands.chat.transcript import load_transcript
+from exo_cli.cmdutil.transcript import load_transcript
 from exo_cli.config.chat_options import load_tools
 from exo_cli.config.input_files import iter_lines, load_json, load_toml
 from exo_cli.config.settings import read_config

@@ -98,6 +98,17 @@ def test_cluster_join_is_rejected_during_standalone_chat(home, script):
     assert chat.wait().code == -signal.SIGINT
 
 
+def test_serve_at_a_terminal_loads_models_beside_a_running_node(home, monkeypatch):
+    home.start()
+    for name, value in home.environment.items():
+        monkeypatch.setenv(name, value)
+    with closing(Terminal(home.program, "serve", "--listen", "0")) as terminal:
+        terminal.wait_for_output("a request loads the model")
+        with closing(http.client.HTTPConnection(re.search(r"http://(\S+)/v1", terminal.output)[1], timeout=60)) as api:
+            api.request("POST", "/v1/completions", json.dumps({"model": "test/echo", "prompt": "hi", "max_tokens": 2}))
+            assert api.getresponse().status == 200
+
+
 @pytest.mark.parametrize(("options", "status"), [((), 200), (("--allow-origin", "*"), 404)])
 def test_serve_at_a_terminal_starts_a_node_and_loads_models_unless_it_is_shared(home, monkeypatch, options, status):
     for name, value in home.environment.items():

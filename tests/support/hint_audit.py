@@ -22,7 +22,7 @@ PROGRAMS = {
     "cat", "cd", "chmod", "claude", "codex", "aider", "opencode", "command", "cp", "curl", "df", "echo", "env", "exo",
     "export", "file", "fold", "git", "grep", "head", "hf", "kill", "loginctl", "ls", "lscpu", "magick", "mkdir", "mv",
     "npm", "openssl", "pip", "pipx", "python", "rdma_ctl", "rm", "sudo", "tar", "unset", "unzip", "uv", "vi", "wc",
-    "jq", "zstd",
+    "awk", "jq", "pdftotext", "zstd",
 }  # fmt: skip
 """The programs that hints may name. A sentence that starts with another word belongs in `Hint.advice`."""
 

@@ -8,14 +8,14 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from exo_cli.api import AnswerFormat, EndpointOption, Host, chat_options, normalize_model_name, parse_keep_alive
+from exo_cli.cmdutil.chat_store import open_store
+from exo_cli.commands.chat.history import build_snapshot, resume_chat, save_chat
 from exo_cli.commands.chat.images import find_image_paths, read_image
-from exo_cli.commands.chat.last_chat import find_last_chat, get_question_path, resume_last_chat, save_last_chat
 from exo_cli.commands.chat.model_hint import is_model_name
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
@@ -60,6 +60,10 @@ Continue = Annotated[
     bool,
     typer.Option("--continue", "-c", help="Continue the last chat at a terminal. It keeps its model and settings."),
 ]
+ConversationId = Annotated[
+    str | None,
+    typer.Option("--conversation", metavar="CONVERSATION", help="Continue the chat with this ID in exo history."),
+]
 Interactive = Annotated[bool, typer.Option("--interactive", "-i", help="Stay in a session after answering the prompt.")]
 KeepAlive = Annotated[
     str | None,
@@ -90,7 +94,7 @@ History = Annotated[
     bool,
     typer.Option(
         "--history/--no-history",
-        help="Save the conversation for --continue, and a session's input.",
+        help="Save the conversation in exo history, and a session's input.",
         show_default="at a terminal",
     ),
 ]
@@ -149,6 +153,7 @@ def chat(
     interactive: Interactive = False,
     labels: chat_options.Labels = None,
     schema: chat_options.ShortSchema = None,
+    conversation_id: ConversationId = None,
 ) -> None:
     """Chat with a model.
 
@@ -156,7 +161,8 @@ def chat(
     session: Ctrl-C cancels a response, Ctrl-D exits, and /help lists commands. An image file that PROMPT or
     a typed message names is attached, if the model accepts images.
 
-    The last conversation is saved for --continue. A response that goes to a pipe or file is saved only with --history.
+    Conversations are saved, and exo history lists them. A response that goes to a pipe or file is saved only with
+    --history. When a conversation outgrows the context, the model no longer sees its oldest turns.
 
     The model is loaded first if needed, provided it fits. If no node is running on this machine, a temporary one is
     started for the duration of the chat.
@@ -188,16 +194,17 @@ def chat(
     _set_top_logprobs(conversation, top_logprobs)
     if system_prompt := chat_options.read_system_prompt(ctx):
         conversation.set_system_prompt(system_prompt)
+    conversation.initial_snapshot = build_snapshot(conversation)
 
+    resume = resume or conversation_id is not None
     if prompt and model is None and not resume:
         _warn_if_model_name(host, prompt[0])
     full_prompt = _build_prompt(host, prompt_argument, files, read_stdin and is_stdin_free)
     conversation.pending_images = [read_image(name, "--image") for name in images]
     if resume:
-        history_path = find_last_chat(host)
-        resume_last_chat(host, conversation, history_path, cli_option_names)
-    else:
-        history_path = get_question_path(host)  # the history file for one-shot prompts; a session has its own file
+        with open_store(host) as store:
+            saved = store.find(conversation_id)
+        resume_chat(host, conversation, saved, cli_option_names)
 
     # Image files that `typed_text` names are attached. Text from files and stdin is untrusted, so it is left out.
     if full_prompt is None or interactive:
@@ -208,9 +215,11 @@ def chat(
             run_session(repl, full_prompt, typed_text=prompt_argument or "")
         return
     conversation.add_prompt(full_prompt)
-    _run_single_prompt(host, conversation, start, typed_text=prompt_argument or "")
-    if history:
-        _save_exchange(host, conversation, history_path, cli_option_names)
+    try:
+        _run_single_prompt(host, conversation, start, typed_text=prompt_argument or "")
+    finally:  # Ctrl-C may have left a partial answer.
+        if history:
+            _save_exchange(host, conversation, cli_option_names)
 
 
 def _warn_if_model_name(host: Host, word: str) -> None:
@@ -218,11 +227,13 @@ def _warn_if_model_name(host: Host, word: str) -> None:
         host.console.info(f"warning: sending {word!a} as the prompt; to chat with that model: exo chat -m {word}")
 
 
-def _save_exchange(host: Host, conversation: Conversation, path: Path, cli_option_names: set[str]) -> None:
-    """Save a single prompt and its response for --continue, if stdout is a terminal or --history was passed."""
+def _save_exchange(host: Host, conversation: Conversation, cli_option_names: set[str]) -> None:
+    """Save a single prompt and its response, if stdout is a terminal or --history was passed."""
+    if conversation.messages[-1]["role"] != "assistant":
+        return
     if host.console.on_terminal or "history" in cli_option_names:
-        save_last_chat(host, conversation, path)
-    elif "resume" in cli_option_names:  # `resume` is the parameter name of --continue.
+        save_chat(host, conversation, is_session=False)
+    elif conversation.saved:
         host.console.info("this exchange was not saved: output to a pipe or file needs --history")
 
 
@@ -280,9 +291,9 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
                 preload_model(host, client, conversation)
                 attach_named_images(host, client, conversation, typed_text)
                 answer = stream_response(host, client, conversation)
-                conversation.messages.append({"role": "assistant", "content": answer})
-                _print_solo_node_hint(host, client, conversation)
-                return
+            except KeyboardInterrupt:
+                conversation.keep_partial_answer()
+                raise
             except UnavailableError as error:
                 # Retry if we may have connected to another chat's temporary node just as it was exiting.
                 is_connection_lost = error.details.get("reason") == "lost"
@@ -290,6 +301,9 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
                 if is_connection_lost and client.hello.get("solo") and not has_printed_output and attempts_left > 0:
                     continue
                 raise
+            conversation.messages.append({"role": "assistant", "content": answer})
+            _print_solo_node_hint(host, client, conversation)
+            return
 
 
 def _print_solo_node_hint(host: Host, client: Client, conversation: Conversation) -> None:

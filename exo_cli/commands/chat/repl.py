@@ -11,20 +11,16 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from glob import glob
 from pathlib import Path
 from typing import NamedTuple
 
 from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError, normalize_model_name
+from exo_cli.cmdutil.chat_store import INPUT_HISTORY_FILE, open_store
+from exo_cli.cmdutil.transcript import encode_transcript, load_transcript, save_transcript
+from exo_cli.commands.chat.history import build_snapshot, collect_settings, resume_chat, save_chat
 from exo_cli.commands.chat.images import read_image
 from exo_cli.commands.chat.interrupts import InterruptGate
-from exo_cli.commands.chat.last_chat import (
-    build_snapshot,
-    collect_settings,
-    find_last_chat,
-    get_session_path,
-    resume_last_chat,
-    save_last_chat,
-)
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
     PROMPT_TOO_LONG,
@@ -32,12 +28,10 @@ from exo_cli.commands.chat.request import (
     read_attachments,
 )
 from exo_cli.commands.chat.session import Conversation, attach_named_images, require_model, stream_response
-from exo_cli.commands.chat.transcript import encode_transcript, load_transcript, save_transcript
 from exo_cli.config.chat_options import JSON_OBJECT_SCHEMA, SAMPLING_OPTIONS
 from exo_cli.config.modelfile import find_parameter, parse_sampling_parameter
 from exo_cli.engine.client import Client
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
@@ -105,7 +99,7 @@ def _open_input(repl: Repl) -> Iterator[Callable[[str], str]]:
         return
     from exo_cli.ui.line_editor import CommandCompleter, InputHistory, open_editor
 
-    history = InputHistory(repl.host.paths.state / "chat-history.json", lambda: repl.save_history)
+    history = InputHistory(repl.host.paths.state / INPUT_HISTORY_FILE, lambda: repl.save_history)
     file_commands = [name for name, command in SLASH_COMMANDS.items() if "FILE" in command.argument]
     completer = CommandCompleter(_describe_completions(), file_commands)
     color = should_use_color(terminal, console.color, os.environ)
@@ -181,10 +175,11 @@ def _read_until_closing_quotes(repl: Repl, first_part: str) -> str:
     return "\n".join(parts).rstrip().removesuffix(_MULTILINE_DELIMITER).strip()
 
 
-def _run_turn(repl: Repl, typed_text: str = "") -> bool:
+def _run_turn(repl: Repl, typed_text: str = "", *, keeps_partial: bool = True) -> bool:
     """Generate a response to the last message, with the images that `typed_text` names. Return whether it succeeded.
 
-    On failure, move that message from the history to `unanswered_prompt`.
+    On failure, move that message from the history to `unanswered_prompt`. With `keeps_partial`, a response that
+    Ctrl-C cuts off counts as a success.
     """
     host = repl.host
     client = repl.client
@@ -195,24 +190,25 @@ def _run_turn(repl: Repl, typed_text: str = "") -> bool:
         attach_named_images(host, client, conversation, typed_text)
         response = _stream_with_reconnect(host, client, conversation)
         repl.gate.is_open = False  # Disable Ctrl-C for the rest of this turn, so that a complete response is kept.
+        conversation.messages.append({"role": "assistant", "content": response})
     except KeyboardInterrupt:
-        conversation.unanswered_prompt = conversation.messages.pop()
         _report_unfinished_load(host, default_interrupt_message)
         # The stream may have stopped mid-frame. Reconnecting cancels the request and resets the framing.
         with suppress(ExoError):  # the next request reports the error
             client.reconnect()
-        return False
+        if not (keeps_partial and conversation.keep_partial_answer()):
+            conversation.unanswered_prompt = conversation.messages.pop()
+            host.console.info("/again sends this prompt again" if keeps_partial else "kept the previous response")
+            return False
     except ExoError as error:
         conversation.unanswered_prompt = conversation.messages.pop()
-        is_context_full = error.code == "context_overflow" or error.details.get("limit") == "context"
-        if is_context_full and _list_non_system_messages(conversation):
+        if error.details.get("limit") == "context" and conversation.dialogue:
             error.hints = (Hint("/clear", "start a new conversation"), *error.hints)
         host.console.error(error, as_json=host.json_output)
         return False
-    conversation.messages.append({"role": "assistant", "content": response})
     conversation.unanswered_prompt = None
     if repl.save_history:
-        save_last_chat(host, conversation, get_session_path(host))
+        save_chat(host, conversation, is_session=True)
     return True
 
 
@@ -245,20 +241,15 @@ def _run_slash_command(repl: Repl, name: str, argument: str) -> None:
     if command is None:
         raise UsageError(f"unknown command {name}", "/help")
 
-    old_snapshot = build_snapshot(repl.conversation)
-    old_messages = _list_non_system_messages(repl.conversation)
+    conversation = repl.conversation
+    old_snapshot = build_snapshot(conversation)
+    saved = conversation.saved
     output = command.handler(repl, argument)
-    # A conversation is saved after each response. A /clear or /load must not overwrite it.
-    is_same_conversation = old_messages and old_messages == _list_non_system_messages(repl.conversation)
-    may_save = repl.save_history and is_same_conversation
-    if may_save and build_snapshot(repl.conversation) != old_snapshot:  # Its settings have changed.
-        save_last_chat(repl.host, repl.conversation, get_session_path(repl.host))
+    is_same_conversation = saved is not None and conversation.saved is saved
+    if repl.save_history and is_same_conversation and build_snapshot(conversation) != old_snapshot:
+        save_chat(repl.host, conversation, is_session=True)
     for line in (output or "").splitlines():
         repl.host.console.info(line)
-
-
-def _list_non_system_messages(conversation: Conversation) -> list[JsonObject]:
-    return [message for message in conversation.messages if message["role"] != "system"]
 
 
 def _format_help(_repl: Repl, argument: str) -> str:
@@ -302,24 +293,20 @@ def _regenerate(repl: Repl, _argument: str) -> None:
         return
     saved_messages = list(conversation.messages)
     del conversation.messages[user_indices[-1] + 1 :]
-    if not _run_turn(repl):
+    if not _run_turn(repl, keeps_partial=False):
         # The failed turn moved the prompt to `unanswered_prompt`. Undo that, since the old response answers the prompt.
         conversation.messages = saved_messages
         conversation.unanswered_prompt = None
 
 
-def _list_system_messages(conversation: Conversation) -> list[JsonObject]:
-    return [message for message in conversation.messages if message["role"] == "system"]
-
-
 def _clear_history(repl: Repl, _argument: str) -> str:
     conversation = repl.conversation
-    conversation.messages = _list_system_messages(conversation)
-    conversation.unanswered_prompt = None
+    kept = f"; /resume {conversation.saved.id} returns to it" if conversation.saved else ""
+    conversation.start_over(conversation.system_messages)
     conversation.pending_images = []
     conversation.pending_files = []
     repl.own_files.clear()
-    return "history cleared"
+    return f"history cleared{kept}"
 
 
 def _attach_image(repl: Repl, argument: str) -> str:
@@ -329,14 +316,16 @@ def _attach_image(repl: Repl, argument: str) -> str:
 
 
 def _attach_file(repl: Repl, argument: str) -> str:
-    """Attach a text file to the next prompt. An image is attached as by /image, except SVG, which is text."""
-    path = parse_path_argument(argument, "/file notes.txt")
-    if is_image_name(str(path)) and path.suffix != ".svg":
-        return _attach_image(repl, argument)
-    file = f"./{path}" if str(path) == "-" else str(path)  # A bare `-` would read stdin.
-    [text] = read_attachments(repl.host, [file], "/file")
-    repl.conversation.pending_files.append(text.rstrip("\n"))
-    return f"attached {path} to the next prompt"
+    """Attach a file, or all or none of a pattern's, to the next prompt. Of images, only SVG is attached as text."""
+    name = str(parse_path_argument(argument, "/file notes.txt"))
+    matches = [] if os.path.lexists(name) else glob(name, recursive=True)  # noqa: PTH207 - it may be absolute
+    files = sorted(filter(os.path.isfile, matches)) or [name]
+    files = ["./-" if file == "-" else file for file in files]  # A bare `-` would read stdin.
+    images = {file: read_image(file, "/file") for file in files if is_image_name(file) and not file.endswith(".svg")}
+    texts = read_attachments(repl.host, [file for file in files if file not in images], "/file")
+    repl.conversation.pending_images += images.values()
+    repl.conversation.pending_files += [text.rstrip("\n") for text in texts]
+    return "\n".join(f"attached {file} to the next prompt" for file in files)
 
 
 def _show_or_switch_model(repl: Repl, argument: str) -> str:
@@ -351,6 +340,7 @@ def _show_or_switch_model(repl: Repl, argument: str) -> str:
         raise UsageError(f"{argument} cannot see the images in this conversation", "/clear")
     conversation.model = switched.model
     conversation.requested_model = switched.requested_model
+    conversation.n_omitted = 0  # This model may have a longer context.
     return f"now chatting with {argument}"
 
 
@@ -368,9 +358,10 @@ def _place_if_needed(repl: Repl, conversation: Conversation) -> list[rpc.Instanc
         repl.host.interrupt_message = default_interrupt_message
 
 
-def _resume_conversation(repl: Repl, _argument: str) -> None:
-    path = find_last_chat(repl.host, prefers_session=True)
-    resume_last_chat(repl.host, repl.conversation, path, repl.typed_options)
+def _resume_conversation(repl: Repl, argument: str) -> None:
+    with open_store(repl.host) as store:
+        saved = store.find(argument) if argument else store.find_previous_session(repl.conversation.saved)
+    resume_chat(repl.host, repl.conversation, saved, repl.typed_options)
     repl.own_files.clear()
 
 
@@ -413,8 +404,7 @@ def _load_conversation(repl: Repl, argument: str) -> str:
         if path.suffix == ".json" or argument.startswith((".", "/", "~")):
             raise NotFoundError(error.message, *error.hints, Hint("/model NAME", "changes the model")) from None
         return _show_or_switch_model(repl, argument)  # Ollama's /load takes a model.
-    repl.conversation.messages = messages
-    repl.conversation.unanswered_prompt = None
+    repl.conversation.start_over(messages)
     repl.own_files.clear()
     with suppress(OSError):
         # Let /save overwrite this file without asking only if it is in exo's own format, so that no fields are lost.
@@ -511,14 +501,14 @@ class SlashCommand(NamedTuple):
 
 SLASH_COMMANDS = {
     "/again": SlashCommand("", "regenerate the last response", _regenerate),
-    "/clear": SlashCommand("", "clear the conversation history", _clear_history),
+    "/clear": SlashCommand("", "start a new conversation", _clear_history),
     "/system": SlashCommand("[TEXT]", "show or set the system prompt", _show_or_set_system_prompt),
     "/model": SlashCommand("[NAME]", "show the model, or continue with another", _show_or_switch_model),
-    "/file": SlashCommand("FILE", "attach a text file to the next prompt", _attach_file),
+    "/file": SlashCommand("FILE", "attach a file, or a pattern like *.py, to the next prompt", _attach_file),
     "/image": SlashCommand("FILE", "attach an image to the next prompt", _attach_image),
     "/save": SlashCommand("FILE", "save the conversation", _save_conversation),
     "/load": SlashCommand("FILE", "load a conversation", _load_conversation),
-    "/resume": SlashCommand("", "return to the last session", _resume_conversation),
+    "/resume": SlashCommand("[ID]", "return to the last session, or to one in exo history", _resume_conversation),
     "/set": SlashCommand("...", "change a setting of this session", partial(_list_subcommands, "/set")),
     "/set system": SlashCommand("TEXT", "set the system prompt", _show_or_set_system_prompt),
     "/set parameter": SlashCommand("NAME VALUE", "set a sampling parameter", _set_parameter),
@@ -541,6 +531,7 @@ _ALIASES = {"/?": "/help", "/bye": "/exit", "/quit": "/exit"}
 _KEY_HELP = {
     _MULTILINE_DELIMITER: "start or end a multiline message",
     "Alt-Enter": "insert a line break",
+    "Ctrl-G": "write the message in $EDITOR; also Ctrl-X Ctrl-E",
     "Up, Ctrl-R": "recall or search earlier input",
     "Tab": "complete a command or file name",
 }

@@ -67,6 +67,9 @@ def read_prompt_file(file: str, option: str) -> str:
 
 def _decode_prompt(data: bytes, file: str, option: str) -> str:
     """Decode prompt text that was read from `file` for `option`. Raises UsageError if it exceeds the size limit."""
+    if data.startswith(b"%PDF-"):
+        name, source = ("stdin", "FILE") if file == "-" else (file, quote_path(file))
+        raise BadDataError(f"{name} is a PDF, not text", f"pdftotext {source} - | exo chat -i")
     # Check before decoding, which can shrink truncated data to below the limit.
     if len(data) > MAX_PROMPT_BYTES:
         raise UsageError(

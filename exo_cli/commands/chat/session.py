@@ -1,5 +1,6 @@
 """Run a chat turn: select and place the model, and stream its response."""
 
+import json
 import os
 import time
 from contextlib import suppress
@@ -19,13 +20,16 @@ from exo_cli.api import (
     UsageError,
     WaitTimeoutError,
 )
+from exo_cli.cmdutil.chat_store import SavedChat
+from exo_cli.cmdutil.transcript import is_transcript
 from exo_cli.commands.chat.images import find_image_paths, read_image
-from exo_cli.commands.chat.transcript import is_transcript
 from exo_cli.config.short_schemas import add_instruction, list_labels, parse_label
 from exo_cli.engine.client import Client, consume_stream
 from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.limits import MAX_INPUT_IMAGES, MAX_REQUEST_BYTES
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.home.paths import ensure_dir
 from exo_cli.ui import views
@@ -37,7 +41,9 @@ class Conversation:
 
     `requested_model` is the name the user gave, which can be used to place the model again. `request_options` holds the
     other request parameters, such as tools, reasoning and the JSON schema. `unanswered_prompt` is the last prompt if
-    its response failed or was canceled; it stays out of the history unless retried with /again.
+    its response failed or never started; it stays out of the history unless retried with /again. Requests leave out the
+    first `n_omitted` messages of the `dialogue`. `writer` has the current turn's response so far. `initial_snapshot`
+    has what the command line and the config have set.
     """
 
     model: str | None
@@ -58,7 +64,19 @@ class Conversation:
     shows_reasoning: bool = True
     keep_alive_seconds: int | None = None
     last_warning: str | None = None
+    initial_snapshot: JsonObject = field(default_factory=dict[str, object])
+    saved: SavedChat | None = None
+    n_omitted: int = 0
+    writer: AnswerWriter | None = None
     _deadline: float | None = None
+
+    @property
+    def system_messages(self) -> list[JsonObject]:
+        return [message for message in self.messages if message["role"] == "system"]
+
+    @property
+    def dialogue(self) -> list[JsonObject]:
+        return [message for message in self.messages if message["role"] != "system"]
 
     @property
     def has_images(self) -> bool:
@@ -66,7 +84,22 @@ class Conversation:
 
     @property
     def system_prompt(self) -> str:
-        return "\n".join(str(message["content"]) for message in self.messages if message["role"] == "system")
+        return "\n".join(str(message["content"]) for message in self.system_messages)
+
+    def start_over(self, messages: list[JsonObject], saved: SavedChat | None = None) -> None:
+        """Replace the messages with those of another conversation, which leaves the saved one as it is."""
+        self.messages = list(messages)
+        self.saved = saved
+        self.unanswered_prompt = None
+        self.n_omitted = 0
+
+    def keep_partial_answer(self) -> bool:
+        """End an interrupted turn with its answer so far. Return False if the model had not accepted the prompt."""
+        if self.writer is None or not self.writer.metadata:
+            return False
+        # Some chat templates refuse an empty answer, or two prompts in a row.
+        self.messages.append({"role": "assistant", "content": self.writer.text.rstrip() or "[interrupted]"})
+        return True
 
     def add_prompt(self, text: str) -> None:
         images = self.pending_images
@@ -79,11 +112,11 @@ class Conversation:
         self.messages.append(message)
 
     def set_system_prompt(self, text: str) -> None:
-        rest = [message for message in self.messages if message["role"] != "system"]
-        self.messages = [{"role": "system", "content": text}, *rest]
+        self.messages = [{"role": "system", "content": text}, *self.dialogue]
 
     def start_turn(self) -> None:
         """Start the timeout for one turn, which includes placing the model."""
+        self.writer = None
         self._deadline = None if self.timeout_seconds is None else time.monotonic() + self.timeout_seconds
 
     @property
@@ -96,6 +129,8 @@ DEFAULT_MODEL = "smollm2"
 """A small model that is downloaded on first use."""
 PLACEMENT_RETRY_SECONDS = 1.0
 _MAX_MODEL_NAME_BYTES = 4096
+_MAX_MESSAGES_BYTES = MAX_REQUEST_BYTES - (1 << 20)
+"""This leaves room for a request's other fields."""
 
 
 def preload_model(host: Host, client: Client, conversation: Conversation) -> None:
@@ -338,13 +373,39 @@ def stream_response(host: Host, client: Client, conversation: Conversation) -> s
     return _stream_response_once(host, client, conversation)
 
 
+def _select_messages(host: Host, conversation: Conversation) -> list[JsonObject]:
+    """Return the messages to send. Only the node can fit them to the context, but they must first fit a request."""
+    dialogue = conversation.dialogue
+    start = conversation.n_omitted
+    while True:
+        messages = conversation.system_messages + dialogue[start:] if start else conversation.messages
+        n_images = sum(len(message.get("images", ())) for message in messages)
+        if n_images <= MAX_INPUT_IMAGES and len(json.dumps(messages)) <= _MAX_MESSAGES_BYTES:
+            _omit_messages(host, conversation, start, "the request is too large")
+            return messages
+        cuts = [index for index in range(start + 1, len(dialogue)) if dialogue[index]["role"] == "user"]
+        if not cuts:  # The prompt alone is too large. If the node refuses it, the next one keeps its history.
+            if start > conversation.n_omitted:
+                host.console.note("the prompt is too large to be sent with the earlier messages")
+            return messages
+        start = cuts[len(cuts) // 4]
+
+
+def _omit_messages(host: Host, conversation: Conversation, count: int, reason: str) -> None:
+    """Leave the oldest messages out of later requests too, so that the node need not search for the cut again."""
+    if count > conversation.n_omitted:
+        conversation.n_omitted = count
+        host.console.note(f"{reason}: the model no longer sees the first {format_count(count, 'message')}")
+
+
 def _stream_response_once(host: Host, client: Client, conversation: Conversation) -> str:
     """Send the chat request, print the response as it streams, and return its text."""
     remaining_seconds = conversation.remaining_seconds
+    truncation: JsonObject = {"truncate": True} if len(conversation.dialogue) > 1 else {}
     stream = client.stream(
         rpc.chat(
             model=conversation.model,
-            messages=add_instruction(conversation.messages, conversation.request_options),
+            messages=add_instruction(_select_messages(host, conversation), conversation.request_options),
             sampling=conversation.sampling,
             stop=conversation.stop,
             timeout_seconds=remaining_seconds,
@@ -352,6 +413,7 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
             user_id=f"session {os.getsid(0)}",  # Fair scheduling treats all commands of a terminal as one user.
             report_progress=host.console.can_redraw or None,
             **conversation.request_options,
+            **truncation,
         ),
         deadline_seconds=remaining_seconds,
     )
@@ -359,6 +421,7 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
     writer = AnswerWriter(
         host.console, conversation.format, markdown=is_markdown, shows_reasoning=conversation.shows_reasoning
     )
+    conversation.writer = writer
     labels = list_labels(conversation.request_options)
     label_chunks = list[rpc.GenerationEvent]()
 
@@ -389,6 +452,15 @@ def _finish_response(
     host: Host, client: Client, conversation: Conversation, writer: AnswerWriter, generation: rpc.Generation
 ) -> None:
     """End the output, apply the keep-alive, and report any new warning, truncation and statistics."""
+    if n_dropped := generation.pop("dropped_messages", 0):
+        n_messages = len(conversation.dialogue)
+        n_kept = generation.pop("kept_messages", None)
+        if n_kept is None:  # The node is older.
+            host.console.note(f"the context is full: left out {format_count(n_dropped, 'message')}")
+        else:
+            _omit_messages(host, conversation, n_messages - n_kept, "the context is full")
+    if conversation.n_omitted or n_dropped:
+        generation["dropped_messages"] = conversation.n_omitted or n_dropped
     writer.finish(generation)
     warning = generation["usage"].get("warning")
     if warning and warning != conversation.last_warning:

@@ -29,6 +29,7 @@ from exo_cli.commands.ollama.arguments import Arguments, split_arguments
 from exo_cli.commands.ollama.ps import list_instances
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.ui.help import find_examples
 
 
 class CommandRunner(Protocol):
@@ -54,7 +55,9 @@ def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
     arguments = split_arguments(name, ctx.args, alias.options)
     if "-h" in arguments.options or "--help" in arguments.options:
         host.console.data(f"Usage: exo {name} {alias.usage}\n\n  {alias.summary}")
-        host.console.data(f"\n  Also accepts the options in: exo {ALIASES[name]} --help")
+        host.console.data(f"\n  Also accepts the options in: exo {ALIASES[name]} --help\n\nExamples:")
+        for purpose, line in find_examples(name):
+            host.console.data(f"  # {purpose}\n  {line}")
         return
     stops_all = name == "stop" and "--all" in arguments.options
     if len(arguments.positional) not in alias.n_arguments and not stops_all:

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from exo_cli.commands.chat import last_chat
+from exo_cli.cmdutil import chat_store
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.ui.console import Console
 from tests.commands.chat.test_habits import cluster, get_last_request  # noqa: F401 - a fixture
@@ -39,7 +39,7 @@ def get_contents(request):
 def test_a_question_is_continued_with_its_model_and_settings(chat, home, monkeypatch):
     chat("-m", "eyes", lines=["older"])
     chat("-m", "text", "--temperature=0", "--seed=1", "--stop=x", "--format=json", "--reasoning-effort=low", "Miso")
-    assert (home / "state/last-question.json").stat().st_mode & 0o777 == 0o600
+    assert (home / "state/conversations.sqlite").stat().st_mode & 0o777 == 0o600
     monkeypatch.setenv("EXO_CHAT_TEMPERATURE", "1")
     monkeypatch.setenv("EXO_CHAT_MODEL", "eyes")
     err, request = chat("-c", "--seed=2", "--no-think", "who?")
@@ -82,7 +82,7 @@ def test_scripts_and_no_history_leave_no_text_behind(chat, exo, home, monkeypatc
     assert "requires a terminal" in exo("chat", "-i", "secret").err
     chat("-c", "--no-history", "secret")
     chat("-i", "--no-history", "secret", lines=["/set system secret"])
-    monkeypatch.setattr(last_chat, "MAX_REQUEST_BYTES", 100)
+    monkeypatch.setattr(chat_store, "MAX_CONVERSATION_BYTES", 100)
     assert "warning: not saved" in chat("secret" * 20)[0]
     assert not [file for file in home.rglob("*") if file.is_file() and b"secret" in file.read_bytes()]
     assert get_contents(chat("-c", "--no-history", "more")[1]) == ["kept", "Hello.", "more"]
@@ -91,7 +91,7 @@ def test_scripts_and_no_history_leave_no_text_behind(chat, exo, home, monkeypatc
 def test_a_damaged_setting_is_ignored(chat, home):
     chat("hi")
     file = home / "state/last-question.json"
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"settings": {"stop": 1, "tools": [], "top_k": 2}}))
+    file.write_text(json.dumps({"messages": [], "settings": {"stop": 1, "tools": [], "top_k": 2}}))
     err, request = chat("-c", "more")
     assert (err.count("ignoring the setting"), request["sampling"], request["stop"]) == (2, {"top_k": 2}, [])
 
@@ -118,4 +118,4 @@ def test_holding_ctrl_c_never_ends_a_session(program_path, node):
         assert terminal.process.wait(60) == 0
     finally:
         terminal.close()
-    assert get_contents(get_last_request(fake)) == ["again"]
+    assert get_contents(get_last_request(fake)) == ["hi", "The cap", "again"]

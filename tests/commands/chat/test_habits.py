@@ -87,7 +87,7 @@ def test_session_switches_models_attaches_files_and_is_continued(exo, start_sess
         chat.expect("> ")
         chat.type(f"{line}\n")
         chat.expect(expected)
-    assert (find_paths().state / "last-chat.json").stat().st_mode & 0o077 == 0
+    assert (find_paths().state / "conversations.sqlite").stat().st_mode & 0o077 == 0
     assert exo("chat", "--continue", "--history", "more").code == 0
     request = get_last_request(cluster)
     assert (request["model"], len(request["messages"])) == ("eyes", 5)
@@ -104,4 +104,4 @@ def test_nothing_is_saved_without_history(start_session, cluster):  # noqa: F811
     chat.type("secret\n")
     chat.expect("Hello.")
     chat.expect("> ")
-    assert not (find_paths().state / "last-chat.json").exists()
+    assert not (find_paths().state / "conversations.sqlite").exists()

@@ -51,6 +51,13 @@ class Session:
         assert match, before
         return before
 
+    def expect_exit(self):
+        """Return the remaining output of a process that has ended."""
+        with suppress(OSError):
+            while select.select([self.terminal], [], [], 1)[0] and (data := os.read(self.terminal, 4096)):
+                self.output += data.decode()
+        return self.output
+
     def interrupt(self):
         """Send SIGINT once the process blocks; a signal just before the blocking call would not interrupt it."""
         process = psutil.Process(self.process.pid)
@@ -102,13 +109,13 @@ def test_session_keeps_history_until_clear_and_exits_on_eof(start_session, node)
     ]
 
 
-def test_full_context_suggests_clear(start_session, node):
+def test_a_prompt_that_overflows_by_itself_does_not_suggest_clear(start_session, node):
     fake, chat = node(chat=reply_with_chat("Hello.")), start_session()
     chat.type("hi\n")
     chat.expect("Hello.")
     fake.methods["chat"] = reply_with_events(outcome=UsageError("too long", "exo place", code="context_overflow"))
     chat.type("more\n")
-    chat.expect("hint: /clear")
+    assert "/clear" not in chat.expect("hint: exo place")
 
 
 def test_image_is_attached_to_the_next_prompt_only(start_session, node, tmp_path):
@@ -239,7 +246,7 @@ def test_ctrl_c_cancels_response_but_keeps_session(start_session, node):
     histories = [
         request["params"]["messages"] for request in fake_node.requests if "method" in request
     ]  # skip the cancel frame
-    assert histories[-1] == [{"role": "user", "content": "hi"}]
+    assert [message["content"] for message in histories[-1]] == ["hi", "The cap", "hi"]
     chat.expect("> ")
     chat.type("/exit\n")
     assert chat.process.wait(timeout=60) == 0

@@ -7,6 +7,8 @@ from exo_cli.engine.core.tasks import ChatMessage
 
 _IMAGE_BYTES = 4096
 """The weight of an image, as the text that takes about as many tokens."""
+_MARKUP_BYTES = 16
+"""The weight of the tokens that a chat template puts around a message. They dominate a chat of short turns."""
 _SYSTEM_ROLES = frozenset({"system", "developer"})
 
 
@@ -50,12 +52,12 @@ def _find_boundaries(messages: Sequence[ChatMessage]) -> list[int]:
 
 
 def _count_bytes(message: ChatMessage) -> int:
-    """Return how much dropping a message saves. Even an empty one counts as a byte."""
+    """Return how much dropping a message saves."""
     if message.role in _SYSTEM_ROLES:  # System messages are never dropped.
         return 0
     texts = (message.content, *(call.arguments for call in message.calls))
     text_bytes = sum(len(text.encode(errors="replace")) for text in texts)
-    return 1 + text_bytes + _IMAGE_BYTES * len(message.images)
+    return _MARKUP_BYTES + text_bytes + _IMAGE_BYTES * len(message.images)
 
 
 def drop_messages(messages: Sequence[ChatMessage], cut: int) -> tuple[ChatMessage, ...]:

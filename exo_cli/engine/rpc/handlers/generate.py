@@ -210,8 +210,9 @@ class _Generation:
         if self._truncates and isinstance(self._request, ChatParams):
             route, n_dropped = await self._fit_request(self._request, route)
         result = await self._run_attempts(route)
-        if n_dropped:
+        if n_dropped and isinstance(self._request, ChatParams):
             result["item"]["dropped_messages"] = n_dropped
+            result["item"]["kept_messages"] = sum(message.role != "system" for message in self._request.messages)
         return result
 
     async def _fit_request(self, request: ChatParams, route: Route) -> tuple[Route, int]:

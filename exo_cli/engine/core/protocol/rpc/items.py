@@ -797,10 +797,12 @@ class Completion(TypedDict):
 class Generation(Completion, total=False):
     """A finished request of any kind. Embeddings add base64 float32 `vectors` and the indexes of truncated inputs.
 
-    `dropped_messages` counts the messages that `truncate` removed from a conversation.
+    `dropped_messages` counts the messages that `truncate` removed from a conversation, including a preset's.
+    `kept_messages` then counts the rest, without system messages.
     """
 
     dropped_messages: int
+    kept_messages: int
     vectors: list[str]
     truncated: list[int]
     decoded: list[int]

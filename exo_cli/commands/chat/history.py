@@ -1,25 +1,16 @@
-"""Keep the last conversation at a terminal in the state directory, for `--continue` and /resume.
-
-A quick question must not replace a long session, so each has a file. Saving a session deletes the question's, which is
-therefore the newer one whenever it exists. Both are private data: owner-only, and bounded in size.
-"""
+"""Save a chat's messages, model and settings, and restore them for `--continue`, `--conversation` and /resume."""
 
 import json
-import os
 import time
 from collections.abc import Collection
-from pathlib import Path
 from typing import Any
 
-from exo_cli.api import ExoError, Host, NotFoundError
+from exo_cli.api import ExoError, Host
+from exo_cli.cmdutil.chat_store import SavedChat, open_store
 from exo_cli.commands.chat.session import Conversation
-from exo_cli.commands.chat.transcript import load_saved_chat
 from exo_cli.config.chat_options import SAMPLING_OPTIONS, SCHEMA_OPTIONS
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.lib.units import format_bytes, format_count
-from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
-from exo_cli.engine.system.filesystem.files import open_atomic
-from exo_cli.engine.system.home.paths import ensure_dir
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.ui.console import sanitize, wrap_prose
 from exo_cli.ui.table import truncate
 
@@ -36,27 +27,6 @@ _CONFLICTING_OPTIONS = {"think": ("reasoning_effort",), "reasoning_effort": ("th
 _RECAP_COLUMNS = 79
 
 
-def get_session_path(host: Host) -> Path:
-    """Return the file of the last interactive session."""
-    return host.paths.state / "last-chat.json"
-
-
-def get_question_path(host: Host) -> Path:
-    """Return the file of the last single question and its follow-ups."""
-    return host.paths.state / "last-question.json"
-
-
-def find_last_chat(host: Host, *, prefers_session: bool = False) -> Path:
-    """Return the file to resume: the last single question if there is one, since it is newer, else the last session.
-
-    `prefers_session` reverses that order. If neither file exists, return the session's path.
-    """
-    session = get_session_path(host)
-    question = get_question_path(host)
-    paths = (session, question) if prefers_session else (question, session)
-    return next(filter(os.path.exists, paths), session)
-
-
 def collect_settings(conversation: Conversation) -> JsonObject:
     """Return the settings that a continued conversation keeps."""
     settings = {**conversation.sampling, "stop": conversation.stop or None, **conversation.request_options}
@@ -64,7 +34,7 @@ def collect_settings(conversation: Conversation) -> JsonObject:
 
 
 def build_snapshot(conversation: Conversation) -> JsonObject:
-    """Return the document that `save_last_chat` writes."""
+    """Return the document that `save_chat` writes."""
     model = conversation.requested_model
     if model is None or model.startswith("i-"):  # An instance ID (i-...) is useless once the instance is deleted.
         model = conversation.served_model
@@ -74,57 +44,44 @@ def build_snapshot(conversation: Conversation) -> JsonObject:
     return snapshot
 
 
-def save_last_chat(host: Host, conversation: Conversation, path: Path) -> None:
-    """Save the messages, model and settings to `path`. A failure is only a warning.
-
-    Interactive sessions and single questions (`exo chat PROMPT`) have separate files, and `--continue` prefers the
-    question's file. So saving a session deletes the question's file, to make `--continue` resume the session.
-    """
-    content = json.dumps(build_snapshot(conversation), ensure_ascii=False).encode(errors="backslashreplace")
-    if len(content) > MAX_REQUEST_BYTES:
-        host.console.info(f"warning: not saved for --continue: larger than {format_bytes(MAX_REQUEST_BYTES)}")
-        return
+def save_chat(host: Host, conversation: Conversation, *, is_session: bool) -> None:
+    """Save the messages, model and settings. A failure is only a warning."""
     try:
-        ensure_dir(host.paths.state)
-        with open_atomic(path, replace=True) as file:
-            file.write(content)
-        if path == get_session_path(host):
-            get_question_path(host).unlink(missing_ok=True)
-    except (OSError, ExoError) as error:
-        host.console.info(f"warning: not saved for --continue: {error}")
+        with open_store(host, writes=True) as store:
+            saved = store.save(build_snapshot(conversation), conversation.saved, is_session=is_session)
+        conversation.saved = saved
+    except ExoError as error:
+        host.console.warning(f"not saved in the history: {error.message}", *error.hints)
 
 
-def resume_last_chat(host: Host, conversation: Conversation, path: Path, typed_options: Collection[str]) -> None:
-    """Load the conversation saved in `path` into `conversation`, and print a recap of it.
+def resume_chat(host: Host, conversation: Conversation, saved: SavedChat, typed_options: Collection[str]) -> None:
+    """Load a saved conversation into `conversation`, and print a recap of it.
 
     The saved model, system prompt and settings override the config. They do not override `typed_options`, the names of
     the options on the command line.
-
-    Raises:
-        NotFoundError: no conversation is saved.
-        BadDataError: the file is damaged.
     """
-    try:
-        age_seconds = time.time() - path.stat().st_mtime  # noqa: TID251 - the CLI is the shell
-    except OSError:
-        raise NotFoundError("--continue: no conversation is saved; only those at a terminal are", "exo chat") from None
-    fields, messages = load_saved_chat(path, host.console.info, "--continue", ("model", "settings"))
-
-    configured_prompt = conversation.system_prompt  # Read it first: it is part of the messages that are replaced.
-    conversation.messages = messages
-    conversation.unanswered_prompt = None
+    # Nothing of the conversation that a session leaves may carry over.
+    initial = conversation.initial_snapshot
+    for key in collect_settings(conversation):
+        conversation.sampling.pop(key, None)
+        conversation.request_options.pop(key, None)
+    conversation.stop = []
+    _restore_settings(conversation, initial.get("settings", {}), cli_options=())
+    configured_prompt = "".join(message["content"] for message in initial["messages"])
+    conversation.start_over(saved.snapshot["messages"], saved)
     # The configured system prompt applies if it was typed, or if the saved messages have none.
     is_system_typed = "system" in typed_options or "system_file" in typed_options
     if configured_prompt and (is_system_typed or not conversation.system_prompt):
         conversation.set_system_prompt(configured_prompt)
 
-    model = fields.get("model")
+    model = saved.snapshot.get("model")
     if isinstance(model, str) and "model" not in typed_options:
         conversation.model = conversation.requested_model = model
-    settings = fields.get("settings")
+    settings = saved.snapshot.get("settings")
     if isinstance(settings, dict):
         for key in _restore_settings(conversation, settings, typed_options):
-            host.console.info(f"warning: {path}: ignoring the setting {key!a:.40}")
+            host.console.info(f"warning: conversation {saved.id}: ignoring the setting {key!a:.40}")
+    age_seconds = time.time() - saved.updated_at  # noqa: TID251 - the CLI is the shell
     for line in _format_recap(conversation, age_seconds):
         host.console.info(line)
 

@@ -1,0 +1,179 @@
+"""The saved conversations: an owner-only SQLite database in the state directory, which no node reads.
+
+Each save gives its row the next `revision`. That orders conversations whatever the clock does, and shows a chat that
+another one has continued its conversation.
+"""
+
+import json
+import os
+import re
+import sqlite3
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from exo_cli.api import BadDataError, FailedError, Host, NotFoundError
+from exo_cli.cmdutil.transcript import load_saved_chat
+from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.lib.units import format_bytes, format_count
+from exo_cli.engine.system.home.paths import ensure_dir
+
+MAX_STORE_BYTES = 1 << 30
+MAX_CONVERSATION_BYTES = 128 << 20
+INPUT_HISTORY_FILE = "chat-history.json"
+_OLD_SESSION_FILE = "last-chat.json"
+_OLD_FILES = (_OLD_SESSION_FILE, "last-question.json")
+"""Where 0.6.0 kept its two conversations, the older one first."""
+_LOCK_TIMEOUT_SECONDS = 10
+_SCHEMA = """
+PRAGMA secure_delete = ON;
+CREATE TABLE IF NOT EXISTS conversations (
+    id INTEGER PRIMARY KEY AUTOINCREMENT,
+    revision INTEGER NOT NULL UNIQUE,
+    updated_at REAL NOT NULL,
+    is_session INTEGER NOT NULL,
+    folded_text BLOB NOT NULL,
+    snapshot BLOB NOT NULL
+);
+"""
+_SELECT = "SELECT id, revision, updated_at, is_session, snapshot FROM conversations"
+
+
+class SavedChat(NamedTuple):
+    """A stored conversation. `snapshot` has its `messages`, `model` and any `settings`."""
+
+    id: int
+    revision: int
+    updated_at: float
+    is_session: bool
+    snapshot: JsonObject
+
+
+class ChatStore:
+    """The operations of one transaction."""
+
+    def __init__(self, database: sqlite3.Connection, warn: Callable[[str], None]) -> None:
+        self._database = database
+        self._warn = warn
+
+    def search(self, words: Sequence[str] = ()) -> Iterator[SavedChat]:
+        """Yield the conversations that contain all `words` literally, ignoring case, newest first."""
+        condition = " AND ".join(["instr(folded_text, ?)"] * len(words)) or "TRUE"
+        return self._select(f"WHERE {condition} ORDER BY revision DESC", *(_encode(word.casefold()) for word in words))
+
+    def find(self, chat_id: str | None) -> SavedChat:
+        """Return a conversation, by default the newest. Raises NotFoundError."""
+        if chat_id is None:
+            if saved := next(self.search(), None):
+                return saved
+            raise NotFoundError("nothing to show or --continue: only chats at a terminal are saved", "exo chat")
+        match = re.fullmatch(r"(?:conversation/)?([0-9]{1,18})", chat_id)
+        if match and (saved := next(self._select("WHERE id = ?", int(match[1])), None)):
+            return saved
+        raise NotFoundError(f"no conversation has the ID {chat_id!a}", "exo history")
+
+    def find_previous_session(self, current: SavedChat | None) -> SavedChat:
+        """Return the newest session other than `current`, or else the newest conversation."""
+        sessions = self._select("WHERE is_session AND id IS NOT ? ORDER BY revision DESC", current and current.id)
+        return next(sessions, None) or self.find(None)
+
+    def _select(self, clauses: str, *parameters: object) -> Iterator[SavedChat]:
+        rows = self._database.execute(f"{_SELECT} {clauses}", parameters)
+        for chat_id, revision, updated_at, is_session, snapshot in rows:
+            yield SavedChat(chat_id, revision, updated_at, bool(is_session), json.loads(snapshot))
+
+    def save(
+        self, snapshot: JsonObject, previous: SavedChat | None, *, is_session: bool, updated_at: float | None = None
+    ) -> SavedChat:
+        """Replace `previous`, or add a conversation if that has changed meanwhile. Delete the oldest to make room."""
+        content = _encode(json.dumps(snapshot, ensure_ascii=False))
+        if len(content) > MAX_CONVERSATION_BYTES:
+            raise FailedError(f"it is larger than {format_bytes(MAX_CONVERSATION_BYTES)}")
+        folded_text = _encode("\n".join(message["content"] for message in snapshot["messages"]).casefold())
+        updated_at = updated_at or time.time()  # noqa: TID251 - the CLI is the shell
+        revision = self._query_number("SELECT coalesce(max(revision), 0) + 1 FROM conversations")
+        reused_id = None
+        if previous:
+            is_session = is_session or previous.is_session
+            query = "SELECT count(*) FROM conversations WHERE id = ? AND revision = ?"
+            if self._query_number(query, previous.id, previous.revision):
+                reused_id = previous.id
+        row = (reused_id, revision, updated_at, is_session, folded_text, content)
+        self._database.execute("REPLACE INTO conversations VALUES (?, ?, ?, ?, ?, ?)", row)
+        chat_id = self._query_number("SELECT last_insert_rowid()")
+        if previous and chat_id != previous.id:
+            self._warn(f"conversation {previous.id} was changed elsewhere, so this one continues as {chat_id}")
+
+        n_deleted = 0
+        while self._count_used_bytes() > MAX_STORE_BYTES:
+            self.delete(self._query_number("SELECT id FROM conversations ORDER BY revision"))
+            n_deleted += 1
+        if n_deleted:
+            deleted = format_count(n_deleted, "conversation")
+            self._warn(f"warning: the history exceeds {format_bytes(MAX_STORE_BYTES)}: deleted the oldest {deleted}")
+        return SavedChat(chat_id, revision, updated_at, is_session, snapshot)
+
+    def delete(self, chat_id: int) -> None:
+        self._database.execute("DELETE FROM conversations WHERE id = ?", (chat_id,))
+
+    def clear(self) -> int:
+        """Delete all conversations, and return their number."""
+        return self._database.execute("DELETE FROM conversations").rowcount
+
+    def _count_used_bytes(self) -> int:
+        n_pages = self._query_number("PRAGMA page_count") - self._query_number("PRAGMA freelist_count")
+        return n_pages * self._query_number("PRAGMA page_size")
+
+    def _query_number(self, query: str, *parameters: object) -> int:
+        return int(self._database.execute(query, parameters).fetchone()[0])
+
+    def import_file(self, file: Path) -> None:
+        """Move a conversation of 0.6.0 into the database, in a transaction of its own."""
+        with suppress(FileNotFoundError, NotFoundError), self._database:  # Another process may have just moved it.
+            self._database.execute("BEGIN IMMEDIATE")
+            try:
+                fields, messages = load_saved_chat(file, self._warn, "", ("model", "settings"))
+            except BadDataError as error:
+                self._warn(f"warning: {error.message}; renamed it to {file.rename(file.with_suffix('.damaged')).name}")
+                return
+            snapshot = fields | {"messages": messages}
+            updated_at = file.stat().st_mtime
+            # A process may have been killed before it deleted the file.
+            if all(saved.snapshot != snapshot for saved in self._select("WHERE updated_at = ?", updated_at)):
+                self.save(snapshot, None, is_session=file.name == _OLD_SESSION_FILE, updated_at=updated_at)
+        file.unlink(missing_ok=True)
+
+
+def _encode(text: str) -> bytes:
+    return text.encode(errors="backslashreplace")
+
+
+@contextmanager
+def open_store(host: Host, *, writes: bool = False) -> Iterator[ChatStore]:
+    """Yield the store, and commit unless the block raises. Raises ExoError if the database is unusable."""
+    path = host.paths.state / "conversations.sqlite"
+    old_files = list(filter(os.path.exists, map(path.with_name, _OLD_FILES)))
+    try:
+        if writes or old_files:
+            ensure_dir(path.parent)
+            path.touch(mode=0o600)  # SQLite gives its journal the same mode.
+        location = path if path.exists() else ":memory:"
+        with closing(sqlite3.connect(location, timeout=_LOCK_TIMEOUT_SECONDS)) as database, database:
+            if path.exists() and path.stat().st_size == 0:
+                database.execute("PRAGMA auto_vacuum = FULL")  # Deleting a conversation then shrinks the file.
+            database.executescript(_SCHEMA)
+            store = ChatStore(database, host.console.note)
+            for file in old_files:
+                store.import_file(file)
+            if writes:
+                database.execute("BEGIN IMMEDIATE")
+            yield store
+    except (OSError, sqlite3.OperationalError) as error:
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise FailedError(f"cannot use {path}: {reason}", f"ls -l {quote(path)}", "df -h") from None
+    except (sqlite3.DatabaseError, json.JSONDecodeError, UnicodeDecodeError) as error:
+        hint = Hint(f"mv {quote(path)} {quote(path.with_suffix('.damaged'))}", "starts an empty history")
+        raise BadDataError(f"{path} is damaged: {error}", hint) from None

@@ -1,0 +1,137 @@
+"""Conversations are kept whole, can be found again, and outlive their context."""
+
+import json
+import signal
+import time
+from random import Random
+
+import pytest
+
+from exo_cli.cmdutil import chat_store
+from exo_cli.commands.chat import session
+from tests.commands.chat.test_continue import chat, get_contents  # noqa: F401 - a fixture
+from tests.commands.chat.test_habits import cluster  # noqa: F401 - a fixture
+from tests.commands.chat.test_session import start_session  # noqa: F401 - a fixture
+from tests.support.fake_rpc_server import CHAT_RESULT, STARTED, make_chunk_events, reply_with_events
+from tests.support.output_schemas import validate_output
+from tests.support.tiers import sample_first
+
+# ruff: noqa: F811 - fixtures
+
+
+def list_ids(exo, *args):
+    return exo("history", *args, "-o", "value=.id").out.split()
+
+
+def read_contents(exo, *chat_id):
+    return get_contents(validate_output(exo("history", "show", *chat_id, "-o", "json").out)["item"])
+
+
+def test_each_conversation_resumes_with_only_its_own_settings(chat, exo):
+    chat("-m", "text", lines=["one", "/clear", "/system pirate", "/set format json", "two"])
+    _, request = chat("--conversation=2", lines=["/resume 1", "more"])
+    assert (get_contents(request), "json_schema" in request) == (["one", "Hello.", "more"], False)
+    assert list_ids(exo) == ["1", "2"]
+    assert exo("history", "show", "2").out == "## system\n\npirate\n\n## user\n\ntwo\n\n## assistant\n\nHello.\n\n"
+    assert [exo("chat", f"--conversation={text}", "hi").code for text in ("3", "", "9" * 30)] == [3, 3, 3]
+
+
+def test_searches_are_literal_and_controls_are_escaped(chat, exo, monkeypatch):
+    chat("ß" * 60 + ' Straße 100% a_b "x" OR\' 猫 \x1b[2J [red]')
+    chat("1000 axb")
+    for text in ("STRASSE", "0%", "a_b", '"x" or\'', "猫"):
+        assert list_ids(exo, "search", text, "hello") == ["1"]
+    assert list_ids(exo, "search", "role") == []
+    assert "猫 \\x1b[2J [red]" in exo("history", "search", "猫").out
+    assert list_ids(exo, "search", "hello", "--last=1") == ["2"]
+    monkeypatch.setattr("exo_cli.ui.console.Console.on_terminal", True)
+    assert "猫 \\x1b[2J [red]" in exo("history", "show", "1").out
+
+
+def test_deleting_leaves_no_text_and_a_failure_deletes_nothing(chat, exo, home):
+    chat("secret")
+    chat("other")
+    (typed := home / "state/chat-history.json").write_text('["other", "secret"]')
+    assert [exo("history", "rm", *args).code for args in (["1", "3"], [], ["--all"])] == [3, 2, 2]
+    assert list_ids(exo) == ["2", "1"]
+    assert exo("history", "rm", "1").code == 0
+    assert json.loads(typed.read_text()) == ["other"]
+    assert b"secret" not in (home / "state/conversations.sqlite").read_bytes()
+    assert exo("history", "rm", "--all", "--yes").code == 0
+    assert (list_ids(exo), typed.exists()) == ([], False)
+
+
+def test_the_size_limit_deletes_the_least_recently_used_with_a_warning(chat, exo, monkeypatch):
+    monkeypatch.setattr(chat_store, "MAX_STORE_BYTES", 250_000)
+    for args in (["a " * 25_000], ["b " * 25_000], ["--conversation=1", "more"]):
+        chat(*args)
+    assert "deleted the oldest" in chat("c " * 25_000)[0]
+    assert list_ids(exo) == ["3", "1"]
+
+
+def test_damaged_files_do_not_stop_a_chat(chat, exo, home):
+    chat("hi")
+    (home / "state/last-chat.json").write_text("{")
+    assert "last-chat.damaged" in chat("hi")[0]
+    (home / "state/conversations.sqlite").write_text("no database" * 100)
+    assert "warning: not saved" in chat("hi")[0]
+    assert exo("history").code == 12
+
+
+def test_turns_that_the_node_dropped_are_saved_but_not_sent_again(chat, exo, cluster):
+    chat("-m", "text", "--system=brief", "one")
+    item = CHAT_RESULT | {"dropped_messages": 4, "kept_messages": 1}  # Two of the four belong to a preset.
+    cluster.methods["chat"] = reply_with_events(STARTED, *make_chunk_events("Hello."), outcome={"item": item})
+    err, request = chat("-c", lines=["two", "three"])
+    assert "no longer sees the first 2 messages" in err
+    assert (request["truncate"], get_contents(request)) == (True, ["brief", "two", "Hello.", "three"])
+    assert read_contents(exo)[1::2] == ["one", "two", "three"]
+
+
+def test_a_conversation_may_outgrow_a_request(chat, monkeypatch):
+    monkeypatch.setattr(session, "_MAX_MESSAGES_BYTES", 1000)
+    err, request = chat(lines=["a" * 500, "b", "c" * 500])
+    assert (get_contents(request), "no longer sees" in err) == (["b", "Hello.", "c" * 500], True)
+
+
+def test_a_pattern_attaches_all_of_its_files_or_none(chat, tmp_path):
+    for name, content in {"a.py": b"1", "b.py": b"2", "c.pdf": b"%PDF-1.7\n\xe2"}.items():
+        (tmp_path / name).write_bytes(content)
+    err, request = chat(lines=["/file *.p*", "/file *.py", "read"])
+    assert "c.pdf is a PDF" in err
+    assert request["messages"] == [{"role": "user", "content": "read\n\nFile a.py:\n1\n\nFile b.py:\n2"}]
+
+
+def test_ctrl_c_keeps_a_single_question(start_session, node, exo):
+    node(chat=reply_with_events(STARTED, *make_chunk_events("The cap"), outcome=None))
+    process = start_session("hi")
+    process.expect("The cap")
+    process.interrupt()
+    assert process.process.wait(60) == -signal.SIGINT
+    assert read_contents(exo) == ["hi", "The cap"]
+
+
+@pytest.mark.parametrize("seed", sample_first(range(12)))
+def test_killed_chats_keep_every_finished_turn(chat, start_session, exo, seed):
+    """Two chats share a conversation, or for odd seeds race to create the database."""
+    random = Random(seed)
+    if shared := [] if seed % 2 else ["first"]:
+        chat("-m", "text", *shared)
+    sessions = {name: start_session(*["-c"] * len(shared)) for name in ("left", "right")}
+    for each in sessions.values():
+        each.expect("> ")
+    for name, each in sessions.items():
+        each.type("".join(f"{name}{turn}\n" for turn in range(40)))
+    for name, each in sessions.items():
+        n_finished = random.randint(1, 10)
+        for _ in range(n_finished):
+            assert "not saved" not in each.expect("> ")
+        time.sleep(random.uniform(0, 0.01))
+        each.process.kill()
+        each.process.wait()
+        n_finished += each.expect_exit().count("> ")
+        [chat_id] = list_ids(exo, "search", name)
+        contents = read_contents(exo, chat_id)
+        expected = [*shared, *(f"{name}{turn}" for turn in range(n_finished + 1))]
+        assert contents[::2] in (expected[:-1], expected)
+        assert contents[1::2] == ["Hello."] * len(contents[::2])
