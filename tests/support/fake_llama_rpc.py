@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 ALLOC_BUFFER, BUFFER_GET_BASE, SET_TENSOR, GET_TENSOR, HELLO, DEVICE_COUNT = 0, 3, 6, 8, 14, 15
+GRAPH_COMPUTE = 10
 _REQUEST, _SIZE, _PAIR = struct.Struct("<BQ"), struct.Struct("<Q"), struct.Struct("<QQ")
 _TENSOR = struct.Struct("<QIQ4I4I168xQ68x")  # ID, type, buffer, shape, strides and data
 _INT8, _CAPS_BYTES, _FAKE_VERSION = 24, 24, 4
@@ -94,6 +95,8 @@ def _serve_client(connection, n_devices):
             return
         if command == SET_TENSOR:
             tensors[body[: _TENSOR.size]] = body[_TENSOR.size + _SIZE.size :]
+            continue
+        if command == GRAPH_COMPUTE:
             continue
         if command == HELLO:
             reply, is_greeted = bytes([_FAKE_VERSION, 0, 0, 0]) + bytes(_CAPS_BYTES), True

@@ -39,6 +39,8 @@ _LAZY_ROWS_BYTES = 256 << 20
 """Page cache and page tables for the recent rows of a lookup table on disk."""
 CPU_BATCH_TOKENS, FULL_CPU_BATCH_TOKENS = 96, 512
 """The batch on a CPU while memory is short, and otherwise: the default of llama.cpp."""
+SPLIT_CPU_BATCH_TOKENS = 128
+"""The batch of a dense model on the CPUs of several nodes. A rank idles during a prompt's first or last batch."""
 EXPERT_BATCH_TOKENS = (2048, 1024)
 """The batches to try if experts stay in RAM beside a card. Prefill copies them to the card once per batch."""
 _HEAD_MASK_BATCH_TOKENS = 128

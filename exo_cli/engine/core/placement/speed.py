@@ -692,9 +692,22 @@ class SpeedModel:
         if self._is_tensor_parallel(ranks):
             all_reduce_seconds = _ALL_REDUCES_PER_LAYER * self._card.n_layers * max(transfer_times)
             return n_tokens * (self._find_slowest_share(ranks, stage_times) + all_reduce_seconds)
-        # llama.cpp's ranks take turns. Once a chunk has filled MLX's pipeline, its slowest part sets the pace.
-        n_serial = n_tokens if self._uses_llamacpp else min(n_tokens, _PIPELINE_CHUNK_TOKENS)
-        times = self._sum_by_processor(ranks, stage_times) + transfer_times
+        # Once a chunk has filled the pipeline, its slowest part sets the pace.
+        times = self._sum_by_processor(ranks, stage_times)
+        chunk_tokens = _PIPELINE_CHUNK_TOKENS
+        if len(ranks) > 1 and ranks[0].offload:
+            # llama-server relays each rank's result to the next, so it waits for all but the last rank, which returns
+            # nothing. If that rank uses its CPU as well as a GPU, the server waits for the CPU's layers too.
+            chunk_tokens = ranks[0].offload.batch_tokens
+            *relay_times, last_transfer_seconds, _ = transfer_times
+            last_reads = self._count_reads(ranks[-1], has_head=False)
+            if len(times) < len(ranks) or (last_reads.cpu_bytes and last_reads.gpu_bytes):
+                times = [sum(times) + sum(relay_times), last_transfer_seconds]
+            else:
+                times = [sum(times[:-1]) + sum(relay_times), last_transfer_seconds, times[-1]]
+        else:
+            times += transfer_times
+        n_serial = min(n_tokens, chunk_tokens)
         return n_serial * sum(times) + (n_tokens - n_serial) * max(times)
 
     def _sum_by_processor(self, ranks: Sequence[Rank], seconds: Sequence[float]) -> list[float]:
@@ -780,12 +793,13 @@ class SpeedModel:
         rates = [self.best_rate(node_id).bytes_per_second for node_id in node_ids]
         replicated_bytes = self._total_active_bytes - sum(self._sharded_bytes_by_kind)
         # Only rank 0 reads the output head. Every rank reads the replicated weights.
-        read_seconds = self._head_bytes / rates[0] + replicated_bytes / min(rates)
+        read_seconds = self._head_bytes / rates[0]
+        read_seconds += max(self._sum_by_processor(ranks, [replicated_bytes / rate for rate in rates]))
         # There are three kinds of block. `slices[rank][kind]` is the fraction of one kind's weights that a rank holds.
         slices = self._card.tensor_slices([rank.share for rank in ranks])
         for kind, sharded_bytes in enumerate(self._sharded_bytes_by_kind):
-            seconds_per_byte = (rank_slice[kind] / rate for rank_slice, rate in zip(slices, rates, strict=True))
-            read_seconds += sharded_bytes * float(max(seconds_per_byte))
+            seconds_per_byte = [rank_slice[kind] / rate for rank_slice, rate in zip(slices, rates, strict=True)]
+            read_seconds += sharded_bytes * max(self._sum_by_processor(ranks, seconds_per_byte))
         on_gpu = self._runs_on_gpu(node_ids[0])
         overhead_per_layer = self._gpu_layer_seconds(node_ids[0]) if on_gpu else _CPU_LAYER_SECONDS
         overhead_per_layer += _ALL_REDUCES_PER_LAYER * self._all_reduce_seconds(node_ids, n_positions, on_gpu=on_gpu)

@@ -236,7 +236,11 @@ class Completion:
         n_cached_in_slot = self._lease.claim.position
         start = max(n_cached_in_slot, self._previous_prefill_end)  # Move on even if the server reported less progress.
         self._must_pause_prefill = self._gate.record_progress(self._prefill, processed=start, total=len(self._tokens))
-        end = start + self._gate.count_chunk_tokens(self._prefill)
+        chunk_tokens = self._gate.count_chunk_tokens(self._prefill)
+        if chunk_tokens is None:
+            self._prefill.is_chunked = False
+            return None
+        end = start + chunk_tokens
         return end if end < len(self._tokens) else None
 
     def _prefill_to(self, end: int) -> None:

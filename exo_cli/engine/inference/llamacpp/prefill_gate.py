@@ -4,7 +4,8 @@ The server fills each batch with the prompt of its first slot that has one, and 
 setting against that. A cancelled request leaves its KV cache behind, though, so sending it again continues the prefill.
 
 On a CPU, a batch takes seconds, and a cancellation would take several. There, a prompt is sent in chunks instead: as
-ever longer prefixes, each of which adds one batch. The chunks shrink while another client has work.
+ever longer prefixes, each of which adds one batch. The chunks shrink while another client has work. The end of a
+chunk drains a split's pipeline, so a split sends the rest of its prompt as soon as no other client has work.
 """
 
 import math
@@ -44,6 +45,7 @@ class Prefill:
     n_batches: int = 0
     batch_seconds: float = 0.0
     is_chunked: bool = False
+    is_pipelined: bool = False
 
 
 class PrefillGate:
@@ -78,11 +80,13 @@ class PrefillGate:
         with self._lock:
             self._active.discard(prefill)
 
-    def count_chunk_tokens(self, prefill: Prefill) -> int:
-        """Return how many tokens a chunked prefill may add next."""
+    def count_chunk_tokens(self, prefill: Prefill) -> int | None:
+        """Return how many tokens a chunked prefill may add next, or None if it should stop using chunks."""
         with self._lock:
             is_contended = bool(self._list_others(prefill))
-        return min(SHARED_CHUNK_TOKENS, prefill.batch_tokens) if is_contended else prefill.batch_tokens
+        if is_contended:
+            return min(SHARED_CHUNK_TOKENS, prefill.batch_tokens)
+        return None if prefill.is_pipelined else prefill.batch_tokens
 
     def record_progress(self, prefill: Prefill, processed: int, total: int) -> bool:
         """Record that a prefill has processed `processed` of `total` tokens, and return whether it should pause.

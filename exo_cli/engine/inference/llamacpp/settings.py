@@ -10,7 +10,7 @@ from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.models.layout import DraftHead, Pooling
 from exo_cli.engine.core.placement.engines import ENGINES
 from exo_cli.engine.core.placement.gguf_drafts import LOOKUP_DRAFT_TOKENS, count_draft_tokens, find_draft_head
-from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS, MAX_SLOTS
+from exo_cli.engine.core.placement.offload import CPU_BATCH_TOKENS, MAX_SLOTS, SPLIT_CPU_BATCH_TOKENS
 from exo_cli.engine.inference import EngineError
 
 LOG_LEVEL_ERROR, _LOG_LEVEL_WARNING, _LOG_LEVEL_INFO, _LOG_LEVEL_TRACE = 1, 2, 3, 4
@@ -125,6 +125,7 @@ class ServerSettings:
 
         A step normally holds one physical batch. Several local GPUs get a larger step, because they can work on the
         step's batches in a pipeline. A single device would gain nothing, since it runs the same batches either way.
+        Nor would a split: a step that samples no token does not wait for the last rank, so its steps already overlap.
         """
         # `gpu_layers` has one entry per local GPU. None means that llama.cpp uses all GPUs, however many there are.
         may_have_several_gpus = self.gpu_layers is None or len(self.gpu_layers) >= 2
@@ -137,7 +138,7 @@ class ServerSettings:
     @property
     def has_slow_batches(self) -> bool:
         """Whether a batch takes too long for other clients to wait for several."""
-        return self.is_cpu_only and self.plan.batch_tokens > CPU_BATCH_TOKENS
+        return self.is_cpu_only and self.plan.batch_tokens > SPLIT_CPU_BATCH_TOKENS
 
     @property
     def n_server_checkpoints(self) -> int:

@@ -6,10 +6,11 @@ import pytest
 
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.placement.ledger import find_overcommitments
+from exo_cli.engine.core.placement.workloads import RequestSize
 from exo_cli.engine.core.topology import LlamaRpcFacts, NodeSpeed
 from exo_cli.engine.inference.llamacpp.settings import list_served_devices, plan_settings, server_arguments
 from tests.support.builders import make_state
-from tests.support.households import without_engine
+from tests.support.households import ETHERNET, WIFI, make_household, make_pc, without_engine
 from tests.support.machines import make_card_device, make_machine, make_unified_machine, plan_real_model
 from tests.support.tiers import sample_first
 
@@ -170,3 +171,17 @@ def test_output_head_stays_on_rank0(name, layers, split, head):
     values = [arguments[arguments.index(flag) + 1] for flag in ("--device", "--tensor-split", "--override-tensor")]
     assert values == ["CUDA0,RPC0", split, head]
     assert arguments.index("--rpc") < arguments.index("--override-tensor") < arguments.index("--no-mmap")
+
+
+@pytest.mark.parametrize(("n_nodes", "link", "gain"), [(2, ETHERNET, 1.9), (3, ETHERNET, 1.3), (2, WIFI, 1.9)])
+def test_last_rank_prefills_while_the_others_do(n_nodes, link, gain):
+    state = make_household(*(make_pc(name, 64, **RPC) for name in "abc"), link=link)
+    single, split = (plan(state, "qwen3-8b", min_nodes=count) for count in (1, n_nodes))
+
+    def estimate_gain(n_tokens):
+        times = [each.problem.speed.estimate(each.shards, RequestSize(n_tokens, 0)) for each in (single, split)]
+        return times[0].seconds / times[1].seconds
+
+    assert [each.shards[0].offload.batch_tokens for each in (single, split)] == [512, 128]
+    assert gain < estimate_gain(8192) < n_nodes / (n_nodes - 1)
+    assert estimate_gain(128) < 1

@@ -14,6 +14,7 @@ from exo_cli.engine.core.placement.workloads import CHAT, RequestSize
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.topology import Edge, NodeSpeed
 from tests.support.builders import MIB, make_card, make_download, make_node_facts, make_place_command, make_state
+from tests.support.households import make_household, make_neighbor, make_pc
 from tests.support.machines import list_options
 from tests.support.published_configs import PUBLISHED_CONFIGS
 from tests.support.tiers import sample, sample_first
@@ -216,3 +217,11 @@ def test_speculation_pays_the_latency_of_a_link_less_often():
 
     assert link_seconds("none") == pytest.approx(2.5, rel=0.01)
     assert link_seconds("lookup") == pytest.approx(2.5 * (2 / 3 + 1 / 3 / 7), rel=0.01)
+
+
+def test_tensor_ranks_on_one_processor_take_turns():
+    first = make_pc("a", 64)
+    apart, together = (make_household(first, second) for second in (make_pc("b", 64), make_neighbor(first, "b")))
+    alone = seconds(plan(apart))
+    assert seconds(plan(apart, strategy="tensor", min_nodes=2)) < 0.7 * alone
+    assert seconds(plan(together, strategy="tensor", min_nodes=2)) > alone

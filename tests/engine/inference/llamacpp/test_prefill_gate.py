@@ -112,8 +112,8 @@ class ChunkServer(FakeServer):
         if not on_chunk(make_progress(total, cached, total)):
             on_chunk(END)
 
-    def prefill(self):
-        prefill = Prefill(A, 512, lambda: self.is_cancelled, is_chunked=True)
+    def prefill(self, **options):
+        prefill = Prefill(A, 512, lambda: self.is_cancelled, is_chunked=True, **options)
         payload = {"prompt": [1] * PROMPT_TOKENS, "n_predict": 1, "seed": 0}
         self.complete(payload, lambda chunk: self.chunks.append(chunk) or self.is_cancelled, prefill)
         return PROMPT_TOKENS / BATCH_TOKENS / self.now
@@ -128,6 +128,15 @@ def test_chunks_shrink_only_while_another_client_has_work():
     assert server.sizes == [512, 512, 120, *[512] * 7, 272]
     reports = [chunk["prompt_progress"] for chunk in server.chunks[:-1]]
     assert {(report["cache"], report["total"]) for report in reports} == {(0, PROMPT_TOKENS)}
+
+
+def test_split_gets_the_rest_of_its_prompt_once_it_is_alone():
+    server = ChunkServer()
+    with ExitStack() as stack:
+        server.open_other(stack, B, is_stream=True)
+        server.on_request = stack.close
+        server.prefill(is_pipelined=True)
+    assert server.sizes == [120, PROMPT_TOKENS - 120]
 
 
 def test_stream_gets_a_third_of_the_time_between_chunks():

@@ -25,7 +25,7 @@ from exo_cli.engine.system.ring_sockets import Connection
 from exo_cli.engine.system.software import llama_rpc
 from tests.e2e.cluster import TIMEOUT_SECONDS, wait_until
 from tests.engine.inference.llamacpp_env import find_program, require_rpc_env
-from tests.support.fake_llama_rpc import DEVICE_COUNT, GET_TENSOR, SET_TENSOR, RpcConnection, write_build
+from tests.support.fake_llama_rpc import DEVICE_COUNT, GET_TENSOR, GRAPH_COMPUTE, SET_TENSOR, RpcConnection, write_build
 from tests.support.ports import free_port
 
 KEY = Secret(bytes(32))
@@ -186,6 +186,34 @@ def test_small_inputs_and_a_reply_each_take_one_frame(stack, fake_server, tmp_pa
         rpc.send(SET_TENSOR, tensor + bytes(8) + b"input")
     assert rpc.call(GET_TENSOR, tensors[-1]) == b"input"
     assert len(payloads) == 2
+
+
+def test_only_one_batch_queues_up_and_decode_waits_for_nothing(stack, fake_server, tmp_path, monkeypatch):
+    split, senders, send = Split(stack, fake_server[1], tmp_path / "cache"), [], Tunnel.send
+    rpc = split.connect()
+    monkeypatch.setattr(Tunnel, "send", lambda end, *frame: (senders.append(end), send(end, *frame)))
+    tensor = bytes(296)
+    for n_batches, expected_frames in ((4, ">><><><><"), (1, ">><")):
+        senders.clear()
+        for _ in range(n_batches):
+            rpc.send(SET_TENSOR, tensor + bytes(8) + b"input")
+            rpc.send(GRAPH_COMPUTE)
+        assert rpc.call(GET_TENSOR, tensor) == b"input"
+        assert "".join("<" if end is split.second else ">" for end in senders) == expected_frames
+
+
+@pytest.mark.parametrize(
+    ("row", "is_compressed"), [(bytes(8000) + b"\x00\xfc" * 96, True), (WEIGHTS[:8192], False)], ids=["mask", "states"]
+)
+def test_only_attention_masks_are_compressed(stack, fake_server, tmp_path, monkeypatch, row, is_compressed):
+    split, frames, send = Split(stack, fake_server[1], tmp_path / "cache"), [], Tunnel.send
+    rpc = split.connect()
+    split.client.finish_load()
+    monkeypatch.setattr(Tunnel, "send", lambda end, kind, data: (frames.append((end, data)), send(end, kind, data)))
+    batch = 128 * row
+    assert rpc.echo(batch) == batch
+    sent_bytes = sum(len(data) for end, data in frames if end is not split.second)
+    assert sent_bytes / len(batch) == pytest.approx(0 if is_compressed else 1, abs=0.01)
 
 
 def test_rank_fails_once_rank0_is_gone(stack, fake_server, tmp_path, monkeypatch):

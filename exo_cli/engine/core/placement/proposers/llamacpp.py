@@ -13,7 +13,13 @@ from exo_cli.engine.core.placement.connectivity import NodeSet
 from exo_cli.engine.core.placement.disk import downloaded_fraction, storable_layers
 from exo_cli.engine.core.placement.gguf_drafts import find_draft_head
 from exo_cli.engine.core.placement.gguf_memory import count_weight_bytes
-from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS, MTP_SETTINGS, SETTINGS, Settings
+from exo_cli.engine.core.placement.offload import (
+    FULL_CPU_BATCH_TOKENS,
+    MTP_SETTINGS,
+    SETTINGS,
+    SPLIT_CPU_BATCH_TOKENS,
+    Settings,
+)
 from exo_cli.engine.core.placement.plan import PlacementProblem, Plan
 from exo_cli.engine.core.placement.proposers.contract import Layout
 from exo_cli.engine.core.placement.proposers.rpc_builds import group_by_build, reject_rpc_nodes
@@ -129,7 +135,9 @@ class LlamaCppProposer:
         if uses_gpu or not generates_text:
             return best
         layout = Layout(best.node_ids, [shard.layers for shard in best.shards])
-        full_batch_settings = settings._replace(cpu_batch_tokens=FULL_CPU_BATCH_TOKENS)
+        has_experts = self._card.gguf_layout and self._card.gguf_layout.has_experts  # Any batch reads nearly all.
+        batch_tokens = SPLIT_CPU_BATCH_TOKENS if len(best.shards) > 1 and not has_experts else FULL_CPU_BATCH_TOKENS
+        full_batch_settings = settings._replace(cpu_batch_tokens=batch_tokens)
         full_batch_plan = self._stages.improve(best, layout, full_batch_settings)  # None if the batch does not fit.
         return full_batch_plan or best
 

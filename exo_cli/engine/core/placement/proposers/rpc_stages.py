@@ -1,6 +1,6 @@
 """Divide a GGUF model among the ranks of llama.cpp. Each holds one stage, which `offload` fits to its machine.
 
-llama.cpp runs the stages one after another, so a token takes the sum of their times. The fastest memory is therefore
+A decoded token passes the stages in turn, and so takes the sum of their times. The fastest memory is therefore
 filled first, and memory of similar speed in proportion to its room.
 
 Every rank holds at least one layer. Its capacity for further layers is described as segments, each with one speed: for

@@ -9,6 +9,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from io import BufferedReader
 
+import zstandard
+
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError, OperationCancelledError
 from exo_cli.engine.inference.llamacpp.rpc.tensor_cache import BLOCK_BYTES, DIGEST_BYTES, digest_block
@@ -28,6 +30,12 @@ _REQUEST_HEADER = struct.Struct("<BQ")
 """The command and the size of its body, in every version of the protocol."""
 _SET_TENSOR = 6
 """The command that fills a tensor. It has no reply, so nothing waits for it."""
+_GRAPH_COMPUTE, _GRAPH_RECOMPUTE = 10, 16
+"""The commands that run a batch. They have no reply either, which lets rank 0 go on to the next batch."""
+_DEVICE_COUNT = 15
+"""A command without effect. Its reply shows that the server has finished all earlier ones."""
+_ATTENTION_MASK = re.compile(rb"[\x00\x80\xfc\xff]{256}")
+"""The start of a block of zeros and negative infinities, in float16 or float32."""
 _UNCACHED_BYTES, _MIN_CACHED_BYTES = 1 << 10, 32 << 10
 """A tensor's data follows its description, whose pointers differ on each load. Small requests are not worth a file."""
 _POLL_SECONDS = 0.1
@@ -53,6 +61,7 @@ class RpcClient:
         self._rank = rank
         self._on_loss = on_loss
         self._listener = network.create_socket()
+        self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, READ_BYTES)  # Batches must not queue up here.
         self._listener.bind((LOOPBACK, 0))
         self._listener.listen()
         self.endpoint = f"{LOOPBACK}:{self._listener.getsockname()[1]}"
@@ -60,6 +69,9 @@ class RpcClient:
         self._connection: socket.socket | None = None
         self._cached: set[bytes] = set()
         self._is_loading = True
+        self._is_rank_computing = False
+        self._caught_up = threading.Event()  # Clear while the reply to this relay's own `_DEVICE_COUNT` is due.
+        self._caught_up.set()
         self._closed = threading.Event()
         self._start_thread(self._receive_replies)
 
@@ -82,6 +94,7 @@ class RpcClient:
     def close(self) -> None:
         self._closed.set()
         self._tunnel.close()
+        self._caught_up.set()
         for each in filter(None, (self._listener, self._connection)):
             close_socket(each)
 
@@ -104,6 +117,10 @@ class RpcClient:
         self._start_thread(self._send_requests)
         while True:
             _, data = self._tunnel.receive()
+            if not self._caught_up.is_set():
+                self._caught_up.set()
+                continue
+            self._is_rank_computing = False
             with suppress(OSError):  # llama-server has exited, which its backend reports.
                 if self._connection is not None:
                     self._connection.sendall(data)
@@ -123,6 +140,9 @@ class RpcClient:
 
         A small request is sent whole. A large request is sent as a short head, followed by blocks that the other rank
         can cache. The head is never cached, because it describes the tensor with pointers that differ on each load.
+
+        Only one batch may wait behind the one that the rank computes. Otherwise, a slow rank would fall as far behind
+        as the socket buffers allow, and a cancellation or another client would have to wait for all those batches.
         """
         max_buffered_bytes = READ_BYTES
         buffered = bytearray()
@@ -131,6 +151,11 @@ class RpcClient:
             if len(header) != _REQUEST_HEADER.size:
                 return
             command, body_bytes = _REQUEST_HEADER.unpack(header)
+            if command in (_GRAPH_COMPUTE, _GRAPH_RECOMPUTE):
+                if self._is_rank_computing:
+                    self._caught_up.clear()
+                    buffered += _REQUEST_HEADER.pack(_DEVICE_COUNT, 0)
+                self._is_rank_computing = True
             is_small = body_bytes < _MIN_CACHED_BYTES
             head_bytes = body_bytes if is_small else _UNCACHED_BYTES
             buffered += header + read_local(reader, head_bytes)
@@ -142,11 +167,17 @@ class RpcClient:
             block_bytes = BLOCK_BYTES if self._is_loading else READ_BYTES
             for block in read_blocks(reader, body_bytes - head_bytes, block_bytes):
                 self._send_block(block)
+            self._caught_up.wait()
 
     def _send_block(self, block: bytes) -> None:
         """Send a block of a request's body. During the load, send only its digest if the rank has it cached."""
         if not self._is_loading:
-            self._tunnel.send(Frame.DATA, block)
+            # A mask has a value for each cached token, so it soon outweighs the hidden states. Those are not
+            # compressed, because their size would then depend on the prompt.
+            if _ATTENTION_MASK.match(block):
+                self._tunnel.send(Frame.COMPRESSED, zstandard.compress(block, level=1))
+            else:
+                self._tunnel.send(Frame.DATA, block)
             return
         digest = digest_block(block)
         if digest in self._cached:

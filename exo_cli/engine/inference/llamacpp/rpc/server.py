@@ -6,6 +6,8 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
+import zstandard
+
 from exo_cli.engine.inference import EngineError, GroupLostError
 from exo_cli.engine.inference.llamacpp.rpc.tensor_cache import DIGEST_BYTES, TensorCache
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import (
@@ -89,6 +91,8 @@ class RpcRelay:
             raise EngineError(payload.decode(errors="replace"), "load_failed")
         elif kind is Frame.DATA:
             self._send_to_server(payload)
+        elif kind is Frame.COMPRESSED:
+            self._send_to_server(zstandard.decompress(payload))
         elif kind is Frame.NEW_BLOCK:
             digest, block = payload[:DIGEST_BYTES], payload[DIGEST_BYTES:]
             self._send_weights(block)

@@ -47,6 +47,8 @@ class Frame(IntEnum):
     """The model is loaded, so no more blocks follow."""
     LOAD_FAILED = 6
     """The message of an error that llama-server had with this rank's devices."""
+    COMPRESSED = 7
+    """Bytes like those of `DATA`, compressed with Zstandard."""
 
 
 class Tunnel:
