@@ -15,13 +15,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="benchmark to run")
     parser.add_argument(
-        "--baseline", metavar="EXO", help="compare with another exo executable (serve, idle, first_answer)"
+        "--baseline",
+        metavar="EXO",
+        help="compare with another exo executable (serve, idle, first_answer, second_machine)",
     )
     args = parser.parse_args()
     options = {}
     if args.baseline is not None:
-        if args.names not in (["serve"], ["idle"], ["first_answer"]):
-            parser.error("--baseline applies only to the serve, idle or first_answer benchmark")
+        if args.names not in (["serve"], ["idle"], ["first_answer"], ["second_machine"]):
+            parser.error("--baseline applies only to the serve, idle, first_answer or second_machine benchmark")
         if (program := shutil.which(args.baseline)) is None:
             parser.error(f"{args.baseline} is not an executable")
         options["baseline"] = Path(program).absolute()

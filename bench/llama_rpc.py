@@ -1,7 +1,7 @@
-"""Benchmark a llama.cpp split through exo's tunnel against the same two programs connected directly.
+"""Benchmark a llama.cpp split through exo's tunnel against llama.cpp's own split.
 
 Two network namespaces stand for the machines, so this needs root, and llama.cpp built with RPC in `LLAMACPP_PREFIX` or
-on PATH. The baseline gets the arguments of exo's own programs. `tunnel` rows send the same requests to both
+on PATH. `tunnel` rows send the same requests to both
 llama-servers; `exo` rows send them through the node. `BENCH_GGUF` names another model, and `BENCH_ROUNDS` the rounds.
 Use a build for this CPU, as from `tools/llamacpp-native.sh llama-server ggml-rpc-server llama-quantize`: a slow one
 hides the tunnel's cost.
@@ -12,27 +12,28 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from itertools import cycle
 from pathlib import Path
 
 import psutil
 
-from bench.measure import Measurement, median_ratio, relative_spread, time_interleaved
+from bench.measure import Measurement, median_ratio, pin_to_core, relative_spread, time_interleaved
 from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.store.inventory import read_gguf
 from exo_cli.engine.system.software.llama_server import find_rpc_server
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan, run_ip
-from tests.e2e.rpc_splits import LOAD_SECONDS, boot, find_rpc_process, read_socket_path, run_chat, share_secret
+from tests.e2e.rpc_splits import LOAD_SECONDS, boot, read_socket_path, run_chat, share_secret
 from tests.e2e.shaping import add_latency
 from tests.e2e.test_gpu_offload import find_server
 from tests.engine.inference.llamacpp_env import find_program, require_rpc_env
 from tests.models.model_cache import ModelCache
 
 TARGETS, ROUND_TRIPS_MS, PORT = {"tunnel": 0.85, "exo": 0.9}, (0, 5), 50052
+OWN_SPLIT_OPTIONS = "--gpu-layers 99 --tensor-split 1,1 --ubatch-size 128 --parallel 1"
 WORKLOADS = {"prefill": (128, 1), "decode": (2, 32)}
 """Prompt tokens and response tokens."""
 _FIRST_TOKENS = cycle(range(20, 250))
@@ -59,25 +60,34 @@ def complete_on_node(machine: Machine, banned: list[list[int]], workload: str) -
     assert result["usage"]["tokens"] == n_tokens, result
 
 
-def start_copy(stack: ExitStack, machine: Machine, program: Path, original: psutil.Process, **values: object) -> None:
-    """Run a program on a machine with the arguments and environment of exo's, except for the options in `values`."""
-    arguments = original.cmdline()[1:]
-    for option, value in values.items():
-        arguments[arguments.index(f"--{option}") + 1] = str(value)
-    environment = {name: value for name, value in original.environ().items() if not name.startswith(("EXO_", "LD_"))}
-    command = ["ip", "netns", "exec", machine.namespace, program, *arguments]
-    # Like a runner, it gets a session, since Linux may divide the CPU among sessions first.
-    process = subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL, start_new_session=True)
-    stack.enter_context(process)
-    stack.callback(process.kill)
+def start_own_split(
+    stack: ExitStack, machines: list[Machine], model: Path, context_tokens: int, *, is_pinned: bool = False
+) -> ServerClient:
+    """Start llama.cpp's own even split, without a tunnel. If it `is_pinned`, each machine has one core.
 
+    `BENCH_OWN_SPLIT` replaces the options that were found to prefill fastest.
+    """
+    program = find_program("llama-server")
+    threads = 1 if is_pinned else psutil.cpu_count(logical=False)
 
-def start_baseline(stack: ExitStack, desk: Machine, lap: Machine, socket_path: Path) -> ServerClient:
-    """Start both programs again, without a tunnel."""
-    program, client = find_program("llama-server"), ServerClient(socket_path)
-    start_copy(stack, lap, find_rpc_server(program), find_rpc_process(lap), host=lap.ip, port=PORT)
-    wait_until(lambda: f":{PORT} " in run_ip("netns", "exec", lap.namespace, "ss", "-Hltn"), "the RPC server")
-    start_copy(stack, desk, program, find_server(desk), host=socket_path, rpc=f"{lap.ip}:{PORT}")
+    def start(index: int, *argv: object) -> None:
+        command = ["ip", "netns", "exec", machines[index].namespace, *map(str, argv), "--threads", str(threads)]
+        with pin_to_core(index) if is_pinned else nullcontext():
+            # Like a runner, it gets a session, since Linux may divide the CPU among sessions first.
+            process = subprocess.Popen(
+                command, env=machines[index].environment, stdout=subprocess.DEVNULL, start_new_session=True
+            )
+        stack.enter_context(process)
+        stack.callback(process.kill)
+
+    for index, machine in enumerate(machines):
+        start(index, find_rpc_server(program), "--host", machine.ip, "--port", PORT, "--device", "CPU")
+        wait_until(partial(run_ip, "netns", "exec", machine.namespace, "ss", "-Hltn", f"sport = {PORT}"), "the server")
+    socket_path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "server.sock")
+    client = ServerClient(socket_path)
+    endpoints = ",".join(f"{machine.ip}:{PORT}" for machine in machines)
+    options = os.environ.get("BENCH_OWN_SPLIT", OWN_SPLIT_OPTIONS).split()
+    start(0, program, "-m", model, "-c", context_tokens, "--host", socket_path, "-lv", 1, "--rpc", endpoints, *options)
 
     def is_ready() -> bool:
         with suppress(ConnectionError):
@@ -112,7 +122,7 @@ def run() -> Iterator[Measurement]:
             "place", model, "--engine", "llamacpp", "--context", 1024, "--layers", layers, seconds=LOAD_SECONDS
         ).ok()
         routes = {
-            "direct": partial(complete_on_server, start_baseline(stack, desk, lap, Path(root, "direct.sock")), banned),
+            "direct": partial(complete_on_server, start_own_split(stack, machines, model, 1024), banned),
             "tunnel": partial(complete_on_server, ServerClient(read_socket_path(find_server(desk))), banned),
             "exo": partial(complete_on_node, desk, banned),
         }

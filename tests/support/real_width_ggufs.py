@@ -202,6 +202,7 @@ def _with_shared_caches(recipe, n_layers):
     return recipe._replace(keys=recipe.keys | {"attention.shared_kv_layers": n_layers})
 
 
+SMALL_HYBRID = _qwen3_5(n_layers=8, width=256, heads=2, kv_heads=1, value_heads=16, inner=1024)
 RECIPES = {
     "qwen3-8b": _qwen3(36, 4096, 32, 12288),
     "qwen3-32b": _qwen3(64, 5120, 64, 25600),

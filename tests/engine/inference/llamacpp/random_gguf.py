@@ -80,6 +80,11 @@ def write_model(
 def write_real_width_model(path, name, *, n_layers, n_experts):
     """Write the first layers of a model in `RECIPES`, in float16, with an ASCII tokenizer."""
     recipe = reduce_recipe(RECIPES[name], len(VOCAB), n_experts)
+    return write_recipe_model(path, recipe._replace(n_layers=n_layers))
+
+
+def write_recipe_model(path, recipe, context=4096):
+    n_layers = recipe.n_layers
     shapes = dict.fromkeys(("token_embd.weight", "output.weight"), (len(VOCAB), recipe.width))
     shapes["output_norm.weight"] = (recipe.width,)
     shapes |= {f"blk.{index}.{key}": shape for index in range(n_layers) for key, shape in recipe.layer(index).items()}
@@ -92,7 +97,7 @@ def write_real_width_model(path, name, *, n_layers, n_experts):
             tensor *= -0.05
         elif key.endswith(("conv1d.weight", "gate_inp.weight")):
             tensors[key] = tensor.astype(np.float32)
-    keys = {"block_count": n_layers, "embedding_length": recipe.width, "context_length": 4096} | recipe.keys
+    keys = {"block_count": n_layers, "embedding_length": recipe.width, "context_length": context} | recipe.keys
     keys |= {"attention.layer_norm_rms_epsilon": 1e-6, "rope.freq_base": 1e6}
     metadata = {f"{recipe.architecture}.{key}": value for key, value in keys.items()}
     return write_gguf(path, recipe.architecture, metadata | _TOKENIZER, tensors)
