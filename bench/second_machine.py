@@ -52,12 +52,14 @@ def place(machine: Machine, model: Path, engine: str, *options: object) -> JsonO
     return machine.exo("place", model, "--engine", engine, "--new", *options, "-o", "json", seconds=600).ok().item
 
 
-def complete(machine: Machine, model: str, n_tokens: int, **prompt: object) -> JsonObject:
+def complete(machine: Machine, model: str, n_tokens: int, **prompt: object) -> str:
     """Return the answer of a model or an instance."""
     request = {"sampling": {"temperature": 2, "max_tokens": n_tokens}, "logit_bias": [[each, 100] for each in LETTERS]}
-    answer = machine.call("chat", model=model, deadline_seconds=600, **request, **prompt)["item"]
-    assert answer["usage"]["tokens"] == n_tokens, answer
-    return answer
+    with machine.client() as client:
+        events = client.stream("chat", model=model, **request, **prompt)
+        text = "".join(event["text"] for event in events if event["type"] == "chunk")
+    assert len(text) == n_tokens, text
+    return text
 
 
 def make_prompt(n_tokens: int) -> JsonObject:
@@ -88,7 +90,7 @@ def run_agents(machine: Machine, model: str, n_tokens: int) -> None:
         for _ in range(AGENT_STEPS):
             messages.append({"role": "user", "content": "".join(random.choices("0123456789", k=n_tokens))})
             answer = complete(machine, model, n_tokens // 4, messages=messages)
-            messages.append({"role": "assistant", "content": answer["text"]})
+            messages.append({"role": "assistant", "content": answer})
 
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(run_agent, range(2)))
