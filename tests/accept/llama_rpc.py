@@ -27,11 +27,12 @@ from tests.e2e.rpc_splits import (
 )
 from tests.e2e.shaping import sent_bytes
 from tests.e2e.test_gpu_offload import find_server, measure_logprob_error, write_ascii_model
-from tests.engine.inference.llamacpp.random_gguf import write_real_width_model
+from tests.engine.inference.llamacpp.random_gguf import write_real_width_model, write_recipe_model
 from tests.engine.inference.llamacpp_env import find_program, require_lavapipe_env, require_rpc_env
 from tests.models.model_cache import ModelCache
 from tests.models.nodes import peak_rss_bytes
 from tests.models.reference import llama_cpp_tokenize
+from tests.support.real_width_ggufs import SMALL_HYBRID
 
 NEEDS = ("root", "llama-rpc")
 
@@ -137,6 +138,13 @@ def test_small_split_matches_one_machine(machines, tmp_path, record_metric):
     machines[0].clear()
     record_metric("small MoE on 3: logprob error", f"{error:.4f}", f"< {MAX_LOGPROB_ERROR}")
     assert error < MAX_LOGPROB_ERROR
+
+
+@pytest.mark.parametrize("layers", ["desk=1,lap=7", "desk=3,lap=2,box=3"])
+def test_overlapped_batches_match_one_machine(machines, tmp_path, layers):
+    model = write_recipe_model(tmp_path / "hybrid.gguf", SMALL_HYBRID)
+    place(machines[0], model, "--layers", layers, "--prefill-batch", 64)
+    assert measure_logprob_error(machines[0], model, tuple(b"Once upon a time. " * 25), 4) < MAX_LOGPROB_ERROR
 
 
 def test_graphs_of_a_long_session_stay_within_the_reservation(machines, tmp_path, record_metric):
