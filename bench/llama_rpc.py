@@ -75,7 +75,11 @@ def start_own_split(
         with pin_to_core(index) if is_pinned else nullcontext():
             # Like a runner, it gets a session, since Linux may divide the CPU among sessions first.
             process = subprocess.Popen(
-                command, env=machines[index].environment, stdout=subprocess.DEVNULL, start_new_session=True
+                command,
+                env=machines[index].environment,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
             )
         stack.enter_context(process)
         stack.callback(process.kill)
