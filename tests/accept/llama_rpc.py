@@ -143,8 +143,8 @@ def test_small_split_matches_one_machine(machines, tmp_path, record_metric):
 @pytest.mark.parametrize("layers", ["desk=1,lap=7", "desk=3,lap=2,box=3"])
 def test_overlapped_batches_match_one_machine(machines, tmp_path, layers):
     model = write_recipe_model(tmp_path / "hybrid.gguf", SMALL_HYBRID)
-    place(machines[0], model, "--layers", layers, "--prefill-batch", 64)
-    assert measure_logprob_error(machines[0], model, tuple(b"Once upon a time. " * 25), 4) < MAX_LOGPROB_ERROR
+    place(machines[0], model, "--layers", layers, "--prefill-batch", 32)
+    assert measure_logprob_error(machines[0], model, tuple(b"Once upon a time. " * 13), 4) < MAX_LOGPROB_ERROR
 
 
 def test_graphs_of_a_long_session_stay_within_the_reservation(machines, tmp_path, record_metric):
