@@ -8,7 +8,7 @@ from exo_cli.engine.core.errors import ExitCode
 from tests.e2e.cluster import wait_until
 from tests.support.fake_chat_server import serve_chat
 from tests.support.fake_servers import FAKES, serve_fake
-from tests.support.server_contract import check_contract, check_round_trip, read_differences
+from tests.support.server_contract import REQUESTS, chat, check_contract, check_round_trip, read_differences
 
 pytestmark = pytest.mark.long
 
@@ -99,6 +99,15 @@ def test_contract(home, program):
         model = home.exo("adopt", server.url, "m").ok().out.strip()
         check_contract(home, model, read_differences(program))
         check_round_trip(home, model)
+        home.clear()
+
+
+def test_forced_call_avoids_a_server_that_parses_no_calls(home):
+    with serve_fake("vllm", parses_tools=False) as plain, serve_fake("vllm") as capable:
+        assert "--enable-auto-tool-choice" in home.exo("adopt", plain.url, "--as", "pair").ok().err
+        capable_id = home.exo("adopt", capable.url, "--as", "pair").ok().out.strip()
+        assert chat(home, "pair", REQUESTS["A forced tool call"]).item["instance_id"] == capable_id
+        wait_until(lambda: home.events("TaskCreated")[-1]["task"]["routing"].get("n_excluded") == 1, "the exclusion")
         home.clear()
 
 

@@ -30,7 +30,7 @@ def declare(level, minutes, load, areas, **fields):
 
 
 SUITES = {
-    "adopted": declare(GATE, 8, ONE_CORE, f"{REAL_NODES} adopted serve batch replay", memory_gb=5),
+    "adopted": declare(GATE, 10, ONE_CORE, f"{REAL_NODES} adopted serve batch replay", memory_gb=5),
     "agent_bugfix": declare(QUALIFICATION, 10, TWO_CORES, f"{AGENTS} {ENGINES}", memory_gb=4),
     "agent_cache": declare(QUALIFICATION, 25, ONE_CORE, NUMERICS, after=("agent_requests",)),
     "agent_requests": declare(GATE, 3, ONE_CORE, AGENTS),

@@ -315,7 +315,9 @@ class PlacementResolver:
         server = await trio.to_thread.run_sync(RemoteServer.load, self._node.paths, params["engine"] or "")
         if preset := await find_preset(self._node, name):
             raise UsageError(f"{name} is a preset for {preset.model}", "exo adopt --help")
-        adopted = AdoptedServer(kind=server.kind, node_id=self._node.node_id, n_slots=server.n_slots)
+        adopted = AdoptedServer(
+            kind=server.kind, lacks=server.lacks, node_id=self._node.node_id, n_slots=server.n_slots
+        )
         card = await self._resolve_card(name, ADOPTED)
         card = card.model_copy(update={"context_length": server.context_tokens, "server": adopted})
         adapter = await self._resolve_card(adapter_name, ADOPTED) if (adapter_name := params.get("adapter")) else None
