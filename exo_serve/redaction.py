@@ -40,9 +40,10 @@ def redact_error(exchange: Exchange, error: ExoError) -> ExoError:
     elif error.code in _MESSAGE_BY_CODE:
         message = _MESSAGE_BY_CODE[error.code]
     else:
-        message = _MESSAGE_BY_EXIT_CODE.get(error.exit_code, "the request failed; the server's log has the cause")
-        if error.code not in _REQUEST_CODES:  # Those may quote a prompt, which is never logged.
-            _LOG.warning("a request of %s failed: %.500a", exchange.caller.name, error.message)
+        message = _MESSAGE_BY_EXIT_CODE.get(error.exit_code, "the request failed on the server")
+        may_quote_prompt = error.code in _REQUEST_CODES or "task_id" in error.details  # Prompts are never logged.
+        cause = error.code if may_quote_prompt else error.message
+        _LOG.warning("a request of %s failed: %.500a", exchange.caller.name, cause)
     return type(error)(message, code=error.code, exit_code=error.exit_code, details=error.details)
 
 

@@ -67,6 +67,12 @@ async def test_waits_health_and_presets_name_nothing(fake, api, monkeypatch, cap
     assert "a request of key 2 failed: 'no node at /attic'" in caplog.messages
 
 
+async def test_error_of_an_engine_is_logged_without_its_text(fake, api, caplog):
+    fake.methods["chat"] = fail_with(BadStateError("a prompt", code="generation_failed", details={"task_id": "t-1"}))
+    await api.request("POST", CHAT_PATH, CHAT, x_api_key="visitor")
+    assert caplog.messages == ["a request of key 2 failed: 'generation_failed'"]
+
+
 def count_values(value):
     children = list(value.values()) if isinstance(value, dict) else value
     return 1 + sum(map(count_values, children)) if isinstance(children, list) else 1
