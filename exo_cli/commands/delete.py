@@ -1,6 +1,7 @@
 """`exo delete`: delete instances and wait for their runners to exit."""
 
 import time
+from contextlib import suppress
 from typing import Annotated
 
 import typer
@@ -39,7 +40,7 @@ class Deletion:
         try:
             self.item |= client.call(rpc.delete(instance_id=self.selector, **host.command_metadata()))["item"]
             if not (wait and host.console.on_terminal):
-                host.console.info(f"deleting {self.instance_id}")
+                host.console.step(f"deleting {self.instance_id}")
         except NotFoundError as error:
             if missing_ok:
                 self.absent = True
@@ -64,7 +65,10 @@ class Deletion:
 
     def to_item(self) -> rpc.Instance:
         error = None if self.error is None else error_to_dict(self.error)
-        return {**self.item, "deleted": self.deleted, "error": error}
+        item: rpc.Instance = {**self.item, "deleted": self.deleted, "error": error}
+        if self.deleted:
+            item["status"] = "deleted"
+        return item
 
 
 @app.command()
@@ -107,8 +111,12 @@ def delete(
                 deletion.wait(host, client, deadline)
             if deletion.deleted and host.format not in MACHINE_FORMATS:
                 _print_deleted(host, deletion)
+        revision = None
+        if host.format is Format.JSON:
+            with suppress(ExoError):  # The outcomes are printed even if the node is gone.
+                revision = client.call(rpc.nodes()).get("revision")
     if host.format in MACHINE_FORMATS:
-        host.show_list(views.INSTANCE, {"items": [deletion.to_item() for deletion in deletions]})
+        host.show_list(views.INSTANCE, {"revision": revision, "items": [deletion.to_item() for deletion in deletions]})
     if failures := [deletion.error for deletion in deletions if deletion.error is not None]:
         host.fail_all(failures)
 

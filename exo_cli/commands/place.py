@@ -214,7 +214,7 @@ def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: 
         host.show_field(views.INSTANCE, reply, "instance_id")
     _print_warnings(host, instance)
     if instance.get("context_tokens"):  # The summary needs the context length, an optional field of the reply.
-        host.console.info(views.format_placement(host.with_names(instance)))
+        host.console.step(views.format_placement(host.with_names(instance)))
         _print_pools(host, instance)
     if instance.get("pending_reason"):
         host.console.info(f"to place it with other options, first run: exo delete {instance['instance_id']}")
@@ -238,7 +238,7 @@ def _report_other_instances(host: Host, client: Client, model: str, item: rpc.In
 
 def _print_pools(host: Host, item: rpc.Instance) -> None:
     for line in views.format_pools(item):
-        host.console.info(line)
+        host.console.step(line)
 
 
 def _print_warnings(host: Host, item: rpc.Instance) -> None:

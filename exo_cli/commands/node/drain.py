@@ -54,7 +54,7 @@ def _on_drain_event(host: Host, event: rpc.ProgressEvent) -> None:
             f"interrupted; node {name} stays cordoned and keeps draining"
             f" (exo node drain {name} waits for it, exo node uncordon {name} cancels it)"
         )
-        host.console.info(f"node {name} is cordoned: it accepts no new instances")
+        host.console.step(f"node {name} is cordoned: it accepts no new instances")
     host.show_progress(event)
 
 

@@ -63,6 +63,7 @@ _LOADED_MODEL = views.HardwareKind(
         Column("CONTEXT", views.field_formatter("context_tokens")),
         Column("UNTIL", format_expiry, role=Role.STATUS),
         Column("NODES", views.field_formatter("nodes"), wide=True),
+        Column("HOSTS", views.field_formatter("node_names"), wide=True),
     ),
 )
 

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from itertools import chain
 from typing import cast
 
+from exo_cli.engine.core.consensus.terms import format_term
 from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
 from exo_cli.engine.core.ids import extract_ids, instance_id_from_runner_id
 from exo_cli.engine.core.invariants.findings import FindingJson
@@ -173,6 +174,8 @@ class ReplayQuery:
                 is_match = any(self.names.matches(value, entity) for entity in entities for value in values)
             elif key == "node":
                 is_match = any(self.names.matches(value, ("node", attributes["node"])) for value in values)
+            elif key == "term" and entry.term is not None:
+                is_match = attributes[key] in values or format_term(entry.term) in values
             else:
                 is_match = attributes[key] in values
             if not is_match:

@@ -8,6 +8,7 @@ from itertools import product
 import trio
 
 from exo_cli import __version__
+from exo_cli.engine.core.consensus.terms import format_term
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.diagnostics import NO_MASTER, NODE_LOST, Diagnostic
 from exo_cli.engine.core.errors import ExoError, UnavailableError
@@ -149,6 +150,7 @@ def local_node_item(node: RpcContext) -> rpc.Node:
         "endpoint": f"unix:{node.paths.control_socket}",
         "socket": str(node.paths.control_socket),
         "term": node.state.term,
+        "term_label": format_term(node.state.term),
         "index": node.state.index,
         "state_hash": node.state.hash(),
         "log_dir": None if node.options.solo else str(node.paths.log),
@@ -195,6 +197,7 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
         "cluster_id": state.cluster_id,
         "master": state.master,
         "term": state.term,
+        "term_label": format_term(state.term),
         "index": state.index,
         "log_bytes": 0 if node.options.solo else log_size_bytes(node.paths.log),
         "voters": list(state.voters),

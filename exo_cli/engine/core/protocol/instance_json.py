@@ -198,6 +198,7 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         "pending_reason": pending.reason.value if pending else None,
         "runners": [],
         "nodes": [],
+        "node_names": [] if pending else list(map(state.name_of, instance.node_ids)),
         "progress": progress,
         "error": _find_instance_error(state, instance),
     }
