@@ -135,8 +135,8 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
             home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
             home.start(**options)
 
-        placement = first.exo("place", "org/tiny", "--min-nodes", 2, "-o", "json").ok()
-        assert placement.item["status"] == "ready"
+        placement = first.exo("place", "org/tiny", "--min-nodes", 2).ok()
+        assert [item["status"] for item in first.call("instances")["items"]] == ["ready"]
         percentages = [int(match) for match in re.findall(r"downloading (\d+) %", placement.err)]
         assert percentages, placement.err
         assert not re.search(r"\bn-[a-z0-9]{12}|(\w+ing), \1", placement.err), "host names, and no repeated words"
@@ -150,13 +150,13 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
 
         # Files deleted after placement are downloaded again on the next load.
         (first.paths.models / "org--tiny" / WEIGHTS_FILE).unlink()
-        first.exo("runners", "restart", placement.item["instance_id"]).ok()
+        first.exo("runners", "restart", placement.out.strip()).ok()
         assert (first.paths.models / "org--tiny" / WEIGHTS_FILE).read_bytes() == files[WEIGHTS_FILE]
         assert [item["failures"] for item in first.runners()] == [0, 0]
         assert hub.served_bytes == len(files[WEIGHTS_FILE]), "other copies came from the peer"
         weights = second.paths.models / "org--tiny" / WEIGHTS_FILE
         weights.write_bytes(files[WEIGHTS_FILE][:-4] + b"bad!")
-        first.exo("runners", "restart", placement.item["instance_id"]).ok()
+        first.exo("runners", "restart", placement.out.strip()).ok()
         incidents = first.exo("replay", "-o", "json").ok().item["incidents"]
         cause = f"{WEIGHTS_FILE} was deleted or corrupt"
         assert [(item["host"], item["cause"]) for item in incidents] == [("a", cause), ("b", cause)]

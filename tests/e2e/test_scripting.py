@@ -62,6 +62,20 @@ def test_deploy_replace_apply_and_drain_examples_succeed(desk, run_example):
 
 
 @pytest.mark.system
+def test_json_output_needs_no_cutting_or_joining(desk):
+    placed = desk.exo("place", "named", "--nodes", "laptop", "-o", "json").ok()
+    assert (placed.item["node_names"], placed.err) == (["laptop"], "")
+    assert "laptop" in desk.exo("ps", "named", "-o", "wide").ok().out
+    drain = desk.exo("node", "drain", "laptop", "-o", "json").failed(9)
+    assert "node laptop" in json.loads(drain.err)["error"]["message"]
+    desk.exo("node", "uncordon", "laptop").ok()
+    deleted = desk.exo("delete", "named", "-o", "json").ok()
+    assert (deleted.items[0]["status"], deleted.err) == ("deleted", "")
+    assert json.loads(deleted.out)["revision"] > json.loads(placed.out)["revision"]
+    assert f"term {desk.call('status')['item']['term_label']}" in desk.exo("status").out
+
+
+@pytest.mark.system
 def test_batch_example_answers_every_prompt(run_example, tmp_path):
     run_example(*extract_examples("Run a batch of prompts"))
     questions, lines = ((tmp_path / name).read_text().splitlines() for name in ("questions.txt", "answers.jsonl"))

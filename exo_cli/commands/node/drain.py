@@ -8,7 +8,9 @@ import typer
 from exo_cli.api import (
     EndpointOption,
     Host,
+    InfeasibleError,
     OutputOption,
+    WaitTimeoutError,
 )
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
@@ -42,7 +44,11 @@ def drain(
                 node_id=node.removeprefix("node/"), timeout_seconds=timeout, force=force, **host.command_metadata()
             )
         )
-        reply = host.follow(stream, partial(_on_drain_event, host))
+        try:
+            reply = host.follow(stream, partial(_on_drain_event, host))
+        except (InfeasibleError, WaitTimeoutError) as error:
+            error.message = host.console.names.substitute(error.message)
+            raise
     _print_node_result(host, reply, "drained")
 
 
