@@ -62,20 +62,6 @@ def test_deploy_replace_apply_and_drain_examples_succeed(desk, run_example):
 
 
 @pytest.mark.system
-def test_json_output_needs_no_cutting_or_joining(desk):
-    placed = desk.exo("place", "named", "--nodes", "laptop", "-o", "json").ok()
-    assert (placed.item["node_names"], placed.err) == (["laptop"], "")
-    assert "laptop" in desk.exo("ps", "named", "-o", "wide").ok().out
-    drain = desk.exo("node", "drain", "laptop", "-o", "json").failed(9)
-    assert "node laptop" in json.loads(drain.err)["error"]["message"]
-    desk.exo("node", "uncordon", "laptop").ok()
-    deleted = desk.exo("delete", "named", "-o", "json").ok()
-    assert (deleted.items[0]["status"], deleted.err) == ("deleted", "")
-    assert json.loads(deleted.out)["revision"] > json.loads(placed.out)["revision"]
-    assert f"term {desk.call('status')['item']['term_label']}" in desk.exo("status").out
-
-
-@pytest.mark.system
 def test_batch_example_answers_every_prompt(run_example, tmp_path):
     run_example(*extract_examples("Run a batch of prompts"))
     questions, lines = ((tmp_path / name).read_text().splitlines() for name in ("questions.txt", "answers.jsonl"))
@@ -105,3 +91,21 @@ def test_log_check_passes_and_watch_examples_report_changes(desk, run_example, s
         return not set(deleted).isdisjoint(events.out.split())
 
     wait_until(delete_and_check_event, "a deletion event")
+
+
+@pytest.mark.system
+def test_json_output_needs_no_cutting_or_joining(desk):
+    desk.clear()
+    desk.exo("node", "drain", "desk").ok()
+    placed = desk.exo("place", "named", "-o", "json").ok()
+    assert placed.item["node_names"] == ["laptop"]
+    assert all("notice" in json.loads(line) for line in placed.err.splitlines())
+    assert "laptop" in desk.exo("ps", "named", "-o", "wide").ok().out
+    drain = desk.exo("node", "drain", "laptop", "-o", "json").failed(9)
+    assert "node laptop" in json.loads(drain.err)["error"]["message"]
+    for name in ("desk", "laptop"):
+        desk.call("uncordon", node_id=name)
+    deleted = desk.exo("delete", "named", "-o", "json").ok()
+    assert (deleted.items[0]["status"], deleted.err) == ("deleted", "")
+    assert json.loads(deleted.out)["revision"] > json.loads(placed.out)["revision"]
+    assert f"term {desk.call('status')['item']['term_label']}" in desk.exo("status").out

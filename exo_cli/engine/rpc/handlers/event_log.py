@@ -30,10 +30,10 @@ class EventLogHandlers:
 
     async def events(self, params: rpc.EventsParams, emit: rpc.Emit[rpc.RecordEvent]) -> rpc.Revision:
         """Emit `begun`, then a `record` event for each later committed record; `follow` awaits more."""
-        cursor = parse_cursor(params.get("cursor") or "")
-        if cursor is None and "cursor" in params:
+        given = parse_cursor(params.get("cursor") or "")
+        if given is None and "cursor" in params:
             raise UsageError("cursor must have the form INDEX:TERM:CLUSTER_ID")
-        after = cursor.last_index if cursor else params.get("after")
+        after = given.last_index if given else params.get("after")
         if after is not None:
             if after < -1:
                 raise UsageError("after must be a record index or -1")
@@ -41,9 +41,10 @@ class EventLogHandlers:
                 while self._node.state.index < after:
                     await self._node.wait_changed(1.0)
 
-        warning = None
-        if cursor is None:
+        if given is None:
             cursor, warning = await self._node.read_log(partial(_find_start, params))
+        else:
+            cursor, warning = given, None
         feed = await self._node.read_log(partial(EventFeed, cursor))
         begun: rpc.RecordEvent = {"type": "begun", "after": cursor.last_index, "cursor": str(cursor)}
         if warning:

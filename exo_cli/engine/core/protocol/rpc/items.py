@@ -132,6 +132,7 @@ class Node(MasterLink, Discovery, Outcome, total=False):
     endpoint: str
     socket: str
     term: int
+    term_label: str
     index: int
     state_hash: str
     log_dir: str | None
@@ -209,6 +210,7 @@ class Status(MasterLink):
     cluster_id: str | None
     master: str | None
     term: int
+    term_label: NotRequired[str]
     index: int
     log_bytes: int
     voters: list[str]
@@ -473,6 +475,7 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     pending_reason: str | None
     runners: list[str]
     nodes: list[str]
+    node_names: list[str]
     progress: str | None
     error: str | Failure | None
     presets: list[str]
