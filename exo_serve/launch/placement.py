@@ -30,6 +30,10 @@ _MIN_GAIN = 1.125
 """How much longer a context must be to justify a quantized cache, or loading a placed model again."""
 _MIN_AUTO_KV_BITS = 8
 """Four bits cost enough accuracy that the user should ask for them."""
+_OFFERS = {
+    "split": "Split the model? It then needs both machines. [y/N]",
+    "replica": "Load a replica on the second machine too? [y/N]",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +191,7 @@ def _place_best(host: Host, client: Client, request: ModelRequest, existing: rpc
     while True:  # Each refusal shortens the context or shrinks the cache.
         try:
             params = _build_params(request, _shrink_to_fit_gpu(host, client, request, limit))
-            return host.place(client, params)
+            return _place_with_offer(host, client, params)
         except (UsageError, InfeasibleError) as error:
             refusal = _parse_refusal(error, request, limit)
             if refusal is None:  # The error is not about the context length.
@@ -209,6 +213,29 @@ def _place_best(host: Host, client: Client, request: ModelRequest, existing: rpc
             raise _explain_refusal(refusal.error, request, refusal.feasible_limits)
         _warn_of_limit(host, refusal.cause, next_limit)
         limit = next_limit
+
+
+def _place_with_offer(host: Host, client: Client, params: rpc.PlaceParams) -> rpc.Instance:
+    """Place a model. At a terminal, first offer a split or a second replica, if it should be faster."""
+    if not host.is_interactive:
+        return host.place(client, params)
+    planned = host.plan(client, params)
+    for use in planned.get("second_machine", ()):
+        if not use["is_faster"]:
+            continue
+        host.console.note(f"By exo's estimate, {use['summary']}.")
+        if host.console.ask(_OFFERS[use["kind"]]).strip().lower() not in {"y", "yes"}:
+            continue
+        params = {**params, "engine": planned["engine"], "evict": False}
+        if use["kind"] == "split":
+            return host.place(client, cast("rpc.PlaceParams", {**params, "min_nodes": 2}))
+        instance = host.place(client, params)
+        try:
+            host.place(client, {**params, "new": True})
+        except InfeasibleError as error:
+            host.console.info(f"warning: continuing without a second replica: {error.message}")
+        return instance
+    return host.place(client, params)
 
 
 class _Refusal(NamedTuple):

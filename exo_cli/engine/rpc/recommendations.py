@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
-from itertools import product
+from itertools import permutations, product
 from typing import NamedTuple
 
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -12,11 +12,13 @@ from exo_cli.engine.core.placement import Plan, without_instances
 from exo_cli.engine.core.placement.capability_match import served_capabilities
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.other_programs import can_overcommit, describe_other_programs, without_other_programs
+from exo_cli.engine.core.placement.second_machine import compare_second_machine
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.placement_advice import assume_gpu_builds
 from exo_cli.engine.core.scheduler.placement_request import plan_request
 from exo_cli.engine.core.state import Node, State
+from exo_cli.engine.core.topology import Edge, edge_key
 from exo_cli.engine.rpc.catalog_names import build_entry_request
 from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog
 from exo_cli.engine.system.gpu.idle_gpus import advise, may_be_slow
@@ -27,6 +29,7 @@ _MIN_CHAT_CONTEXT_TOKENS = 8192
 _SMALL_MODEL_BYTES = 4 << 30
 """Below this size, answers get worse so quickly that a slower model is the better choice."""
 _SECOND_NODE_ID = "another-machine"
+_GIGABIT_LINK = Edge(source="a", sink="b", address="lan:1", rtt_seconds=5e-4, bytes_per_second=117_000_000)
 
 
 class _Options(NamedTuple):
@@ -150,6 +153,42 @@ class Recommender:
             return gain
         return f"{gain}, or models up to {new_largest.name} ({format_bytes(new_largest.storage_bytes)})"
 
+    def describe_second_machine(self) -> Iterator[str]:
+        """Yield notes on what a second machine gains an agent. A lone machine is paired with a copy of itself."""
+        item = self.recommend("agent")
+        if item is None or not _get_seconds(item):
+            return
+        if item["n_nodes"] > 1:
+            yield self._compare_with_one_node(item)
+            return
+        pair, subject = self, "a second machine"
+        if sum(not node.facts.is_client for node in self.state.nodes.values()) == 1:
+            node_name, pair = self._simulate_extra_node()
+            subject = f"a second machine like {node_name} on 1 Gbit/s"
+        options = _Options(item["context_tokens"], item["options"]["kv_bits"] if item["options"] else None)
+        plan = pair._plan(load_catalog()[item["name"]], PURPOSES["agent"], options)
+        if plan is None:
+            return
+        if len(plan.shards) > 1:  # The planner would split the model by itself.
+            times = f"{plan.expected_seconds:.0f} s per step instead of {_get_seconds(item):.0f} s"
+            yield f"{subject} speeds up {item['name']}: a split takes {times}"
+            return
+        uses = compare_second_machine(plan)
+        if not uses:
+            yield f"no other machine can take a part or a replica of {item['name']}"
+        for use in uses:
+            verdict = "speeds up" if use["is_faster"] else "does little for"
+            yield f"{subject} {verdict} {item['name']}: {use['summary']}"
+
+    def _compare_with_one_node(self, item: rpc.Recommendation) -> str:
+        node_id = self._find_largest_node()
+        node = self.state.nodes[node_id]
+        alone = replace(self, state=replace(self.state, nodes={node_id: node}, edges={})).recommend("agent")
+        with_split = f"a split gives an agent {item['name']} at {_get_seconds(item):.0f} s per step"
+        if alone is None:
+            return f"{with_split}; {node.facts.name} alone fits no model for one"
+        return f"{with_split}; {node.facts.name} alone would run {alone['name']} at {_get_seconds(alone):.0f} s"
+
     def describe_unused_cards(self) -> Iterator[str]:
         """Yield a note for each graphics card (GPU) that llama.cpp cannot use, and then what a GPU build would gain."""
         unused_gpus = []
@@ -172,15 +211,27 @@ class Recommender:
         if upgrade and _is_better(upgrade, old=self.recommend("agent")):
             yield f"with a GPU build of llama.cpp, an agent would get {upgrade['name']}"
 
+    def _find_largest_node(self) -> str:
+        """Return the ID of the node with the most memory, among those that run models."""
+        facts = {node_id: node.facts for node_id, node in self.state.nodes.items()}
+        return max(facts, key=lambda node_id: (not facts[node_id].is_client, facts[node_id].memory_bytes))
+
     def _simulate_extra_node(self) -> tuple[str, "Recommender"]:
         """Return the name of the node with the most memory, and a recommender for a cluster with a copy of it."""
-        all_facts = (node.facts for node in self.state.nodes.values())
-        original = max(all_facts, key=lambda facts: (not facts.is_client, facts.memory_bytes))  # Clients run no models.
+        original_id = self._find_largest_node()
+        original = self.state.nodes[original_id].facts
+        if original.llama_rpc:  # Pairing creates the secret that a llama.cpp split needs.
+            original = copy_with(original, {"llama_rpc": copy_with(original.llama_rpc, {"has_secret": True})})
         # The copy needs an identity of its own, or the planner would take it for a second node on the same machine.
         host = copy_with(original.host, {"host_id": _SECOND_NODE_ID}) if original.host else None
         identity = {"name": _SECOND_NODE_ID, "addresses": (f"{_SECOND_NODE_ID}:1",), "endpoints": (), "host": host}
         extra_node = Node(facts=copy_with(original, identity))
-        state = replace(self.state, nodes={**self.state.nodes, _SECOND_NODE_ID: extra_node})
+        pair = {original_id: copy_with(self.state.nodes[original_id], {"facts": original}), _SECOND_NODE_ID: extra_node}
+        state = replace(self.state, nodes=self.state.nodes | pair, edges=dict(self.state.edges))
+        for node_id in self.state.nodes:
+            for source, sink in permutations((node_id, _SECOND_NODE_ID)):
+                edge = copy_with(_GIGABIT_LINK, {"source": source, "sink": sink})
+                state.edges[edge_key(source, sink, edge.address)] = edge
         return original.name, replace(self, state=state)
 
     def _find_largest(self) -> CatalogEntry | None:

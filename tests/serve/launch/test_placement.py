@@ -24,7 +24,11 @@ def launch(agent, fitting_tokens, *, placed_tokens=None, max_tokens=131_072, **o
         return {**params, "status": "ready"}
 
     host = SimpleNamespace(
-        place=place, plan=place, offer_overcommit=lambda _: False, console=SimpleNamespace(info=warnings.append)
+        is_interactive=False,
+        place=place,
+        plan=place,
+        offer_overcommit=lambda _: False,
+        console=SimpleNamespace(info=warnings.append),
     )
     instances = [{"instance_id": "i", "context_tokens": placed_tokens, "status": "ready"}] if placed_tokens else []
     item = prepare_instance(host, None, ModelRequest(AGENTS[agent], "llama", **options), instances)

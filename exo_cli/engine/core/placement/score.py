@@ -26,7 +26,7 @@ from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 LARGE_DOWNLOAD_BYTES = 1 << 30
 AUTO_TOLERANCE = 1.05
 """With `--strategy auto`, plans this close to the fastest are as good."""
-_MIN_SPLIT_GAIN = 1.1
+MIN_SPLIT_GAIN = 1.1
 """A split that puts more on GPUs must shorten a request by this factor, after paying for its slower prefill."""
 _FASTER_LINK_RATIO = 4
 """Separates a cable from Wi-Fi, and is well above the measurement error."""
@@ -223,9 +223,7 @@ def _select_enough_nodes(candidates: Sequence[Candidate]) -> list[Candidate]:
     is_auto = candidates[0].plan.problem.is_auto
     # Without `--strategy auto`, a faster plan justifies extra nodes only if that plan also puts more weights on GPUs.
     justified_candidates = candidates if is_auto else _drop_needless_splits(candidates)
-    n_nodes_needed = min(
-        len(candidate.plan.shards) for candidate in _select_fast(justified_candidates, _MIN_SPLIT_GAIN)
-    )
+    n_nodes_needed = min(len(candidate.plan.shards) for candidate in _select_fast(justified_candidates, MIN_SPLIT_GAIN))
     # Plans that use more nodes than needed can stay, because the next criterion drops them.
     return [candidate for candidate in candidates if len(candidate.plan.shards) >= n_nodes_needed]
 

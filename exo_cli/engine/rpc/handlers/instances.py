@@ -29,6 +29,8 @@ from exo_cli.engine.core.placement.command_line import place_params
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
 from exo_cli.engine.core.placement.impairments import list_impairments
 from exo_cli.engine.core.placement.reports import describe_memory_limits, explain_speed
+from exo_cli.engine.core.placement.second_machine import compare_second_machine
+from exo_cli.engine.core.placement.workloads import AGENT
 from exo_cli.engine.core.placement_options import (
     InstanceOptions,
     option_values,
@@ -160,6 +162,7 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
         InfeasibleError: the model does not fit; the details have the memory figures.
     """
     evicted: tuple[Instance, ...] = ()
+    second_machine = list[rpc.SecondMachineUse]()
     if existing := find_existing_instance(state, command):
         instance = existing
         memory_fit = explain_instance(state, existing)
@@ -169,6 +172,8 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
             raise _explain_refusal(state, resolved.request, rejection_to_error(plan))
         instance = plan.to_instance("dry-run")
         memory_fit = explain_plan(plan)
+        if plan.problem.workload is AGENT and not evicted and not command.overcommit:
+            second_machine = compare_second_machine(plan)
     variants = list_variants(state, resolved.request)
     matches = [match for variant in variants for match in matching_instances(state, variant.command)]
     item: rpc.Instance = {
@@ -192,6 +197,8 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
         item["amendable_instances"] = amendable_ids
     if not existing:
         _add_gpu_advice_to_item(state, resolved.request, instance, item)
+    if second_machine:
+        item["second_machine"] = second_machine
     if evicted:
         item["evicted"] = [other.instance_id for other in evicted]
     return item

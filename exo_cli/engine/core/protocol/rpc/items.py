@@ -439,6 +439,20 @@ class PlacementNotes(Warned, total=False):
     tuning_note: str
 
 
+class SecondMachineUse(TypedDict):
+    """The predicted mean step of one agent with a `split`, or of two agents with a second `replica`, on `nodes`.
+
+    `is_faster` means that the gain over one node is large enough to offer.
+    """
+
+    kind: str
+    nodes: list[str]
+    step_seconds: float
+    one_node_step_seconds: float
+    is_faster: bool
+    summary: str
+
+
 class Residency(TypedDict, total=False):
     """A placed model's reserved memory, the part of that on GPUs, and the time at which it expires if idle."""
 
@@ -496,6 +510,7 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     speed_source: str | None
     links: list[Edge]
     gpu_alternative: Nearest
+    second_machine: list[SecondMachineUse]
     max_concurrent_requests: int
     prefix_warning: str
     gpu_warnings: list[GpuWarning]

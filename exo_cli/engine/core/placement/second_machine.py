@@ -1,0 +1,71 @@
+"""What a second machine gains a coding agent whose model fits one: as half of a split, or with a replica."""
+
+from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement.pipeline import plan_placement
+from exo_cli.engine.core.placement.plan import Plan
+from exo_cli.engine.core.placement.score import MIN_SPLIT_GAIN
+from exo_cli.engine.core.placement.speed import MIN_SPEED_RATIO
+from exo_cli.engine.core.placement.workloads import AGENT, RequestSize
+from exo_cli.engine.core.protocol import rpc
+
+_COLD_START = RequestSize(new_tokens=AGENT.request.cached_tokens, output_tokens=0)
+
+
+def compare_second_machine(plan: Plan) -> list[rpc.SecondMachineUse]:
+    """Compare a plan on one node with a split and with a second replica, if they fit."""
+    problem = plan.problem
+    if len(plan.shards) > 1 or problem.command.layers or not plan.tokens_per_second:
+        return []
+    neighbor_ids = problem.ledger.neighbors(plan.node_ids[0])
+    other_ids = tuple(node_id for node_id in problem.node_ids if node_id not in neighbor_ids)
+    if not other_ids:
+        return []
+    command = problem.command
+    uses = list[rpc.SecondMachineUse]()
+    split = plan_placement(problem.state, copy_with(command, {"min_nodes": 2}))
+    if not isinstance(split, Rejection):
+        uses.append(_compare_split(plan, split))
+    replica = plan_placement(problem.state, copy_with(command, {"nodes": other_ids}))
+    if not isinstance(replica, Rejection):
+        uses.append(_compare_replica(plan, replica))
+    return uses
+
+
+def _compare_split(plan: Plan, split: Plan) -> rpc.SecondMachineUse:
+    speed = plan.problem.speed
+    old_cold, new_cold = (speed.estimate(each.shards, _COLD_START).seconds for each in (plan, split))
+    old_step, new_step = (speed.estimate_mean(each.shards, AGENT).seconds for each in (plan, split))
+    offload = plan.shards[0].offload
+    loses_head = offload is not None and offload.defaults_to_mtp  # The estimate omits what the head gains.
+    summary = (
+        f"a split starts cold in {new_cold:.0f} s instead of {old_cold:.0f} s, "
+        f"and takes {new_step:.0f} s per step instead of {old_step:.0f} s"
+    )
+    return {
+        "kind": "split",
+        "nodes": list(split.node_ids),
+        "step_seconds": round(new_step, 1),
+        "one_node_step_seconds": round(old_step, 1),
+        "is_faster": old_step >= MIN_SPLIT_GAIN * new_step and not loses_head,
+        "summary": "a split cannot use the model's draft head" if loses_head else summary,
+    }
+
+
+def _compare_replica(plan: Plan, replica: Plan) -> rpc.SecondMachineUse:
+    speed = plan.problem.speed
+    alone = speed.estimate_mean(plan.shards, AGENT)
+    old_step = 2 * alone.seconds
+    offload = plan.shards[0].offload
+    if offload is None or offload.n_slots > 1:  # Two agents then decode in one batch, which reads both caches.
+        both = AGENT.request._replace(cached_tokens=2 * AGENT.request.cached_tokens)
+        old_step = 2 * alone.prefill_seconds + speed.estimate(plan.shards, both, n_positions=2).decode_seconds
+    new_step = max(alone.seconds, speed.estimate_mean(replica.shards, AGENT).seconds)
+    return {
+        "kind": "replica",
+        "nodes": list(replica.node_ids),
+        "step_seconds": round(new_step, 1),
+        "one_node_step_seconds": round(old_step, 1),
+        "is_faster": old_step >= MIN_SPEED_RATIO * new_step,
+        "summary": f"with a replica, two agents take {new_step:.0f} s per step instead of {old_step:.0f} s",
+    }
