@@ -6,7 +6,7 @@ receiver accepts it, its parts follow, and then an empty message. The receiver k
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import partial
 from typing import TypeVar
@@ -15,7 +15,7 @@ from exo_cli.engine.core.protocol.secret import parse_secret
 from exo_cli.engine.core.tasks import MAX_TRANSFER_ERROR_CHARS, TransferResult
 from exo_cli.engine.inference import Engine, EngineError, ServerEngine
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import READ_BYTES, Frame, Tunnel
-from exo_cli.engine.inference.prefixes import PortableCache, PortableEngine, PrefixOffer
+from exo_cli.engine.inference.prefixes import ExportedPrefix, PortableCache, PortableEngine, PrefixOffer
 from exo_cli.engine.runner.oneshot import print_redacted_traceback
 from exo_cli.engine.runner.protocol import Transfer
 from exo_cli.engine.runner.worker import Inbox
@@ -70,10 +70,8 @@ class TransferEnd:
                 raise EngineError("the replicas have different weights", "unsupported")
             if (other_format := str(self._read(), "utf-8")) != cache_format:
                 raise EngineError(f"the caches differ: ({cache_format}) and ({other_format})", "unsupported")
-            prompt = None
-            if command.params is not None:
-                prompt = self._inbox.call_between_steps(partial(engine.tokenize_prompt, command.params))
-            self._send_prefixes(cache, prompt)
+            self._write(_MAY_EVICT if command.params else _END)  # Only a prefix that is needed now displaces others.
+            self._send_prefixes(self._export_prefixes(engine, cache))
 
     def _connect(self) -> ring_sockets.Connection:
         host, port = address = self._command.address
@@ -87,11 +85,19 @@ class TransferEnd:
         except TimeoutError:
             raise TimeoutError(f"the runners could not connect on TCP port {port} of {host}") from None
 
-    def _send_prefixes(self, cache: PortableCache, prompt: list[int] | None) -> None:
-        self._write(_MAY_EVICT if prompt else _END)  # Only a prefix that is needed now displaces others.
-        prefixes = cache.export_prefixes(prompt)
+    def _export_prefixes(self, engine: PortableEngine, cache: PortableCache) -> Iterable[ExportedPrefix]:
+        """Return the prefixes to offer. That of a request waits for only one step of a busy engine."""
+        if (params := self._command.params) is None:
+            prefixes = cache.export_prefixes(None)
+            return iter(lambda: self._call(lambda: next(prefixes, None)), None)
+        tokenize = partial(engine.tokenize_prompt, params)
+        if isinstance(engine, ServerEngine):
+            return cache.export_prefixes(self._inbox.call_between_steps(tokenize))
+        return self._inbox.call_between_steps(lambda: list(cache.export_prefixes(tokenize())))
+
+    def _send_prefixes(self, prefixes: Iterable[ExportedPrefix]) -> None:
         has_lacked_room = False
-        while prefix := self._call(lambda: next(prefixes, None)):
+        for prefix in prefixes:
             self._write(prefix.offer.model_dump_json().encode())
             answer = self._read(awaits_engine=True)
             has_lacked_room |= answer == _NO_ROOM
