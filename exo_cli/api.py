@@ -642,6 +642,13 @@ def read_lines(file: str, transcode: Callable[[bytes], bytes] = bytes) -> Iterat
     return iter_lines(file, option="", max_line_bytes=MAX_REQUEST_BYTES, keeps_blank=True, transcode=transcode)
 
 
+def read_image(file: str) -> JsonObject:
+    """Read a user's image file for the `images` of a chat message. Raises ExoError."""
+    from exo_cli.config import input_files
+
+    return input_files.read_image(file, option="")
+
+
 def parse_json_line(text: str, file: str, line: int) -> object:
     """Parse a line of a user's JSONL file. Raises BadDataError with the position and the likely mistake."""
     from exo_cli.config.input_files import parse_json

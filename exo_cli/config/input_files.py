@@ -1,9 +1,10 @@
-"""Read the text, JSON and TOML that users supply in a file or on stdin (`-`).
+"""Read the text, JSON, TOML and images that users supply in a file or on stdin (`-`).
 
 Encoding and line endings do not affect the result, size and depth are bounded, and errors give `FILE:LINE:COLUMN`.
 Messages start with `option`, the flag or command that named the file, unless it is empty.
 """
 
+import base64
 import io
 import json
 import re
@@ -21,6 +22,7 @@ from exo_cli.engine.system.filesystem.files import editor_command, quote_path
 from exo_cli.engine.system.filesystem.syntax_errors import COMMON_MISTAKES, explain_json_error, find_mistake
 from exo_cli.engine.system.filesystem.text import TextError, Utf8Reader, decode_text
 
+_IMAGE_SIGNATURE = re.compile(rb"\x89PNG\r\n|\xff\xd8\xff|GIF8|RIFF....WEBP", re.DOTALL)
 # Closing quotes are optional so that an unterminated string is scanned only once.
 _TOML_STRING_OR_COMMENT = (
     r'(?s)"{3}(?:[^"\\]|\\.|"(?!""))*+"{0,5}|"(?:[^"\\\n]|\\.)*+"?|'
@@ -34,6 +36,19 @@ def read_input_bytes(file: str, option: str, max_bytes: int) -> bytes:
     """Read up to `max_bytes` from a file. Raises NotFoundError, or BadDataError if it is unreadable."""
     with _open_input(file, option) as stream:
         return stream.read(max_bytes)
+
+
+def read_image(file: str, option: str) -> dict[str, Any]:
+    """Read an image (`-` for stdin) in the node's format. Raises ExoError if it is missing, too large or no image."""
+    data = read_input_bytes(file, option, limits.MAX_INPUT_IMAGE_BYTES + 1)
+    if not _IMAGE_SIGNATURE.match(data):
+        raise BadDataError(
+            f"{_describe(file, option)} is not a PNG, JPEG, WebP or GIF image", f"file {quote_path(file)}"
+        )
+    if len(data) > limits.MAX_INPUT_IMAGE_BYTES:
+        message = f"{_describe(file, option)} is larger than {format_bytes(limits.MAX_INPUT_IMAGE_BYTES)}"
+        raise BadDataError(message, f"magick {quote_path(file)} -resize 2048x2048 smaller.jpg")
+    return {"data": base64.b64encode(data).decode()}
 
 
 def read_text(file: str, option: str, max_bytes: int = limits.MAX_FILE_BYTES) -> str:

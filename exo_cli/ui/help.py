@@ -54,7 +54,7 @@ OPTION_GROUPS = {
     },
     "batch": {
         "Prompt options": "--template --template-file --system --system-file",
-        "Input options": "--input-format --header --quotes --sheet --encoding",
+        "Input options": "--input-format --header --quotes --sheet --encoding --skip-bad",
         "Result options": "--out --preview --delimiter",
         "Model options": "--model --spread --place --start",
         "Response options": "--max-tokens --stop --think --reasoning-effort",

@@ -495,6 +495,16 @@ class ResponsesApiSerializer(ResponseSerializer):
             output.append(self._format_item(index, block, status))
         return self._finish_response(end.item, output)
 
+    def rebuild_response(self, response: JsonObject) -> JsonObject:
+        """Return the response to an equivalent request, with the fields and the form of reasoning of this one."""
+        output = list(response["output"])
+        for index, item in enumerate(output):
+            if item["type"] == "reasoning":
+                block: rpc.GenerationEvent = {"type": "reasoning", "text": item["content"][0]["text"]}
+                output[index] = self._format_item(index, block, item["status"])
+        outcome = {name: response[name] for name in ("created_at", "completed_at", "incomplete_details", "usage")}
+        return {**response, **self._response, **outcome, "output": output}
+
     # -- items --------------------------------------------------------------------------------------------------------
 
     def _start_text_item(self, block: rpc.GenerationEvent) -> bytes:

@@ -36,7 +36,7 @@ def batch(
     ctx: typer.Context,
     files: Annotated[
         list[str],
-        typer.Argument(metavar="FILE", help="A table, JSONL or lines (- for stdin), or text files and folders."),
+        typer.Argument(metavar="FILE", help="A table, JSONL, lines (- for stdin), or a folder of texts or pictures."),
     ],
     out: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Output file: .csv, .tsv, .xlsx, or else JSONL.")
@@ -122,6 +122,9 @@ def batch(
     endpoint: EndpointOption = None,
     labels: chat_options.Labels = None,
     schema: chat_options.ShortSchema = None,
+    skip_bad: Annotated[
+        bool, typer.Option("--skip-bad", help="Give a malformed row an error and run the others, instead of none.")
+    ] = False,
 ) -> None:
     """Answer a prompt for each row of a table or file.
 
@@ -129,7 +132,7 @@ def batch(
     the rows that are missing, failed or changed. A finished file is in input order, with one result or one error per
     row. The job yields to interactive requests. For OpenAI requests, the options are defaults.
 
-    Exit with code 12 if the input has a bad row, and with code 7 if the file is finished but some rows failed.
+    Exit with code 12 if the input has a malformed row, and with code 7 if the file is finished but some rows failed.
     """
     host = Host.of(ctx)
     if [*files, template_file, system_file, json_schema, tools].count("-") > 1:
@@ -143,8 +146,9 @@ def batch(
         if template is not None:
             raise UsageError("--template cannot be used with --template-file", HELP_HINT)
         template = "\n".join(text for _, text in read_lines(template_file)).strip()
-    if template is not None and "}" not in template:
-        raise UsageError("the template has no {NAME}, so all prompts would be equal", HELP_HINT)
+    elif template and "\\n" in template and "\n" not in template:
+        hint = Hint.advice("for a line break, write $'a\\nb' in bash or zsh, or use --template-file")
+        host.console.warning("\\n in the template reaches the model as a backslash and an n", hint)
     legacy_encoding = _parse_encoding(encoding)
     if host.console.can_redraw and "-" not in files:  # The imports and opening a large workbook take a while.
         host.console.progress("reading the input")
@@ -164,8 +168,8 @@ def batch(
     )
     host.interrupt_message = "interrupted; run the same command to continue"
     note_once = cache(host.console.info)
-    reader = RowReader(note_once, template, input_format, header, quotes, sheet, legacy_encoding)
-    job = Job(host, builder, ReplicaOptions(start, place, spread, has_model=bool(model)))
+    reader = RowReader(note_once, template, input_format, header, quotes, sheet, legacy_encoding, skip_bad)
+    job = Job(host, builder, ReplicaOptions(start, place, spread, has_model=bool(model)), skips_bad=skip_bad)
     job.run(reader.read(files, out), out, delimiter, preview)
 
 

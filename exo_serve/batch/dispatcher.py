@@ -1,11 +1,13 @@
 """Keep the replicas of a model supplied with rows, and retry those that a fault of the cluster interrupts."""
 
 import math
+import signal
 import time
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
 from functools import cache
+from typing import cast
 
 import trio
 
@@ -19,14 +21,16 @@ from exo_cli.api import (
     JsonObject,
     NotFoundError,
     UnavailableError,
+    UsageError,
     rpc,
     short_schemas,
 )
 from exo_serve.apis.embeddings import EmbeddingRequest
+from exo_serve.batch.files import read_picture
 from exo_serve.batch.index import RowIndex, build_record_id
 from exo_serve.batch.journal import Journal
-from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit, select_pinned
-from exo_serve.generation import ChoiceDelta, Generation
+from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit, identify_source, select_pinned
+from exo_serve.generation import ChoiceDelta, ChoiceResult, Generation
 from exo_serve.instances import is_adopted, select_matches
 
 MAX_REPORTED_ROWS = 10
@@ -41,6 +45,9 @@ _POLL_SECONDS, _RETRY_SECONDS = 1.0, 1.0
 _STALL_SECONDS = 15.0
 _OUTAGE_CODES = frozenset({"instance_deleted", "node_lost", "node_stopping", "not_ready"})
 _CRASH_CODES = frozenset({"group_lost", "runner_failed"})
+_CODES_WITH_REMEDY = frozenset(
+    {"context_overflow", "truncated", "unsupported", "bad_label", "bad_template", "missing_capability", "missing_extra"}
+)
 _MAX_CRASHES = 2
 """Retries per row. A runner crash fails all its rows, so a single crash does not show which row caused it."""
 
@@ -56,6 +63,10 @@ class Dispatcher:
         self._n_run = 0
         self.failures = Counter[str]()
         """The number of failed rows by error code."""
+        self.hints = dict[str, str]()
+        """A remedy for each of those codes."""
+        self.stop_signal: int | None = None
+        """The signal that was turned into a KeyboardInterrupt, and that should end the process."""
         self.busy_seconds = 0.0
         # Limits how many rows run at once. `_monitor` raises the limit when it finds ready replicas.
         self._window = trio.CapacityLimiter(1)
@@ -79,10 +90,37 @@ class Dispatcher:
             self.busy_seconds += time.monotonic() - self._started_at
             self._console.end_progress()
 
+    def fail_bad_rows(self) -> None:
+        """Give each row that cannot run its error."""
+        for number, key, request in self._index.iter_bad_rows():
+            error = BadDataError(str(request.row.problem), code="bad_row")
+            self._index.finish_row(number, self._record_failure(key, request, error))
+
+    def _record_failure(self, key: str, request: RowRequest, error: ExoError) -> JsonObject:
+        if error.code == "missing_capability" and "capabilities" in error.details:
+            self.hints[error.code] = Hint.advice("these rows need another --model")
+        elif error.hints and error.code in _CODES_WITH_REMEDY:
+            self.hints[error.code] = error.hints[0]
+        elif isinstance(error, BadDataError | UsageError):
+            self.hints[error.code] = Hint.advice("correct or remove these rows, and run the same command again")
+        else:
+            self.hints[error.code] = Hint.advice("the same command runs these rows again")
+        self.failures[error.code] += 1
+        return request.format_failure(key, error)
+
+    async def _interrupt_on_signal(self) -> None:
+        """Treat `kill` and a closed terminal like Ctrl-C, so that the job can write its finished rows."""
+        numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) is signal.SIG_DFL]
+        if numbers:  # `nohup` ignores SIGHUP.
+            with trio.open_signal_receiver(*numbers) as signals:
+                self.stop_signal = await anext(signals)
+            raise KeyboardInterrupt
+
     async def _dispatch(self, model: ServedModel) -> None:
         """Start a task for each pending row as soon as the concurrency window has room, and wait for them all."""
         async with trio.open_nursery() as monitors:
             monitors.start_soon(self._monitor, model)
+            monitors.start_soon(self._interrupt_on_signal)
             async with trio.open_nursery() as rows:
                 for number, key, request in self._index.iter_pending():
                     await self._window.acquire_on_behalf_of(key)
@@ -106,6 +144,10 @@ class Dispatcher:
                     if new_weights:
                         self._warn_once(
                             f"warning: cannot tell whether a new replica of {model.name} has the same weights"
+                        )
+                    if set(map(identify_source, reply.get("sources", ()))) - set(map(identify_source, model.sources)):
+                        self._warn_once(
+                            f"warning: a new replica of {model.name} has another adopted model or --kv-bits"
                         )
                     checked_ids = instance_ids
             except UnavailableError:  # Give the node time to restart before failing the job.
@@ -142,14 +184,11 @@ class Dispatcher:
     async def _run_row(self, model: ServedModel, number: int, key: str, request: RowRequest) -> None:
         """Run a row, append its result or failure to the journal, and free its slot in the concurrency window."""
         try:
-            if request.row.problem:
-                raise BadDataError(request.row.problem, code="bad_row")
             record = await self._generate_with_retries(model, key, request)
         except (InternalError, NotFoundError, UnavailableError):
             raise  # The next row would fail too.
         except ExoError as error:
-            record = request.format_failure(key, error)
-            self.failures[error.code] += 1
+            record = self._record_failure(key, request, error)
             if self.failures.total() <= MAX_REPORTED_ROWS:
                 self._console.warning(f"{request.row.position}: {error.message}")
         if self._journal:
@@ -166,7 +205,7 @@ class Dispatcher:
         first_failed_at = math.inf
         while True:
             try:
-                return await self._generate(model, key, request)
+                return await self._generate(model, key, request, model.preset.get("context_tokens"))
             except ExoError as error:
                 first_failed_at = min(first_failed_at, time.monotonic())
                 self._wait_reason = error.message
@@ -181,16 +220,23 @@ class Dispatcher:
                     raise
             await trio.sleep(_RETRY_SECONDS)
 
-    async def _generate(self, model: ServedModel, key: str, request: RowRequest) -> JsonObject:
-        """Send a row to the node once, and return its record. Raises ExoError."""
+    async def _generate(self, model: ServedModel, key: str, request: RowRequest, min_context: int | None) -> JsonObject:
+        """Run a row, again on any longer context if one cuts it off, and return its record. Raises ExoError."""
         body = request.parse()
         deltas = list[ChoiceDelta]()
         if isinstance(body, EmbeddingRequest):
             await body.prepare()
         params: rpc.RoutingParams = {"model": model.target, "client": "exo batch", "background": True}
-        if min_context := model.preset.get("context_tokens"):
+        if min_context:
             params["placement"] = {"context_tokens": min_context}
-        generation = Generation(key, self._node, request.to_node_request(model.preset, body).with_params(params))
+        node_request = request.to_node_request(model.preset, body).with_params(params)
+        if request.row.image_digest:  # The index holds no pictures, because a folder of them may not fit in TMPDIR.
+            image, digest = read_picture(request.row.file)
+            if digest != request.row.image_digest:
+                raise ConflictError("the picture changed during the job")
+            messages = cast("list[JsonObject]", node_request.choices[0]["messages"])
+            messages[-1]["images"] = [image]
+        generation = Generation(key, self._node, node_request)
         async with trio.open_nursery() as nursery:
             generation.start(nursery)
             with suppress(ExoError):  # Raised again below, where the nursery cannot wrap it in a group.
@@ -200,13 +246,23 @@ class Dispatcher:
         await generation.receive_events()  # Raises the suppressed error, if there was one.
 
         for result in generation.results:
+            if result.item.get("cut_by") == "context":
+                cut_at = max(result.item["source"]["context_tokens"], min_context or 0)
+                if any(source["context_tokens"] > cut_at for source in model.sources):
+                    with suppress(NotFoundError):  # That replica is gone, so the row is reported as cut.
+                        return await self._generate(model, key, request, cut_at + 1)
             if warning := result.item["usage"].get("warning"):
                 self._warn_once(f"warning: {warning}")
-            labels = short_schemas.list_labels(generation.request.choices[result.choice])
-            chunks = [each.event for each in deltas if each.choice == result.choice and each.event["type"] == "chunk"]
-            if labels and chunks and result.item["finish_reason"] != "length":  # Remove the quotes of the JSON string.
-                label = short_schemas.parse_label("".join(chunk["text"] for chunk in chunks), labels)
-                for chunk in chunks:
-                    chunk["text"] = label if chunk is chunks[0] else ""
+            if labels := short_schemas.list_labels(generation.request.choices[result.choice]):
+                _unquote_label(deltas, result, labels)
         record_id = build_record_id(key, get_token_limit(generation.request), generation.results)
         return request.format_result(record_id, body, deltas, generation.results)
+
+
+def _unquote_label(deltas: list[ChoiceDelta], result: ChoiceResult, labels: list[str]) -> None:
+    """Replace a choice's JSON string with its label, unless it was cut off. Raises BadStateError if it is no label."""
+    chunks = [each.event for each in deltas if each.choice == result.choice and each.event["type"] == "chunk"]
+    if result.item["finish_reason"] != "length":
+        label = short_schemas.parse_label("".join(chunk["text"] for chunk in chunks), labels)
+        for chunk in chunks:
+            chunk["text"] = label if chunk is chunks[0] else ""

@@ -2,7 +2,8 @@
 
 A row's *key* is a hash of the weights and the request without its token limit. A result's ID is that key and the limits
 for which it holds: `_minN` for an answer that ends by itself at any limit from N, `_cutN` for one that was cut when the
-limit was N (0: none). The IDs of 0.5.0 have no such ending, and hash the row and the options as they were typed.
+limit was N (0: none). `_ctxN` follows if a context of N tokens cut it, and then the *sources* of its choices.
+The IDs of 0.6.0 have neither. Those of 0.5.0 are only a hash of the row and the options as they were typed.
 """
 
 import hashlib
@@ -13,13 +14,14 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from exo_cli.api import REASONING_CUT_WARNING, JsonObject
-from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit, select_pinned
+from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit, identify_source, select_pinned
 from exo_serve.batch.rows import row_error
 from exo_serve.generation import ChoiceResult
 
 KEY_PREFIX, KEY_DIGITS = "row_", 24
 RECORD_ID = re.compile(
     rf"(?P<key>{KEY_PREFIX}[0-9a-f]{{{KEY_DIGITS}}}(_\d+)?)(_(?P<ending>min|cut)(?P<limit>\d{{1,18}}))?"
+    r"(_ctx(?P<context>\d{1,18}))?(?P<sources>(_kv\d+|_via[0-9a-f]+)*)"
 )
 _SCHEMA = """
 CREATE TABLE rows (number INTEGER PRIMARY KEY, custom_id TEXT UNIQUE, model TEXT, capability TEXT, request BLOB);
@@ -27,25 +29,32 @@ CREATE TABLE copies (digest TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID;
 CREATE TABLE pending (number INTEGER PRIMARY KEY, key TEXT, sort_key TEXT);
 CREATE TABLE done (number INTEGER PRIMARY KEY, id TEXT UNIQUE);
 CREATE TABLE results (
-    id TEXT PRIMARY KEY, key TEXT, ending TEXT, tokens INTEGER, is_cut INTEGER, result BLOB, is_old INTEGER
+    id TEXT PRIMARY KEY, key TEXT, ending TEXT, tokens INTEGER, context INTEGER, sources TEXT,
+    is_cut INTEGER, result BLOB, is_old INTEGER
 );
 CREATE INDEX keys ON results (key);
 """
 _FIND_RESULT = """
-SELECT id FROM results
+SELECT id, sources FROM results
 WHERE key = :key AND (ending = 'cut' AND tokens = :limit OR ending = 'min' AND (tokens <= :limit OR :limit = 0))
-ORDER BY rowid
+    AND (context IS NULL OR context >= :context)
+ORDER BY context IS NOT NULL, context DESC, rowid
 """
 
 
 def build_record_id(key: str, token_limit: int, ends: Sequence[ChoiceResult]) -> str:
     """Return the ID of a row's result."""
-    for end in ends:
-        was_reasoning_cut = end.item["usage"].get("warning") == REASONING_CUT_WARNING
-        if was_reasoning_cut or end.item.get("finish_reason") == "length":
-            return f"{key}_cut{token_limit}"
-    n_tokens = 1 + max((end.item["usage"]["tokens"] for end in ends), default=0)  # With the stop token.
-    return f"{key}_min{min(n_tokens, token_limit or n_tokens)}"
+    items = [end.item for end in ends]
+    n_tokens = 1 + max((item["usage"]["tokens"] for item in items), default=0)  # With the stop token.
+    parts = [key, f"min{min(n_tokens, token_limit or n_tokens)}"]
+    for item in items:
+        was_reasoning_cut = item["usage"].get("warning") == REASONING_CUT_WARNING
+        if "cut_by" in item or was_reasoning_cut or item.get("finish_reason") == "length":  # 0.6.0 has no `cut_by`.
+            parts = [key, f"cut{token_limit}"]
+    if contexts := [item["source"]["context_tokens"] for item in items if item.get("cut_by") == "context"]:
+        parts.append(f"ctx{min(contexts)}")
+    parts += sorted({identify_source(item["source"]) for item in items if "source" in item})
+    return "_".join(parts)
 
 
 class RowIndex:
@@ -58,6 +67,8 @@ class RowIndex:
         self.n_rows = 0
         self.n_done = 0
         self.n_legacy = 0
+        self.n_unknown_source = 0
+        self.n_other_source = 0
 
     def close(self) -> None:
         self._database.close()
@@ -69,7 +80,7 @@ class RowIndex:
 
     def add_row(self, request: RowRequest) -> None:
         """Append a row. Raises BadDataError if its `custom_id` is taken."""
-        custom_id = None if request.custom_id is None else ascii(request.custom_id)
+        custom_id = None if request.custom_id is None or request.row.problem else ascii(request.custom_id)
         if custom_id and (other := self._select("SELECT request FROM rows WHERE custom_id = ?", [custom_id])):
             reason = f"custom_id: {custom_id} is also at {pickle.loads(other).row.position}"
             raise row_error(request.row.file, request.row.line, reason)
@@ -82,9 +93,9 @@ class RowIndex:
         self._database.execute("DELETE FROM rows WHERE number > ?", [self.n_rows])
 
     def list_models(self) -> list[tuple[str, str]]:
-        """Return each model with the capability that its rows need."""
-        query = "SELECT model, capability FROM rows GROUP BY 1, 2 ORDER BY min(number)"
-        return self._database.execute(query).fetchall()
+        """Return each model with the capability that its rows need. Vision is first, since it includes text."""
+        query = "SELECT model, capability FROM rows WHERE model != '' GROUP BY 1, 2 ORDER BY min(number)"
+        return sorted(self._database.execute(query), key=lambda pair: "vision" not in pair)
 
     def add_result(self, result: JsonObject, *, is_old: bool) -> None:
         """Add a result from the output or, with `is_old`, from `FILE.old`. The first that fits a row wins."""
@@ -93,8 +104,8 @@ class RowIndex:
         if not parts["ending"] and not result["error"]:
             self._has_legacy_results = True
         is_cut = parts["ending"] == "cut" or result.get("finish_reason") == "length"
-        values = (*parts.group(0, "key", "ending", "limit"), is_cut, pickle.dumps(result), is_old)
-        query = "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET is_old = ?"
+        values = (*parts.group(0, "key", "ending", "limit", "context", "sources"), is_cut, pickle.dumps(result), is_old)
+        query = "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET is_old = ?"
         self._database.execute(query, [*values, is_old])
 
     def finish_row(self, number: int, result: JsonObject) -> None:
@@ -108,16 +119,16 @@ class RowIndex:
     def match_rows(self, model: ServedModel, capability: str) -> Iterator[bool]:
         """Give each of a model's rows an earlier result, or else make it pending. Yield whether it is pending."""
         self._database.execute("DELETE FROM pending")
+        self.n_other_source = 0
         weights = select_pinned(model.weights) or model.weights
+        sources = set(map(identify_source, model.sources))
+        context_tokens = max((source["context_tokens"] for source in model.sources), default=0)
         query = "SELECT number, request FROM rows WHERE model = ? AND capability = ? ORDER BY number"
         for number, data in self._database.execute(query, [model.name, capability]):
             request: RowRequest = pickle.loads(data)
-            identity, limit = "", 0
-            if not request.row.problem:
-                node_request = request.to_node_request(model.preset)
-                identity, limit = request.identify(node_request, weights), get_token_limit(node_request)
-            key = self._take_key(identity)
-            record_id = self._select(_FIND_RESULT, {"key": key, "limit": limit})
+            node_request = request.to_node_request(model.preset)
+            key = self._take_key(request.identify(node_request, weights))
+            record_id = self._find_result(key, get_token_limit(node_request), context_tokens, sources)
             if self._has_legacy_results:
                 legacy_key = self._take_key(request.identify_as_legacy())
                 if not record_id and self._select("SELECT 1 FROM results WHERE id = ?", [legacy_key]):
@@ -128,6 +139,16 @@ class RowIndex:
             else:
                 self._database.execute("INSERT INTO pending VALUES (?, ?, ?)", [number, key, request.sort_key])
             yield not record_id
+
+    def _find_result(self, key: str, limit: int, context_tokens: int, sources: set[str]) -> str | None:
+        """Return the ID of the most complete result that holds for these limits and is from these sources."""
+        found = self._database.execute(_FIND_RESULT, {"key": key, "limit": limit, "context": context_tokens}).fetchall()
+        for record_id, suffix in found:
+            if sources.issuperset(suffix.split("_")[1:]):
+                self.n_unknown_source += not suffix
+                return str(record_id)
+        self.n_other_source += bool(found)
+        return None
 
     def _take_key(self, identity: str) -> str:
         """Hash a request. Equal ones, such as repeated samples of a prompt, are numbered so that each gets a result."""
@@ -141,14 +162,23 @@ class RowIndex:
         for number, key in self._database.execute("SELECT number, key FROM pending ORDER BY sort_key, number"):
             yield number, key, pickle.loads(self._select("SELECT request FROM rows WHERE number = ?", [number]))
 
+    def iter_bad_rows(self) -> Iterator[tuple[int, str, RowRequest]]:
+        """Yield the number, key and request of the rows that cannot run."""
+        for number, data in self._database.execute("SELECT number, request FROM rows WHERE model = ''"):
+            yield number, self._take_key(""), pickle.loads(data)
+
     def iter_results(self) -> Iterator[tuple[RowRequest, JsonObject]]:
         """Yield each finished row with its result, in input order."""
         query = "SELECT request, result FROM rows JOIN done USING (number) JOIN results USING (id) ORDER BY number"
-        for request, result in self._database.execute(query):
-            yield pickle.loads(request), pickle.loads(result)
+        for data, result in self._database.execute(query):
+            request: RowRequest = pickle.loads(data)
+            yield request, request.fill_echoed_fields(pickle.loads(result))
 
-    def count_cut(self) -> int:
-        return int(self._select("SELECT count(*) FROM done JOIN results USING (id) WHERE is_cut"))
+    def count_cut(self) -> list[tuple[str, int | None, int]]:
+        """Count the results that were cut off, by model and by the context that cut them (None: the token limit)."""
+        tables = "rows JOIN done USING (number) JOIN results USING (id)"
+        query = f"SELECT model, context, count(*) FROM {tables} WHERE is_cut GROUP BY 1, 2"
+        return self._database.execute(query).fetchall()
 
     def is_used(self, record_id: str) -> bool:
         return bool(self._select("SELECT 1 FROM done WHERE id = ?", [record_id]))

@@ -3,6 +3,7 @@
 import fcntl
 import os
 import shutil
+import signal
 import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
@@ -14,6 +15,7 @@ from exo_cli.api import (
     BadDataError,
     BadStateError,
     ConflictError,
+    ExoError,
     FailedError,
     Hint,
     Host,
@@ -31,8 +33,8 @@ from exo_serve.batch.index import RowIndex
 from exo_serve.batch.journal import Journal, is_jsonl_output
 from exo_serve.batch.layout import Layout
 from exo_serve.batch.replicas import ReplicaOptions, identify_model, place_model, spread_replicas
-from exo_serve.batch.requests import RequestBuilder, select_pinned
-from exo_serve.batch.rows import HELP_HINT, Row
+from exo_serve.batch.requests import RequestBuilder, RowRequest, select_pinned, suggest_more_room
+from exo_serve.batch.rows import HELP_HINT, SKIP_HINT, Row, strip_position
 from exo_serve.batch.template import format_value
 from exo_serve.instances import select_matches
 
@@ -40,19 +42,25 @@ _T = TypeVar("_T")
 _DELIMITER_BY_SUFFIX = {".csv": ",", ".tsv": "\t", ".xlsx": None}
 _ROWS_PER_PROGRESS_UPDATE = 1000
 _MAX_PREVIEW_CHARACTERS = 2000
-_LIMIT_HINT = Hint.advice("run it again with a higher --max-tokens, which repeats only those rows")
 
 
 class Job:
     """One run of `exo batch`."""
 
-    def __init__(self, host: Host, builder: RequestBuilder, options: ReplicaOptions) -> None:
+    def __init__(
+        self, host: Host, builder: RequestBuilder, options: ReplicaOptions, *, skips_bad: bool = False
+    ) -> None:
+        self._skips_bad = skips_bad
         self._host = host
         self._console = host.console
         self._builder = builder
         self._options = options
         self._index = RowIndex()
         self._dispatcher = Dispatcher(host, self._index)
+
+    @property
+    def _n_answered(self) -> int:
+        return self._index.n_done - self._dispatcher.failures.total()
 
     def run(
         self, rows: Iterable[Row | BadDataError], out: Path | None, delimiter: str | None, n_preview: int | None
@@ -77,6 +85,9 @@ class Job:
         except sqlite3.OperationalError as error:
             hint = Hint("df /var/tmp", "or set TMPDIR to a directory with more room")
             raise FailedError(f"cannot write the temporary index of the input: {error}", hint) from None
+        finally:
+            if self._dispatcher.stop_signal:
+                signal.raise_signal(self._dispatcher.stop_signal)
         if not n_preview:
             n_rows = self._index.n_rows
             self._console.success(f"{out} has all {n_rows} rows" if n_rows > 1 else f"{out} has 1 row")
@@ -88,6 +99,9 @@ class Job:
         if has_content and suffix in (".tsv", ".xlsx") and is_jsonl_output(path):
             self._console.warning(f"exo 0.5.0 began {out} as JSONL, so it stays JSONL")
             suffix = ".jsonl"
+        if suffix == ".json":
+            hint = Hint(f"jq -s . {quote(out)}", "prints them as an array; or name the output *.jsonl")
+            self._console.warning(f"{out} gets a JSON object per line, not one JSON document", hint)
         columns = self._check_rows(rows, suffix, suggests_delimiter=suffix == ".csv" and not delimiter)
         layout = Layout(delimiter or _DELIMITER_BY_SUFFIX.get(suffix), columns, self._builder.list_properties())
         journal_path = path
@@ -98,17 +112,33 @@ class Job:
             lock_target(journal_path, "a", fcntl.LOCK_EX | fcntl.LOCK_NB),
             closing(Journal(journal_path, layout, self._index, self._console.info)) as journal,
         ):
-            self._run_pending(journal)
+            try:
+                self._run_pending(journal)
+            except (KeyboardInterrupt, ExoError, OSError):
+                if suffix == ".xlsx" and self._n_answered and (journal.has_new_records or not has_content):
+                    try:
+                        self._write_workbook(path, journal_path, layout)
+                        self._console.info(f"{out} has {self._index.n_done} of {self._index.n_rows} rows")
+                    except (ExoError, OSError) as error:  # The error that stopped the job matters more.
+                        self._console.warning(f"the finished rows are only in {journal_path.name}: {error}")
+                raise
             journal.finish()
             if layout.has_escaped_formula:
                 self._console.info("cells that look like formulas got an apostrophe; an .xlsx output needs none")
             if suffix == ".xlsx":
-                workbook.check_output(path, self._index.n_rows)  # It may have been edited meanwhile.
-                cells = (layout.list_cells(*each) for each in self._track("writing", self._index.iter_results()))
-                if n_shortened := workbook.write_workbook(path, chain([map(workbook.Cell, layout.names)], cells)):
-                    count = format_count(n_shortened, "cell")
-                    self._console.warning(f"shortened {count} to Excel's limit; {journal_path.name} has the whole text")
-                shutil.copymode(journal_path, path)
+                self._write_workbook(path, journal_path, layout)
+
+    def _write_workbook(self, path: Path, journal_path: Path, layout: Layout) -> None:
+        workbook.check_output(path, self._index.n_rows)  # It may have been edited meanwhile.
+        results = self._index.iter_results()
+        if not self._dispatcher.stop_signal:  # Otherwise the terminal may be gone.
+            results = self._track("writing", results)
+        cells = (layout.list_cells(*each) for each in results)
+        n_shortened = workbook.write_workbook(path, chain([map(workbook.Cell, layout.names)], cells))
+        shutil.copymode(journal_path, path)
+        if n_shortened:
+            count = format_count(n_shortened, "cell")
+            self._console.warning(f"shortened {count} to Excel's limit; {journal_path.name} has the whole text")
 
     def _preview(self, rows: Iterable[Row | BadDataError], n_rows: int) -> None:
         self._check_rows(rows)
@@ -123,7 +153,7 @@ class Job:
                     half = _MAX_PREVIEW_CHARACTERS // 2
                     text = f"{text[:half]} [{len(text) - 2 * half} more characters] {text[-half:]}"
                 self._console.text(f"{label}: {text}\n")
-        if n_answered := self._index.n_rows - self._dispatcher.failures.total():
+        if n_answered := self._n_answered:
             seconds = self._dispatcher.busy_seconds
             self._console.info(
                 f"{format_count(n_answered, 'row')} took {format_elapsed(seconds)}; "
@@ -147,52 +177,89 @@ class Job:
         """
         errors = list[BadDataError]()
         n_errors = 0
+        n_problems = 0
+        warns_of_losses = suffix == ".xlsx"
         columns = dict[str, None]()  # An ordered set.
         for row in self._track("checking", rows):
             try:
                 if isinstance(row, BadDataError):
                     raise row
-                request = self._builder.build(row)
-                self._index.add_row(request)
+                request = self._add_row(row)
             except BadDataError as error:
                 n_errors += 1
                 errors = [*errors, error][:MAX_REPORTED_ROWS]
                 continue
+            if request.row.problem and n_problems < MAX_REPORTED_ROWS:
+                n_problems += 1
+                self._console.warning(f"{row.position}: {request.row.problem}")
+            if warns_of_losses and row.cells:
+                hint = Hint.advice(
+                    "other sheets, formulas, column widths, styles, links, comments and charts stay there"
+                )
+                self._console.warning(
+                    f"the output gets only this table's values and number formats from {row.file}", hint
+                )
+                warns_of_losses = False
             if suffix in _DELIMITER_BY_SUFFIX:
                 if request.custom_id is not None:
-                    hint = f"exo batch {quote(row.file)} --out results.jsonl"
-                    raise UsageError(f"OpenAI batch requests have no {suffix[1:].upper()} output", hint)
+                    command = f"exo batch {quote(row.file)} --out results.jsonl"
+                    raise UsageError(f"OpenAI batch requests have no {suffix[1:].upper()} output", command)
                 columns.update(dict.fromkeys(row.fields))
             if suggests_delimiter and row.delimiter == ";":
                 self._console.info("the output has commas; --delimiter ';' writes semicolons, like the input")
                 suggests_delimiter = False
-        if n_errors == 1:
-            raise errors[0]
         if errors:
-            lines = [f"{n_errors} bad rows; nothing was run", *(error.message for error in errors)]
-            raise BadDataError("\n".join(lines), *errors[0].hints, details=errors[0].details)
+            lines = [error.message for error in errors]
+            if n_errors > 1:
+                lines.insert(0, f"{n_errors} bad rows; nothing was run")
+            raise BadDataError("\n".join(lines), SKIP_HINT, details=errors[0].details)
         if not self._index.n_rows:
             raise BadDataError("the input has no rows", HELP_HINT)
         return list(columns)
 
+    def _add_row(self, row: Row) -> RowRequest:
+        """Index a row's request. An invalid one raises BadDataError, or with `--skip-bad` fails alone."""
+        try:
+            request = self._builder.build(row)
+            self._index.add_row(request)
+        except BadDataError as error:
+            if not self._skips_bad:
+                raise
+            request = self._builder.build(row._replace(problem=strip_position(error, row.file)))
+            if isinstance(row.fields.get("custom_id"), str) and "messages" not in row.fields:
+                request = request._replace(custom_id=row.fields["custom_id"])
+            self._index.add_row(request)
+        return request
+
     def _run_pending(self, journal: Journal | None) -> None:
         """Run the rows without a result, one model at a time. Only a placed model shows which weights would answer."""
         index = self._index
+        self._dispatcher.fail_bad_rows()
         # A temporary node runs for as long as this connection is open.
         with self._host.connect_or_start("batch", start=self._options.start) as client:
-            for name, capability in index.list_models():
+            models = index.list_models()
+            for name, capability in models:
                 client.reconnect()  # The node may have restarted.
                 placed = None
                 if not select_matches(client.call(rpc.instances(model=name))):
-                    placed = place_model(self._host, client, name, capability, self._options)
+                    try:
+                        placed = place_model(self._host, client, name, capability, self._options)
+                    except ExoError:
+                        if capability != "vision" or (name, "completion") not in models:
+                            raise
+                        # A picture among text files costs only its own row.
+                        placed = place_model(self._host, client, name, "completion", self._options)
                 model = identify_model(self._host, client, name)
                 n_done_before = index.n_done
                 n_pending = sum(self._track("preparing", index.match_rows(model, capability)))
                 if index.n_done > n_done_before:
-                    self._console.info(f"{index.n_done} of {index.n_rows} rows are already done")
+                    self._console.info(f"{self._n_answered} of {index.n_rows} rows are already done")
                     if not select_pinned(model.weights):
                         hint = Hint.advice("if they have, choose another --out")
                         self._console.warning(f"cannot tell whether the weights of {name} have changed", hint)
+                if index.n_other_source:
+                    count = format_count(index.n_other_source, "row")
+                    self._console.info(f"repeating {count}, because the adopted model or --kv-bits has changed")
                 if not n_pending:
                     continue
                 instances = select_matches(client.call(rpc.instances(model=name)))
@@ -211,17 +278,16 @@ class Job:
         if index.n_legacy:
             count = format_count(index.n_legacy, "result")
             self._console.warning(f"kept {count} of exo 0.5.0, which recorded no weights or preset")
-        n_cut = index.count_cut()
-        if n_cut and self._builder.embeds:
-            self._console.warning(f"the context cut off {n_cut} of {format_count(index.n_rows, 'text')}")
-        elif n_cut:
-            message = f"the token limit or the context cut off {n_cut} of {format_count(index.n_rows, 'answer')}"
-            self._console.warning(message, _LIMIT_HINT)
+        if index.n_unknown_source:
+            count = format_count(index.n_unknown_source, "result")
+            self._console.warning(f"kept {count} of exo 0.6.0, which recorded no context, --kv-bits or adopted model")
+        for model, context_tokens, n_cut in index.count_cut():
+            if self._builder.embeds:
+                self._console.warning(f"the context cut off {n_cut} of {format_count(index.n_rows, 'text')}")
+                continue
+            cause = "context" if context_tokens else "token limit"
+            message = f"the {cause} cut off {n_cut} of {format_count(index.n_rows, 'answer')}"
+            self._console.warning(message, suggest_more_room(model, context_tokens))
         if failures := self._dispatcher.failures:
-            hint = Hint.advice("the same command runs these rows again")
-            if "truncated" in failures:
-                hint = _LIMIT_HINT
-            elif failures.keys() == {"bad_row"}:
-                hint = Hint.advice("the other rows are done; correct or remove these in the input")
             message = f"{failures.total()} of {format_count(index.n_rows, 'row')} failed"
-            raise BadStateError(message, hint, code="rows_failed")
+            raise BadStateError(message, *dict.fromkeys(self._dispatcher.hints.values()), code="rows_failed")

@@ -13,9 +13,11 @@ from itertools import chain
 from pathlib import Path
 
 from exo_cli.api import ConflictError, Hint, JsonObject, format_count, open_atomic, quote
+from exo_serve.batch.formula_guard import remove_guard
 from exo_serve.batch.index import KEY_DIGITS, KEY_PREFIX, RECORD_ID, RowIndex
-from exo_serve.batch.layout import RESULT_COLUMNS, Layout
+from exo_serve.batch.layout import Layout
 from exo_serve.batch.requests import RowRequest
+from exo_serve.batch.rows import RESULT_COLUMNS
 
 _JSONL_START = f'{{"id": "{KEY_PREFIX}'.encode()
 _CSV_HEADER = re.compile(".".join(f'"{name}"' for name in RESULT_COLUMNS).encode())
@@ -59,6 +61,10 @@ class Journal:
                 if result and not result["error"]:
                     index.add_result(result, is_old=source != path)
 
+    @property
+    def has_new_records(self) -> bool:
+        return self._file is not None
+
     def close(self) -> None:
         if self._file:
             self._file.close()
@@ -99,7 +105,12 @@ class Journal:
         for end in range(len(cells), len(RESULT_COLUMNS) - 1, -1):
             output, reason, error, record_id = cells[end - len(RESULT_COLUMNS) : end]
             if RECORD_ID.fullmatch(record_id) and reason in ("stop", "length", "tool_calls", "error"):
-                return {"id": record_id, "output": output, "finish_reason": reason, "error": error or None}
+                return {
+                    "id": record_id,
+                    "output": remove_guard(output),
+                    "finish_reason": reason,
+                    "error": error or None,
+                }
         return None
 
     def append(self, request: RowRequest, result: JsonObject) -> None:

@@ -3,18 +3,15 @@
 import csv
 import io
 import json
-import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from exo_cli.api import JsonObject
+from exo_serve.batch.formula_guard import add_guard
 from exo_serve.batch.requests import RowRequest
+from exo_serve.batch.rows import RESULT_COLUMNS
 from exo_serve.batch.template import format_value
 from exo_serve.batch.workbook import Cell, parse_number
-
-RESULT_COLUMNS = ("output", "finish_reason", "error", "record_id")
-_FORMULA = re.compile(r"\s*[-+=@]|[\t\r]")
-_NUMBER_OR_HANDLE = re.compile(r"@\w+|[-+]+| *[-+] ?[$€£¥]? ?[.,]?\d[\d.,' \xa0\u202f]*([eE][-+]?\d+)?[%$€£¥]?")
 
 
 class Layout:
@@ -61,11 +58,9 @@ class Layout:
 
     def _format_csv(self, values: Iterable[object], delimiter: str) -> bytes:
         """Format one record. Text that a spreadsheet would evaluate as a formula gets a leading apostrophe."""
-        cells = list[str]()
-        for text in map(format_value, values):
-            is_formula = bool(_FORMULA.match(text)) and not _NUMBER_OR_HANDLE.fullmatch(text)
-            self.has_escaped_formula |= is_formula
-            cells.append(f"'{text}" if is_formula else text)
+        texts = list(map(format_value, values))
+        cells = list(map(add_guard, texts))
+        self.has_escaped_formula |= cells != texts
         buffer = io.StringIO()
         csv.writer(buffer, delimiter=delimiter, quoting=csv.QUOTE_ALL).writerow(cells)
         return buffer.getvalue().replace("\0", "\ufffd").encode(errors="replace")

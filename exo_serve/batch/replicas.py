@@ -4,7 +4,7 @@ from contextlib import ExitStack, suppress
 from typing import NamedTuple, cast
 
 from exo_cli.api import Client, ExoError, Hint, Host, JsonObject, NotFoundError, UnavailableError, quote, rpc
-from exo_serve.batch.requests import ServedModel, select_pinned
+from exo_serve.batch.requests import ServedModel, identify_source, select_pinned
 from exo_serve.batch.rows import MODELS_HINT
 from exo_serve.instances import select_matches
 
@@ -49,15 +49,18 @@ def identify_model(host: Host, client: Client, name: str) -> ServedModel:
             host.console.progress(error.message)
     instances = select_matches(reply)
     weights = reply.get("weights") or sorted({item["model"] for item in instances})
+    sources = reply.get("sources", [])
     if "weights" not in reply:
         host.console.warning("the node is too old to identify weights, so a newer one repeats these rows")
     if len(select_pinned(weights)) > 1:
         host.console.warning(f"the replicas of {name} have different weights", "exo runners")
     elif len(weights) > 1:
         host.console.warning(f"cannot tell whether the replicas of {name} have the same weights", "exo runners")
+    elif len(set(map(identify_source, sources))) > 1:
+        host.console.warning(f"the replicas of {name} differ in their adopted model or --kv-bits", "exo runners")
     copies = client.call(rpc.models(model=name))["items"] if any(item.get("presets") for item in instances) else []
     preset = next((item for item in copies if item.get("source") == "preset"), None)
-    return ServedModel(name, weights, dict(preset or {}))
+    return ServedModel(name, weights, dict(preset or {}), sources)
 
 
 def spread_replicas(host: Host, client: Client, model: str, cleanup: ExitStack) -> None:

@@ -1,8 +1,9 @@
 """Turn a row into a node request and its outcome into a record, with the request models of `exo serve`."""
 
+import hashlib
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import ClassVar, NamedTuple, cast
@@ -10,11 +11,13 @@ from typing import ClassVar, NamedTuple, cast
 from exo_cli.api import (
     BadStateError,
     ExoError,
+    Hint,
     JsonObject,
     UsageError,
     catalog_name,
     chat_options,
     normalize_model_name,
+    quote,
     rpc,
     short_schemas,
 )
@@ -61,6 +64,21 @@ _CONVERSATION_KEYS = (
 """The keys of a row of `messages` that belong to its request. The others are the user's data."""
 
 
+def suggest_more_room(model: str, context_tokens: int | None) -> Hint:
+    """Return the remedy for answers that a context of this length cut off, or with None, the token limit."""
+    if context_tokens is None:
+        return Hint.advice("run it again with a higher --max-tokens, which repeats only those rows")
+    command = f"exo place {quote(model)} --context {2 * context_tokens}"
+    return Hint(command, "if the model allows it; the job then repeats only those rows")
+
+
+def identify_source(source: rpc.AnswerSource) -> str:
+    """Return the part of a result's ID that stands for its adopted model, or else for its cache precision."""
+    if name := source["adopted_model"]:
+        return f"via{hashlib.sha256(name.encode()).hexdigest()[:8]}"
+    return f"kv{source['kv_bits'] or 16}"
+
+
 def select_pinned(weights: Iterable[str]) -> list[str]:
     """Return the weights that a digest or commit identifies. The others have only a name, and may equal any of them."""
     return [each for each in weights if not re.search(r"@(\+|$)", each)]
@@ -72,6 +90,7 @@ class ServedModel(NamedTuple):
     name: str
     weights: list[str]
     preset: JsonObject
+    sources: Sequence[rpc.AnswerSource] = ()
 
     @property
     def target(self) -> str:
@@ -96,7 +115,7 @@ class RowRequest(NamedTuple):
     @property
     def capability(self) -> str:
         _, capability = _ENDPOINTS[self.url]
-        return capability
+        return "vision" if self.row.image_digest else capability
 
     @property
     def sort_key(self) -> str:
@@ -141,7 +160,6 @@ class RowRequest(NamedTuple):
                 sampling["seed"] = (sampling["seed"] + index) % SEED_LIMIT
             if not params.get("raw"):
                 params["messages"] = short_schemas.add_instruction(params["messages"], params)
-            if preset and not params.get("raw"):
                 params["messages"] = _insert_preset_messages(params["messages"], preset)
             choices.append(params | {"sampling": sampling})
         return NodeRequest(request.method, choices)
@@ -156,6 +174,8 @@ class RowRequest(NamedTuple):
                 params.pop(name, None)
             choices.append(sorted(params.items()))
         response_options = [self.body.get(name) for name in ("echo", "include", "thinking")]
+        if self.row.image_digest:
+            choices.append([("image", self.row.image_digest)])
         return json.dumps([weights, self.url, self.custom_id is None, choices, response_options])
 
     def identify_as_legacy(self) -> str:
@@ -171,8 +191,10 @@ class RowRequest(NamedTuple):
         if not self.row.problem:
             parts += [(name, self.body.get(name)) for name in ("instructions", "query", "prompt", "input")]
             if self.url in (CHAT_URL, MESSAGES_URL):
-                messages = self.to_node_request({}).choices[0]["messages"]
+                messages = cast("list[JsonObject]", self.to_node_request({}).choices[0]["messages"])
                 parts += [(message["role"], message.get("content")) for message in messages]
+        if self.row.image_digest:
+            parts.append(("image", self.row.file))
         match result:
             case {"error": {"message": message}}:
                 parts.append(("error", message))
@@ -201,10 +223,26 @@ class RowRequest(NamedTuple):
         is_structured = {"json_schema", "response_format", "tools"} & {*self.defaults, *self.body}
         # Truncated prose is still usable, unlike truncated JSON, a truncated tool call or no text at all.
         if reason == "length" and (is_structured or not message["content"]):
-            raise BadStateError("the token limit or the context cut off the answer", code="truncated")
+            item = ends[0].item
+            context_tokens = item["source"]["context_tokens"] if item.get("cut_by") == "context" else None
+            cause = "context" if context_tokens else "token limit"
+            hint = suggest_more_room(self.body["model"], context_tokens)
+            raise BadStateError(f"the {cause} cut off the answer", hint, code="truncated")
         details = drop_none(reasoning=message.get("reasoning_content"), tool_calls=message.get("tool_calls"))
         answer = {"output": message["content"], **details, "finish_reason": reason, "usage": response["usage"]}
         return {"id": key, **answer, "error": None}
+
+    def fill_echoed_fields(self, result: JsonObject) -> JsonObject:
+        """Return a result with this row's values of the fields that a response repeats. They are not in the key."""
+        if not result.get("response"):
+            return result
+        response = result["response"]["body"]
+        if self.url == RESPONSES_URL:
+            serializer = ResponsesApiSerializer(result["id"], cast("ResponseRequest", self.parse()))
+            response = serializer.rebuild_response(response)
+        elif "model" in response:
+            response = response | {"model": self.body["model"]}
+        return result | {"response": result["response"] | {"body": response}}
 
     def format_failure(self, key: str, error: ExoError) -> JsonObject:
         failure = {"code": error.code, "message": error.message}
@@ -283,6 +321,10 @@ class RequestBuilder:
 
     def build(self, row: Row) -> RowRequest:
         """Build a row's request. Raises BadDataError if it is invalid, and UsageError if no model is named."""
+        if self.embeds and row.image_digest:
+            row = row._replace(problem="a picture cannot be embedded")
+        if row.problem:
+            return RowRequest(CHAT_URL, {"model": ""}, {}, None, row)
         url, body, custom_id = self._unpack(row)
         name = self.model or body.get("model")
         model = _shorten_model_name(name) if name and isinstance(name, str) else self.find_default_model()
@@ -291,7 +333,7 @@ class RequestBuilder:
         _, capability = _ENDPOINTS[url]
         defaults = {"completion": self.chat_defaults, "embedding": self.embedding_defaults}.get(capability, {})
         request = RowRequest(url, body, defaults, custom_id, row)
-        if row.prompt is None and not row.problem:  # A body that was built from a prompt is always valid.
+        if row.prompt is None:  # A body that was built from a prompt is always valid.
             try:
                 request.to_node_request({})
             except UsageError as error:
@@ -301,7 +343,7 @@ class RequestBuilder:
     def _unpack(self, row: Row) -> tuple[str, JsonObject, str | None]:
         """Return a row's URL, body and custom ID. Raises BadDataError."""
         url = EMBEDDING_URL if self.embeds else CHAT_URL
-        if row.prompt or row.problem:
+        if row.prompt:
             body: JsonObject = {"messages": [{"role": "user", "content": row.prompt}]}
             return url, {"input": row.prompt} if self.embeds else body, None
         match row.fields:

@@ -1,24 +1,29 @@
 """Read the rows of a batch from lines, tables, JSON or whole files, and fill the prompt template."""
 
 import csv
+import json
 import os
 import re
 import tempfile
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, dropwhile, islice
+from itertools import chain, count, dropwhile, islice, tee
 from pathlib import Path
 from typing import Literal, NamedTuple, cast
 
 from exo_cli.api import BadDataError, ConflictError, Hint, JsonObject, UsageError, parse_json_line, quote, read_lines
-from exo_serve.batch.template import bind_template, format_value
+from exo_serve.batch.files import PICTURE_SUFFIXES, TARGET_BY_UNREADABLE_SUFFIX, list_files, read_picture
+from exo_serve.batch.formula_guard import remove_guard
+from exo_serve.batch.template import BoundTemplate, add_nested_fields, bind_template, format_value
 from exo_serve.batch.workbook import Cell, read_sheets
 
 HELP_HINT = "exo batch --help"
 MODELS_HINT = Hint("exo models fit", "lists the models that fit")
+SKIP_HINT = Hint.advice("with --skip-bad, a bad row gets an error and the others run")
+RESULT_COLUMNS = ("output", "finish_reason", "error", "record_id")
 MAX_CELL_CHARACTERS = 16 << 20
 """No request holds more. The default of `csv` is shorter than many contexts."""
 UNNAMED_PREFIX = "(column "
@@ -34,6 +39,9 @@ _FORMAT_BY_SUFFIX: dict[str, InputFormat] = {
 """The workbook reader refuses the last three, and says how to convert them."""
 _NO_DELIMITER = "\x1f"
 """For a file of one column, whose commas a spreadsheet may not have quoted."""
+_UNDECODABLE = "\ufdd0"
+"""A noncharacter that stands for invalid bytes until their row is known."""
+_STRAY_QUOTE = "invalid CSV, probably a stray quote"
 _HEAD_LINES = 50
 """How far to look for a header, which may follow a title."""
 
@@ -45,6 +53,7 @@ class Row(NamedTuple):
         problem: Why this row fails while the others run.
         cells: The `fields` as a workbook stores them.
         delimiter: Set if the row is from a delimited file, whose numbers are text.
+        image_digest: Set if `file` is a picture, which goes with the prompt.
     """
 
     file: str
@@ -54,6 +63,7 @@ class Row(NamedTuple):
     problem: str | None = None
     cells: dict[str, Cell] | None = None
     delimiter: str | None = None
+    image_digest: str | None = None
 
     @property
     def position(self) -> str:
@@ -77,6 +87,11 @@ def row_error(file: str, line: int, reason: str, *hints: str) -> BadDataError:
     return BadDataError(message, *(hints or [HELP_HINT]), details={"path": file, "line": line})
 
 
+def strip_position(error: BadDataError, file: str) -> str:
+    """Return the reason in a bad row's error."""
+    return re.sub(rf"^({re.escape(file)}|<stdin>)([:\d]+| is) ", "", error.message)
+
+
 def _format_position(file: str, line: int) -> str:
     return f"{'<stdin>' if file == '-' else file}:{line}"
 
@@ -95,27 +110,45 @@ class RowReader:
     quotes: bool | None = None
     sheet: str | None = None
     encoding: str | None = None
+    skips_bad: bool = False
 
     def read(self, paths: Sequence[str], out: Path | None = None) -> Iterator[Row | BadDataError]:
-        """Read files and folders. A folder's hidden files and the job's own output are left out."""
+        """Read files and folders."""
         csv.field_size_limit(MAX_CELL_CHARACTERS)
+        inputs = self._list_inputs(paths, out)
+        is_all_text = not any(
+            file.lower().endswith((*PICTURE_SUFFIXES, *TARGET_BY_UNREADABLE_SUFFIX)) for file, _ in inputs
+        )
+        if self.template is not None and "}" not in self.template and is_all_text:
+            raise UsageError("the template has no {NAME}, so all prompts would be equal", HELP_HINT)
+        for file, input_format in inputs:
+            for row in self._read_file(file, self.input_format or input_format):
+                if self.skips_bad and isinstance(row, Row) and _UNDECODABLE in (text := format_value(row.fields)):
+                    fields = json.loads(text.replace(_UNDECODABLE, "\ufffd"))
+                    yield row._replace(fields=fields, problem=f"not {self.encoding or 'UTF-8'} text")
+                else:
+                    yield row
+
+    def _list_inputs(self, paths: Sequence[str], out: Path | None) -> list[tuple[str, InputFormat | None]]:
+        """Return each file with the format that its name suggests. The job's own output is left out."""
         endings = ("", ".jsonl", ".jsonl.old") if out and out.suffix.lower() == ".xlsx" else ("", ".old")
         own_files = {os.path.realpath(out) + ending for ending in endings if out}
         are_tables = all(Path(path).suffix.lower() in _FORMAT_BY_SUFFIX for path in paths)
+        inputs = list[tuple[str, InputFormat | None]]()
         for path in paths:
+            suffix = Path(path).suffix.lower()
             if os.path.realpath(path) in own_files:
                 raise ConflictError(f"{path} is both input and output", Hint.advice("choose another --out"))
             if os.path.isdir(path):  # noqa: PTH112  Unlike Path.is_dir, this never raises.
-                for file in _list_files(path):
-                    if os.path.realpath(file) not in own_files:
-                        yield from self._read_file(file, self.input_format or "files")
-            elif len(paths) > 1 and not are_tables:
-                yield from self._read_file(path, self.input_format or "files")
+                inputs += [(file, "files") for file in list_files(path) if os.path.realpath(file) not in own_files]
+            elif (len(paths) > 1 and not are_tables) or suffix in (*PICTURE_SUFFIXES, *TARGET_BY_UNREADABLE_SUFFIX):
+                inputs.append((path, "files"))
             else:
-                yield from self._read_file(path, self.input_format or _FORMAT_BY_SUFFIX.get(Path(path).suffix.lower()))
+                inputs.append((path, _FORMAT_BY_SUFFIX.get(suffix)))
+        return inputs
 
     def _read_file(self, file: str, input_format: InputFormat | None) -> Iterable[Row | BadDataError]:
-        lines = read_lines(file, partial(self._transcode, file))
+        lines = read_lines(file, partial(self._transcode, file, count(1)))
         head = list[Line]()
         if input_format not in ("xlsx", "files"):
             head = list(islice(dropwhile(lambda line: not line[1].strip(), lines), _HEAD_LINES))
@@ -142,27 +175,53 @@ class RowReader:
             case "jsonl":
                 return self._read_json(file, head[0], lines)
             case "lines":
-                return (self._fill(Row(file, n, {"line": text}), "{line}") for n, text in lines if text.strip())
+                bound = bind_template(self.template or "{line}", ("line",))
+                if bound.unmatched:
+                    raise self._template_error(Row(file, head[0][0], {"line": None}), bound.unmatched)
+                return (self._fill(Row(file, n, {"line": text}), bound) for n, text in lines if text.strip())
             case "files":
-                try:
-                    return [self._fill(Row(file, 1, {"file": file, "text": _join_lines(file, lines)}), "{text}")]
-                except BadDataError as error:
-                    problem = re.sub(rf"^{re.escape(file)}[:\d]+ ", "", error.message)
-                    return [Row(file, 1, {"file": file, "text": None}, problem=problem)]
+                return [self._read_whole_file(file)]
 
-    def _transcode(self, file: str, line: bytes) -> bytes:
+    def _read_whole_file(self, file: str) -> Row:
+        """Read a text file or a picture as one row. Raises BadDataError only if the template is wrong."""
+        row = Row(file, 1, {"file": file, "text": None})
+        suffix = Path(file).suffix.lower()
+        if target := TARGET_BY_UNREADABLE_SUFFIX.get(suffix):
+            return row._replace(problem=f"cannot read {suffix[1:].upper()} files; convert it to {target}")
+        bound = bind_template(self.template or "{text}", tuple(row.fields))
+        if bound.missing:
+            raise self._template_error(row, bound.missing)
+        notes = set[str]()  # A guess about the encoding is wrong if the file turns out to be binary.
+        try:
+            if suffix in PICTURE_SUFFIXES:
+                _, digest = read_picture(file)
+                prompt = bound.render(row.fields) or "".join(bound.texts).strip() or "Describe this picture."
+                return row._replace(prompt=prompt, image_digest=digest)
+            transcode = partial(replace(self, skips_bad=False, note=notes.add)._transcode, file, count(1))
+            row.fields["text"] = _join_lines(file, read_lines(file, transcode))
+        except BadDataError as error:
+            return row._replace(problem=strip_position(error, file))
+        for note in notes:
+            self.note(note)
+        if not bound.columns:
+            return row._replace(problem="not a picture, and the template has no {text}")
+        return self._fill(row, bound)
+
+    def _transcode(self, file: str, line_numbers: Iterator[int], line: bytes) -> bytes:
         """Convert a line to UTF-8 from `--encoding`, or from Windows-1252 if it looks like Excel's Western CSV."""
-        with suppress(UnicodeError):
-            return line.decode(self.encoding or "utf-8").encode()
-        if b"\0" in line:
-            return line  # `read_lines` reports binary data.
-        if not self.encoding and not re.search(rb"[\x80-\xff]{4}", line):
+        number = next(line_numbers)
+        if b"\0" not in line:
+            with suppress(UnicodeError):
+                return line.decode(self.encoding or "utf-8").encode()
+        if not self.encoding and not re.search(rb"\0|[\x80-\xff]{4}", line):
             with suppress(UnicodeError):
                 line = line.decode("cp1252").encode()
                 self.note(f"warning: reading {file} as Windows-1252; --encoding changes that")
                 return line
+        if self.skips_bad:
+            return re.sub("[\0\ufffd]", _UNDECODABLE, line.decode(self.encoding or "utf-8", "replace")).encode()
         hint = Hint.advice("save it as UTF-8, or name its --encoding, such as cp1251, gbk or shift_jis")
-        raise BadDataError(f"{file}: not {self.encoding or 'UTF-8'} text: {line[:30]!r}", hint)
+        raise row_error(file, number, f"not {self.encoding or 'UTF-8'} text: {line[:30]!r}", hint, SKIP_HINT)
 
     def _guess_format(self, file: str, head: list[Line]) -> InputFormat:
         start = "".join(head[0][1].split())
@@ -176,19 +235,54 @@ class RowReader:
             return "files"  # A pattern such as *.md that matched only one.
         return "csv"
 
-    def _fill(self, row: Row, default_template: str, columns: tuple[str, ...] = ()) -> Row | BadDataError:
-        columns = columns or tuple(row.fields)
-        bound = bind_template(self.template or default_template, columns)
-        if bound.missing or not bound.columns:
-            names = ", ".join(bound.missing or bound.doubtful) or "any {NAME} of the template"
-            return row_error(row.file, row.line, f"no value for {names}; the row has: {', '.join(columns)[:200]}")
+    def _template_error(self, row: Row, placeholders: Iterable[str]) -> BadDataError:
+        reason = f"no value for {', '.join(placeholders)}; the row has: {', '.join(row.fields)[:200]}"
+        return row_error(row.file, row.line, reason, Hint.advice("no row has one, so correct the --template"))
+
+    def _reject(self, row: Row, reason: str) -> Row | BadDataError:
+        return row._replace(problem=reason) if self.skips_bad else row_error(row.file, row.line, reason)
+
+    def _fill(self, row: Row, bound: BoundTemplate, values: JsonObject | None = None) -> Row:
         for text in bound.doubtful:
             self.note(f"warning: {text} is not a column, so it stays in the prompt as it is")
-        prompt = bound.render(row.fields)
+        prompt = bound.render(values or row.fields)
         return row._replace(prompt=prompt, problem=None if prompt else "the fields of the prompt are empty")
 
     def _read_json(self, file: str, first: Line, lines: Iterable[Line]) -> Iterator[Row | BadDataError]:
-        """Read JSONL, or one JSON document. The items of an array are numbered like lines."""
+        """Read requests, conversations and objects for the template. A missing key is null, unless no row has it."""
+        template = self.template or "{prompt}"
+        first_row = None
+        n_rows = 0
+        n_unmatched = Counter[str]()
+        for row in self._parse_json(file, first, lines):
+            if isinstance(row, BadDataError) or row.problem:
+                yield row
+                continue
+            first_row = first_row or row
+            n_rows += 1
+            may_be_request = not self.template and "prompt" not in row.fields
+            match row.fields:
+                case {"body": dict()} if self.template is None:
+                    yield row
+                case {"messages": [*_, {"role": "assistant"}]} if may_be_request:
+                    self.note(f"warning: conversations in {file} end with an answer, which the model sees")
+                    yield row
+                case {"messages": list()} | {"params": dict()} if may_be_request:
+                    yield row
+                case {"custom_id": _, "url": _} if may_be_request:
+                    yield self._reject(row, "body: an object is required")
+                case _:
+                    values = add_nested_fields(row.fields, template)
+                    bound = bind_template(template, tuple(values))
+                    n_unmatched.update(bound.unmatched)
+                    yield self._fill(row, bound, values)
+        if first_row and (unknown := [name for name, n in n_unmatched.items() if n == n_rows]):
+            raise self._template_error(first_row, unknown)
+        for name, n in n_unmatched.items():
+            self.note(f"warning: {name} is missing in {n} of {n_rows} rows of {file}")
+
+    def _parse_json(self, file: str, first: Line, lines: Iterable[Line]) -> Iterator[Row | BadDataError]:
+        """Parse JSONL, or one JSON document. The items of an array are numbered like lines."""
         number, text = first
         is_document = text.lstrip().startswith("[") or text.strip() == "{"
         if is_document:
@@ -200,23 +294,19 @@ class RowReader:
             try:
                 value = parse_json_line(text, file, number)
             except BadDataError as error:
-                yield error if "line" in error.details else row_error(file, number, error.message)
+                if is_document:
+                    raise
+                if "line" in error.details and not self.skips_bad:
+                    yield error
+                else:
+                    yield self._reject(Row(file, number, {"line": text}), strip_position(error, file))
                 continue
             items = enumerate(value, 1) if is_document and isinstance(value, list) else [(number, value)]
             for line, item in items:
-                row = Row(file, line, cast("JsonObject", item))
-                match item:
-                    case {"body": dict()} if self.template is None:
-                        yield row
-                    case {"messages": [*_, {"role": "assistant"}]} if not self.template and "prompt" not in row.fields:
-                        self.note(f"warning: conversations in {file} end with an answer, which the model sees")
-                        yield row
-                    case {"messages": list()} | {"params": dict()} if not self.template and "prompt" not in row.fields:
-                        yield row
-                    case dict():
-                        yield self._fill(row, "{prompt}")
-                    case _:
-                        yield row_error(file, line, "not a JSON object")
+                if isinstance(item, dict):
+                    yield Row(file, line, cast("JsonObject", item))
+                else:
+                    yield self._reject(Row(file, line, {"line": item}), "not a JSON object")
 
     def _read_workbook(self, file: str) -> Iterator[Row | BadDataError]:
         """Read `--sheet`, or the first visible sheet that has the template's columns."""
@@ -244,11 +334,17 @@ class RowReader:
         if delimiter == _NO_DELIMITER and any(re.match(r'[^"]*[,;\t|]', text) for _, text in head):
             self.note(f"reading {file} as one column")
         lines = dropwhile(lambda line: line[0] < header.line, lines)
-        if delimiter == "\t" and self.quotes is None:
+        bad_lines = set[int]() if self.skips_bad else None
+        is_own_tsv = '"\t"'.join(RESULT_COLUMNS) in head[0][1]
+        if delimiter == "\t" and self.quotes is None and not is_own_tsv:
             records = self._split_tsv(file, lines, header)
         else:
-            records = _split_records(file, lines, delimiter, quotes=self.quotes is not False)
-        yield from self._read_table(file, records, header, delimiter)
+            records = _split_records(file, lines, delimiter, quotes=self.quotes is not False, bad_lines=bad_lines)
+        for row in self._read_table(file, records, header, delimiter):
+            if bad_lines and isinstance(row, Row) and row.line in bad_lines:
+                yield row._replace(problem=_STRAY_QUOTE)
+            else:
+                yield row
 
     def _split_tsv(self, file: str, lines: Iterable[Line], header: _Header) -> Iterator[Record]:
         """Split TSV, which spreadsheets quote like CSV and other programs do not. Only the whole file shows which."""
@@ -319,7 +415,8 @@ class RowReader:
         """Return a unique name for each cell of a header. A blank or repeated one gets its number."""
         if not self.has_header:
             return tuple(str(number) for number in range(1, len(cells) + 1))
-        names = [format_value(_get_field(cell)).strip() for cell in cells]
+        is_own = _is_own_header(cells)
+        names = [format_value(_get_field(cell, is_own=is_own)).strip() for cell in cells]
         counts = Counter(names)
         for index, name in enumerate(names):
             while not names[index] or counts[names[index]] > (names[index] == name):
@@ -330,7 +427,7 @@ class RowReader:
         line, cells = record
         columns = self._name_columns(cells)
         bound = bind_template(self._table_template, columns)
-        names = ", ".join(bound.missing or bound.doubtful) or "any {NAME} of the template"
+        names = ", ".join(bound.unmatched)
         reason = f"no header has a column for {names}; this row has: {', '.join(columns)[:400]}"
         example = quote(f"Summarize: {{{columns[-1][:80]}}}")
         hint = Hint(f"exo batch {quote(file)} --template {example} --preview 3", "names the columns to use")
@@ -348,15 +445,18 @@ class RowReader:
         header_cells = next(records)[1] if self.has_header else [""] * header.width
         columns = self._name_columns(header_cells)
         n_named = _count_until_blank(map(_get_field, header_cells))
+        is_own = _is_own_header(header_cells)
         for line, cells in records:
-            values = [_get_field(cell) for cell in cells]
+            values = [_get_field(cell, is_own=is_own) for cell in cells]
             n_filled = _count_until_blank(values)
             if not n_filled:
                 continue
             if n_filled > len(columns):
                 if delimiter and self.has_header:
                     reason = f"more cells than the header's {len(columns)}; quote text with {delimiter!a}"
-                    yield row_error(file, line, reason)
+                    last = len(columns) - 1
+                    values[last:] = [delimiter.join(map(str, values[last:]))]
+                    yield self._reject(Row(file, line, dict(zip(columns, values, strict=True))), reason)
                     continue
                 columns = self._name_columns([*header_cells, *[""] * (n_filled - len(header_cells))])
             if delimiter and self.quotes is None and columns[1:] and _may_be_merged(cells, delimiter, len(columns)):
@@ -364,11 +464,20 @@ class RowReader:
             names = columns[: max(n_named, n_filled)] if self.has_header else columns  # Drop trailing delimiters.
             stored = {name: cell for name, cell in zip(names, cells, strict=False) if isinstance(cell, Cell)}
             row = Row(file, line, dict(zip(names, values, strict=False)), cells=stored, delimiter=delimiter)
-            yield self._fill(row, self._table_template, columns)
+            bound = bind_template(self._table_template, columns)
+            shown = {name: stored[name].to_prompt(formats_all_numbers=is_own) for name in stored.keys() & bound.columns}
+            yield self._fill(row, bound, row.fields | shown)
 
 
-def _get_field(cell: str | Cell) -> object:
-    return cell if isinstance(cell, str) else cell.to_json()
+def _is_own_header(cells: Sequence[str | Cell]) -> bool:
+    """Return whether a table is an output of `exo batch`."""
+    return set(RESULT_COLUMNS) <= set(map(_get_field, cells))
+
+
+def _get_field(cell: str | Cell, *, is_own: bool = False) -> object:
+    if isinstance(cell, Cell):
+        return cell.to_json()
+    return remove_guard(cell) if is_own else cell
 
 
 def _count_until_blank(values: Iterable[object]) -> int:
@@ -382,18 +491,32 @@ def _may_be_merged(cells: Sequence[object], delimiter: str, width: int) -> bool:
     return len(lines) > 1 and all(line.count(delimiter) == width - 1 for line in lines if line)
 
 
-def _split_records(file: str, lines: Iterable[Line], delimiter: str, *, quotes: bool) -> Iterator[Record]:
-    remaining = iter(lines)
-    for number, text in remaining:
+def _split_records(
+    file: str, lines: Iterable[Line], delimiter: str, *, quotes: bool, bad_lines: set[int] | None = None
+) -> Iterator[Record]:
+    """Split lines into records. A stray quote raises BadDataError, unless `bad_lines` can take its line's number."""
+    source = iter(lines)
+    returned = deque[Line]()
+
+    def take_line() -> Line | None:
+        return returned.popleft() if returned else next(source, None)
+
+    while line := take_line():
+        number, text = line
         if not quotes or '"' not in text:
             yield number, text.split(delimiter)
             continue
-        record_lines = (f"{text}\n" for _, text in chain([(number, text)], remaining))
+        following, copies = tee(iter(take_line, None))
+        reader = csv.reader((f"{text}\n" for _, text in chain([line], following)), delimiter=delimiter, strict=True)
         try:
-            yield number, next(csv.reader(record_lines, delimiter=delimiter, strict=True))
+            yield number, next(reader)
         except csv.Error as error:
-            hint = Hint.advice("correct the row, or add --no-quotes if all quotes are text")
-            raise row_error(file, number, f"invalid CSV, probably a stray quote: {error}", hint) from None
+            if bad_lines is None:
+                hint = Hint.advice("correct the row, or add --no-quotes if all quotes are text")
+                raise row_error(file, number, f"{_STRAY_QUOTE}: {error}", hint, SKIP_HINT) from None
+            returned.extendleft(reversed(list(islice(copies, reader.line_num - 1))))
+            bad_lines.add(number)
+            yield number, text.split(delimiter)
 
 
 def _join_lines(file: str, lines: Iterable[Line], *hints: str) -> str:
@@ -405,17 +528,3 @@ def _join_lines(file: str, lines: Iterable[Line], *hints: str) -> str:
             raise row_error(file, number, f"the file is larger than {MAX_CELL_CHARACTERS >> 20} MiB", *hints)
         texts.append(text)
     return "\n".join(texts)
-
-
-def _list_files(folder: str) -> Iterator[str]:
-    """Yield the regular files in a folder and below it, by name, without hidden ones or links to folders."""
-    try:
-        for path in sorted(Path(folder).iterdir()):
-            if path.name.startswith("."):
-                continue
-            if path.is_file():
-                yield str(path)
-            elif path.is_dir() and not path.is_symlink():
-                yield from _list_files(str(path))
-    except OSError as error:
-        raise BadDataError(f"cannot read {folder}: {error.strerror}", f"ls -l {quote(folder)}") from None

@@ -23,6 +23,13 @@ class BoundTemplate(NamedTuple):
     missing: list[str]
     doubtful: list[str]
 
+    @property
+    def unmatched(self) -> list[str]:
+        """The distinct placeholders that keep the template from being filled."""
+        if self.columns or self.missing:
+            return list(dict.fromkeys(self.missing))
+        return list(dict.fromkeys(self.doubtful)) or ["any {NAME} of the template"]
+
     def render(self, fields: JsonObject) -> str | None:
         """Return the prompt, or None if all its fields are blank."""
         values = [format_value(fields.get(name)) for name in self.columns]
@@ -60,6 +67,16 @@ def bind_template(template: str, columns: tuple[str, ...]) -> BoundTemplate:
                 bound.doubtful.append(match[0])
     bound.texts[-1] += template[position:]
     return bound
+
+
+def add_nested_fields(fields: JsonObject, template: str) -> JsonObject:
+    """Add the values that a template may name by a path, such as `user.name` or `tags.0`. A key with a dot wins."""
+    nested: JsonObject = {}
+    for name, value in fields.items():
+        if isinstance(value, dict | list) and f"{_normalize(name)}." in _normalize(template):
+            children = value.items() if isinstance(value, dict) else enumerate(value)
+            nested |= {f"{name}.{key}": child for key, child in children}
+    return add_nested_fields(nested, template) | fields if nested else fields
 
 
 def _normalize(name: str) -> str:

@@ -5,6 +5,7 @@ import re
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
@@ -19,6 +20,12 @@ _MAX_COMPRESSION_RATIO = 100
 _SIGNATURE = b"exo batch"
 """The archive's comment, which a spreadsheet program drops when it saves."""
 _NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*|[1-9][0-9]{0,2}(?P<groups>,[0-9]{3})+)(?P<fraction>\.[0-9]+)?(?P<percent>%?)")
+_FORMAT_LITERAL = re.compile(r'"([^"]*)"|\\(.)|\[\$([^]-]*)(?:-[^]]*)?\]|([ $]|[^\0-\x7f])|[_*].|\[[A-Za-z]+\]')
+"""Quoted or escaped text, a currency or a symbol, which the groups hold, or else padding or a color."""
+_DISPLAY_FORMAT = re.compile(
+    rf"(?P<prefix>(?:{_FORMAT_LITERAL.pattern})*)(?P<whole>[#0]++(?:,[#0]++)*)\.?(?P<zeros>0*)#*(?P<percent>%?)"
+    rf"(?P<suffix>(?:{_FORMAT_LITERAL.pattern})*)(;|$)"
+)
 _CONVERT_HINT = Hint.advice("save the sheet as CSV, which may have any size")
 
 
@@ -41,6 +48,20 @@ class Cell(NamedTuple):
                 return float(f"{self.value:.15g}")  # The precision that a spreadsheet shows.
             case _:
                 return self.value
+
+    def to_prompt(self, *, formats_all_numbers: bool) -> object:
+        """Like `to_json`, but a number with a currency or unit is formatted as displayed, without rounding."""
+        match = _DISPLAY_FORMAT.match(self.number_format)
+        if not match or type(self.value) not in (int, float):
+            return self.to_json()
+        prefix = _FORMAT_LITERAL.sub(r"\1\2\3\4", match["prefix"]).lstrip()
+        suffix = _FORMAT_LITERAL.sub(r"\1\2\3\4", match["suffix"]).rstrip()
+        if not (prefix or suffix or formats_all_numbers):
+            return self.to_json()
+        number = Decimal(f"{abs(self.value) * (100 if match['percent'] else 1):.15g}")
+        whole, _, fraction = format(number, ",f" if "," in match["whole"] else "f").partition(".")
+        digits = f"{whole.zfill(match['whole'].count('0'))}.{fraction.ljust(len(match['zeros']), '0')}".rstrip(".")
+        return f"{'-' if self.value < 0 else ''}{prefix}{digits}{match['percent']}{suffix}"
 
 
 def parse_number(value: object, *, has_decimal_comma: bool = False) -> Cell:

@@ -10,6 +10,7 @@ from openai.types.chat import ChatCompletion
 from openai.types.responses import Response
 
 from tests.e2e.cluster import wait_until
+from tests.support.fake_chat_server import make_event, serve_chat
 from tests.support.tables import read_table, write_table
 
 pytestmark = pytest.mark.long
@@ -155,12 +156,64 @@ def test_bad_rows_and_foreign_files_stop_the_job_before_it_starts(home, take_req
     out = tmp_path / "out.jsonl"
     rows = '{"prompt": "a"}\n\n{"prompt": }\n{"text": "b"}\n{"custom_id": "c", "body": {"messages": []}}\n'
     result = home.exo("batch", "-", "--out", out, stdin=rows)
-    result.failed(12, "3 bad rows", "<stdin>:3:12: invalid JSON", "<stdin>:4: no value", "<stdin>:5: messages")
+    result.failed(12, "2 bad rows", "<stdin>:3:12: invalid JSON", "<stdin>:5: messages", "--skip-bad")
     assert not out.exists()
     out.write_text("my notes")
     home.exo("batch", "-", "--out", out, stdin="a").failed(11, "not an output file")
     home.exo("batch", "-", "--out", "/dev/stdout", stdin="a").failed(11, "--out must be a regular file")
     assert (out.read_text(), take_requests()) == ("my notes", [])
+
+    out.unlink()
+    home.exo("batch", "-", "--out", out, "--skip-bad", stdin=rows).failed(7, "3 of 4 rows failed")
+    good, *bad = read_jsonl(out)
+    assert (good["output"], bad[-1]["custom_id"]) == ("a", "c")
+    assert [record["error"]["code"] for record in bad] == ["bad_row"] * 3
+
+
+def test_reused_response_has_the_metadata_of_its_own_row(home, take_requests, tmp_path):
+    for names in ("AB", "BC"):
+        rows = [{"custom_id": n, "url": "/v1/responses", "body": {"input": "hi", "metadata": {"n": n}}} for n in names]
+        stdin = "\n".join(map(json.dumps, rows))
+        assert "object per line" in home.exo("batch", "-", "--out", tmp_path / "o.json", stdin=stdin).ok().err
+        assert [each["response"]["body"]["metadata"]["n"] for each in read_jsonl(tmp_path / "o.json")] == list(names)
+    assert len(take_requests()) == 2
+
+
+def test_another_adopted_model_or_a_longer_context_repeats_a_cut_answer(home, tmp_path):
+    def run(name, context_tokens):
+        server.routes["/v1/models"]["data"][0] |= {"id": name, "max_model_len": context_tokens}
+        server.events = [make_event("length", content=f"{name} {context_tokens}")]
+        instance_id = home.exo("adopt", server.url, "--as", "far").ok().out.strip()
+        result = home.exo("batch", "-", "--out", tmp_path / "o", "-m", "far", "--max-tokens", 40, stdin="a")
+        home.delete(instance_id)
+        result.failed(0, "the context cut off 1 of 1")
+        return read_jsonl(tmp_path / "o")[0]["output"]
+
+    with serve_chat() as server:
+        assert [run("a", 256), run("a", 512), run("b", 512), run("a", 256)] == ["a 256", "a 512", "b 512", "a 512"]
+
+
+def test_answer_that_fills_a_context_moves_to_a_replica_with_a_longer_one(home, script, tmp_path):
+    argv = ("batch", "-", "--out", tmp_path / "o", "-m", "two")
+    short_id = home.place("two", script("token cut", "finish length"), context_tokens=256)
+    home.exo(*argv, stdin="a\n" * 8).failed(0, "exo place two --context 512")
+    long_id = home.place("two", script("token whole"), context_tokens=512)
+    home.exo(*argv, stdin="a\n" * 8).ok()
+    assert [record["output"] for record in read_jsonl(tmp_path / "o")] == ["whole"] * 8
+    home.delete(short_id, long_id)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.accept)])
+def test_stopped_job_leaves_a_workbook_of_its_labels(home, script, tmp_path, number):
+    instance_id = home.place("slow", script("request 1:", r'token "\"yes\""', "always:", "block"))
+    out, journal = tmp_path / "out.xlsx", tmp_path / "out.xlsx.jsonl"
+    source = write_table(tmp_path / "in.xlsx", [["prompt"], ["a"], ["a"]])
+    job = home.spawn("batch", source, "--out", out, "-m", "slow", "--labels", "yes,no")
+    wait_until(lambda: journal.exists() and journal.read_text(), "a row")
+    job.process.send_signal(number)
+    job.wait().failed(-number, "has 1 of 2 rows", "other sheets")
+    assert [row[:2] for row in read_table(out)] == [["prompt", "output"], ["a", "yes"]]
+    home.delete(instance_id)
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from exo_serve.batch.layout import Layout
 from exo_serve.batch.requests import RequestBuilder, ServedModel
 from exo_serve.batch.rows import Row, RowReader
 from exo_serve.batch.workbook import Cell, check_output, parse_number, write_workbook
-from exo_serve.generation import ChoiceResult
+from exo_serve.generation import ChoiceDelta, ChoiceResult
 
 BUILDER = RequestBuilder("m", str, False, None, {"sampling": {}}, {})
 
@@ -43,7 +43,9 @@ def read(tmp_path, name, text, template=None, codec="utf-8", **options):
         ("a.tsv", "prompt\na, b", None, [(2, "a, b")]),
         ("a.json", '[\n{"prompt": "a"},\n\n{"prompt": "b"}]', None, [(1, "a"), (2, "b")]),
         ("a.md", "a\n\nb\n", "Shorten {text}", [(1, "Shorten a\n\nb")]),
-        ("a", '{"n": [1], "t": "é"}\n3\n{"n": 1}\n', "{t}{n}", [(1, "é[1]"), 2, 3]),
+        ("a", '{"n": [1], "t": "é"}\n3\n{"n": 1}\n', "{t}{n}", [(1, "é[1]"), 2, (3, "1")]),
+        ("a", '{"id": 1}\n{"text": "a"}', "{text}", [(1, None), (2, "a")]),
+        ("a", '{"u": {"Name": "a", "t": ["b"], "x": 1}, "u.x": "c"}', "{u.name}{u.t.0}{u.x}", [(1, "abc")]),
     ],
 )
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
@@ -57,6 +59,7 @@ def test_rows_have_their_prompt_or_the_line_of_their_error(tmp_path, name, text,
         ("a.csv", 'prompt\nok\n"open\nmore\n', "a.csv:3: invalid CSV"),
         ("a.csv", "id,text\n1,a\n", "no header has a column for {prompt}; this row has: id, text"),
         ("a.csv", "prompt,prompt\n1,a\n", r"has: prompt \(column 1\), prompt \(column 2\)"),
+        ("a.jsonl", '{"a": 1}\n{"b": 1}', "no value for {prompt}"),
         ("a.xlsx", "prompt", "as an .xlsx workbook"),
     ],
 )
@@ -102,9 +105,67 @@ def test_each_file_of_a_folder_is_a_row_except_the_output(tmp_path):
     for name, text in {"a.md": "a\nb", "b.png": "\0\0", "sub/c": "c", ".x": "x", "out": "x", "out.old": "x"}.items():
         (tmp_path / name).write_text(text)
     rows = RowReader(print).read([str(tmp_path)], tmp_path / "out")
-    assert [row.prompt or row.problem for row in rows] == ["a\nb", "not UTF-8 text: NUL character", "c"]
+    assert [row.prompt or row.problem for row in rows] == ["a\nb", "not a PNG, JPEG, WebP or GIF image", "c"]
     with pytest.raises(ConflictError, match="both input and output"):
         list(RowReader(print).read([str(tmp_path / "out")], tmp_path / "out"))
+
+
+def test_picture_is_part_of_its_request_and_other_files_are_named(tmp_path, capsys):
+    for name, content in {"a.GIF": b"GIF89a1", "b.gif": b"GIF89a2", "c.pdf": b"%PDF", "d": b"\x89a\n\0"}.items():
+        (tmp_path / name).write_bytes(content)
+    *pictures, pdf, binary = map(BUILDER.build, RowReader(print, "What is it?").read([str(tmp_path)]))
+    assert {(each.row.prompt, each.capability) for each in pictures} == {("What is it?", "vision")}
+    assert len({each.identify(each.to_node_request({}), []) for each in pictures}) == 2
+    assert pdf.row.problem == "cannot read PDF files; convert it to text"
+    assert binary.row.problem.startswith("not UTF-8 text")
+    assert not capsys.readouterr().out
+
+
+@pytest.mark.parametrize("bad", ['2,"open', '2,"a"b', "2,a,b", "2,a\0", "2,\x81\x81"])
+def test_malformed_row_costs_only_itself_with_skip_bad(tmp_path, bad):
+    (tmp_path / "a.csv").write_bytes(f'n,prompt\n1,a\n{bad}\n3,c\n4,"d\ne"\n'.encode("latin-1"))
+    rows = RowReader(print, skips_bad=True).read([str(tmp_path / "a.csv")])
+    prompts = {row.fields["n"]: None if row.problem else row.prompt for row in rows}
+    assert prompts == {"1": "a", "2": None, "3": "c", "4": "d\ne"}
+
+
+def test_own_output_is_read_back_exactly(tmp_path):
+    texts = ["- a", "'- a", "''=1", "'a", "'-5", "@bob thanks", "12.50", "-1,200", "5.0%", "100", "007", "0.00001"]
+    write_journal(tmp_path / "out.csv", ["output"], texts)
+    assert not write_journal(tmp_path / "out.csv", ["output"], texts, finishes=True)
+    write_workbook(tmp_path / "out.xlsx", [map(Cell, Layout(None).names), *([parse_number(text)] for text in texts)])
+    for name in ("out.csv", "out.xlsx"):
+        assert [row.prompt for row in RowReader(print, "{output}").read([str(tmp_path / name)])] == texts
+    assert read(tmp_path, "other.csv", "prompt\n'- a") == [(2, "'- a")]
+
+
+@pytest.mark.parametrize(
+    ("number_format", "expected"),
+    [
+        ('"€"#,##0.00', "€1,234.50"),
+        ("€#,##0.00", "€1,234.50"),
+        (r"#,##0.00\ [$€-407];[RED]\-#,##0.00\ [$€-407]", "1,234.50 €"),
+        (r'_("$"* #,##0.00_);_("$"* \(#,##0.00\)', "$1,234.50"),
+        ('0 "kg"', "1234.5 kg"),
+        ('0,"k"', 1234.5),
+        ("#,##0.00", 1234.5),
+    ],
+)
+def test_number_reaches_the_prompt_with_its_unit(number_format, expected):
+    assert Cell(1234.5, number_format).to_prompt(formats_all_numbers=False) == expected
+
+
+def test_reused_response_equals_a_new_one():
+    def answer(**fields):
+        row = Row("in", 1, {"custom_id": "a", "url": "/v1/responses", "body": {"input": "hi", **fields}})
+        request = BUILDER.build(row)
+        end = ChoiceResult(0, {"finish_reason": "stop", "usage": {"prompt_tokens": 1, "cached_tokens": 0, "tokens": 2}})
+        deltas = [ChoiceDelta(0, {"type": kind, "text": kind}) for kind in ("reasoning", "chunk")]
+        return request, request.format_result("key", request.parse(), deltas, [end])
+
+    plain, plain_result = answer()
+    rich, rich_result = answer(store=False, reasoning={"summary": "auto"}, max_output_tokens=50, prompt_cache_key="k")
+    assert rich.fill_echoed_fields(plain_result) == rich_result != plain_result == plain.fill_echoed_fields(rich_result)
 
 
 def test_workbook_keeps_its_cells_and_is_not_overwritten_once_edited(tmp_path):

@@ -1,4 +1,4 @@
-"""Identify the weights with which an instance answers, so that a client can tell when its saved answers are stale."""
+"""Identify what produces an answer and what ends it, so that a client can tell when its saved answers are stale."""
 
 from contextlib import suppress
 
@@ -6,9 +6,12 @@ import psutil
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.chunks import Finish
 from exo_cli.engine.core.errors import ConflictError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.limits import REASONING_CUT_WARNING
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.store.pinned import list_pinned_files
 
@@ -35,6 +38,26 @@ async def identify_weights(node: RpcContext, instance: Instance) -> str:
             digest = (await node.store.pin(card.unpinned())).digest
         parts.append(digest or f"{card.model_id}@{card.commit or ''}")
     return "+".join(parts)
+
+
+def describe_source(instance: Instance) -> rpc.AnswerSource:
+    """Return what an instance's answers depend on besides its weights."""
+    return {
+        "context_tokens": instance.context_tokens,
+        "kv_bits": instance.kv_bits,
+        "adopted_model": instance.engine.partition("#")[2] if instance.is_adopted else None,
+    }
+
+
+def find_cut_cause(finish: Finish, max_tokens: int | None, context_tokens: int) -> str | None:
+    """Return the `cut_by` of a finished request, or None if it is whole."""
+    if finish.embeddings and finish.embeddings.truncated:
+        return "context"
+    if finish.usage.warning == REASONING_CUT_WARNING:  # The tighter of the two sets the reasoning budget.
+        return "max_tokens" if max_tokens and finish.usage.prompt_tokens + max_tokens <= context_tokens else "context"
+    if finish.reason == "length":
+        return "max_tokens" if max_tokens and finish.usage.tokens >= max_tokens else "context"
+    return None
 
 
 def _has_changed_since_start(node: RpcContext, card: ModelCard, pid: int, now: float) -> bool:

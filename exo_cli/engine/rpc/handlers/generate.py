@@ -66,6 +66,7 @@ from exo_cli.engine.rpc.handlers.request_progress import RequestProgress
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
 from exo_cli.engine.rpc.names import find_preset, resolve_request_target
 from exo_cli.engine.rpc.server import discard_event
+from exo_cli.engine.rpc.weights import describe_source, find_cut_cause
 from exo_cli.engine.store.catalogue import list_model_ids
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.random_ids import random_id
@@ -458,7 +459,7 @@ class _Generation:
                 finish = response.finish(last_frame, trio.current_time())
                 if turn is not None:
                     self._router.conversations.record(turn, finish, response.reply)
-                return await _result_or_raise(self._node, finish, task_id, instance)
+                return await _result_or_raise(self._node, finish, task_id, instance, started["max_tokens"])
         except BaseException as error:
             # A node that loses contact ends the task by itself. Cancelling would wrongly blame the client in the log.
             is_node_lost = isinstance(error, ExoError) and error.code == "node_lost"
@@ -611,13 +612,16 @@ def _generation_item(frame: Finish, task_id: str, instance: Instance) -> rpc.Gen
 
 
 async def _result_or_raise(
-    node: RpcContext, frame: Finish, task_id: str, instance: Instance
+    node: RpcContext, frame: Finish, task_id: str, instance: Instance, max_tokens: int | None
 ) -> rpc.ItemResult[rpc.Generation]:
     """Return the result of a task that ended normally. Otherwise raise the error for its code, with a hint."""
     model = instance.served_card.model_id
     instance_id = instance.instance_id
     item = _generation_item(frame, task_id, instance)
     if frame.reason in {"stop", "length"}:
+        item["source"] = describe_source(instance)
+        if cause := find_cut_cause(frame, max_tokens, instance.context_tokens):
+            item["cut_by"] = cause
         return {"item": item}
     details = dict(item)
     message = frame.error or frame.reason

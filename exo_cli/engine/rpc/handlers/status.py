@@ -30,7 +30,7 @@ from exo_cli.engine.rpc.node_json import (
     node_items,
 )
 from exo_cli.engine.rpc.peers import gather_items
-from exo_cli.engine.rpc.weights import identify_weights
+from exo_cli.engine.rpc.weights import describe_source, identify_weights
 from exo_cli.engine.runner.supervisor import log_path
 from exo_cli.engine.store.catalogue import list_model_ids, short_names
 from exo_cli.engine.store.presets import Preset
@@ -178,6 +178,7 @@ class StatusHandlers:
             if params.get("details"):
                 matches = [each for each in desired_instances(state) if each.instance_id in response["matches"]]
                 response["weights"] = sorted({await identify_weights(self._node, each) for each in matches})
+                response["sources"] = [describe_source(each) for each in matches]
         return response
 
     async def explain(self, params: rpc.WhyParams, _emit: object) -> rpc.ListResult[rpc.Reason]:

@@ -799,8 +799,19 @@ class Usage(TypedDict):
     ranks: NotRequired[list[RankTime | None]]
 
 
+class AnswerSource(TypedDict):
+    """What an instance's answers depend on besides its weights. `adopted_model` is the name on an adopted server."""
+
+    context_tokens: int
+    kv_bits: int | None
+    adopted_model: str | None
+
+
 class Completion(TypedDict):
-    """A finished request. `stopped_by` is the stop string that matched."""
+    """A finished request. `stopped_by` is the stop string that matched.
+
+    `cut_by` is `max_tokens` or `context`, if that cut off the answer, its reasoning or a text to embed.
+    """
 
     task_id: str
     instance_id: str
@@ -809,6 +820,8 @@ class Completion(TypedDict):
     usage: Usage
     seed: int | None
     stopped_by: NotRequired[str]
+    cut_by: NotRequired[str]
+    source: NotRequired[AnswerSource]
     cache_miss: NotRequired[CacheMiss]
 
 

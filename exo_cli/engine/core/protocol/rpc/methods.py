@@ -233,11 +233,13 @@ class InstanceList(ListResult[items.Instance]):
     """All instances. `matches` has the IDs of those that would serve a request for `model`, if that was given.
 
     `unloaded` has the `model` and last `instance_id` of each saved placement whose model has no instance.
-    With `details`, `weights` has an identifier for each distinct set of weights among those.
+    With `details`, `weights` has an identifier for each distinct set of weights among the matches, and `sources`
+    describes each match.
     """
 
     matches: NotRequired[list[str]]
     weights: NotRequired[list[str]]
+    sources: NotRequired[list[items.AnswerSource]]
     unloaded: NotRequired[list[items.Instance]]
 
 
