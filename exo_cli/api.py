@@ -273,7 +273,7 @@ class Host(OutputPrinter):
             self.console.info(f"warning: {views.format_cell(warning)}")
         for line in views.format_hardware_warnings(instance):
             self.console.info(line)
-        self.console.info(views.format_placement(self.with_names(instance)))
+        self.console.step(views.format_placement(self.with_names(instance)))
         return instance
 
     # -- waiting ------------------------------------------------------------------------------------------------------
@@ -326,7 +326,7 @@ class Host(OutputPrinter):
             elapsed = format_elapsed(time.monotonic() - started_at)
             self.console.success(self.console.names.substitute(f"{model} is ready on {nodes} ({elapsed})"))
         else:
-            self.console.info(views.format_instance_progress(_shorten_model(cast("rpc.ProgressItem", wait_result))))
+            self.console.step(views.format_instance_progress(_shorten_model(cast("rpc.ProgressItem", wait_result))))
         for line in views.format_fallback_warnings(wait_result.get("fallbacks") or ()):
             self.console.info(line)
 
