@@ -102,7 +102,10 @@ def test_recovery_is_named_as_the_cause_of_a_dropped_placement(exo, paths, node_
     write_segments(paths.log / "abandoned" / "first", SERVING)
     write_journal(paths, "undone", why="acknowledged while partitioned (created i-old)")
     recovery, dropped = read_incidents(exo, str(paths.log))
-    assert recovery["cause"] == f"the cluster had no quorum, and exo cluster recover was run on {host}"
+    assert (
+        recovery["cause"]
+        == f"the cluster had no quorum (other voters: {others}), and exo cluster recover was run on {host}"
+    )
     assert f"only {others} stored" in recovery["effect"]
     assert f"exo cluster recover on {host} discarded" in dropped["cause"]
     assert f"was deleted: {dropped['cause']}" in exo("replay", "--why", "qwen3-4b").out

@@ -49,7 +49,7 @@ def diagnose_pending(state: State, pending: PendingPlacement, absent: Mapping[st
         remedy = _suggest_other_options(state, lost) if is_blocked else Hint("")
 
     for node_id in (*lost.node_ids, *(lost.placement.nodes if lost.placement else ())):
-        if node_id in absent:
+        if node_id in absent and not state.is_retired(node_id):
             alternative = remedy and f"or, {format_hint_inline(remedy)}"
             return Diagnostic(cause, Hint(NODE_LOST.fill(host=absent[node_id]).remedy, alternative))
         # A client reports no engines or GPUs, so no plan can be tried on it.

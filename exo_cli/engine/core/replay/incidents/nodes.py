@@ -317,6 +317,7 @@ def on_master_changed(history: FaultHistory, signal: Signal, now: Position) -> N
 def on_cluster_recovered(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Add an instantaneous incident for `exo cluster recover`, which deposed the voters in `signal.node_ids`."""
     history.master_since = now
-    cause = f"the cluster had no quorum, and exo cluster recover was run on {signal.node_id}"
-    note = f"{signal.node_id} became the only voter; changes that only {', '.join(signal.node_ids)} stored are lost"
+    others = ", ".join(signal.node_ids)
+    cause = f"the cluster had no quorum (other voters: {others}), and exo cluster recover was run on {signal.node_id}"
+    note = f"{signal.node_id} became the only voter; changes that only {others} stored are lost"
     history.add_incident(Incident("cluster_recovered", "other", now, signal.node_id, cause, cleared=now, note=note))
