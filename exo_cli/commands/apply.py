@@ -22,12 +22,15 @@ from exo_cli.cmdutil.placement_file import (
     schedule_deletions,
 )
 from exo_cli.engine.client.placement import call_place
+from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
+_IDLE_DRAIN_SECONDS = 10.0
+"""How long --no-wait gives idle instances to go. A busy one keeps draining after the command."""
 _HELP = f"""Apply a placement file to the cluster.
 
 Reports each instance as created, changed, unchanged or deleted. Applying the same file again changes nothing, and
@@ -114,7 +117,7 @@ class ChangeApplier:
             self._report_change(change)
 
         self._wait_until_ready([str(change.instance_id) for change in self._non_deletions])
-        self._delete(self._pending_deletes)
+        self._delete(self._pending_deletes, must_finish=self._wait)
         return self._list_reported_changes()
 
     def _create_or_update(self, change: InstanceChange) -> None:
@@ -163,7 +166,7 @@ class ChangeApplier:
         self._wait_until_ready(self._loading_instance_ids)
         self._loading_instance_ids = []
         deletions = self._recompute_deletions(creation)  # The free memory may have changed since the plan was made.
-        self._delete(deletions)
+        self._delete(deletions, must_finish=True)
         return bool(deletions)
 
     def _recompute_deletions(self, creation: InstanceChange) -> list[InstanceChange]:
@@ -185,7 +188,7 @@ class ChangeApplier:
             self._host.console.info(line)
         return item
 
-    def _delete(self, deletes: list[InstanceChange]) -> None:
+    def _delete(self, deletes: list[InstanceChange], *, must_finish: bool) -> None:
         """Drain instances, then wait for their runners to exit and report each deletion."""
         self._pending_deletes = [change for change in self._pending_deletes if change not in deletes]
         submitted = list[InstanceChange]()
@@ -198,18 +201,22 @@ class ChangeApplier:
                 self._plan.placement_ids.pop(str(change.instance_id), None)
                 submitted.append(change)
         except ConflictError:  # The plan is stale. Report the deletions so far, which the next plan will not list.
-            self._finish_deletions(submitted)
+            self._finish_deletions(submitted, must_finish=must_finish)
             raise
-        self._finish_deletions(submitted)
+        self._finish_deletions(submitted, must_finish=must_finish)
 
-    def _finish_deletions(self, deletes: list[InstanceChange]) -> None:
-        """Report each submitted deletion, after waiting for it to complete unless --no-wait was given."""
+    def _finish_deletions(self, deletes: list[InstanceChange], *, must_finish: bool) -> None:
+        """Wait for each submitted deletion and report it. Without `must_finish`, wait only briefly."""
+        brief_deadline = time.monotonic() + _IDLE_DRAIN_SECONDS
         for change in deletes:
-            if self._wait:
+            seconds = self._remaining_seconds() if must_finish else max(0.001, brief_deadline - time.monotonic())
+            try:
                 with suppress(NotFoundError):
-                    self._host.wait_instance(
-                        self._client, str(change.instance_id), "deleted", self._remaining_seconds()
-                    )
+                    self._host.wait_instance(self._client, str(change.instance_id), "deleted", seconds)
+            except WaitTimeoutError:
+                if must_finish:
+                    raise
+                self._host.console.info(f"{sanitize(str(change.instance_id))} is still finishing its requests")
             self._report_change(change)
 
     def _build_command_params(self) -> JsonObject:

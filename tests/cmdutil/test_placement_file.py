@@ -5,7 +5,7 @@ import json
 import pytest
 
 from exo_cli.cmdutil import placement_file
-from exo_cli.engine.core.errors import ConflictError, InfeasibleError
+from exo_cli.engine.core.errors import ConflictError, InfeasibleError, WaitTimeoutError
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.fake_rpc_server import HELLO, fail_with, reply_with
 
@@ -51,7 +51,7 @@ def test_duplicate_model_under_alias_is_rejected(exo, node):
 def full_node(node):
     """Start a node with `old` and `other`, where `big` fits only after a deletion. Return the deleted IDs."""
 
-    def start(*plans, protocol=5):
+    def start(*plans, protocol=5, wait=None):
         deleted_ids, remaining = [], list(plans)
 
         def place(params):
@@ -78,7 +78,7 @@ def full_node(node):
             place=place,
             plan_rollout=plan_rollout,
             delete=delete,
-            wait=reply_with({"item": make_instance_item("i-3", "big")}),
+            wait=wait or reply_with({"item": make_instance_item("i-3", "big")}),
         ).hello = HELLO | {"protocol": protocol}
         return deleted_ids
 
@@ -155,3 +155,10 @@ def test_placements_that_keep_changing_exit_11(exo, node, monkeypatch):
     outcome = exo("apply", "-f", "-", stdin="[models.a]")
     assert (outcome.code, outcome.out) == (11, "")
     assert "changed during each of 2 attempts" in outcome.err
+
+
+@pytest.mark.parametrize(("text", "code"), [("[models]", 0), ("[models.big]", 6)])
+def test_no_wait_leaves_a_busy_instance_draining_unless_its_memory_is_needed(exo, full_node, text, code):
+    full_node(["i-2"], ["i-2"], protocol=8, wait=fail_with(WaitTimeoutError("not deleted")))
+    outcome = exo("apply", "--prune", "--no-wait", "-f", "-", stdin=text)
+    assert (outcome.code, "i-2 is still finishing" in outcome.err, "created" in outcome.out) == (code, not code, False)
