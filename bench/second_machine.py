@@ -34,7 +34,9 @@ from tests.support.real_width_ggufs import SMALL_HYBRID
 
 ROUNDS = int(os.environ.get("BENCH_ROUNDS", "3"))
 PROMPT_TOKENS = int(os.environ.get("BENCH_TOKENS", "4096"))
-WARMUP_TOKENS, DECODE_TOKENS, AGENT_STEPS = 300, 48, 3
+WARMUP_TOKENS, DECODE_TOKENS = 300, 48
+AGENT_PROMPT_FACTORS, AGENT_OUTPUT_FACTOR = (4, 1, 1), 0.28
+"""A cold start and two steps, which prefill seven tokens per token of output, like the planner's agent workload."""
 LETTERS = range(81, 107)
 """Token IDs of printable characters in both vocabularies. An answer of these never ends early."""
 
@@ -83,13 +85,13 @@ def decode(machine: Machine, instance: JsonObject, n_tokens: int) -> None:
 
 
 def run_agents(machine: Machine, model: str, n_tokens: int) -> None:
-    """Run two conversations at once. Each step adds `n_tokens` digits, and decodes a quarter as many tokens."""
+    """Run two conversations at once. A step adds `n_tokens` digits, which are a token each."""
 
     def run_agent(_index: int) -> None:
         messages = []
-        for _ in range(AGENT_STEPS):
-            messages.append({"role": "user", "content": "".join(random.choices("0123456789", k=n_tokens))})
-            answer = complete(machine, model, n_tokens // 4, messages=messages)
+        for factor in AGENT_PROMPT_FACTORS:
+            messages.append({"role": "user", "content": "".join(random.choices("0123456789", k=factor * n_tokens))})
+            answer = complete(machine, model, round(AGENT_OUTPUT_FACTOR * n_tokens), messages=messages)
             messages.append({"role": "assistant", "content": answer})
 
     with ThreadPoolExecutor(2) as pool:
