@@ -228,7 +228,7 @@ def _place_with_offer(host: Host, client: Client, params: rpc.PlaceParams) -> rp
             continue
         params = {**params, "engine": planned["engine"], "evict": False}
         if use["kind"] == "split":
-            return host.place(client, cast("rpc.PlaceParams", {**params, "min_nodes": 2}))
+            return host.place(client, {**params, "min_nodes": 2})
         instance = host.place(client, params)
         try:
             host.place(client, {**params, "new": True})

@@ -77,6 +77,8 @@ def _describe_cache(backend: Backend, memory: GgufMemory) -> CacheShape:
         is_trimmable=memory.layout.is_trimmable,
         count_bytes=count_bytes,
         copy_speedup=_SPLIT_COPY_SPEEDUP if settings.remote_layers else _COPY_SPEEDUP,
+        # The server drains the pipeline at a stop, and for a checkpoint of its own one batch earlier.
+        drain_tokens=2 * settings.plan.batch_tokens if settings.remote_layers else 0,
         # An older build's checkpoints include the positions that have left the sliding window ("expired cells").
         # Restoring one can overfill the shared cache, so a slot may rewind to a checkpoint only while it runs alone.
         rewinds_alone=backend.saves_expired_cells and has_sliding_window,

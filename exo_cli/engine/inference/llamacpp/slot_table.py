@@ -112,6 +112,7 @@ class CacheShape(NamedTuple):
         copy_speedup: About how many tokens are saved or restored in the time that one is prefilled.
         rewinds_alone: Whether the server aborts if it loads its checkpoint while another slot is in use.
         aborts_on_repeat: Whether the server aborts if a slot or its checkpoint holds exactly the prompt.
+        drain_tokens: What a stop costs a split, whose pipeline runs empty, in tokens of prefill.
     """
 
     n_slots: int
@@ -121,6 +122,7 @@ class CacheShape(NamedTuple):
     copy_speedup: int
     rewinds_alone: bool = False
     aborts_on_repeat: bool = False
+    drain_tokens: int = 0
 
 
 class SlotTable:
@@ -471,6 +473,7 @@ class SlotTable:
             prefill_tokens = system_prompt_end - claim.position
             copied_tokens = sum(stops)  # The state at position N holds N tokens.
             copy_cost_tokens = copied_tokens // self.shape.copy_speedup  # The copy time, in tokens of prefill.
+            copy_cost_tokens += len(stops) * self.shape.drain_tokens
             copy_bytes = sum(map(self.shape.count_bytes, stops))
             unused_bytes = self.limit_bytes - self.saved_bytes
             return 2 * copy_bytes <= unused_bytes and copy_cost_tokens <= _MAX_INTERVAL_COST * prefill_tokens

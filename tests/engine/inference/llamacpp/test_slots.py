@@ -166,3 +166,10 @@ def test_prefill_does_not_stop_where_the_checkpoint_of_such_a_server_may_be(tmp_
     table.release(slot)
     table.assign(claim := SlotClaim([1] * 100, 100, [98]))
     assert (claim.position, claim.stops) == (96, {})
+
+
+@pytest.mark.parametrize(("drain_tokens", "expected"), [(0, [24, 48, 72, 96]), (2, [48, 96]), (8, [96])])
+def test_split_stops_less_often_within_a_system_prompt(tmp_path, drain_tokens, expected):
+    harness = Harness(tmp_path, is_trimmable=False, drain_tokens=drain_tokens)
+    with closing(harness.serve(list(range(200)), [96, 199])) as steps:
+        assert sorted(next(steps).claim.stops) == [*expected, 199]
