@@ -33,7 +33,7 @@ from tests.engine.inference.llamacpp_env import find_program, require_rpc_env
 from tests.models.model_cache import ModelCache
 
 TARGETS, ROUND_TRIPS_MS, PORT = {"tunnel": 0.85, "exo": 0.9}, (0, 5), 50052
-OWN_SPLIT_OPTIONS = "--gpu-layers 99 --tensor-split 1,1 --ubatch-size 128 --parallel 1"
+OWN_SPLIT_OPTIONS = "--ubatch-size 64 --parallel 1"
 WORKLOADS = {"prefill": (128, 1), "decode": (2, 32)}
 """Prompt tokens and response tokens."""
 _FIRST_TOKENS = cycle(range(20, 250))
@@ -90,7 +90,10 @@ def start_own_split(
     socket_path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "server.sock")
     client = ServerClient(socket_path)
     endpoints = ",".join(f"{machine.ip}:{PORT}" for machine in machines)
-    options = os.environ.get("BENCH_OWN_SPLIT", OWN_SPLIT_OPTIONS).split()
+    n_layers = read_gguf(model, "model")[0].n_layers
+    shares = f"{n_layers // 2},{n_layers - n_layers // 2 + 1}"  # The output head counts as a layer.
+    options = ["--gpu-layers", "all", "--tensor-split", shares]
+    options += os.environ.get("BENCH_OWN_SPLIT", OWN_SPLIT_OPTIONS).split()
     start(0, program, "-m", model, "-c", context_tokens, "--host", socket_path, "-lv", 1, "--rpc", endpoints, *options)
 
     def is_ready() -> bool:

@@ -34,7 +34,7 @@ from tests.support.real_width_ggufs import SMALL_HYBRID
 
 ROUNDS = int(os.environ.get("BENCH_ROUNDS", "3"))
 PROMPT_TOKENS = int(os.environ.get("BENCH_TOKENS", "4096"))
-WARMUP_TOKENS, DECODE_TOKENS = 300, 48
+WARMUP_TOKENS, DECODE_TOKENS = 300, 96
 AGENT_PROMPT_FACTORS, AGENT_OUTPUT_FACTOR = (4, 1, 1), 0.28
 """A cold start and two steps, which prefill seven tokens per token of output, like the planner's agent workload."""
 LETTERS = range(81, 107)
@@ -54,23 +54,23 @@ def place(machine: Machine, model: Path, engine: str, *options: object) -> JsonO
     return machine.exo("place", model, "--engine", engine, "--new", *options, "-o", "json", seconds=600).ok().item
 
 
-def complete(machine: Machine, model: str, n_tokens: int, **prompt: object) -> str:
+def complete(machine: Machine, model: str, n_tokens: int, messages: list[JsonObject]) -> str:
     """Return the answer of a model or an instance."""
     request = {"sampling": {"temperature": 2, "max_tokens": n_tokens}, "logit_bias": [[each, 100] for each in LETTERS]}
     with machine.client() as client:
-        events = client.stream("chat", model=model, **request, **prompt)
+        events = client.stream("chat", model=model, messages=messages, **request)
         text = "".join(event["text"] for event in events if event["type"] == "chunk")
     assert len(text) == n_tokens, text
     return text
 
 
-def make_prompt(n_tokens: int) -> JsonObject:
-    token_ids = random.choices(LETTERS, k=n_tokens)
-    return {"raw": True, "prompt_token_ids": token_ids, "messages": [{"role": "user", "content": ""}]}
+def make_message(n_tokens: int) -> JsonObject:
+    """Return a message that misses the cache. Each digit is a token."""
+    return {"role": "user", "content": "".join(random.choices("0123456789", k=n_tokens))}
 
 
 def prefill(machine: Machine, instance: JsonObject, n_tokens: int) -> None:
-    complete(machine, instance["instance_id"], 1, **make_prompt(n_tokens))
+    complete(machine, instance["instance_id"], 1, [make_message(n_tokens)])
 
 
 def prefill_on_server(client: ServerClient, n_tokens: int) -> None:
@@ -81,17 +81,17 @@ def prefill_on_server(client: ServerClient, n_tokens: int) -> None:
 
 
 def decode(machine: Machine, instance: JsonObject, n_tokens: int) -> None:
-    complete(machine, instance["instance_id"], n_tokens, **make_prompt(2))
+    complete(machine, instance["instance_id"], n_tokens, [make_message(1)])
 
 
 def run_agents(machine: Machine, model: str, n_tokens: int) -> None:
-    """Run two conversations at once. A step adds `n_tokens` digits, which are a token each."""
+    """Run two conversations at once. A step adds `n_tokens` of prompt."""
 
     def run_agent(_index: int) -> None:
         messages = []
         for factor in AGENT_PROMPT_FACTORS:
-            messages.append({"role": "user", "content": "".join(random.choices("0123456789", k=factor * n_tokens))})
-            answer = complete(machine, model, round(AGENT_OUTPUT_FACTOR * n_tokens), messages=messages)
+            messages.append(make_message(factor * n_tokens))
+            answer = complete(machine, model, round(AGENT_OUTPUT_FACTOR * n_tokens), messages)
             messages.append({"role": "assistant", "content": answer})
 
     with ThreadPoolExecutor(2) as pool:
