@@ -181,6 +181,7 @@ def test_launch_shrinks_the_cache_rather_than_leave_the_gpu():
     node, warnings = StandInNode(make_household(make_pc("pc", 64, make_gpu(12, runs_mlx=True)))), []
 
     class Host:
+        is_interactive = False
         console = type("Console", (), {"info": warnings.append})
 
         def plan(self, _client, params):

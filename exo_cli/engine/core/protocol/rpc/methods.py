@@ -276,7 +276,6 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
     mmap_experts: bool
     expert_cache: bool | None
     kv_bits: int | None
-    min_nodes: int
     draft: str | None
     adapter: str | None
     evict: bool
