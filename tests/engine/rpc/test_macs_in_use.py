@@ -67,6 +67,7 @@ def test_launch_asks_once_for_the_recommended_model(reading):
     host = SimpleNamespace(
         place=lambda _, params: node.place(**params)["item"] | {"status": "ready"},
         plan=lambda _, params: node.place(**params, dry_run=True)["item"],
+        is_interactive=False,
         offer_overcommit=lambda error: "overcommit_offer" in error.details and not offers.append(error),
         console=SimpleNamespace(info=print),
     )
