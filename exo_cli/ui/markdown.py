@@ -1,4 +1,7 @@
-"""Render a model's Markdown with rich, without losing any of its text."""
+"""Render a model's Markdown with rich, without losing any of its text.
+
+Code may come without a fence, so headings, lists, quotes, rules and code spans keep their markers.
+"""
 
 import re
 from collections import Counter
@@ -6,22 +9,53 @@ from collections.abc import Iterable, Sequence
 from typing import ClassVar, NamedTuple
 
 from markdown_it import MarkdownIt
+from markdown_it.rules_core import StateCore
+from markdown_it.rules_inline import StateInline, backtick
 from markdown_it.token import Token
 from rich import markdown
 from rich.console import Console, ConsoleOptions, RenderResult
+from rich.segment import Segment
 from rich.syntax import Syntax
 from rich.table import Table
 from rich.text import Text
 
 from exo_cli.ui.rich_console import RichConsole
 
+
+def _keep_block_markers(state: StateCore) -> None:
+    """Give blocks back the markers and indentation that the block parser has removed."""
+    lines = state.src.split("\n")
+    for index, token in enumerate(state.tokens):
+        if token.map is None:
+            continue
+        source = "\n".join(lines[slice(*token.map)])
+        if token.level == 0 and token.type in {"hr", "code_block"}:
+            token.type = "code_block"
+            token.content = source
+        elif token.level == 0 and token.type in {"heading_open", "paragraph_open"}:
+            state.tokens[index + 1].content = source
+        elif token.type == "heading_open":
+            state.tokens[index + 1].content = source[source.index("#") :]
+
+
+def _parse_code_span(state: StateInline, silent: bool) -> bool:
+    """Parse a code span, with its backticks and line breaks."""
+    start, n_tokens = state.pos, len(state.tokens)
+    is_match = backtick(state, silent)
+    if len(state.tokens) > n_tokens:
+        state.tokens[-1].content = state.src[start : state.pos]
+    return is_match
+
+
 # HTML and links stay as written: rich would drop `<T>`, a link could hide its target, and entities and URLs would
 # decode to control characters after the text was sanitized. So do backslashes, which paths, regexes and LaTeX need.
 _PARSER = (
     MarkdownIt("commonmark", {"html": False})
     .enable(["strikethrough", "table"])
-    .disable(["autolink", "entity", "escape", "image", "link", "reference"])
+    .disable(["autolink", "entity", "escape", "image", "lheading", "link", "newline", "reference"])
 )
+_PARSER.core.ruler.after("block", "markers", _keep_block_markers)
+_PARSER.inline.ruler.at("backticks", _parse_code_span)
 # What may touch emphasis from outside. Chinese, Japanese and Korean, from U+2E80 on, put no space around it.
 _BEFORE_EMPHASIS = re.compile(r"(?:^|[\s\u2013\u2014\u2e80-\uffef])[(\[\"'\u2018\u201c]*$")
 _AFTER_EMPHASIS = re.compile(r"[.,:;!?)\]\"'\u2019\u201d]*(?:$|[\s\u2013\u2014\u2e80-\uffef])|[-'\u2019][a-z]")
@@ -46,8 +80,6 @@ def parse_blocks(source: str) -> list[Block]:
     lines = source.split("\n")
     blocks = list[Block]()
     for token in _PARSER.parse(source):
-        if token.type == "list_item_open" and token.map is not None:
-            token.content = lines[token.map[0]]
         if token.level == 0 and token.map is not None:  # This token opens a top-level block; `map` is its line range.
             start, end = token.map
             blocks.append(Block(start, "\n".join(lines[start:end]), []))
@@ -57,16 +89,14 @@ def parse_blocks(source: str) -> list[Block]:
 
 
 def _restore_literals(tokens: Sequence[Token]) -> None:
-    """Edit inline tokens in place, so that line breaks are kept and false emphasis markers are shown as text.
+    """Edit inline tokens in place, so that false emphasis markers are shown as text.
 
     Markers are false if they may belong to code, arithmetic or a glob: `__init__`, `*args, 2*3`, `a/*/*.o`.
     """
-    texts = ["\n" if token.type.endswith("break") else token.content for token in tokens]
+    texts = [token.content for token in tokens]
     open_indexes = list[int]()
     for index, token in enumerate(tokens):
-        if token.type == "softbreak":
-            token.type = "hardbreak"
-        elif token.nesting == 1:
+        if token.nesting == 1:
             open_indexes.append(index)
         elif token.nesting == -1:
             start = open_indexes.pop()
@@ -93,8 +123,8 @@ def render_block(console: RichConsole, block: Block) -> list[Text]:
     has_text = any(line.plain for line in lines)
     has_code_lines = has_code and len(lines) > 0  # In code, even blank lines count as content.
     has_content = has_text or has_code_lines
-    is_false_quote = re.match(r" *>[>=\d]", block.source) and block.tokens[0].tag == "blockquote"  # as in `>>> 1 + 1`
-    if not has_content or is_false_quote or _has_lost_text(block, lines):
+    is_code = re.match(r" *(>[>=\d]|~+\^)", block.source)  # `>>> 1 + 1` is no quote, and a compiler's `~~~^` no fence.
+    if not has_content or is_code or _has_lost_text(block, lines):
         lines = _render_source(console, block.source, has_code=has_code)
     return _strip_blank_lines(lines)
 
@@ -134,6 +164,12 @@ class _Heading(markdown.Heading):
         yield self.text
 
 
+class _Quote(markdown.BlockQuote):
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        for line in console.render_lines(self.elements, options.update(width=options.max_width - 2), style=self.style):
+            yield from (Segment("> ", self.style), *line, Segment.line())
+
+
 class _CodeBlock(markdown.CodeBlock):
     """Highlighted code without padding or added line breaks, so that it can be copied."""
 
@@ -148,17 +184,14 @@ class _CodeBlock(markdown.CodeBlock):
 
 
 class _ListItem(markdown.ListItem):
-    """An item that keeps the number or operator it was written with, and whose layout ignores later items."""
+    """An item that keeps the marker it was written with, and whose layout ignores later items."""
 
-    marker = Text(" • ", "bold")
+    marker = Text()
 
     @classmethod
     def create(cls, markdown: markdown.Markdown, token: Token) -> "_ListItem":
         item = cls()
-        if token.info:
-            item.marker = Text(f"{token.info:>2}{token.markup} ", "cyan")
-        elif token.markup == "+" or not re.search(r"[^\W\d]{2}", token.content):  # No word, as in `- 3x`.
-            item.marker = Text(f" {token.markup} ")
+        item.marker = Text(f"{token.info:>2}{token.markup} " if token.info else f" {token.markup} ", "cyan")
         return item
 
     def render_number(self, console: Console, options: ConsoleOptions, number: int, last_number: int) -> RenderResult:
@@ -188,6 +221,7 @@ class _Document(markdown.Markdown):
     elements: ClassVar[dict[str, type[markdown.MarkdownElement]]] = {
         **markdown.Markdown.elements,
         "heading_open": _Heading,
+        "blockquote_open": _Quote,
         "fence": _CodeBlock,
         "code_block": _CodeBlock,
         "list_item_open": _ListItem,

@@ -37,7 +37,7 @@ def test_result_does_not_depend_on_chunk_boundaries(source):
 
 
 def test_unfinished_block_is_visible():
-    assert paint("# Hi\n\n- **one**\n- tw", is_final=False).text == "Hi\n\n • one\n • tw"
+    assert paint("# Hi\n\n- **one**\n- tw", is_final=False).text == "# Hi\n\n - one\n - tw"
 
 
 @pytest.mark.parametrize(
@@ -67,6 +67,15 @@ def test_unfinished_block_is_visible():
         r"C:\me\.ssh \\srv ^\d+\.\d \(x\) \*a\*",
         "make \\\nall",
         "```sh make all\n```",
+        "# add one #\n\nx += 1",
+        "def f(x):\n    if x:\n        x += 1\n\n    return x",
+        "if (x) {\n  f();\n\n  g();\n}",
+        "now=`date` and s = `a\n  ${b}`",
+        "  12\n====\n\n---",
+        " - name: web",
+        " * @param name",
+        "> x <- 1",
+        "  ~~~^~~\nTypeError",
         "42.",
         "roses\nviolets",
         " 3. c\n 2. b",
@@ -81,12 +90,12 @@ def test_text_that_markdown_would_drop_or_decode_stays_as_written(source):
 def test_long_code_line_has_no_added_line_break():
     command = "echo" + " word" * 20
     assert f"{command}\n" in paint(f"```\n{command}\n```").output
-    assert paint(f"- run\n  ```\n  {command}\n  ```").prose == f"• run {command}"
+    assert paint(f"- run\n  ```\n  {command}\n  ```").prose == f"- run {command}"
 
 
 def test_emphasis_in_prose_loses_its_markers():
     source = "**Note:** *very* (**42**), *Moby Dick*.\n***Both*** **`f()`**'s ~~old~~ 是**重点**的"
-    assert paint(source).text == "Note: very (42), Moby Dick.\nBoth f()'s old 是重点的"
+    assert paint(source).text == "Note: very (42), Moby Dick.\nBoth `f()`'s old 是重点的"
 
 
 def test_resizing_repeats_no_line():
