@@ -1,8 +1,10 @@
 """Conversations are kept whole, can be found again, and outlive their context."""
 
 import json
+import shutil
 import signal
 import time
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -67,6 +69,17 @@ def test_the_size_limit_deletes_the_least_recently_used_with_a_warning(chat, exo
         chat(*args)
     assert "deleted the oldest" in chat("c " * 25_000)[0]
     assert list_ids(exo) == ["3", "1"]
+
+
+def test_both_released_conversations_are_imported_once_with_the_question_as_the_newest(exo, home):
+    released = Path(__file__).parents[2] / "data/compat/b7df1a4d/home/state"
+    files = [released / "last-question.json", released / "last-chat.json"]
+    (home / "state").mkdir(parents=True, exist_ok=True)
+    for _ in range(2):  # The second time is as after a kill that left the files behind.
+        for file in files:
+            shutil.copy2(file, home / "state")
+        imported = [read_contents(exo, chat_id) for chat_id in list_ids(exo)]
+        assert imported == [get_contents(json.loads(file.read_text())) for file in files]
 
 
 def test_damaged_files_do_not_stop_a_chat(chat, exo, home):

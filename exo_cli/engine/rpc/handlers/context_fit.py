@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from exo_cli.engine.core.scheduler.truncation import drop_messages, find_cut_points
 from exo_cli.engine.core.tasks import ChatParams
@@ -18,10 +19,15 @@ async def fit_conversation(
 ) -> ChatParams:
     """Drop the oldest messages, in coarse steps, to leave room in the context for a response.
 
-    Aim to leave an eighth of the context or `max_tokens`, whichever is less. If that is impossible, settle for room for
-    one token. If that is impossible too, return the request unchanged.
+    Aim to leave twice the longest earlier answer, between an eighth and half of the context, and at most `max_tokens`.
+    Settle for an eighth if more would cost the previous turn. If that is impossible, settle for room for one token.
+    If that is impossible too, return the request unchanged.
     """
-    response_tokens = min(request.sampling.max_tokens or math.inf, max(1, context_tokens // _OUTPUT_FRACTION))
+    max_tokens = request.sampling.max_tokens or math.inf
+    answers = (message.content.encode(errors="replace") for message in request.messages if message.role == "assistant")
+    longest_answer_tokens = max(map(len, answers), default=0) // _TYPICAL_BYTES_PER_TOKEN
+    min_response_tokens = min(max_tokens, max(1, context_tokens // _OUTPUT_FRACTION))
+    response_tokens = max(min_response_tokens, min(max_tokens, 2 * longest_answer_tokens, context_tokens // 2))
     # A token has at least one byte, so the size in bytes is an upper bound that saves counting.
     if not request.images:
         prompt_bound = len(request.model_dump_json().encode()) + _TEMPLATE_TOKENS
@@ -41,10 +47,11 @@ async def fit_conversation(
 
     if await leaves_room(0, response_tokens):  # Most prompts fit whole, so try that before searching.
         return _keep_messages_from(request, 0)
-    best_cut = await _find_first_cut(cuts[1:], fits=lambda cut: leaves_room(cut, response_tokens))
-    if best_cut is None:
-        best_cut = await _find_first_cut(cuts, fits=lambda cut: leaves_room(cut, room_tokens=1))
-    return request if best_cut is None else _keep_messages_from(request, best_cut)
+    for room_tokens, candidates in ((response_tokens, cuts[1:-1]), (min_response_tokens, cuts), (1, cuts)):
+        cut = await _find_first_cut(candidates, fits=partial(leaves_room, room_tokens=room_tokens))
+        if cut is not None:
+            return _keep_messages_from(request, cut)
+    return request
 
 
 def _keep_messages_from(request: ChatParams, cut: int) -> ChatParams:
