@@ -122,23 +122,25 @@ async def delete_tag(context: ServerContext, exchange: Exchange) -> None:
         raise _read_only_error(context, "delete", name, "exo models rm")
     if preset := await find_preset(context, name):
         await remove_preset(context, preset)
-    else:
-        await _remove_download(context, name)
+    elif dependents := (await _remove_download(context, name))["item"].get("needed_by"):
+        _LOG.warning("%s asked to delete %a; kept its files for %a", exchange.author, name, ", ".join(dependents))
+        await exchange.reply(200, {"needed_by": dependents})
+        return
     _LOG.warning("%s deleted %a", exchange.author, name)
     await exchange.reply(200, {})
 
 
-async def _remove_download(context: ServerContext, name: str) -> None:
+async def _remove_download(context: ServerContext, name: str) -> rpc.ItemResult[rpc.Model]:
     """Delete a downloaded model. If `name` is not found, accept Ollama's `model:tag` for exo's `model-tag`."""
     try:
-        await context.node.call(rpc.remove_download(model=name))
+        return await context.node.call(rpc.remove_download(model=name))
     except NotFoundError as error:
         exo_name = name.replace(":", "-")
         # The node deletes a model only by its exact name. For an inexact name, the error suggests a `full_name`.
         # Accept the suggestion only if it is `exo_name`, because any other suggestion may be the wrong model.
         if error.details.get("full_name") != exo_name:
             raise
-        await context.node.call(rpc.remove_download(model=exo_name))
+        return await context.node.call(rpc.remove_download(model=exo_name))
 
 
 async def load_or_unload(

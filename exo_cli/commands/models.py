@@ -10,7 +10,6 @@ import typer
 
 from exo_cli.api import (
     BadDataError,
-    ConflictError,
     EndpointOption,
     ExoError,
     Format,
@@ -597,23 +596,32 @@ def rm(
 ) -> None:
     """Delete the files of models, including partial downloads.
 
-    Files that belong to other programs are kept. For a preset, only the preset is deleted. If a preset or adapter needs
-    the files, a terminal asks first, and a script needs --force.
+    Files that belong to other programs are kept, as are those that a preset or adapter needs. For a preset, only the
+    preset is deleted.
     """
     host = Host.of(ctx)
-    _for_each_model(ctx, sort_presets_first(host, model), lambda name: _remove_model(host, name, force=force))
+    _for_each_model(ctx, sort_dependents_first(host, model), lambda name: _remove_model(host, name, force=force))
 
 
-def sort_presets_first(host: Host, names: list[str]) -> list[str]:
-    """Order names for deletion, so that a preset that is also deleted does not hold back its model."""
+def sort_dependents_first(host: Host, names: list[str]) -> list[str]:
+    """Order names for deletion, so that a preset or adapter that is also deleted does not keep its model's files."""
+    from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG
+
     if len(names) == 1:
         return names
-    presets = {item["model"] for item in call_model_rpc(host, rpc.models())["items"] if item.get("source") == "preset"}
-    return sorted(names, key=lambda name: normalize_model_name(name).removesuffix(":latest") not in presets)
+    items = call_model_rpc(host, rpc.models())["items"]
+    presets = {item["model"] for item in items if item.get("source") == "preset"}
+    adapters = {item["model"] for item in items if (path := item.get("path")) and Path(path, ADAPTER_CONFIG).exists()}
+
+    def rank(name: str) -> tuple[bool, bool]:
+        name = normalize_model_name(name).removesuffix(":latest")
+        return name not in presets, name not in adapters
+
+    return sorted(names, key=rank)
 
 
 def _remove_model(host: Host, model: str, *, force: bool) -> rpc.ItemResult[rpc.Model]:
-    """Delete a model or preset. The node rejects an abbreviation and needed files; on a terminal, confirm and retry."""
+    """Delete a model or preset. The node rejects an abbreviation; on a terminal, confirm the full name and retry."""
     try:
         reply = call_model_rpc(host, rpc.remove_model(model=model, force=force))
     except NotFoundError as error:
@@ -622,12 +630,9 @@ def _remove_model(host: Host, model: str, *, force: bool) -> rpc.ItemResult[rpc.
             raise
         confirm.require_confirmation(host.console, f"Delete {name}?", subject=f"to delete {name}", hint=error.hints[0])
         return _remove_model(host, str(name), force=force)
-    except ConflictError as error:
-        if not (error.details.get("dependents") and host.console.can_ask):
-            raise
-        host.console.note(error.message)
-        confirm.require_confirmation(host.console, "Delete them anyway?", subject="to delete them", hint=error.hints[0])
-        return _remove_model(host, model, force=True)
+    if dependents := reply["item"].get("needed_by"):
+        hint = Hint(f"exo models rm --force {quote(model)}", "deletes them anyway")
+        host.console.warning(f"kept the files of {model}: they are needed by {', '.join(dependents)}", hint)
     if base_model := reply["item"].get("kept"):  # Only a preset was deleted.
         host.console.info(f"kept the files of {base_model}")
     return reply

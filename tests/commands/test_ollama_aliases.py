@@ -1,5 +1,6 @@
 """The details of Ollama's commands. `tests/e2e/test_ollama_habits.py` runs them against a node."""
 
+import json
 import os
 import shlex
 
@@ -70,11 +71,23 @@ def test_repeated_rm_of_a_preset_keeps_the_model_of_the_same_name(exo, home):
 def test_renaming_keeps_the_weights(exo, home, command):
     folder = write_stub_model(home / "models/org--tiny")
     assert exo("cp", "org/tiny", "mine").code == 0
-    assert "needed by mine" in exo("rm", "org/tiny").err
+    outcome = exo("rm", "org/tiny")
+    assert (outcome.code, "needed by mine" in outcome.err) == (0, True)
     assert folder.exists()
     name, argument = command
     assert exo(*name.split(), "org/tiny", argument).code == 0
     assert not folder.exists()
+
+
+def test_rm_deletes_a_model_together_with_its_adapter(exo, home):
+    folder = write_stub_model(home / "models/org--tiny")
+    (adapter := home / "models/org--lora").mkdir()
+    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "base_model_name_or_path": "org/tiny"}
+    (adapter / "adapter_config.json").write_text(json.dumps(config))
+    (adapter / "adapter_model.safetensors").write_bytes(next(folder.glob("*.safetensors")).read_bytes())
+    assert "needed by org/lora" in exo("rm", "org/tiny").err
+    assert exo("rm", "org/tiny", "org/lora").code == 0
+    assert (folder.exists(), adapter.exists()) == (False, False)
 
 
 def test_stopping_a_preset_that_is_not_loaded_keeps_its_base_model(exo, node):

@@ -231,6 +231,13 @@ async def test_deletion_is_logged_with_its_author(fake, context, api, caplog):
     assert caplog.messages == ["key 2 at 127.0.0.1 deleted 'a/b'"]
 
 
+async def test_deleting_needed_files_succeeds_and_says_that_they_stay(fake, api, caplog):
+    fake.methods["remove_download"] = reply_with({"item": {"deleted": [], "needed_by": ["mine"]}})
+    response = await api.request("DELETE", "/api/delete", {"model": "a/b"})
+    assert (response.status, response.body) == (200, {"needed_by": ["mine"]})
+    assert "kept its files for 'mine'" in caplog.text
+
+
 async def test_preset_is_backed_up_before_it_is_replaced_or_deleted(fake, context, api):
     preset, backups = {"model": "mine", "source": "preset", "from": SMOLLM2, "system": "Hi."}, []
     fake.methods["models"], context.back_up_preset = reply_with({"items": [preset]}), backups.append

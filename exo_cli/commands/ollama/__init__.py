@@ -261,20 +261,20 @@ def _remove(call: Call, name: str) -> None:
     except ConflictError as error:
         name = str(error.details.get("full_name", name))
         instance_ids = _find_instances_of_files(call.host, name)
-        if not instance_ids or error.details.get("dependents"):
+        if not instance_ids:
             raise
         with call.host.connect() as client:
             for instance_id in instance_ids:
                 call.host.console.info(f"unloading {name} ({instance_id})")
                 client.call(rpc.delete(instance_id=instance_id, **call.host.command_metadata()))
                 call.host.wait_instance(client, instance_id, "deleted", _UNLOAD_TIMEOUT_SECONDS)
-        call.run("models", "rm", "--force", *call.arguments.options, "--", name)  # The first attempt has asked.
+        call.run("models", "rm", *call.arguments.options, "--", name)
 
 
 def _remove_all(call: Call) -> None:
-    from exo_cli.commands.models import sort_presets_first
+    from exo_cli.commands.models import sort_dependents_first
 
-    call.arguments.positional = sort_presets_first(call.host, call.arguments.positional)
+    call.arguments.positional = sort_dependents_first(call.host, call.arguments.positional)
     _for_each_model(_remove)(call)
 
 

@@ -182,6 +182,8 @@ class LocalModelHandlers:
     async def remove_model(self, params: rpc.ModelParams, _emit: object) -> rpc.ItemResult[rpc.Model]:
         """Delete `model` and return the `deleted` paths. For a preset, `kept` names its base model.
 
+        Without `force`, files stay while presets or adapters need them, and `needed_by` names those.
+
         An abbreviation raises NotFoundError with the `full_name` in its details: it could be the name of a preset or
         import that is already deleted, and repeating that command must not delete a similarly named download.
         """
@@ -191,16 +193,12 @@ class LocalModelHandlers:
             item: rpc.Model = {"model": name, "deleted": [str(file)], "kept": preset.model}
             return {"revision": self._node.state.index, "item": item}
         dependents = await trio.to_thread.run_sync(self._node.store.find_dependents, name)
-        if dependents and not params.get("force"):
-            raise ConflictError(
-                f"the files of {name} are needed by {', '.join(dependents)}",
-                Hint(f"exo models rm --force {quote(name)}", "deletes them anyway"),
-                details={"dependents": dependents},
-            )
         # This check is the last, so that a client may unload the model and expect the removal to succeed.
         if instance_ids := self._instances_using(name) or await self._instances_using_files(name):
             hint = f"exo delete {instance_ids[0]}"
             raise ConflictError(f"{name} is placed on this node", hint, details={"full_name": name})
+        if dependents and not params.get("force"):
+            return {"revision": self._node.state.index, "item": {"model": name, "deleted": [], "needed_by": dependents}}
         directories = await trio.to_thread.run_sync(self._node.store.remove, name)
         if self._on_removed:
             await self._on_removed(name)

@@ -161,8 +161,8 @@ async def test_remove_download_deletes_a_download_but_not_its_preset(tmp_path, f
     (presets / "brief.json").write_text('{"name": "brief", "model": "org/tiny"}')
     with pytest.raises(UsageError, match="not an unmodified download"):
         await handlers.remove_download({"model": "brief"}, None)
-    with pytest.raises(ConflictError, match="needed by brief"):
-        await handlers.remove_download({"model": "org/tiny"}, None)
+    kept = await handlers.remove_download({"model": "org/tiny"}, None)
+    assert kept["item"] == {"model": "org/tiny", "deleted": [], "needed_by": ["brief"]}
     (presets / "brief.json").unlink()
     assert (await handlers.remove_download({"model": "org/tiny"}, None))["item"]["deleted"] == [str(folder)]
     with pytest.raises(NotFoundError):
@@ -185,9 +185,7 @@ async def test_remove_names_everything_that_needs_the_last_copy(tmp_path, folder
         (presets / f"{name}.json").write_text(json.dumps({"name": name, **fields}))
 
     async def find_dependents(name):
-        with pytest.raises(ConflictError) as caught:
-            await make_handlers(tmp_path).remove_model({"model": name}, None)
-        return caught.value.details["dependents"]
+        return (await make_handlers(tmp_path).remove_model({"model": name}, None))["item"]["needed_by"]
 
     assert await find_dependents("org/tiny") == ["drafts", "org/lora", "path", "tuned"]
     assert await find_dependents("org/lora") == ["rebased", "tuned"]

@@ -604,6 +604,7 @@ class Model(ModelCopy, BaseModelName, total=False):
     unknown: list[str]
     deleted: list[str]
     kept: str
+    needed_by: list[str]
     format_note: str
 
 
