@@ -196,7 +196,7 @@ _MarkerStep = Generator[ParsedOutput, None, _Outcome]
 _BLANK_LINES = re.compile(r"(?:[ \t]*\r?\n)*")
 _UP_TO_FOUR_NON_SPACES = r"\S{0,4}"
 """What may lie between a quoted end of reasoning and the closing quote, as in the pattern `"</think>\\s*"`."""
-_CODE_INDENTS = ("    ", "\t")
+_CODE_INDENTS = ("  ", "\t")
 _END_OF_THOUGHT = re.compile(r"(?:^|[\w.!?\u3002])$")
 """The line before a stray end of reasoning. Prose that mentions the marker has a space or a bracket there."""
 _NO_TOKENS = 0

@@ -43,7 +43,11 @@ _JSON_OPENER = OPTIONAL_SPACE + _OPTIONAL_LIST_BRACKET + "{"
 _BARE_JSON_OPENERS = tuple(
     f"{_JSON_OPENER}\n{quote}{key}{quote}" for quote in PYTHON_QUOTES for key in sorted(_CALL_KEYS)
 )
-_NAMED_JSON_OPENER = PrefixMatcher(f'{_JSON_OPENER}\n"name":\n"{NAME}",\n"{key}":' for key in _ARGUMENT_KEYS)
+_NAMED_JSON_OPENERS = tuple(
+    f'{_JSON_OPENER}\n"name":\n"{NAME}",\n"{key}":\n{arguments_start}'
+    for key in _ARGUMENT_KEYS
+    for arguments_start in ('{\n"', "{\n}", '"{')
+)
 
 Schemas = Mapping[str, Mapping[str, Any]]
 """The parameters of each tool, by its name."""
@@ -253,9 +257,20 @@ class ToolCallParser:
         """Matches the start of a response that may be a call without its markers."""
         return PrefixMatcher([*self._header_templates, *_BARE_JSON_OPENERS])
 
+    @cached_property
+    def _opener_in_prose(self) -> PrefixMatcher:
+        """Matches a header and the start of its arguments. A header alone may be a mention."""
+        syntax = self.format.arguments
+        list_bracket = _OPTIONAL_LIST_BRACKET if self.format.allows_list else ""
+        header = f"\n{list_bracket}{self.format.header_template}\n{syntax.opening}\n"
+        before_key, _, _ = syntax.argument.partition(KEY)
+        argument_start = before_key.removesuffix("=")  # One token may hold both the `=` and the key.
+        continuations = (argument_start, syntax.closing or self.end, '{\n"')
+        return PrefixMatcher([*_NAMED_JSON_OPENERS, *(header + text for text in continuations)])
+
     def match_offered_call(self, text: str) -> bool | Partial:
         """Whether `text` begins a call to an offered tool, without a start marker, in a way that prose would not."""
-        match = _NAMED_JSON_OPENER.match(text) or self._header.match(text)
+        match = self._opener_in_prose.match(text)
         if not isinstance(match, re.Match):
             return match or False
         markup = text[: match.start("name")] + text[match.end("name") : match.end()]

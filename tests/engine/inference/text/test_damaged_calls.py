@@ -101,13 +101,24 @@ def test_grammar_constrains_an_unmarked_call(name):
 
 
 @pytest.mark.parametrize(
-    ("name", "text"), [("pythonic", "So:\nwrite(x) saves it."), ("qwen3_coder", "The <function=write> tag.\nYes.")]
+    ("name", "text"),
+    [
+        ("pythonic", "So:\nwrite(x) saves it."),
+        ("qwen3_coder", "The <function=write> tag.\nYes."),
+        ("qwen3_coder", "Tags:\n<function=write> opens a call."),
+        ("qwen3_coder", "- <function=write>\n- <function=read>\nPick one."),
+        ("qwen3_coder", "Use:\n<function=write>\n...\n</function>\n"),
+        ("qwen3_coder", "1. Example:\n   <function=write>\n   <parameter=text>\n   a\n   </parameter>\n   </function>"),
+        ("hermes", 'Use:\n{"name": "write", "arguments": {...}}'),
+        ("functionary", "So:\nwrite> is its prompt."),
+    ],
 )
 def test_grammar_leaves_prose_alone(name, text):
     parser = create_parser(name, [WRITE], THINK, is_constrained=True)
     for character in text:
         list(parser.feed(character))
         assert parser.constraint is None
+    assert parser.buffered_characters == 0
 
 
 @pytest.mark.parametrize(
