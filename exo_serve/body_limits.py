@@ -8,6 +8,9 @@ MAX_BODY_OBJECTS = 50_000
 """Each may become a pydantic model and a message, which take over a kilobyte."""
 BUDGET_BYTES = 4 * MAX_BODY_BYTES
 _SCAN_BYTES = 64 << 10
+_NUMBERS_PER_VALUE = 4
+"""Numbers in an array count less, because a batch of token IDs reaches the node as several requests."""
+_DIGITS_TO_ZERO = bytes.maketrans(b"123456789", b"0" * 9)
 
 
 class BodyBudget:
@@ -51,6 +54,8 @@ def weigh_json(data: bytes) -> int:
         n_objects += structure.count(b"{")
         # A value follows each comma, and the opening bracket of each container that is not empty.
         n_values += sum(map(structure.count, (b",", b"[", b"{"))) - sum(map(structure.count, (b"[]", b"{}")))
+        n_numbers = structure.translate(_DIGITS_TO_ZERO, delete=b" \t\r\n").count(b"0,0")
+        n_values -= n_numbers - n_numbers // _NUMBERS_PER_VALUE
     size_bytes = len(data)
     for count, limit, noun in ((n_values, MAX_VALUES, "values"), (n_objects, MAX_BODY_OBJECTS, "objects")):
         if count > limit:

@@ -62,8 +62,10 @@ async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener], stopping
         connection = _Connection(wrapper, config, context, {}, stream)
         scope = connections[connection] = trio.CancelScope()
         if len(connections) > max_connections:  # If all the others are being answered, this closes the new one.
-            waiting = (each for each in connections if each.is_waiting_for_client)
-            connections.pop(min(waiting, key=lambda each: each.active_at)).cancel()
+            idle = [each for each in connections if not each.has_request and each is not connection]
+            unread = [each for each in connections if each.send_lock.locked()]
+            evicted = min(idle or unread, key=lambda each: each.active_at, default=connection)
+            connections.pop(evicted).cancel()
         try:
             with scope:
                 await connection.run()
@@ -128,10 +130,9 @@ class _Connection(TCPServer):
         """When the client last sent data, or a response ended."""
 
     @property
-    def is_waiting_for_client(self) -> bool:
-        """Whether the connection is idle, has an incomplete request, or has output that the client is not reading."""
-        has_request = self._http is not None and self._http.their_state in {h11.DONE, h11.MUST_CLOSE}
-        return not has_request or self.send_lock.locked()
+    def has_request(self) -> bool:
+        """Whether a complete request is being answered."""
+        return self._http is not None and self._http.their_state in {h11.DONE, h11.MUST_CLOSE}
 
     async def _read_data(self) -> None:
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):

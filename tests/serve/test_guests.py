@@ -91,6 +91,10 @@ async def test_structure_is_limited_before_parsing_but_text_is_not(fake, api):
         assert weigh_json(b'"%s"' % data) == len(data) + 2
 
 
+def test_batch_of_token_ids_may_exceed_the_values_of_one_node_request():
+    assert weigh_json(json.dumps({"input": [[54321] * 512] * 1000}).encode()) < MAX_BODY_BYTES // 2
+
+
 @pytest.mark.parametrize("body_type", [openai.ChatRequest, anthropic.MessagesRequest])
 def test_validation_stops_at_the_first_bad_item(body_type):
     with pytest.raises(ValidationError) as caught:
@@ -135,3 +139,14 @@ async def test_oldest_idle_connection_yields_but_a_running_request_does_not(few_
             assert await idle[0].stream.receive_some() == b""
         context.stop()
         await running.read_until("the server is stopping")
+
+
+async def test_slow_reader_outlasts_idle_connections(few_connections, fake, context, api):
+    fake.methods["chat"] = reply_with_chat("x" * (8 << 20))  # This exceeds the socket buffers.
+    async with api.connect() as slow, AsyncExitStack() as stack:
+        await slow.send("POST", CHAT_PATH, json.dumps(CHAT).encode(), x_api_key="owner", connection="close")
+        await slow.stream.receive_some(1)
+        for _ in range(9):
+            await stack.enter_async_context(api.connect())
+        assert (await api.request("GET", "/health", x_api_key="visitor")).status == 200
+        assert b"".join([data async for data in slow.stream]).endswith(b"}")

@@ -59,6 +59,12 @@ LOADS = {
     "invalid messages": (1, lambda: build_request(repeat(b"[]", 490_000)), 400),
     "many messages": (1, lambda: build_request(repeat(b'{"role": "user", "content": "a"}', 49_000)), 200),
     "wide text for many choices": (1, lambda: build_prompt("\xe9".encode() * 7 * MIB + "\N{PEAR}".encode()), 400),
+    "two million token IDs": (
+        1,
+        lambda: build_request(b'null, "prompt": ' + repeat(repeat(b"54321", 9900), 199)).replace(b"/chat", b""),
+        200,
+    ),
+    "two million numbers as messages": (1, lambda: build_request(repeat(b"54321.5", 1_990_000)), 400),
     "900 idle connections": (900, bytes, None),
     "1050 idle connections": (1050, bytes, None),
     "unfinished headers": (1050, lambda: b"GET / HTTP/1.1\r\nName: " + b"x" * 60_000, None),
