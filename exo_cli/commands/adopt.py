@@ -216,7 +216,7 @@ def _inspect_model(host: Host, server: "RemoteServer", *, requires_context: bool
         host.console.info(f"warning: ignoring --context: the server runs this model with {n_tokens} tokens")
     if n_tokens < AGENT_CONTEXT_TOKENS:
         clients = "coding agents and Open WebUI's tools" if n_tokens < _OPEN_WEBUI_TOKENS else "coding agents"
-        remedy = "use --context 64k" if server.kind == "ollama" else "raise it on the server and adopt the model again"
+        remedy = "use --context 64k" if server.kind == "ollama" else "raise it on the server"
         host.console.info(f"warning: a context of {n_tokens} tokens is too small for {clients}; if possible, {remedy}")
     if "tools" in server.lacks:
         remedy = _TOOL_REMEDIES.get(server.name, "prefer a model that was trained for tools")

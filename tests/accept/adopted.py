@@ -238,3 +238,22 @@ def test_agents_requests_are_answered(kind, long_model, homes_root, tmp_path_fac
             record_metric(f"{kind}, {agent}: requests, longest prompt", f"{len(usages)}, {n_longest}")
             assert n_longest > 5000
         assert not desk.events("RecoveryDecided")
+
+
+def test_server_that_restarts_with_other_limits_is_followed(homes_root, cache, model_cache):
+    gguf = model_cache.gguf("135m", "Q4_K_M")
+    with create_lan(homes_root, "mac", "box", cache=cache) as (mac, box):
+        mac.start()
+        server = ForeignServer("llama-server", box, gguf)
+        instance_id = server.adopt(mac)["instance_id"]
+
+        def read_limits():
+            instance = mac.call("state")["item"]["instances"][instance_id]
+            return instance["context_tokens"], instance["model_card"]["server"]["n_slots"]
+
+        for limits in ((2048, 2), (512, 1)):
+            server.kill()
+            server = ForeignServer("llama-server", box, gguf, *limits)
+            wait_until(lambda limits=limits: read_limits() == limits, "the new limits")
+            assert mac.exo("chat", "-m", instance_id, "--max-tokens", 3, QUESTION).ok().out.strip()
+        assert not mac.exo("replay", "-o", "json").item["findings"]

@@ -121,7 +121,25 @@ def test_all_chat_models_of_a_pasted_url_and_a_changed_tag(home):
         [model] = (item["model"] for item in result.items)
         check_round_trip(home, model)
         server.fake.can_think, server.fake.digest = True, "b2"
-        assert "thinking" in home.call("model_info", model=model)["item"]["capabilities"]
+        wait_until(lambda: "thinking" in home.call("model_info", model=model)["item"]["capabilities"], "the next poll")
+        home.clear()
+
+
+@pytest.mark.parametrize(("program", "n_tokens"), [("lm-studio", 2048), ("llama-swap", 512)])
+def test_cluster_follows_a_changed_server(home, program, n_tokens):
+    with serve_fake(program) as server:
+        instance_id = home.exo("adopt", server.url).ok().out.strip()
+        vars(server.fake).update(context=n_tokens, n_slots=2, template="</think>")
+
+        def is_advertised():
+            home.call("chat", model=instance_id, messages=[{"role": "user", "content": "Hi"}])
+            return home.call("instances")["items"][0]["context_tokens"] == n_tokens
+
+        wait_until(is_advertised, "the new context")
+        info = home.call("model_info", model=instance_id)["item"]
+        assert (info["context_length"], "thinking" in info["capabilities"]) == (n_tokens, program == "llama-swap")
+        assert home.call("state")["item"]["instances"][instance_id]["model_card"]["server"]["n_slots"] == 2
+        assert instance_id not in str(home.events("RecoveryDecided"))
         home.clear()
 
 

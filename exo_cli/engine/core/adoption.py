@@ -32,6 +32,13 @@ class AdoptedServer(ServerProfile):
     n_slots: int = Field(ge=1, le=MAX_SLOTS)
 
 
+class ServerStatus(ServerProfile):
+    """How a server now runs a model. The runner reports it, and the reducer copies it to the instance."""
+
+    n_slots: int = Field(ge=1, le=MAX_SLOTS)
+    context_tokens: int = Field(ge=1, le=1_000_000_000)
+
+
 def _name_options(*same: str, **renamed: str) -> dict[str, str]:
     common = ("temperature", "top_p", "presence_penalty", "frequency_penalty", "max_tokens", "seed")
     return {name: name for name in (*common, *same)} | renamed

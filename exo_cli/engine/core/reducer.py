@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any, Final
 
+from exo_cli.engine.core.adoption import ServerStatus
 from exo_cli.engine.core.desired_state import desired_instances, placement_instances
 from exo_cli.engine.core.events import (
     ConditionCleared,
@@ -308,9 +309,10 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
     if state.failures or type(status) is RunnerFailed:  # This is the hot path, so skip the call in a healthy cluster.
         _update_failures(state, runner_id, status, index, at)
 
-    # To save memory, intern the statuses that carry no data. A serving runner's `fallbacks` (degraded modes) are data.
     status_fields = vars(status)
-    if not status_fields.get("fallbacks"):
+    if server := status_fields.get("server"):
+        _update_adopted_instance(state, runner_id, server)
+    elif not status_fields.get("fallbacks"):  # To save memory, intern the statuses that carry no data.
         status = _INTERNED_STATUSES.get(type(status), status)
 
     # While the runner's process (`attempt`) stays the same, keep what that process reported earlier.
@@ -328,6 +330,19 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
     elif type(status) is RunnerFailed:
         device_bytes = None  # The process has exited, which frees its GPU memory.
     state.runners[runner_id] = Runner(status, event.attempt, since_index, since, ring_endpoint, device_bytes)
+
+
+def _update_adopted_instance(state: State, runner_id: str, status: ServerStatus) -> None:
+    """Give an instance its server's current context, slots and features, which routing and clients read."""
+    instance = state.instance_of_runner(runner_id)
+    if instance is None or instance.model_card.server is None:
+        return
+    server = copy_with(
+        instance.model_card.server, {"kind": status.kind, "n_slots": status.n_slots, "lacks": status.lacks}
+    )
+    card = copy_with(instance.model_card, {"server": server, "context_length": status.context_tokens})
+    if card != instance.model_card:
+        _update_instance(state, instance.instance_id, {"model_card": card, "context_tokens": status.context_tokens})
 
 
 def _update_failures(state: State, runner_id: str, status: RunnerStatus, index: int, at: datetime | None) -> None:

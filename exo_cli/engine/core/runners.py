@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from exo_cli.engine.core.adoption import ServerStatus
 from exo_cli.engine.core.devices import MAX_DEVICES, Bytes
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import Fallback, FallbackKind
@@ -72,6 +73,7 @@ class RunnerReady(FrozenModel):
 
     type: Literal["RunnerReady"] = "RunnerReady"
     fallbacks: tuple[Fallback, ...] = Field(default=(), max_length=len(FallbackKind), exclude_if=not_)
+    server: ServerStatus | None = Field(default=None, exclude_if=is_none)
 
 
 class RunnerRunning(FrozenModel):
@@ -82,6 +84,7 @@ class RunnerRunning(FrozenModel):
 
     type: Literal["RunnerRunning"] = "RunnerRunning"
     fallbacks: tuple[Fallback, ...] = Field(default=(), max_length=len(FallbackKind), exclude_if=not_)
+    server: ServerStatus | None = Field(default=None, exclude_if=is_none)
 
 
 class RunnerShuttingDown(FrozenModel):

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 from exo_cli.compat import adapt
+from exo_cli.engine.core.adoption import ServerStatus
 from exo_cli.engine.core.chunks import (
     Embeddings,
     FinishReason,
@@ -109,6 +110,7 @@ class EngineResources:
         on_failure: Fails the runner, even while it is idle. Any thread may call it.
         has_reserved_gpu: Whether placement assumed that the engine runs on a GPU.
         n_gpu_timeouts: The instance's failures in a row, if macOS's GPU watchdog caused the last.
+        on_server_status: Tells the cluster how an adopted server runs the model. Any thread may call it.
     """
 
     ring_key: Secret | None = None
@@ -120,6 +122,7 @@ class EngineResources:
     on_failure: Callable[[Exception], None] = lambda _: None
     has_reserved_gpu: bool = False
     n_gpu_timeouts: int = 0
+    on_server_status: Callable[[ServerStatus], None] = lambda _: None
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,7 @@ from pathlib import Path
 if __name__ == "__main__":
     gc.disable()  # Until the end of the imports, as in `pause_gc_for_imports`.
 
+from exo_cli.engine.core.adoption import ServerStatus
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.core.protocol.secret import parse_secret
 from exo_cli.engine.core.runners import (
@@ -42,7 +43,6 @@ from exo_cli.engine.core.runners import (
     RunnerShuttingDown,
     RunnerStatus,
     RunnerWarmingUp,
-    get_fallbacks,
 )
 from exo_cli.engine.inference import (
     ElasticCache,
@@ -115,6 +115,7 @@ class RunnerLoop:
         self._last_cache_limit_command: LimitCache | None = None
         # Whether the node has asked for reports of prefill progress, and of fallbacks such as from GPU to CPU.
         self._reports_prefill = self._reports_fallbacks = False
+        self._server_status: ServerStatus | None = None
         self._model_bytes = 0
         self._precision_note: str | None = None
         self._ring_probe: RingProbe | None = None
@@ -167,7 +168,7 @@ class RunnerLoop:
             self._inbox.run_calls()
             self._worker.step()
             self._report_if_idle()
-            self._report_new_fallbacks()
+            self._report_changes()
         return self._inbox.next()
 
     def _dispatch(self, entry: InboxEntry) -> None:
@@ -185,6 +186,7 @@ class RunnerLoop:
                 self._limit_cache()
             case Wakeup():
                 self._inbox.run_calls()
+                self._report_changes()
             case MalformedCommand(error):
                 raise RunnerCommandError(f"malformed command: {error}")
             case _:
@@ -222,6 +224,8 @@ class RunnerLoop:
         config.resources.on_failure = self._inbox.fail
         config.resources.has_reserved_gpu = command.has_reserved_gpu
         config.resources.n_gpu_timeouts = command.n_gpu_timeouts
+        if command.reports_server:
+            config.resources.on_server_status = self._set_server_status
         if shard.uses_cpu:
             interleave_memory()
         self._assigned_engine = create_engine(config)
@@ -345,10 +349,18 @@ class RunnerLoop:
             self._report_status(RunnerReady())
             self._report_memory()
 
-    def _report_new_fallbacks(self) -> None:
-        """Repeat the status if the fallbacks have changed, since a busy runner may never become idle."""
-        if self._reports_fallbacks and list_fallbacks() != get_fallbacks(self._status):
-            self._report_status(self._status)
+    def _set_server_status(self, status: ServerStatus) -> None:
+        if status != self._server_status:
+            self._server_status = status
+            self._inbox.wake()
+
+    def _report_changes(self) -> None:
+        """Repeat a serving status if its details have changed, since the runner may stay busy or idle for long."""
+        status = self._status
+        if not self._reports_fallbacks or not isinstance(status, RunnerReady | RunnerRunning):
+            return
+        if status.fallbacks != list_fallbacks() or status.server != self._server_status:
+            self._report_status(status)
 
     def _shut_down(self) -> None:
         self._report_status(RunnerShuttingDown())
@@ -373,11 +385,9 @@ class RunnerLoop:
             raise RunnerCommandError(f"{command.type} in status {self._status.type} (expected {' or '.join(statuses)})")
 
     def _report_status(self, status: RunnerStatus) -> None:
-        """Set the status and send it. A ready or running status also carries the current fallbacks."""
+        """Set the status and send it. A ready or running status also carries the fallbacks and any adopted server."""
         if self._reports_fallbacks and isinstance(status, RunnerReady | RunnerRunning):
-            status_class = type(status)
-            fallbacks = list_fallbacks()
-            status = status_class(fallbacks=fallbacks) if fallbacks else status_class()
+            status = type(status)(fallbacks=list_fallbacks(), server=self._server_status)
         self._status = status
         self._writer.send(StatusReport(status=status))
 

@@ -52,6 +52,7 @@ class Assign(FrozenModel):
     precision: Literal["auto", "stored", "float32"] = "auto"
     reports_prefill: bool = False
     reports_fallbacks: bool = False
+    reports_server: bool = False
     has_reserved_gpu: bool = False
     n_gpu_timeouts: int = 0
 

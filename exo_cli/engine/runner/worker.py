@@ -95,7 +95,7 @@ class _RequestPlaceholder:
 
 @dataclass(frozen=True, slots=True)
 class Wakeup:
-    """Makes an idle main loop run the calls that other threads have queued."""
+    """Makes an idle main loop run the calls that other threads have queued, and report what they have changed."""
 
 
 InboxEntry = RunnerCommand | SkippedTask | MalformedCommand | EngineFailure | Wakeup
@@ -180,8 +180,11 @@ class Inbox:
         """From another thread, run a function on the main thread, ahead of any waiting requests."""
         future = Future[_T]()
         self._calls.append((function, future))
-        self._entries.put(Wakeup())
+        self.wake()
         return future.result()
+
+    def wake(self) -> None:
+        self._entries.put(Wakeup())
 
     def run_calls(self) -> None:
         while self._calls:

@@ -139,7 +139,8 @@ def test_malformed_event_is_an_error(engine, server, event):
 
 
 @pytest.mark.parametrize(("change", "text"), [({"id": "other"}, "no longer has"), ({"max_model_len": 512}, "shrunk")])
-def test_server_that_returns_changed_stays_unavailable(engine, server, change, text):
+def test_server_that_returns_changed_stays_unavailable(create_engine, server, change, text):
+    engine = create_engine(RemoteServer(url=server.url, model="m", context_tokens=4096))
     engine.check_health(lambda: False)
     server.routes["/v1/models"]["data"][0] |= change
     with pytest.raises(EngineError, match=text):

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from exo_cli.engine.core.adoption import ServerStatus
 from exo_cli.engine.core.failure_causes import SERVER_UNAVAILABLE
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
 from exo_cli.engine.core.tools import ToolCall
@@ -35,6 +36,8 @@ POLL_SECONDS = 5.0
 BUSY_SECONDS, RETRY_SECONDS = 5.0, 0.5
 _STEP_SECONDS = 0.03
 _BUSY_STATUSES = frozenset({429, 502, 503})
+_TRUNCATING_KINDS = frozenset({"lm-studio", "openai"})
+"""These may cut a long prompt in silence, so a client would not notice that the context has shrunk."""
 
 
 @dataclass(slots=True)
@@ -66,7 +69,7 @@ class AdoptedEngine:
     def __init__(self, config: EngineConfig, _argument: str) -> None:
         self._config = config
         self._server = RemoteServer.load(find_paths(), config.instance.engine)
-        self._adopted_digest = self._server.digest
+        self._as_adopted = self._server
         self._tasks = dict[str, _Task]()
         self._outputs = queue.SimpleQueue[tuple[str, EngineOutput]]()
         self._last_event_at = 0.0
@@ -90,7 +93,7 @@ class AdoptedEngine:
         threading.Thread(target=self._watch_server, daemon=True).start()
 
     def check_health(self, cancelled: Cancelled) -> None:
-        """Raise EngineError unless the server still runs the model, with the context that clients were promised."""
+        """Raise EngineError unless the server still runs the model."""
         try:
             with take_turn(find_paths(), self._server) as server:
                 self._update_server(run_model(server))
@@ -207,7 +210,7 @@ class AdoptedEngine:
                         self._last_event_at = time.monotonic()
                         has_begun = True
                         yield from parser.feed(event)
-                has_model_changed = self._adopted_digest not in {None, self._server.digest}
+                has_model_changed = self._as_adopted.digest not in {None, self._server.digest}
                 yield from parser.finish(task.dropped_options, has_model_changed=has_model_changed)
                 return
             except StatusError as error:
@@ -247,9 +250,12 @@ class AdoptedEngine:
         return None
 
     def _update_server(self, server: RemoteServer) -> None:
-        if server.context_tokens and server.context_tokens < self._config.instance.context_tokens:
-            raise ConnectionError(f"its context has shrunk to {server.context_tokens} tokens")
+        n_tokens = server.context_tokens or self._config.instance.context_tokens
+        if server.kind in _TRUNCATING_KINDS and n_tokens < (self._as_adopted.context_tokens or 0):
+            raise ConnectionError(f"its context has shrunk to {n_tokens} tokens")
         self._server = server
+        status = ServerStatus(kind=server.kind, lacks=server.lacks, n_slots=server.n_slots, context_tokens=n_tokens)
+        self._config.resources.on_server_status(status)
 
     def _describe_outage(self, error: OSError) -> str:
         return f"{SERVER_UNAVAILABLE}: {self._server.url} ({error.strerror or error})"

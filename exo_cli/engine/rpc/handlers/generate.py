@@ -570,7 +570,7 @@ def _overflow_hint(state: State, instance: Instance) -> str:
     """Return a hint for a context overflow: the command that places the model with a longer context, if one fits."""
     card = instance.model_card
     if instance.is_adopted:
-        return Hint("exo adopt URL NAME --context TOKENS", "unless it is Ollama, first raise the server's own context")
+        return Hint("exo adopt URL NAME --context TOKENS", "for Ollama; on other servers, raise their own context")
     if instance.context_tokens >= card.context_length:
         return Hint(
             "exo models search", f"{card.model_id} is at its maximum context: shorten the prompt or switch models"

@@ -8,7 +8,6 @@ from typing import cast
 
 import trio
 
-from exo_cli.engine.core.adoption import AdoptedServer
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.instance import Instance, Shard
@@ -19,17 +18,13 @@ from exo_cli.engine.core.placement.engines import runs_on_cpu
 from exo_cli.engine.core.placement.memory import estimate_parameter_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
-from exo_cli.engine.core.state import State, is_serving
+from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.catalog_names import require_stored
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.names import find_saved, resolve_model_name, serves_model
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.runner.launch import RUNNER_ARGV
 from exo_cli.engine.system.hardware import PROBE_TIMEOUT_SECONDS
-from exo_cli.engine.system.remote_server import RemoteServer
-from exo_cli.engine.system.server_probe import poll_model
-
-_SERVER_SECONDS = 5.0
 
 
 class ModelInfoHandlers:
@@ -59,8 +54,9 @@ class ModelInfoHandlers:
         )
         is_brief = params.get("brief")
         from_files: rpc.ModelInfo = {}
-        if instance and card.server and not is_brief:
-            from_files = await self._ask_server(instance, card.server, may_ask_peer=not params.get("local"))
+        if card.server and not is_brief:
+            thinking = [] if "reasoning" in card.server.lacks else ["thinking"]
+            from_files = {"capabilities": ["completion", "tools", *thinking]}
         elif "completion" in base_capabilities and not is_brief:
             from_files = await self._find_file_info(card, rank0, may_ask_peer=not params.get("local"))
         item: rpc.ModelInfo = {
@@ -81,18 +77,6 @@ class ModelInfoHandlers:
         if instance:
             item = {**item, **describe_residency(self._node.state, instance)}
         return {"item": item}
-
-    async def _ask_server(self, instance: Instance, server: AdoptedServer, *, may_ask_peer: bool) -> rpc.ModelInfo:
-        """Return what an adopted model can do now, or what it could do at its adoption if its server is silent."""
-        lacks = server.lacks
-        with suppress(ExoError, OSError), trio.move_on_after(_SERVER_SECONDS):
-            if server.node_id != self._node.node_id:
-                if may_ask_peer and (info := await self._query_peer(server.node_id, instance.model_card)):
-                    return info
-            elif is_serving(self._node.state, instance):
-                record = await trio.to_thread.run_sync(RemoteServer.load, self._node.paths, instance.engine)
-                lacks = (await trio.to_thread.run_sync(poll_model, record, abandon_on_cancel=True)).lacks
-        return {"capabilities": ["completion", "tools"] + ([] if "reasoning" in lacks else ["thinking"])}
 
     async def _find_file_info(self, card: ModelCard, rank0: Shard | None, *, may_ask_peer: bool) -> rpc.ModelInfo:
         """Return what a model's files show, on this node or else on that of rank 0."""
