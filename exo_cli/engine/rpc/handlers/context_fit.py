@@ -20,7 +20,7 @@ async def fit_conversation(
     """Drop the oldest messages, in coarse steps, to leave room in the context for a response.
 
     Aim to leave twice the longest earlier answer, between an eighth and half of the context, and at most `max_tokens`.
-    Settle for an eighth if more would cost the previous turn. If that is impossible, settle for room for one token.
+    Drop the previous turn only to leave that eighth. If that is impossible, settle for room for one token.
     If that is impossible too, return the request unchanged.
     """
     max_tokens = request.sampling.max_tokens or math.inf
@@ -47,7 +47,7 @@ async def fit_conversation(
 
     if await leaves_room(0, response_tokens):  # Most prompts fit whole, so try that before searching.
         return _keep_messages_from(request, 0)
-    for room_tokens, candidates in ((response_tokens, cuts[1:-1]), (min_response_tokens, cuts), (1, cuts)):
+    for room_tokens, candidates in ((response_tokens, cuts[1:-1]), (min_response_tokens, cuts[-2:]), (1, cuts)):
         cut = await _find_first_cut(candidates, fits=partial(leaves_room, room_tokens=room_tokens))
         if cut is not None:
             return _keep_messages_from(request, cut)

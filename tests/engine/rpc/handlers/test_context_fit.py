@@ -56,9 +56,9 @@ def test_no_cut_separates_a_call_from_its_result():
 async def test_long_answers_get_more_room_but_keep_the_previous_turn():
     history = [say("user")]
     for turn in range(12):
-        history += [say("assistant", turn, words=190), say("user", turn)]
-        assert await count_words(ChatParams(messages=tuple(await fit(history)))) <= 1000 - 2 * 190
-    history += [say("assistant", words=700), say("user", "go on")]
+        history += [say("assistant", turn, words=240), say("user", turn)]
+        assert await count_words(ChatParams(messages=tuple(await fit(history)))) <= 1000 - 2 * 240
+    history += [say("assistant", words=500), say("user", "go on")]
     assert await fit(history) == history[-3:]
 
 
