@@ -630,16 +630,31 @@ def describe_ollama_model(item: rpc.Model) -> JsonObject:
     return {name: text for name, text in parts.items() if text}
 
 
-def read_lines(file: str, transcode: Callable[[bytes], bytes] = bytes) -> Iterator[tuple[int, str]]:
+def read_lines(
+    file: str,
+    transcode: Callable[[bytes], bytes] = bytes,
+    *,
+    keeps_ends: bool = False,
+    replace_long: Callable[[int], bytes] | None = None,
+) -> Iterator[tuple[int, str]]:
     """Yield the number and text of each line of a user's file, or of stdin for `-`. Raises ExoError.
 
-    `transcode` may convert each line from a legacy encoding to UTF-8.
+    `transcode` may convert each line from a legacy encoding to UTF-8. `replace_long` gets the number of a line that
+    no request could hold, and returns a substitute.
     """
     from exo_cli.config.input_files import iter_lines
     from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 
     # `option` is the flag to name in error messages, and there is none here.
-    return iter_lines(file, option="", max_line_bytes=MAX_REQUEST_BYTES, keeps_blank=True, transcode=transcode)
+    return iter_lines(
+        file,
+        option="",
+        max_line_bytes=MAX_REQUEST_BYTES,
+        keeps_blank=True,
+        transcode=transcode,
+        keeps_ends=keeps_ends,
+        replace_long=replace_long,
+    )
 
 
 def read_image(file: str) -> JsonObject:

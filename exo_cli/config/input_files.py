@@ -76,23 +76,31 @@ def iter_lines(
     *,
     keeps_blank: bool = False,
     transcode: Callable[[bytes], bytes] = bytes,
+    keeps_ends: bool = False,
+    replace_long: Callable[[int], bytes] | None = None,
 ) -> Iterator[tuple[int, str]]:
     """Yield each line's number and text as it arrives. Blank lines are skipped unless `keeps_blank` is set.
 
     `option` is the flag to name in errors. Raises NotFoundError, or BadDataError for unreadable or invalid input.
+    A line that is too long is invalid, unless `replace_long` returns a substitute for the line of that number.
     """
     # `Utf8Reader` converts UTF-16 and UTF-32 to UTF-8, but does not reject invalid bytes. Each line is validated below,
     # so that an error has a line number. `TextIOWrapper` is used only to split at any kind of line ending. With
     # Latin-1, it passes each byte through as one character, so the limit of `readline` counts bytes.
     with (
         _open_input(file, option) as stream,
-        io.TextIOWrapper(io.BufferedReader(Utf8Reader(stream)), "latin-1") as lines,
+        io.TextIOWrapper(io.BufferedReader(Utf8Reader(stream)), "latin-1", newline="") as lines,
     ):
         number = 0
-        while line := lines.readline(max_line_bytes + 1):
+        while line := lines.readline(max_line_bytes + len("\r\n")):
             number += 1
-            content = line.removesuffix("\n").encode("latin-1")  # This restores the UTF-8 bytes.
-            if len(content) > max_line_bytes:
+            content = line.rstrip("\r\n").encode("latin-1")  # This restores the UTF-8 bytes.
+            ending = line[len(content) :] if keeps_ends else ""
+            if len(content) > max_line_bytes and replace_long:
+                content = replace_long(number)
+                while line and not line.endswith(("\r", "\n")):
+                    line = lines.readline(max_line_bytes)
+            elif len(content) > max_line_bytes:
                 raise BadDataError(
                     f"{_describe(file, option)}:{number}: line is longer than {format_bytes(max_line_bytes)}",
                     f"fold -s -w 2000 {quote_path(file)}",
@@ -102,7 +110,7 @@ def iter_lines(
             except TextError as error:
                 raise _encoding_error(error, file, option, number) from None
             if keeps_blank or text.strip():
-                yield number, text
+                yield number, text + ending
 
 
 def load_json(file: str, option: str, hint: str) -> object:

@@ -255,7 +255,7 @@ class Dispatcher:
                 self._warn_once(f"warning: {warning}")
             if labels := short_schemas.list_labels(generation.request.choices[result.choice]):
                 _unquote_label(deltas, result, labels)
-        record_id = build_record_id(key, get_token_limit(generation.request), generation.results)
+        record_id = build_record_id(key, get_token_limit(generation.request), generation.results, model.tags)
         return request.format_result(record_id, body, deltas, generation.results)
 
 

@@ -23,7 +23,10 @@ def read_picture(file: str) -> tuple[JsonObject, str]:
 
 
 def list_files(folder: str) -> Iterator[str]:
-    """Yield the regular files in a folder and below it, by name, without hidden ones or links to folders."""
+    """Yield the regular files in a folder and below it, by name, without hidden ones or links to folders.
+
+    An unreadable subfolder is yielded like a file, so that it fails as one row.
+    """
     try:
         for path in sorted(Path(folder).iterdir()):
             if path.name.startswith("."):
@@ -31,6 +34,9 @@ def list_files(folder: str) -> Iterator[str]:
             if path.is_file():
                 yield str(path)
             elif path.is_dir() and not path.is_symlink():
-                yield from list_files(str(path))
+                try:
+                    yield from list_files(str(path))
+                except BadDataError:
+                    yield str(path)
     except OSError as error:
         raise BadDataError(f"cannot read {folder}: {error.strerror}", f"ls -l {quote(folder)}") from None

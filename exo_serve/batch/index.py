@@ -10,7 +10,7 @@ import hashlib
 import pickle
 import re
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from exo_cli.api import REASONING_CUT_WARNING, JsonObject
@@ -21,7 +21,7 @@ from exo_serve.generation import ChoiceResult
 KEY_PREFIX, KEY_DIGITS = "row_", 24
 RECORD_ID = re.compile(
     rf"(?P<key>{KEY_PREFIX}[0-9a-f]{{{KEY_DIGITS}}}(_\d+)?)(_(?P<ending>min|cut)(?P<limit>\d{{1,18}}))?"
-    r"(_ctx(?P<context>\d{1,18}))?(?P<sources>(_kv\d+|_via[0-9a-f]+)*)"
+    r"(_ctx(?P<context>\d{1,18}))?(?P<sources>(_kv\d+|_(via|tag)[0-9a-f]+)*)"
 )
 _SCHEMA = """
 CREATE TABLE rows (number INTEGER PRIMARY KEY, custom_id TEXT UNIQUE, model TEXT, capability TEXT, request BLOB);
@@ -42,7 +42,7 @@ ORDER BY context IS NOT NULL, context DESC, rowid
 """
 
 
-def build_record_id(key: str, token_limit: int, ends: Sequence[ChoiceResult]) -> str:
+def build_record_id(key: str, token_limit: int, ends: Sequence[ChoiceResult], tags: Iterable[str] = ()) -> str:
     """Return the ID of a row's result."""
     items = [end.item for end in ends]
     n_tokens = 1 + max((item["usage"]["tokens"] for item in items), default=0)  # With the stop token.
@@ -54,6 +54,8 @@ def build_record_id(key: str, token_limit: int, ends: Sequence[ChoiceResult]) ->
     if contexts := [item["source"]["context_tokens"] for item in items if item.get("cut_by") == "context"]:
         parts.append(f"ctx{min(contexts)}")
     parts += sorted({identify_source(item["source"]) for item in items if "source" in item})
+    if any(part.startswith("via") for part in parts):
+        parts += sorted(tags)
     return "_".join(parts)
 
 
@@ -64,6 +66,7 @@ class RowIndex:
         self._database = sqlite3.connect("")  # An unlinked file, which SQLite creates once its cache is full.
         self._database.executescript(_SCHEMA)
         self._has_legacy_results = False
+        self._has_results_without_source = False
         self.n_rows = 0
         self.n_done = 0
         self.n_legacy = 0
@@ -103,6 +106,8 @@ class RowIndex:
         assert parts is not None, "the journal checks the IDs that it reads"
         if not parts["ending"] and not result["error"]:
             self._has_legacy_results = True
+        if parts["ending"] and not parts["sources"]:
+            self._has_results_without_source = True
         is_cut = parts["ending"] == "cut" or result.get("finish_reason") == "length"
         values = (*parts.group(0, "key", "ending", "limit", "context", "sources"), is_cut, pickle.dumps(result), is_old)
         query = "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET is_old = ?"
@@ -121,16 +126,21 @@ class RowIndex:
         self._database.execute("DELETE FROM pending")
         self.n_other_source = 0
         weights = select_pinned(model.weights) or model.weights
-        sources = set(map(identify_source, model.sources))
+        sources = set(map(identify_source, model.sources)) | model.tags
         context_tokens = max((source["context_tokens"] for source in model.sources), default=0)
         query = "SELECT number, request FROM rows WHERE model = ? AND capability = ? ORDER BY number"
         for number, data in self._database.execute(query, [model.name, capability]):
             request: RowRequest = pickle.loads(data)
             node_request = request.to_node_request(model.preset)
             key = self._take_key(request.identify(node_request, weights))
-            record_id = self._find_result(key, get_token_limit(node_request), context_tokens, sources)
+            limit = get_token_limit(node_request)
+            record_id = self._find_result(key, limit, context_tokens, sources)
+            former = request.to_former()
+            if former.row.prompt != request.row.prompt and self._has_results_without_source:
+                former_key = self._take_key(former.identify(former.to_node_request(model.preset), weights))
+                record_id = record_id or self._find_result(former_key, limit, context_tokens, sources=set())
             if self._has_legacy_results:
-                legacy_key = self._take_key(request.identify_as_legacy())
+                legacy_key = self._take_key(former.identify_as_legacy())
                 if not record_id and self._select("SELECT 1 FROM results WHERE id = ?", [legacy_key]):
                     record_id = legacy_key
                     self.n_legacy += 1
@@ -143,11 +153,13 @@ class RowIndex:
     def _find_result(self, key: str, limit: int, context_tokens: int, sources: set[str]) -> str | None:
         """Return the ID of the most complete result that holds for these limits and is from these sources."""
         found = self._database.execute(_FIND_RESULT, {"key": key, "limit": limit, "context": context_tokens}).fetchall()
+        knows_tags = any(source.startswith("tag") for source in sources)  # Not while the server is off.
         for record_id, suffix in found:
-            if sources.issuperset(suffix.split("_")[1:]):
+            required = suffix if knows_tags else suffix.partition("_tag")[0]
+            if sources.issuperset(required.split("_")[1:]):
                 self.n_unknown_source += not suffix
                 return str(record_id)
-        self.n_other_source += bool(found)
+        self.n_other_source += bool(found and sources)
         return None
 
     def _take_key(self, identity: str) -> str:
@@ -174,10 +186,10 @@ class RowIndex:
             request: RowRequest = pickle.loads(data)
             yield request, request.fill_echoed_fields(pickle.loads(result))
 
-    def count_cut(self) -> list[tuple[str, int | None, int]]:
-        """Count the results that were cut off, by model and by the context that cut them (None: the token limit)."""
+    def count_cut(self) -> list[tuple[str, int | None, bool, int]]:
+        """Count the cut results by model, the context that cut them (None: the token limit), and adoption."""
         tables = "rows JOIN done USING (number) JOIN results USING (id)"
-        query = f"SELECT model, context, count(*) FROM {tables} WHERE is_cut GROUP BY 1, 2"
+        query = f"SELECT model, context, sources LIKE '%via%', count(*) FROM {tables} WHERE is_cut GROUP BY 1, 2, 3"
         return self._database.execute(query).fetchall()
 
     def is_used(self, record_id: str) -> bool:

@@ -33,7 +33,7 @@ from exo_serve.batch.index import RowIndex
 from exo_serve.batch.journal import Journal, is_jsonl_output
 from exo_serve.batch.layout import Layout
 from exo_serve.batch.replicas import ReplicaOptions, identify_model, place_model, spread_replicas
-from exo_serve.batch.requests import RequestBuilder, RowRequest, select_pinned, suggest_more_room
+from exo_serve.batch.requests import RequestBuilder, RowRequest, suggest_more_room
 from exo_serve.batch.rows import HELP_HINT, SKIP_HINT, Row, strip_position
 from exo_serve.batch.template import format_value
 from exo_serve.instances import select_matches
@@ -125,6 +125,8 @@ class Job:
             journal.finish()
             if layout.has_escaped_formula:
                 self._console.info("cells that look like formulas got an apostrophe; an .xlsx output needs none")
+            if layout.has_replaced_nul:
+                self._console.warning("NUL characters became U+FFFD; a .jsonl or .xlsx output keeps them")
             if suffix == ".xlsx":
                 self._write_workbook(path, journal_path, layout)
 
@@ -254,7 +256,7 @@ class Job:
                 n_pending = sum(self._track("preparing", index.match_rows(model, capability)))
                 if index.n_done > n_done_before:
                     self._console.info(f"{self._n_answered} of {index.n_rows} rows are already done")
-                    if not select_pinned(model.weights):
+                    if not model.has_known_weights:
                         hint = Hint.advice("if they have, choose another --out")
                         self._console.warning(f"cannot tell whether the weights of {name} have changed", hint)
                 if index.n_other_source:
@@ -281,13 +283,13 @@ class Job:
         if index.n_unknown_source:
             count = format_count(index.n_unknown_source, "result")
             self._console.warning(f"kept {count} of exo 0.6.0, which recorded no context, --kv-bits or adopted model")
-        for model, context_tokens, n_cut in index.count_cut():
+        for model, context_tokens, is_adopted, n_cut in index.count_cut():
             if self._builder.embeds:
                 self._console.warning(f"the context cut off {n_cut} of {format_count(index.n_rows, 'text')}")
                 continue
             cause = "context" if context_tokens else "token limit"
             message = f"the {cause} cut off {n_cut} of {format_count(index.n_rows, 'answer')}"
-            self._console.warning(message, suggest_more_room(model, context_tokens))
+            self._console.warning(message, suggest_more_room(model, context_tokens, is_adopted=is_adopted))
         if failures := self._dispatcher.failures:
             message = f"{failures.total()} of {format_count(index.n_rows, 'row')} failed"
             raise BadStateError(message, *dict.fromkeys(self._dispatcher.hints.values()), code="rows_failed")

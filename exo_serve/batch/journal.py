@@ -17,10 +17,10 @@ from exo_serve.batch.formula_guard import remove_guard
 from exo_serve.batch.index import KEY_DIGITS, KEY_PREFIX, RECORD_ID, RowIndex
 from exo_serve.batch.layout import Layout
 from exo_serve.batch.requests import RowRequest
-from exo_serve.batch.rows import RESULT_COLUMNS
+from exo_serve.batch.rows import OWN_CSV_HEADER, RESULT_COLUMNS
 
 _JSONL_START = f'{{"id": "{KEY_PREFIX}'.encode()
-_CSV_HEADER = re.compile(".".join(f'"{name}"' for name in RESULT_COLUMNS).encode())
+_CSV_HEADER = re.compile(OWN_CSV_HEADER.encode())
 _CSV_ID = re.compile(rf'"(?P<delimiter>[,;\t|])"{KEY_PREFIX}\w+"'.encode())
 
 

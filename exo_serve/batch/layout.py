@@ -22,6 +22,7 @@ class Layout:
         self._columns = columns
         self._properties = properties
         self.has_escaped_formula = False
+        self.has_replaced_nul = False
         self.names = [_rename(name, "input_", columns) if name in RESULT_COLUMNS else name for name in columns]
         self.names += RESULT_COLUMNS
         for name in properties:
@@ -61,6 +62,7 @@ class Layout:
         texts = list(map(format_value, values))
         cells = list(map(add_guard, texts))
         self.has_escaped_formula |= cells != texts
+        self.has_replaced_nul |= any("\0" in text for text in texts)
         buffer = io.StringIO()
         csv.writer(buffer, delimiter=delimiter, quoting=csv.QUOTE_ALL).writerow(cells)
         return buffer.getvalue().replace("\0", "\ufffd").encode(errors="replace")

@@ -50,9 +50,10 @@ def identify_model(host: Host, client: Client, name: str) -> ServedModel:
     instances = select_matches(reply)
     weights = reply.get("weights") or sorted({item["model"] for item in instances})
     sources = reply.get("sources", [])
+    digests = reply.get("adopted_digests", [])
     if "weights" not in reply:
         host.console.warning("the node is too old to identify weights, so a newer one repeats these rows")
-    if len(select_pinned(weights)) > 1:
+    if len(select_pinned(weights)) > 1 or len(set(digests)) > 1:
         host.console.warning(f"the replicas of {name} have different weights", "exo runners")
     elif len(weights) > 1:
         host.console.warning(f"cannot tell whether the replicas of {name} have the same weights", "exo runners")
@@ -60,7 +61,7 @@ def identify_model(host: Host, client: Client, name: str) -> ServedModel:
         host.console.warning(f"the replicas of {name} differ in their adopted model or --kv-bits", "exo runners")
     copies = client.call(rpc.models(model=name))["items"] if any(item.get("presets") for item in instances) else []
     preset = next((item for item in copies if item.get("source") == "preset"), None)
-    return ServedModel(name, weights, dict(preset or {}), sources)
+    return ServedModel(name, weights, dict(preset or {}), sources, digests)
 
 
 def spread_replicas(host: Host, client: Client, model: str, cleanup: ExitStack) -> None:

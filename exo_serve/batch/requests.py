@@ -64,10 +64,12 @@ _CONVERSATION_KEYS = (
 """The keys of a row of `messages` that belong to its request. The others are the user's data."""
 
 
-def suggest_more_room(model: str, context_tokens: int | None) -> Hint:
+def suggest_more_room(model: str, context_tokens: int | None, *, is_adopted: bool) -> Hint:
     """Return the remedy for answers that a context of this length cut off, or with None, the token limit."""
     if context_tokens is None:
         return Hint.advice("run it again with a higher --max-tokens, which repeats only those rows")
+    if is_adopted:
+        return Hint.advice(f"adopt {model} again with a longer context; the job then repeats only those rows")
     command = f"exo place {quote(model)} --context {2 * context_tokens}"
     return Hint(command, "if the model allows it; the job then repeats only those rows")
 
@@ -91,6 +93,18 @@ class ServedModel(NamedTuple):
     weights: list[str]
     preset: JsonObject
     sources: Sequence[rpc.AnswerSource] = ()
+    adopted_digests: Sequence[str] = ()
+
+    @property
+    def has_known_weights(self) -> bool:
+        if self.adopted_digests and len(self.adopted_digests) == len(self.sources):
+            return True
+        return bool(select_pinned(self.weights))
+
+    @property
+    def tags(self) -> set[str]:
+        """The parts of a result's ID that stand for what its Ollama tags point to."""
+        return {f"tag{hashlib.sha256(ascii(digest).encode()).hexdigest()[:8]}" for digest in self.adopted_digests}
 
     @property
     def target(self) -> str:
@@ -178,6 +192,16 @@ class RowRequest(NamedTuple):
             choices.append([("image", self.row.image_digest)])
         return json.dumps([weights, self.url, self.custom_id is None, choices, response_options])
 
+    def to_former(self) -> "RowRequest":
+        """Return the request that exo 0.6.0 built for this row."""
+        row = self.row.former
+        if row is None:
+            return self
+        if self.url == EMBEDDING_URL:
+            return self._replace(row=row, body=self.body | {"input": row.prompt})
+        *system, question = self.body["messages"]
+        return self._replace(row=row, body=self.body | {"messages": [*system, question | {"content": row.prompt}]})
+
     def identify_as_legacy(self) -> str:
         """Return what exo 0.5.0 hashed. It dropped the columns without a name."""
         fields = None
@@ -226,7 +250,8 @@ class RowRequest(NamedTuple):
             item = ends[0].item
             context_tokens = item["source"]["context_tokens"] if item.get("cut_by") == "context" else None
             cause = "context" if context_tokens else "token limit"
-            hint = suggest_more_room(self.body["model"], context_tokens)
+            is_adopted = bool(context_tokens and item["source"]["adopted_model"])
+            hint = suggest_more_room(self.body["model"], context_tokens, is_adopted=is_adopted)
             raise BadStateError(f"the {cause} cut off the answer", hint, code="truncated")
         details = drop_none(reasoning=message.get("reasoning_content"), tool_calls=message.get("tool_calls"))
         answer = {"output": message["content"], **details, "finish_reason": reason, "usage": response["usage"]}

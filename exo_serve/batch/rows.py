@@ -24,6 +24,8 @@ HELP_HINT = "exo batch --help"
 MODELS_HINT = Hint("exo models fit", "lists the models that fit")
 SKIP_HINT = Hint.advice("with --skip-bad, a bad row gets an error and the others run")
 RESULT_COLUMNS = ("output", "finish_reason", "error", "record_id")
+OWN_CSV_HEADER = ".".join(f'"{name}"' for name in RESULT_COLUMNS)
+"""The pattern of these columns as exo writes them, with any delimiter."""
 MAX_CELL_CHARACTERS = 16 << 20
 """No request holds more. The default of `csv` is shorter than many contexts."""
 UNNAMED_PREFIX = "(column "
@@ -41,6 +43,9 @@ _NO_DELIMITER = "\x1f"
 """For a file of one column, whose commas a spreadsheet may not have quoted."""
 _UNDECODABLE = "\ufdd0"
 """A noncharacter that stands for invalid bytes until their row is known."""
+_LONG_LINE = "\ufdd1"
+"""Likewise for a line that is too long."""
+_LONG_LINE_PROBLEM = f"line is longer than {MAX_CELL_CHARACTERS >> 20} MiB"
 _STRAY_QUOTE = "invalid CSV, probably a stray quote"
 _HEAD_LINES = 50
 """How far to look for a header, which may follow a title."""
@@ -54,6 +59,7 @@ class Row(NamedTuple):
         cells: The `fields` as a workbook stores them.
         delimiter: Set if the row is from a delimited file, whose numbers are text.
         image_digest: Set if `file` is a picture, which goes with the prompt.
+        former: The row as exo 0.6.0 read it, if that differs: without units, and with formula guards.
     """
 
     file: str
@@ -64,6 +70,7 @@ class Row(NamedTuple):
     cells: dict[str, Cell] | None = None
     delimiter: str | None = None
     image_digest: str | None = None
+    former: "Row | None" = None
 
     @property
     def position(self) -> str:
@@ -123,11 +130,15 @@ class RowReader:
             raise UsageError("the template has no {NAME}, so all prompts would be equal", HELP_HINT)
         for file, input_format in inputs:
             for row in self._read_file(file, self.input_format or input_format):
-                if self.skips_bad and isinstance(row, Row) and _UNDECODABLE in (text := format_value(row.fields)):
-                    fields = json.loads(text.replace(_UNDECODABLE, "\ufffd"))
-                    yield row._replace(fields=fields, problem=f"not {self.encoding or 'UTF-8'} text")
-                else:
-                    yield row
+                yield self._fail_if_marked(row) if self.skips_bad and isinstance(row, Row) else row
+
+    def _fail_if_marked(self, row: Row) -> Row:
+        """Give a row its problem if one of its lines was unreadable."""
+        text = format_value(row.fields)
+        for mark, problem in ((_LONG_LINE, _LONG_LINE_PROBLEM), (_UNDECODABLE, f"not {self.encoding or 'UTF-8'} text")):
+            if mark in text:
+                return row._replace(fields=json.loads(text.replace(mark, "\ufffd")), problem=problem)
+        return row
 
     def _list_inputs(self, paths: Sequence[str], out: Path | None) -> list[tuple[str, InputFormat | None]]:
         """Return each file with the format that its name suggests. The job's own output is left out."""
@@ -148,13 +159,19 @@ class RowReader:
         return inputs
 
     def _read_file(self, file: str, input_format: InputFormat | None) -> Iterable[Row | BadDataError]:
-        lines = read_lines(file, partial(self._transcode, file, count(1)))
+        def replace_long(number: int) -> bytes:
+            if not self.skips_bad:
+                raise row_error(file, number, _LONG_LINE_PROBLEM, SKIP_HINT)
+            return _LONG_LINE.encode()
+
+        lines = read_lines(file, partial(self._transcode, file, count(1)), keeps_ends=True, replace_long=replace_long)
         head = list[Line]()
         if input_format not in ("xlsx", "files"):
             head = list(islice(dropwhile(lambda line: not line[1].strip(), lines), _HEAD_LINES))
             if not head:
                 return []
             lines = chain(head, lines)
+            head = list(_strip_ends(head))
         if input_format is None:
             input_format = self._guess_format(file, head)
             self.note(f"reading the input as {input_format}; --input-format changes that")
@@ -173,12 +190,14 @@ class RowReader:
             case "xlsx":
                 return self._read_workbook(file)
             case "jsonl":
-                return self._read_json(file, head[0], lines)
+                return self._read_json(file, head, _strip_ends(lines))
             case "lines":
                 bound = bind_template(self.template or "{line}", ("line",))
                 if bound.unmatched:
                     raise self._template_error(Row(file, head[0][0], {"line": None}), bound.unmatched)
-                return (self._fill(Row(file, n, {"line": text}), bound) for n, text in lines if text.strip())
+                return (
+                    self._fill(Row(file, n, {"line": text}), bound) for n, text in _strip_ends(lines) if text.strip()
+                )
             case "files":
                 return [self._read_whole_file(file)]
 
@@ -210,6 +229,8 @@ class RowReader:
     def _transcode(self, file: str, line_numbers: Iterator[int], line: bytes) -> bytes:
         """Convert a line to UTF-8 from `--encoding`, or from Windows-1252 if it looks like Excel's Western CSV."""
         number = next(line_numbers)
+        if line == _LONG_LINE.encode():
+            return line
         if b"\0" not in line:
             with suppress(UnicodeError):
                 return line.decode(self.encoding or "utf-8").encode()
@@ -248,13 +269,13 @@ class RowReader:
         prompt = bound.render(values or row.fields)
         return row._replace(prompt=prompt, problem=None if prompt else "the fields of the prompt are empty")
 
-    def _read_json(self, file: str, first: Line, lines: Iterable[Line]) -> Iterator[Row | BadDataError]:
+    def _read_json(self, file: str, head: list[Line], lines: Iterable[Line]) -> Iterator[Row | BadDataError]:
         """Read requests, conversations and objects for the template. A missing key is null, unless no row has it."""
         template = self.template or "{prompt}"
         first_row = None
         n_rows = 0
         n_unmatched = Counter[str]()
-        for row in self._parse_json(file, first, lines):
+        for row in self._parse_json(file, head, lines):
             if isinstance(row, BadDataError) or row.problem:
                 yield row
                 continue
@@ -281,13 +302,15 @@ class RowReader:
         for name, n in n_unmatched.items():
             self.note(f"warning: {name} is missing in {n} of {n_rows} rows of {file}")
 
-    def _parse_json(self, file: str, first: Line, lines: Iterable[Line]) -> Iterator[Row | BadDataError]:
+    def _parse_json(self, file: str, head: list[Line], lines: Iterable[Line]) -> Iterator[Row | BadDataError]:
         """Parse JSONL, or one JSON document. The items of an array are numbered like lines."""
-        number, text = first
-        is_document = text.lstrip().startswith("[") or text.strip() == "{"
+        first, *others = (text.strip() for _, text in head if text.strip())
+        is_document = first.startswith("[") or first == "{"
+        if others and others[0].startswith("{") and not first.endswith(("[", ",", ":")):
+            is_document = False  # No document continues so. It is JSONL with a bad first row.
         if is_document:
             hint = Hint(f"jq -c '.[]' {quote(file)}", "converts it to JSONL, which may have any size")
-            lines = [(number, _join_lines(file, lines, hint))]
+            lines = [(head[0][0], _join_lines(file, lines, hint))]
         for number, text in lines:
             if not text.strip():
                 continue
@@ -335,8 +358,10 @@ class RowReader:
             self.note(f"reading {file} as one column")
         lines = dropwhile(lambda line: line[0] < header.line, lines)
         bad_lines = set[int]() if self.skips_bad else None
-        is_own_tsv = '"\t"'.join(RESULT_COLUMNS) in head[0][1]
-        if delimiter == "\t" and self.quotes is None and not is_own_tsv:
+        is_own = re.search(OWN_CSV_HEADER, head[0][1])
+        if not is_own:  # In exo's own output, a carriage return in a cell is part of its text.
+            lines = _strip_ends(lines)
+        if delimiter == "\t" and self.quotes is None and not is_own:
             records = self._split_tsv(file, lines, header)
         else:
             records = _split_records(file, lines, delimiter, quotes=self.quotes is not False, bad_lines=bad_lines)
@@ -466,7 +491,20 @@ class RowReader:
             row = Row(file, line, dict(zip(names, values, strict=False)), cells=stored, delimiter=delimiter)
             bound = bind_template(self._table_template, columns)
             shown = {name: stored[name].to_prompt(formats_all_numbers=is_own) for name in stored.keys() & bound.columns}
-            yield self._fill(row, bound, row.fields | shown)
+            row = self._fill(row, bound, row.fields | shown)
+            yield self._add_former(row, cells, bound) if is_own or stored else row
+
+    def _add_former(self, row: Row, cells: Sequence[str | Cell], bound: BoundTemplate) -> Row:
+        """Set a table row's `former`, by which the results of earlier releases are found."""
+        fields = row.fields
+        if row.delimiter:
+            fields = {name: re.sub("\r\n?", "\n", str(cell)) for name, cell in zip(fields, cells, strict=False)}
+        former = self._fill(row._replace(fields=fields), bound)
+        return row if former == row else row._replace(former=former)
+
+
+def _strip_ends(lines: Iterable[Line]) -> Iterator[Line]:
+    return ((number, text.rstrip("\r\n")) for number, text in lines)
 
 
 def _is_own_header(cells: Sequence[str | Cell]) -> bool:
@@ -503,11 +541,13 @@ def _split_records(
 
     while line := take_line():
         number, text = line
+        text = text.rstrip("\r\n")
         if not quotes or '"' not in text:
             yield number, text.split(delimiter)
             continue
         following, copies = tee(iter(take_line, None))
-        reader = csv.reader((f"{text}\n" for _, text in chain([line], following)), delimiter=delimiter, strict=True)
+        texts = (text if text.endswith(("\r", "\n")) else f"{text}\n" for _, text in chain([line], following))
+        reader = csv.reader(texts, delimiter=delimiter, strict=True)
         try:
             yield number, next(reader)
         except csv.Error as error:

@@ -11,6 +11,7 @@ from openai.types.responses import Response
 
 from tests.e2e.cluster import wait_until
 from tests.support.fake_chat_server import make_event, serve_chat
+from tests.support.fake_servers import serve_fake
 from tests.support.tables import read_table, write_table
 
 pytestmark = pytest.mark.long
@@ -186,11 +187,36 @@ def test_another_adopted_model_or_a_longer_context_repeats_a_cut_answer(home, tm
         instance_id = home.exo("adopt", server.url, "--as", "far").ok().out.strip()
         result = home.exo("batch", "-", "--out", tmp_path / "o", "-m", "far", "--max-tokens", 40, stdin="a")
         home.delete(instance_id)
-        result.failed(0, "the context cut off 1 of 1")
+        result.failed(0, "the context cut off 1 of 1", "adopt far again")
         return read_jsonl(tmp_path / "o")[0]["output"]
 
     with serve_chat() as server:
         assert [run("a", 256), run("a", 512), run("b", 512), run("a", 256)] == ["a 256", "a 512", "b 512", "a 512"]
+
+
+@pytest.mark.accept
+def test_updated_ollama_tag_repeats_its_rows_from_any_node(new_home, tmp_path):
+    owner, other = new_home(), new_home()
+    owner.start()
+    other.start(peer=owner)
+    argv = ("batch", "-", "--out", tmp_path / "o.csv", "-m", "far")
+    with serve_fake("ollama") as server:
+        owner.exo("adopt", server.url, "m", "--as", "far").ok()
+        owner.exo(*argv, stdin="a\nb").ok()
+        for home, digest in ((owner, "b2"), (other, "c3")):
+            messages = home.exo(*argv, stdin="a\nb").ok().err
+            assert "2 of 2 rows are already done" in messages
+            assert "cannot tell" not in messages
+            server.fake.digest = digest
+            home.exo(*argv, stdin="a\nb").failed(0, "repeating 2 rows")
+    finished = (tmp_path / "o.csv").read_bytes()
+    other.exo(*argv, stdin="a\nb").failed(0, "already done", "cannot tell")
+    assert (tmp_path / "o.csv").read_bytes() == finished
+
+
+def test_nul_in_a_csv_output_is_reported(home, tmp_path):
+    row = json.dumps({"prompt": "a", "note": "\0"})
+    home.exo("batch", "-", "--out", tmp_path / "o.csv", "-m", "echo", stdin=row).failed(0, "NUL characters")
 
 
 def test_answer_that_fills_a_context_moves_to_a_replica_with_a_longer_one(home, script, tmp_path):

@@ -129,8 +129,35 @@ def test_malformed_row_costs_only_itself_with_skip_bad(tmp_path, bad):
     assert prompts == {"1": "a", "2": None, "3": "c", "4": "d\ne"}
 
 
+def test_line_that_no_request_holds_costs_only_its_row_with_skip_bad(tmp_path):
+    with pytest.raises(BadDataError, match=":3: line is longer") as caught:
+        read(tmp_path, "a.csv", f"prompt\r\na\r\n{'x' * (17 << 20)}\r\nb")
+    assert "--skip-bad" in caught.value.hints[0]
+    rows = RowReader(print, encoding="gbk", skips_bad=True).read([str(tmp_path / "a.csv")])
+    assert {row.line: row.problem or row.prompt for row in rows} == {2: "a", 3: "line is longer than 16 MiB", 4: "b"}
+
+
+@pytest.mark.parametrize("first", ["[1]", "[INFO] export", "{"])
+def test_bad_first_row_does_not_make_jsonl_a_document(tmp_path, first):
+    assert read(tmp_path, "a.jsonl", first + '\n{"prompt": "a"}', skips_bad=True) == [(1, None), (2, "a")]
+
+
+@pytest.mark.parametrize(("source", "expected"), [("", [False, False, False]), ("_kv16", [True, False, True])])
+def test_only_a_result_of_0_6_0_holds_for_the_prompt_as_it_was_then(tmp_path, source, expected):
+    write_workbook(tmp_path / "a.xlsx", [[Cell("output")], [Cell(5, "€0")], [Cell(5)]])
+    write_journal(tmp_path / "b.csv", ["output"], ["- a\r\nb"])
+    model = ServedModel("m", ["w"], {}, [{"context_tokens": 9, "kv_bits": None, "adopted_model": None}])
+    with closing(RowIndex()) as index:
+        for record_id in write_journal(tmp_path / "out", None, ["5", "5", "'- a\nb"]):
+            index.add_result({"id": record_id + source, "error": None}, is_old=False)
+        for row in RowReader(print, "{output}").read([str(tmp_path / "a.xlsx"), str(tmp_path / "b.csv")]):
+            index.add_row(BUILDER.build(row))
+        assert list(index.match_rows(model, "completion")) == expected
+
+
 def test_own_output_is_read_back_exactly(tmp_path):
     texts = ["- a", "'- a", "''=1", "'a", "'-5", "@bob thanks", "12.50", "-1,200", "5.0%", "100", "007", "0.00001"]
+    texts += ["a\r\nb\rc\n\r"]
     write_journal(tmp_path / "out.csv", ["output"], texts)
     assert not write_journal(tmp_path / "out.csv", ["output"], texts, finishes=True)
     write_workbook(tmp_path / "out.xlsx", [map(Cell, Layout(None).names), *([parse_number(text)] for text in texts)])

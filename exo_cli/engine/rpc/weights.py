@@ -1,19 +1,23 @@
 """Identify what produces an answer and what ends it, so that a client can tell when its saved answers are stale."""
 
 from contextlib import suppress
+from typing import cast
 
 import psutil
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.chunks import Finish
-from exo_cli.engine.core.errors import ConflictError
+from exo_cli.engine.core.errors import ConflictError, ExoError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.limits import REASONING_CUT_WARNING
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.peers import PEER_TIMEOUT_SECONDS, call_peer, peer_address
 from exo_cli.engine.store.pinned import list_pinned_files
+from exo_cli.engine.system.remote_server import RemoteServer
+from exo_cli.engine.system.server_probe import poll_model
 
 _START_TIME_ERROR_SECONDS = 2
 
@@ -38,6 +42,29 @@ async def identify_weights(node: RpcContext, instance: Instance) -> str:
             digest = (await node.store.pin(card.unpinned())).digest
         parts.append(digest or f"{card.model_id}@{card.commit or ''}")
     return "+".join(parts)
+
+
+async def fetch_adopted_digests(node: RpcContext, replicas: list[Instance], *, may_ask_peers: bool) -> list[str]:
+    """Return what the Ollama tags of a model's replicas point to now. Silent servers and nodes are left out."""
+    digests = list[object]()
+    asked_node_ids = set[str]()
+    for instance in replicas:
+        server = instance.model_card.server
+        if not server or server.kind != "ollama" or server.node_id in asked_node_ids:
+            continue
+        with suppress(ExoError, OSError), trio.move_on_after(PEER_TIMEOUT_SECONDS / len(replicas)):
+            if server.node_id == node.node_id:
+                record = await trio.to_thread.run_sync(RemoteServer.load, node.paths, instance.engine)
+                digests.append((await trio.to_thread.run_sync(poll_model, record, abandon_on_cancel=True)).digest)
+            elif may_ask_peers:
+                asked_node_ids.add(server.node_id)
+                request = rpc.instances(model=instance.model_card.model_id, details=True, local=True)
+                match cast("object", await call_peer(node, peer_address(node, server.node_id), request)):
+                    case {"adopted_digests": list(peer_digests)}:
+                        digests += peer_digests
+                    case _:
+                        pass
+    return [digest for digest in digests if isinstance(digest, str)]
 
 
 def describe_source(instance: Instance) -> rpc.AnswerSource:

@@ -30,7 +30,7 @@ from exo_cli.engine.rpc.node_json import (
     node_items,
 )
 from exo_cli.engine.rpc.peers import gather_items
-from exo_cli.engine.rpc.weights import describe_source, identify_weights
+from exo_cli.engine.rpc.weights import describe_source, fetch_adopted_digests, identify_weights
 from exo_cli.engine.runner.supervisor import log_path
 from exo_cli.engine.store.catalogue import list_model_ids, short_names
 from exo_cli.engine.store.presets import Preset
@@ -179,6 +179,9 @@ class StatusHandlers:
                 matches = [each for each in desired_instances(state) if each.instance_id in response["matches"]]
                 response["weights"] = sorted({await identify_weights(self._node, each) for each in matches})
                 response["sources"] = [describe_source(each) for each in matches]
+                response["adopted_digests"] = await fetch_adopted_digests(
+                    self._node, matches, may_ask_peers=not params.get("local")
+                )
         return response
 
     async def explain(self, params: rpc.WhyParams, _emit: object) -> rpc.ListResult[rpc.Reason]:

@@ -215,7 +215,7 @@ self_test_llamacpp = Method("self_test_llamacpp", Empty, items.SelfTestTrials, N
 
 
 class ModelParams(TypedDict, total=False):
-    """A model. `presets: false` omits presets from a list, and `local` keeps `model_info` from asking a peer.
+    """A model. `presets: false` omits presets from a list, and `local` keeps the node from asking a peer.
 
     With `brief`, `model_info` omits the capabilities, which are slow to read. `details` is for the lists.
     With `force`, `remove_model` also deletes files that a preset or adapter needs.
@@ -234,12 +234,13 @@ class InstanceList(ListResult[items.Instance]):
 
     `unloaded` has the `model` and last `instance_id` of each saved placement whose model has no instance.
     With `details`, `weights` has an identifier for each distinct set of weights among the matches, and `sources`
-    describes each match.
+    describes each match. `adopted_digests` has what the tag of each match on a reachable Ollama now points to.
     """
 
     matches: NotRequired[list[str]]
     weights: NotRequired[list[str]]
     sources: NotRequired[list[items.AnswerSource]]
+    adopted_digests: NotRequired[list[str]]
     unloaded: NotRequired[list[items.Instance]]
 
 
