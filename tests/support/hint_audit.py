@@ -68,6 +68,8 @@ def _check_simple_command(words):
     if program != "exo":
         return None if program in PROGRAMS or "/" in program else f"{program} is not a known program"
     line = CommandLine.parse(arguments)
+    if not line.path and line.arguments and (alias := line.command["aliases"].get(line.arguments[0])):
+        line = CommandLine(line.arguments[:1], line.arguments[1:], line.options, alias)
     if unknown := [name for name, _ in line.options if not line.spellings(name)]:
         return f"exo {' '.join(line.path)} has no option {unknown[0]}"
     if not line.path and arguments[1:] == ["--help"]:
