@@ -85,8 +85,8 @@ class InstanceChange:
 class ChangeSet:
     """The `changes` of one plan, and what they assume: the file's `models` have exactly the given placements.
 
-    `placement_ids` is keyed by instance ID. Whoever applies a change updates it. With `only_spreads`, the changes
-    just move replicas apart.
+    `placement_ids` is keyed by instance ID. Whoever applies a change updates it. With `only_spreads`, instances
+    are created and deleted just to move replicas apart.
     """
 
     changes: list[InstanceChange]
@@ -287,10 +287,10 @@ def _resolve_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_Resolved
 
 def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> ChangeSet:
     """Return the changes that make the cluster match the specs. `prune` also deletes instances that have no spec."""
-    listed = client.call(rpc.instances())["items"]
+    listing = client.call(rpc.instances())
     # A draining instance and its replacement share a placement ID, and this dict keeps only the later of the two.
     # An older node reports no placement IDs, so the instance ID stands in.
-    instance_by_placement_id = {item.get("placement_id", item["instance_id"]): item for item in listed}
+    instance_by_placement_id = {item.get("placement_id", item["instance_id"]): item for item in listing["items"]}
     resolved_specs = _resolve_specs(client, specs)
     spec_name_by_model = _assign_models_to_specs(resolved_specs)
 
@@ -310,15 +310,21 @@ def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) 
                 assumed_placement_ids[instance["instance_id"]] = placement_id
         elif prune:
             changes.append(InstanceChange("deleted", instance["model"], instance["instance_id"], "not in the file"))
+    replicas_by_name = {spec.name: spec.replicas for spec in specs}
+    for saved in listing.get("unloaded", ()):
+        name = spec_name_by_model.get(saved["model"])
+        is_unwanted = prune if name is None else replicas_by_name[name] == 0
+        if is_unwanted:
+            changes.append(InstanceChange("deleted", saved["model"], saved["instance_id"], "would return on demand"))
     plan = ChangeSet(changes, models=list(spec_name_by_model), placement_ids=assumed_placement_ids)
     _plan_spread(client, plan, resolved_specs)
     return plan
 
 
 def _plan_spread(client: Client, plan: ChangeSet, specs: Sequence[_ResolvedSpec]) -> None:
-    """If a plan changes nothing else, make it replace the replicas that share a host although another has room."""
+    """If a plan creates and deletes nothing, make it replace replicas that share a host while another has room."""
     replicated = [resolved for resolved in specs if resolved.spec.replicas > 1]
-    is_settled = all(change.action == "unchanged" for change in plan.changes)
+    is_settled = all(change.action in {"unchanged", "changed"} for change in plan.changes)
     if not replicated or not is_settled or get_node_protocol(client) < _DRAIN_PROTOCOL:
         return
     requests = [{**_fix_format(resolved).params, "new": True} for resolved in replicated]

@@ -55,6 +55,37 @@ def test_apply_converges_to_manifest_and_is_idempotent(home):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("text", "options"), [("[models]", ["--prune"]), ("[models.m]\nreplicas = 0", [])])
+def test_unwanted_model_is_deleted_although_it_is_unloaded(home, text, options):
+    instance_id = home.exo("place", "m", "--context", 256).ok().out.strip()
+    home.call("delete", instance_id=instance_id, unload=True)
+    home.wait_for(instance_id, "deleted")
+    home.exo("diff", "-f", "-", stdin="[models]").ok()
+    assert parse_actions(home.exo("apply", *options, "-f", "-", stdin=text).ok()) == [("deleted", "m")]
+    assert "unloaded" not in home.call("instances")
+
+
+@pytest.mark.long
+def test_drain_shows_in_ps_and_its_running_answer_counts_as_progress(home, script):
+    instance_id = home.place("m", script("rate 10", 'repeat 1000 token "w{n} "'))
+    chat = home.spawn("chat", "-m", "m", "--max-tokens", 1000, "hi")
+    chat.wait_for_output("w0 ")
+    wait_until(lambda: any(each["task"]["instance_id"] == instance_id for each in home.events("TaskCreated")), "a task")
+    home.call("delete", instance_id=instance_id, drain=True)
+    assert home.exo("ps").ok().out.split()[-1] == "drained"
+
+    def wait_until_deleted():
+        with home.client() as client:
+            list(client.stream("wait", instance_id=instance_id, idle_seconds=0.5, **{"for": "deleted"}))
+
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(wait_until_deleted)
+        chat.wait_for_output(f"w{len(chat.out.split()) + 20} ")
+        assert not waiting.done()
+        home.delete(instance_id)
+
+
+@pytest.mark.long
 def test_concurrent_runs_from_two_nodes_converge(new_home, script):
     engine, homes = script("token x"), [new_home(), new_home()]
     homes[0].start(engine=engine)
@@ -97,6 +128,8 @@ def test_edits_converge_among_drains_and_losses_and_end_no_answer(new_home, scri
     desk.exo("node", "drain", "lap").ok()
     desk.exo("node", "uncordon", "lap").ok()
     desk.exo("diff", "-f", "-", stdin=format_models(models)).failed(10)
+    with_keep_alive = format_models(models) + "\nkeep-alive = '1h'"
+    assert "on another host" in desk.exo("diff", "-f", "-", stdin=with_keep_alive).failed(10).out
     apply_while_streaming(models)
     lap.kill()
     with desk.fast_forward():

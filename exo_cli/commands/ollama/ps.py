@@ -40,6 +40,8 @@ def format_expiry(item: rpc.Instance) -> str:
     """Format when an idle model is unloaded, or else the status of a model that is not ready."""
     if item.get("status") != "ready":
         return views.format_cell(item.get("status"))
+    if item.get("terminating"):
+        return "drained"
     if not item.get("keep_alive_seconds"):
         return "forever"
     if not (expires_at := item.get("expires_at")):  # An older release did not record when a model was last used.

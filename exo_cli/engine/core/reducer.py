@@ -420,7 +420,7 @@ def _update_instance(state: State, instance_id: str, updates: Mapping[str, objec
 
 def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
     if (instance := state.instances.pop(event.instance_id, None)) is not None:
-        _record_tombstone(state, instance, event.reason)
+        _record_tombstone(state, instance, event.reason, at)
         _update_placement_of_deleted(state, instance, event, at)
     state.failures.pop(event.instance_id, None)
     state.used_at.pop(event.instance_id, None)
@@ -447,13 +447,15 @@ def _evict_oldest(entries: dict[str, Any], max_entries: int) -> None:
         del entries[next(iter(entries))]
 
 
-def _record_tombstone(state: State, instance: Instance, reason: DeleteReason) -> None:
+def _record_tombstone(state: State, instance: Instance, reason: DeleteReason, at: datetime | None) -> None:
     state.endings[instance.instance_id] = Ending(
         reason=reason,
         model_id=instance.served_card.model_id,
         keep_alive_seconds=instance.keep_alive_seconds,
         node_ids=instance.node_ids,
         placement_id=instance.placement_id if instance.placement else None,
+        since=at if instance.is_terminating else None,
+        path=instance.served_card.path if instance.is_terminating else None,
     )
     _evict_oldest(state.endings, MAX_TOMBSTONES)
 
@@ -507,7 +509,7 @@ def _on_placement_blocked(state: State, event: PlacementBlocked, index: int, at:
 
 
 def _on_placement_restored(state: State, event: PlacementRestored, index: int, at: datetime | None) -> None:
-    _record_tombstone(state, event.instance, DeleteReason.NODE_LOST)
+    _record_tombstone(state, event.instance, DeleteReason.NODE_LOST, at)
     state.ended_placements.pop(event.instance.placement_id, None)
     reason = PendingReason.REJOINING if event.incarnations else PendingReason.RESCHEDULING
     _mark_pending(state, event.instance, at, event.incarnations, reason)

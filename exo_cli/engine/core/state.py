@@ -122,13 +122,18 @@ class Outcome(FrozenModel):
 
 
 class Ending(FrozenModel):
-    """The tombstone of a deleted instance: the reason, the settings to place it again, and its nodes in rank order."""
+    """The tombstone of a deleted instance: the reason, the settings to place it again, and its nodes in rank order.
+
+    Only a drained instance has the time of its deletion and its model's path, for requests that await its successor.
+    """
 
     reason: DeleteReason
     model_id: ModelName
     keep_alive_seconds: int | None = None
     node_ids: tuple[str, ...] = ()
     placement_id: Identifier | None = None
+    since: datetime | None = omitted_if_unset(None)
+    path: str | None = omitted_if_unset(None)
 
 
 class PendingPlacement(FrozenModel):

@@ -34,16 +34,14 @@ class WaitDeadline:
         return self._scope
 
     def observe(self, state: State, instances: Iterable[Instance]) -> None:
-        """Extend the deadline if a download or runner of `instances` has made progress. A total limit never moves."""
-        if self.is_total:
-            return
+        """Extend the deadline if a download or runner of `instances` has made progress."""
         for instance in instances:
             for download in state.downloads_of(instance):
                 key = (download.node_id, download.model_id, download.kind)
                 # Compare with the last count, not the highest, because the count can restart, as it does after hashing.
                 last_bytes = self._last_downloaded_bytes.get(key)
                 if last_bytes is None or download.downloaded_bytes > last_bytes:
-                    self._extend()
+                    self.extend()
                 self._last_downloaded_bytes[key] = download.downloaded_bytes
             self._observe_runners(state, instance)
 
@@ -57,16 +55,18 @@ class WaitDeadline:
 
     def observe_hashing(self, progress: str) -> None:
         """Restart an idle limit if the progress message of a model that is not placed yet is new."""
-        if not self.is_total:
-            self._advance(("", "", progress), 0)
+        self._advance(("", "", progress), 0)
 
     def _advance(self, key: tuple[str, str, str], value: int) -> None:
         """Extend the deadline if `value` exceeds the baseline of `key`, or if `key` is new. Raise the baseline too."""
         if value > self._baselines.get(key, -1):
             self._baselines[key] = value
-            self._extend()
+            self.extend()
 
-    def _extend(self) -> None:
+    def extend(self) -> None:
+        """Restart an idle limit. A total limit never moves."""
+        if self.is_total:
+            return
         self.expires_at = trio.current_time() + self.seconds
         if self._scope is not None:
             self._scope.deadline = self.expires_at

@@ -54,6 +54,7 @@ from exo_cli.engine.rpc.node_json import diagnose_placement, no_master_error, no
 from exo_cli.engine.rpc.peers import peer_address
 from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.rpc.wait_notices import require_enabled
+from exo_cli.engine.store.catalogue import list_model_ids, resolve_short_name
 from exo_cli.engine.store.presets import Preset
 
 MIGRATION_POLL_SECONDS = 0.25
@@ -145,6 +146,8 @@ class RequestRouter:
                 instance, progress = _choose_instance_to_await(self._node, starting_instances, being_rescheduled)
                 awaited_id, awaited_placement_id = instance.instance_id, instance.placement_id
                 wait_reason = f"waiting for {awaited_id}: {progress}"
+            elif drained_id := self._find_just_drained(requirements.model):
+                wait_reason = f"waiting in case exo apply replaces {drained_id}"
             else:
                 outcome = await self._place_on_demand(model, request, instances, auto_place, deadline)
                 if not isinstance(outcome, _Postponed):
@@ -157,6 +160,22 @@ class RequestRouter:
                 last_wait_reason = wait_reason
                 await emit({"type": "waiting", "text": wait_reason, "instance_id": awaited_id})
             await self._node.wait_changed(PLACEMENT_RETRY_SECONDS)
+
+    def _find_just_drained(self, model: str | None) -> str | None:
+        """Return the ID of a model's last instance, if `exo apply` has just deleted it and may place a successor.
+
+        Placing the model on demand now would ignore the file's options, and take the successor's memory.
+        """
+        state = self._node.state
+        placed_ids = {instance.served_card.model_id for instance in state.instances.values()}
+        latest_by_model = {ending.model_id: (key, ending) for key, ending in state.endings.items()}
+        for model_id, (instance_id, ending) in latest_by_model.items():
+            if ending.since is None or ending.reason is DeleteReason.REQUESTED or model_id in placed_ids:
+                continue
+            is_named = model is None or model == ending.path or resolve_short_name(model_id) in list_model_ids(model)
+            if is_named and abs(self._node.now().at - ending.since).total_seconds() < SUCCESSOR_WAIT_SECONDS:
+                return instance_id
+        return None
 
     async def _await_successor(
         self, instance_id: str, placement_id: str, request: GenerationParams, requirements: _Requirements

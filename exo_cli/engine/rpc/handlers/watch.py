@@ -30,6 +30,7 @@ from exo_cli.engine.core.ids import instance_id_from_runner_id, validate_model_n
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.json_values import JsonObject, get_json_path
 from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
+from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.protocol.instance_json import (
@@ -577,8 +578,11 @@ class WatchHandlers:
         self, params: rpc.WaitParams, targets: list[WaitTarget], state: State, deadline: WaitDeadline
     ) -> None:
         """Sleep until the state changes or the next poll is due. Raise the timeout error if the deadline has passed."""
-        awaited_instances = (target.awaited_instance(state) for target in targets)
-        deadline.observe(state, filter(None, awaited_instances))  # Their progress may extend the deadline.
+        awaited_instances = [instance for target in targets if (instance := target.awaited_instance(state))]
+        deadline.observe(state, awaited_instances)  # Their progress may extend the deadline.
+        is_answering = any(each.is_terminating and is_in_use(state, each, busy=()) for each in awaited_instances)
+        if is_answering and self._node.replica.has_working_master(trio.current_time()):  # Else its tasks may be stale.
+            deadline.extend()
         remaining_seconds = deadline.expires_at - trio.current_time()
         if remaining_seconds <= 0:
             timeout_seconds = params.get("of_seconds", deadline.seconds)  # A resumed wait quotes its original timeout.

@@ -3,6 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from exo_cli.engine.core.cache_misses import CacheMiss
 from exo_cli.engine.core.chunks import Finish, GeneratedToken, TokenChunk
@@ -49,6 +50,7 @@ class FakeNode(RoutingNode):
         self._events, self._streams, self.admitted = list(events), list(streams), []
 
     async def wait_changed(self, _seconds):
+        await trio.lowlevel.checkpoint_if_cancelled()
         apply(self.state, make_record(self._events.pop(0), self.state.index + 1))
 
     async def admit(self, _task_id, instance_id, params, _client, migration, _load_seconds, previous_turn, _routing):
@@ -77,10 +79,11 @@ async def run_chat(node):
 
 
 @pytest.mark.parametrize("reason", DeleteReason)
-async def test_waiting_request_distinguishes_user_deletion_from_unload(reason):
+async def test_waiting_request_distinguishes_user_deletion_from_unload(reason, monkeypatch):
     """Clients may place a model again after `no_instance`, but not after `instance_deleted`."""
     node = FakeNode("Loading", InstanceDeleted(instance_id="i", reason=reason))
-    code = "instance_deleted" if reason is DeleteReason.REQUESTED else "no_instance"
+    monkeypatch.setattr("exo_cli.engine.rpc.handlers.router.SUCCESSOR_WAIT_SECONDS", 0)
+    code = "instance_deleted" if reason in {DeleteReason.REQUESTED, DeleteReason.DRAINED} else "no_instance"
     assert await run_chat(node) == (["waiting"], code)
 
 

@@ -15,7 +15,7 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, ImageParams
 from exo_cli.engine.rpc.handlers.router import RequestRouter
-from tests.support.builders import RoutingNode, make_card, make_instance, make_record, make_state, make_task
+from tests.support.builders import RoutingNode, make_card, make_instance, make_record, make_state, make_task, wall_time
 
 LAYER_MIB = 600  # At this layer size, only one model fits on the node.
 
@@ -209,6 +209,22 @@ async def test_request_waits_for_the_successor_of_a_terminating_instance(success
     outcome = await route_request(node, auto_place={"client": "me"})
     assert outcome == (expected, ["waiting for i: finishing its requests before it is deleted"])
     assert node.clients == []
+
+
+@pytest.mark.parametrize(("successor_at", "expected"), [(5, "m"), (1000, "no_instance")])
+async def test_request_that_arrives_after_a_drain_waits_for_a_successor(successor_at, expected, autojump_clock):
+    node = make_closing_node(is_terminating=True)
+    apply(node.state, make_record(InstanceDeleted(instance_id="i", reason=DeleteReason.DRAINED), 99))
+
+    async def wait_changed(_seconds):
+        await trio.sleep(1)
+        if trio.current_time() == successor_at:
+            successor = make_instance("j", card=make_card("m"))
+            node.state = make_state(nodes="a", instances=[successor], runners={"j-0": "Ready"})
+
+    node.wait_changed = wait_changed
+    node.now = lambda: SimpleNamespace(at=wall_time(trio.current_time()))
+    assert await route_request(node) == (expected, ["waiting in case exo apply replaces i"])
 
 
 async def test_oversized_model_is_rejected():
