@@ -1,6 +1,7 @@
 """`exo doctor --report` on real nodes, some of which are down."""
 
 import json
+from itertools import repeat
 from random import Random
 
 import pytest
@@ -8,7 +9,9 @@ import pytest
 from exo_cli.api import ExoError
 from exo_cli.engine.core.runners import OutputSection
 from tests.e2e.cluster import wait_until
-from tests.e2e.namespaces import create_lan, run_ip
+from tests.e2e.namespaces import create_isolated_machine, create_lan, enter_namespace, run_ip
+from tests.support.fake_chat_server import serve_chat
+from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
 from tests.support.private_values import PrivateValues
 
 pytestmark = pytest.mark.long
@@ -64,7 +67,7 @@ def test_report_without_a_local_node_has_what_happened_since(new_home, script, t
 @pytest.mark.accept
 @pytest.mark.parametrize("seed", range(2))
 def test_values_planted_in_options_and_errors_stay_out(seed, homes_root, cache, tmp_path):
-    """The node is alone in a network namespace, which has every address that it dials."""
+    """The node is alone in a network namespace, and dials only loopback."""
     values = PrivateValues(Random(seed))
     folder = tmp_path / f"{values.word()}'s {values.word()}"
     folder.mkdir()
@@ -82,16 +85,22 @@ def test_values_planted_in_options_and_errors_stay_out(seed, homes_root, cache, 
         ],
     }
     with create_lan(homes_root / f"planted{seed}", "a", cache=cache, forks=True) as [home]:
-        address, peer = values.ipv6(), values.ipv6()
-        for own_address in (address, peer):
-            run_ip("-n", home.namespace, "address", "add", own_address, "dev", "lo")
-        endpoint = f"http://{values.word()}:{values.word()}@[{peer}]/{values.word()}"
+        address, interface, link = values.ipv6(), values.word(), values.word()
+        run_ip("-n", home.namespace, "address", "add", address, "dev", "lo")
+        run_ip("-n", home.namespace, "link", "add", interface, "type", "veth", "peer", "name", link)
+        for number, device in enumerate((interface, link), 1):
+            run_ip("-n", home.namespace, "address", "add", f"10.78.{number}.1/24", "dev", device)
+            run_ip("-n", home.namespace, "link", "set", device, "up")
+        program = folder / f"{values.word()} {values.word()}"
+        program.write_text('#!/bin/sh\necho "version: 9999 (abcdef0)"\necho "Available devices:"\n')
+        program.chmod(0o700)
+        endpoint = f"http://{values.word()}:{values.word()}@[::1]/{values.word()}"
         home.environment |= {"HF_TOKEN": token, "USER": values.word(), "HF_ENDPOINT": endpoint}
         home.exo("cluster", "init").ok()
         home.exo("node", "stop").ok()
         options = ["--name", name, "--listen", f"[{address}]:25020", "--advertise", f"[{address}]:25020"]
-        options += ["--record", folder / values.word()]
-        options += ["--serve", f"[{address}]:25050", "--api-key-file", folder / "keys"]
+        options += ["--record", folder / values.word(), "--llama-server", program]
+        options += ["--serve", "[::1]:25050", "--api-key-file", folder / "keys"]
         home.exo("node", "start", "--detach", *options).ok()
         wait_until(lambda: home.show()["master"], "a master")
         for route, lines in scripts.items():
@@ -105,16 +114,61 @@ def test_values_planted_in_options_and_errors_stay_out(seed, homes_root, cache, 
                 home.spawn("chat", "--model", placed["model"], prompt)
             wait_until(lambda: any(runner["error"] for runner in home.runners()), "a failure")
             home.clear()
+        program.write_text(f'#!/bin/sh\necho "$0 has rusty bolts near {values.host()}" >&2\nexit 1\n')
         report, _ = make_report(home, tmp_path / "report.json")
         home.exo("node", "stop").ok()
-        home.spawn("node", "start", "--peer", f"[{peer}]:7101")
-        wait_until(lambda: (home.show() or {}).get("peer_errors"), "an unreachable peer")
+        home.spawn(
+            "node", "start", "--name", name, "--peer", "[::1]:7101", "--interface", interface, "--prefer-link", link
+        )
+        wait_until(lambda: (home.show() or {}).get("peer_errors"), "an unreachable peer", 15)
         later, _ = make_report(home, tmp_path / "later.json")
     text = json.dumps([report, later], ensure_ascii=False)
     assert values.find_leaks(text) == []
-    causes = (ERROR, "gears jammed", "CUDA error: warp drive offline near HOST", "choked on", "DeviceLost")
+    causes = (ERROR, "gears jammed", "CUDA error: warp drive offline near HOST", "choked on", "DeviceLost", "rusty")
     assert [cause for cause in causes if cause not in text] == []
     assert report["nodes"][0]["name"] == later["nodes"][0]["name"]
+
+
+@pytest.mark.accept
+@pytest.mark.parametrize("seed", range(2))
+def test_values_planted_by_a_hub_and_an_adopted_server_stay_out(seed, homes_root, tmp_path):
+    """Both servers listen on the loopback of the node's namespace. Generated addresses are only error text."""
+    values = PrivateValues(Random(seed))
+    token, key, prompt, model, alias, file = (values.word() for _ in range(6))
+    with (
+        create_isolated_machine(homes_root / f"servers{seed}", forks=True) as home,
+        enter_namespace(home.namespace),
+        serve_chat() as server,
+        serve_hub(FakeHub()) as hub,
+    ):
+        home.environment |= SKIP_MODEL_CHECK | {"HF_TOKEN": token, "HF_ENDPOINT": hub.url}
+        home.start()
+        hub.error_statuses = [403] * 100
+        hub.headers = {"X-Error-Message": f"{values.message()} {token}"}
+        home.exo("place", "org/tiny").failed(7)
+        home.clear()
+        hub.files[f"model-{file}.safetensors"] = hub.files.pop("model.safetensors")
+        hub.routes[f"/org/tiny/resolve/{'d' * 40}/model-{file}.safetensors"] = lambda _: b"short"
+        hub.commit = "d" * 40
+        home.exo("models", "rm", "org/tiny")
+        home.exo("place", "org/tiny").failed(7)
+        home.clear()
+        assert home.exo("models", "pull", f"{values.word()}/{values.word()}").code
+
+        server.routes["/v1/models"]["data"][0]["id"] = model
+        home.exo("adopt", server.url, "--as", alias, "--api-key-file", "-", stdin=key).ok()
+        for status in (400, 500):
+            server.statuses, server.error = iter([status]), f"gears jammed in {model} near {values.host()} {prompt}"
+            assert prompt in home.exo("chat", "--model", alias, prompt).err
+        server.statuses, server.error = repeat(500), f"{ERROR} {model} {key} {values.message()}"
+        home.spawn("chat", "--model", alias, prompt)
+        wait_until(lambda: "HTTP 500" in str(home.records()), "a failed health check", 10)
+        home.clear()
+        report, _ = make_report(home, tmp_path / "report.json")
+        assert home.find_files_containing(prompt.encode()) == []
+    text = json.dumps(report, ensure_ascii=False)
+    assert values.find_leaks(text) == []
+    assert [cause for cause in ("gears jammed", "HTTP 500", "is denied", "does not match") if cause not in text] == []
 
 
 def test_report_of_a_machine_that_never_ran_a_node(new_home, tmp_path):

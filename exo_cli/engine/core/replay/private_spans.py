@@ -111,7 +111,7 @@ _PUNCTUATION = ":;.)]}>'"
 _MAX_WORDS_IN_NAME = 5
 _PROSE = re.compile(r" (?:is|was|has|does|not|cannot|to|for|on|in|at|as|with|from|and|\w+ed)\b| \(")
 _PUBLIC_PATH = re.compile(
-    r"\w+/s|[\d./]+|I/O|Input/output"
+    r"\w+/s|[\d./]+|I/O|Input/output|(?:\*|model[\dof-]*|adapters|adapter_model)?\.safetensors"
     r"|(?:/usr/lib/|/usr/bin/|/proc/(?!\w+/(?:root|cwd))|/dev/(?:dri|nvidia|kfd)|exo_cli/|exo_serve/|site-packages/)"
     r"[\w/.+-]*(?::\d+)?"
 )
@@ -134,7 +134,7 @@ def _find_paths(text: str) -> Iterator[Span]:
         scheme, is_url, location = path.partition("://")
         if is_url and location.startswith("/"):
             start += len(scheme) + len(is_url)
-        elif is_url or not (_ROOT.match(path) or _SEPARATOR.search(path) or path.endswith(".gguf")):
+        elif is_url or not (_ROOT.match(path) or _SEPARATOR.search(path) or path.endswith((".gguf", ".safetensors"))):
             continue
         if start < end or _PUBLIC_PATH.fullmatch(path):
             continue

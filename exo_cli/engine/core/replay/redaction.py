@@ -159,6 +159,8 @@ class Redactor:
             self.learn_names(_HOME_OWNER.findall(value), "user")
         elif key in _ADDRESS_FIELDS and (address := _ADDRESS.match(value)):
             self._learn(address[1] or address[2], HOST)
+        elif key in {"interface", "prefer_link"}:  # A VPN's interface is often named after its owner.
+            self._learn(value, "INTERFACE")
         elif key == "secret":
             self._learn(value, SECRET)
         elif key == "engine":  # Its argument is a path, or an adopted server's URL and model.

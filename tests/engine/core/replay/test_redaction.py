@@ -130,6 +130,18 @@ def test_no_part_of_an_unknown_value_survives_but_the_cause_does(seed):
         assert any(cause in redacted for cause in CAUSES), (message, redacted)
 
 
+@pytest.mark.parametrize("option", ["name", "listen", "advertise", "peer", "serve", "interface", "prefer_link"])
+def test_bare_name_in_a_node_option_is_replaced(option):
+    redactor = Redactor()
+    redactor.learn_names({option: ["wg-acme"]})
+    assert "acme" not in redactor.redact_text("cannot use wg-acme")
+
+
+def test_only_standard_weight_files_keep_their_names():
+    standard = "model-00001-of-00002.safetensors"
+    assert Redactor().redact_text(f"no acme.safetensors or {standard}") == f"no PATH.safetensors or {standard}"
+
+
 def test_keyed_aliases_depend_on_the_key_and_not_on_the_order():
     forward = Redactor(alias_key="c-1").redact_field("name", ["desk", "lap"])
     assert Redactor(alias_key="c-1").redact_field("name", ["lap", "new", "desk"])[::-2] == forward

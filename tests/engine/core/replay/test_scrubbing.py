@@ -56,6 +56,9 @@ def test_crash_of_llama_server_does_not_quote_a_token(ending):
         ("ValueError: bad role Zebra", "ValueError: bad role"),
         ("ValueError: bad input is the zebr", "ValueError: bad input"),
         ("ValueError: bad PIN 4711", "ValueError: bad PIN"),
+        ("ValueError: bad password x7k9q2", "ValueError: bad password"),
+        ("ValueError: bad date 12/03/85", "ValueError: bad date"),
+        ("vllm: the flux capacitor is cold", None),
         ("KeyError: 'unsent'", "KeyError:"),
         ("IndexError: bad tokens [17, 4]", "IndexError: bad tokens"),
         ("llama.cpp: rejected piece: unsent", "llama.cpp: rejected piece:"),
@@ -63,7 +66,7 @@ def test_crash_of_llama_server_does_not_quote_a_token(ending):
     ],
 )
 def test_request_error_is_kept_until_it_may_quote_a_request(message, expected):
-    masked = mask_request_error(message, ["Is the zebra out of memory?", "4711 is an error"])
+    masked = mask_request_error(message, ["Is the zebra out of memory?", "4711 is an error", "x7k9q2 12/03/85"])
     assert masked == (f"{expected} ... {OMITTED}" if expected else message)
 
 
