@@ -273,7 +273,7 @@ def test_ctrl_c_prints_one_line_and_exits_by_sigint(node, start_program):
     process.send_signal(signal.SIGINT)
     _, message = process.communicate(timeout=60)
     assert process.returncode == -signal.SIGINT
-    assert message == b'{"notice": "interrupted"}\n'
+    assert message == b"interrupted\n"
 
 
 def test_ctrl_c_stops_enclosing_shell_loop(node, program_path, tmp_path):

@@ -52,10 +52,10 @@ def events(
 ) -> None:
     """Print cluster events as JSON lines.
 
-    Events are the records of the event log, which never contains prompts or responses. The --exec command is split by
+    Events are the records of the event log, which does not store prompts or responses. The --exec command is split by
     shell rules but runs without a shell, and receives event data only on stdin.
 
-    Each event has a cursor to resume from. If the log no longer continues it, as on the losing side of a partition, the
+    Each event has a cursor to resume from. If its history has been replaced, as on the losing side of a partition, the
     command exits with code 11 (cursor_expired). List the state again, and continue from there.
     """
     host = Host.of(ctx)
@@ -94,10 +94,10 @@ def _stream_records(
         try:
             for event in client.stream(rpc.events(**params)):
                 cursor = event.get("cursor")
-                if cursor is None and (rewind or params.get("cursor")):
-                    raise UsageError("the running node is too old for cursors", "exo node restart")
                 if warning := event.get("warning"):
                     host.console.warning(warning)
+                elif cursor is None and (rewind or params.get("cursor")):
+                    raise UsageError("the running node is too old for cursors", "exo node restart")
                 if event.get("type") == "record":
                     yield {**event["record"], "cursor": cursor} if cursor else event["record"]
         except ConflictError as error:

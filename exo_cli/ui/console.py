@@ -275,14 +275,11 @@ class Console:
     def info(self, line: str) -> None:
         """Print a sanitized message to stderr."""
         self._clear_progress()
-        if self._has_json_stderr:
-            kind = "warning" if line.startswith("warning: ") else "notice"
-            line = format_json({kind: line.removeprefix("warning: ")})
         print(sanitize(line), file=self.err, flush=True)
 
     def step(self, line: str) -> None:
         """Like `info`, for a step of the work that a JSON result makes redundant."""
-        if not self._has_json_stderr:
+        if not self._omits_progress:
             self.info(line)
 
     def note(self, line: str) -> None:
@@ -298,8 +295,6 @@ class Console:
 
     def success(self, line: str) -> None:
         """Print the outcome of a long operation to stderr, after a check mark."""
-        if self._has_json_stderr:
-            return
         self._clear_progress()
         mark = "✓" if (self.err.encoding or "utf").lower().startswith("utf") else "+"
         print(self._colorize(mark, _GREEN), sanitize(line), file=self.err, flush=True)
@@ -309,7 +304,7 @@ class Console:
 
         With `total`, a terminal also gets a bar and an ETA, and for the unit `bytes` a rate.
         """
-        if self._has_json_stderr:
+        if self._omits_progress:
             return
         if self.shows_bars:
             self.progress_rows([ProgressRow(self.names.substitute(line), "", completed, total, unit)])
@@ -399,8 +394,7 @@ class Console:
 
     def hint(self, hint: str) -> None:
         self._clear_progress()
-        lines = [format_json({"hint": hint})] if self._has_json_stderr else self._format_hint(hint)
-        print("\n".join(lines), file=self.err, flush=True)
+        print("\n".join(self._format_hint(hint)), file=self.err, flush=True)
 
     def _format_hint(self, hint: str) -> list[str]:
         """Color a hint's label and wrap its explanation. A command stays on one line, so that it can be copied."""
@@ -420,8 +414,8 @@ class Console:
         return self.err.isatty() and os.environ.get("TERM") != "dumb"
 
     @property
-    def _has_json_stderr(self) -> bool:
-        """Whether a program that asked for JSON reads stderr, which then has only JSON lines and no progress."""
+    def _omits_progress(self) -> bool:
+        """Whether a program that asked for JSON reads stderr."""
         return self.json_output and not self.err.isatty()
 
     @property

@@ -22,6 +22,8 @@ def test_deletion_during_a_partition_is_not_lost(homes_root, cache, script):
         wait_until(lambda: lap.shell(f"curl -sf --noproxy '*' {url}/state").code == 0, "the server")
         deleted = desk.place("one", script("echo"), nodes=[desk.show()["node_id"]])
         index = lap.show()["index"]
+        assert "does not exist yet" in lap.exo("events", "--after", 9999, "--rewind").ok().err
+        ahead = lap.spawn("events", "--follow", "--after", lap.show()["index"] + 1)
         plain = lap.spawn("events", "--follow", "--after", index)
         hook = lap.spawn("events", "--follow", "--after", index, "--rewind", "--exec", "cat")
         http = lap.spawn_shell(f"curl -sN --noproxy '*' {url}/events?after={index}")
@@ -30,7 +32,7 @@ def test_deletion_during_a_partition_is_not_lost(homes_root, cache, script):
         wait_until(lambda: lap.show()["master"] and len(desk.call("state")["item"]["nodes"]) == 1, "two masters")
         desk.delete(deleted)
         placed = lap.place("two", script("echo"))
-        for follower in (plain, hook, http):
+        for follower in (ahead, plain, hook, http):
             follower.wait_for_output(placed)
         stored = json.loads(lap.exo("events", "--type", "InstanceCreated").ok().out.splitlines()[-1])
         lap.set_connected(True)

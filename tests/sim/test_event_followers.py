@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from exo_cli.engine.core.errors import ConflictError
+from exo_cli.engine.core.errors import ConflictError, NotFoundError
 from exo_cli.engine.core.protocol.commands import DeleteInstance
 from exo_cli.engine.core.protocol.event_cursor import CURSOR_EXPIRED, parse_cursor
 from exo_cli.engine.core.reducer import apply
@@ -51,11 +51,11 @@ class Follower:
             if self.mode == "stored":
                 self.open(str(self.feed.cursor))
             self.records += self.feed.read(self.node.disk, get_head(self.node.replica.state))
-        except ConflictError as error:
+        except (ConflictError, NotFoundError) as error:
             self.recover(error)
 
     def recover(self, error):
-        assert error.code == CURSOR_EXPIRED
+        assert error.code in {CURSOR_EXPIRED, "not_found"}
         shared = parse_cursor(error.details.get("shared_cursor", ""))
         if self.mode == "rewind" and shared and shared.last_index >= self.listed.index:
             self.outcomes["rewound"] += 1

@@ -28,6 +28,10 @@ def check_request(method: rpc.Request[Any, Any] | str, keywords: JsonObject) -> 
     """
     request = to_request(method, keywords)
     name = request.method.name
+    if request.has_positional:
+        if name in CHANGES:
+            raise UsageError(f"{name} takes only keyword arguments")
+        _warn(f"{name} takes only keyword arguments; the others are ignored")
     if not isinstance(method, str):  # A request object has its own parameters, so `keywords` went unused.
         for key in keywords:
             if name in CHANGES and key not in METADATA_KEYWORDS and _find_intended(key, _list_accepted(name)):

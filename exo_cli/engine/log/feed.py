@@ -2,7 +2,7 @@
 
 from itertools import islice
 
-from exo_cli.engine.core.errors import ConflictError
+from exo_cli.engine.core.errors import ConflictError, NotFoundError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.protocol.event_cursor import CURSOR_EXPIRED, EventCursor
@@ -24,7 +24,7 @@ class EventFeed:
     """The records after `cursor`. The log must not change during a call, and `head` is the node's applied position."""
 
     def __init__(self, cursor: EventCursor, log: EventLog, head: EventCursor) -> None:
-        """Raise ConflictError if the log does not continue `cursor`."""
+        """Raise ConflictError if the log has another history than `cursor`, or NotFoundError if it starts later."""
         self.cursor = cursor
         self._term_ends = {cursor.term: cursor.last_index}
         self._check(log, head)
@@ -32,7 +32,7 @@ class EventFeed:
             self._term_ends.update(islice(iter_term_ends(log, cursor.last_index), _MAX_EARLIER_TERMS))
 
     def read(self, log: EventLog, head: EventCursor) -> list[Record]:
-        """Return the next batch and move past it. Raises ConflictError if the log no longer continues the cursor."""
+        """Return the next batch and move past it. Raises the same errors as the constructor."""
         self._check(log, head)
         if self.cursor.last_index >= head.last_index:
             return []
@@ -52,7 +52,8 @@ class EventFeed:
         elif self.cursor == head or log.term_at(index) == term:
             return
         elif index + 1 < log.first_index:
-            reason = f"this node's log now starts at record {log.first_index}"
+            message = f"record {index + 1} is no longer retained: this node's log starts at {log.first_index}"
+            raise NotFoundError(message, *hints, Hint("exo events", "prints all retained records"))
         elif shared := find_shared_position(log, self._term_ends):
             shared_cursor = EventCursor(*shared, cluster_id)
             reason = f"this node's log shares its history only up to {shared_cursor}"

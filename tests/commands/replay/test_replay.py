@@ -95,7 +95,7 @@ def test_torn_tail_is_a_warning_unless_strict(exo, write_log):
     path = write_log(_make_record_line(0), _make_record_line(1)[:-20])
     outcome = exo("replay", path, "-o", "json")
     assert outcome.code == 0
-    assert json.loads(outcome.err)["warning"].startswith("the log ends in the middle of a record")
+    assert outcome.err.startswith("warning: the log ends in the middle of a record")
     assert json.loads(outcome.out)["item"]["torn_tail"]
     assert exo("replay", path, "--strict").code == 12
     for args in (("--export", "-"), ("--reducer", "exo_cli.engine.core.reducer:apply")):

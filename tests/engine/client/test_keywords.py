@@ -30,6 +30,7 @@ def endpoint(tmp_path):
         (lambda client: client.call(rpc.chat(), model="m"), "'model' is ignored beside a request object"),
         (lambda client: list(ReconnectingClient(client, print).stream(rpc.chat(), model="m")), "'model'"),
         (lambda client: Host(Console()).plan(client, {"model": "m", "colour": 1}), "place: .* 'colour'"),
+        (lambda client: client.call(rpc.chat("m")), "only keyword arguments"),
         (lambda _: check_request(rpc.uncordon(force=True), {}), "'force' is ignored"),
         (lambda _: check_request(rpc.node(node="lap"), {}), "'node' is ignored"),
         (lambda _: check_request(rpc.plan_rollout(create=[{"replicas": 2}]), {}), "'create.replicas'"),
@@ -46,6 +47,7 @@ def test_ignored_keyword_warns_at_the_caller(endpoint, call, message):
     ("request_", "keywords", "message"),
     [
         *((rpc.restart_node(**{key: "lap"}), {}, "mean 'node_id'") for key in ("node", "nodeId", "name", "host", "id")),
+        (rpc.restart_node("lap"), {}, "only keyword arguments"),
         (rpc.restart_node(), {"node_id": "lap"}, "not beside it"),
         ("drain", {"node_id": "lap", "timeout": 1}, "mean 'timeout_seconds'"),
         (rpc.place(model="m", keep_alive=1), {}, "mean 'keep_alive_seconds'"),
@@ -59,11 +61,6 @@ def test_ignored_keyword_warns_at_the_caller(endpoint, call, message):
 def test_change_refuses_a_near_miss(endpoint, request_, keywords, message):
     with Client(endpoint) as client, pytest.raises(UsageError, match=message):
         client.call(request_, **keywords)
-
-
-def test_positional_argument_is_not_dropped():
-    with pytest.raises(TypeError, match="only keyword arguments"):
-        rpc.restart_node("lap")
 
 
 def test_context_is_accepted_as_in_the_cli():

@@ -5,8 +5,7 @@ from functools import partial
 
 import trio
 
-from exo_cli.engine.core.errors import NotFoundError, UsageError
-from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.event_cursor import EventCursor, parse_cursor
 from exo_cli.engine.core.protocol.log_format import encode_record
@@ -33,23 +32,28 @@ class EventLogHandlers:
         given = parse_cursor(params.get("cursor") or "")
         if given is None and "cursor" in params:
             raise UsageError("cursor must have the form INDEX:TERM:CLUSTER_ID")
-        after = given.last_index if given else params.get("after")
-        if after is not None:
-            if after < -1:
-                raise UsageError("after must be a record index or -1")
-            with trio.move_on_after(_CATCH_UP_SECONDS):  # The position may come from a node that is slightly ahead.
-                while self._node.state.index < after:
-                    await self._node.wait_changed(1.0)
+        after = params.get("after")
+        if after is not None and after < -1:
+            raise UsageError("after must be a record index or -1")
 
-        if given is None:
-            cursor, warning = await self._node.read_log(partial(_find_start, params))
-        else:
+        is_ahead = False
+        if given is not None:
             cursor, warning = given, None
+            with trio.move_on_after(_CATCH_UP_SECONDS):  # The cursor may come from a node that is slightly ahead.
+                await self._wait_for_index(cursor.last_index)
+        else:
+            if after is not None and after > self._node.state.index:
+                is_ahead = True
+                warning = f"record {after} does not exist yet: this node's log ends at {self._node.state.index}"
+                await emit({"type": "begun", "after": after, "warning": warning})
+                if not params.get("follow"):
+                    return {"revision": after}
+                await self._wait_for_index(after)
+            cursor, warning = await self._node.read_log(partial(_find_start, params))
         feed = await self._node.read_log(partial(EventFeed, cursor))
-        begun: rpc.RecordEvent = {"type": "begun", "after": cursor.last_index, "cursor": str(cursor)}
-        if warning:
-            begun["warning"] = warning
-        await emit(begun)
+        if not is_ahead:
+            begun: rpc.RecordEvent = {"type": "begun", "after": cursor.last_index, "cursor": str(cursor)}
+            await emit({**begun, "warning": warning} if warning else begun)
         while True:
             records = await self._node.read_log(feed.read)
             for record in records:
@@ -64,9 +68,13 @@ class EventLogHandlers:
             is_current = feed.cursor == get_head(self._node.state)  # The state may have changed during the read.
             await self._node.wait_changed(1.0 if is_current else 0.05)
 
+    async def _wait_for_index(self, index: int) -> None:
+        while self._node.state.index < index:
+            await self._node.wait_changed(1.0)
+
 
 def _find_start(params: rpc.EventsParams, log: EventLog, head: EventCursor) -> tuple[EventCursor, str | None]:
-    """Return the cursor for a request without one, and a warning if its index is ambiguous. Raises NotFoundError."""
+    """Return the cursor for a request without one, and a warning if its index is ambiguous."""
     after = params.get("after")
     if after is None:
         if not params.get("whole"):
@@ -75,13 +83,9 @@ def _find_start(params: rpc.EventsParams, log: EventLog, head: EventCursor) -> t
     elif "term" in params:
         return EventCursor(after, params["term"], head.cluster_id), None
 
-    hint = Hint("exo events", "prints all retained records")
-    if after + 1 < log.first_index:
-        message = f"record {after + 1} is no longer retained: this node's log starts at {log.first_index}"
-        raise NotFoundError(message, hint)
     term = log.term_at(after)
-    if term is None:
-        raise NotFoundError(f"record {after} does not exist: this node's log ends at {log.last_index}", hint)
+    if term is None:  # The feed refuses a record that is not in the log, unless it is the head.
+        term = head.term
     warning = None
     old_head = log.header.adopted_from or {}
     if log.first_index <= after <= old_head.get("index", -1) and log.term_at(old_head["index"]) != old_head.get("term"):

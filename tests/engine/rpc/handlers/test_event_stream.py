@@ -72,6 +72,7 @@ async def collect_events(node, **params):
         await EventLogHandlers(node).events(params, emit)
     start, *records = events
     assert start["type"] == "begun"
+    node.warning = start.get("warning")
     assert [item["record"]["event"]["task_id"] for item in records] == [
         f"t-{item['record']['index']}" for item in records
     ]
@@ -91,13 +92,15 @@ async def test_follow_emits_new_records(node):
 async def test_pruned_or_invalid_start_index_is_rejected(node):
     with pytest.raises(NotFoundError, match="record 4 is no longer retained: this node's log starts at 5"):
         await collect_events(node, after=3)
+    with pytest.raises(NotFoundError, match="no longer retained"):  # A follower reconnects with its cursor.
+        await collect_events(node, cursor="2:1:c")
     with pytest.raises(UsageError):
         await collect_events(node, after=-2)
 
 
 async def test_cursor_resumes_only_its_own_history(node):
     assert await collect_events(node, cursor="5:1:c") == (5, [6])
-    for params in ({"cursor": "5:2:c"}, {"cursor": "5:1:other"}, {"cursor": "2:1:c"}, {"after": 5, "term": 2}):
+    for params in ({"cursor": "5:2:c"}, {"cursor": "5:1:other"}, {"after": 5, "term": 2}):
         with pytest.raises(ConflictError) as caught:
             await collect_events(node, **params)
         assert (caught.value.code, caught.value.details) == ("cursor_expired", {})
@@ -105,13 +108,20 @@ async def test_cursor_resumes_only_its_own_history(node):
         await collect_events(node, cursor="5")
 
 
+async def test_index_beyond_the_end_warns_and_a_follower_waits_for_it(node):
+    assert await collect_events(node, after=9999) == (9999, [])
+    assert "record 9999 does not exist yet" in node.warning
+    node.batches = [1, 1, 2]
+    assert await collect_events(node, after=9, follow=True) == (9, [10])
+
+
 @pytest.mark.parametrize("node", ["memory"], indirect=True)
-async def test_index_beyond_the_end_fails_unless_the_node_catches_up(node, autojump_clock):
+async def test_cursor_beyond_the_end_fails_unless_the_node_catches_up(node, autojump_clock):
     node.batches = [4]
-    assert await collect_events(node, after=9) == (9, [10])
+    assert await collect_events(node, cursor="9:1:c") == (9, [10])
     node.wait_changed = trio.sleep
-    with pytest.raises(NotFoundError, match="record 9999 does not exist"):
-        await collect_events(node, after=9999)
+    with pytest.raises(ConflictError):
+        await collect_events(node, cursor="9999:1:c")
 
 
 @pytest.mark.parametrize("node", ["disk"], indirect=True)

@@ -603,7 +603,7 @@ class StateResult(ItemResult[JsonObject]):
 class EventsParams(Cursor, total=False):
     """Start after `cursor`, or else after the index `after`, which is -1 for the beginning.
 
-    The default is the latest record, or with `whole` the oldest retained. If the log does not continue a cursor, the
+    The default is the latest record, or with `whole` the oldest retained. If a cursor's history was replaced, the
     stream fails with `cursor_expired`. Its details have the `shared_cursor` of the last shared record, if known.
     """
 

@@ -40,9 +40,7 @@ class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
         return f"<RPC method {self.name}>"
 
     def __call__(self, *args: Keywords.args, **params: Keywords.kwargs) -> "Request[ResultT, EventT]":
-        if args:
-            raise TypeError(f"{self.name}() takes only keyword arguments")
-        return Request(self, params)
+        return Request(self, params, has_positional=bool(args))
 
     def add_aliases(self, result: Any) -> Any:
         """Return `result` with every renamed JSON key present under both its new and its old name."""
@@ -59,10 +57,11 @@ class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
 class Request(Generic[_ResultT_co, _EventT_co]):
     """A method with its arguments."""
 
-    def __init__(self, method: Method[..., Any, Any, Any], params: JsonObject) -> None:
-        """`params` is sent as it is."""
+    def __init__(self, method: Method[..., Any, Any, Any], params: JsonObject, *, has_positional: bool = False) -> None:
+        """`params` is sent as it is. Positional arguments are never sent, so the clients check for them."""
         self.method = method
         self.params = params
+        self.has_positional = has_positional
 
 
 def to_request(request: "Request[Any, Any] | str", params: JsonObject) -> "Request[Any, Any]":
