@@ -45,7 +45,6 @@ _LOG_RECORD = re.compile(r"\d{4}-\d\d-\d\dT[\d:]{8}Z [A-Z]+ [\w.]+: ")
 _SERVER_RECORD = " INFO exo_cli.engine.node.http_server: "
 _REQUEST_ERROR_RECORD = " INFO exo_cli.engine.dataplane.requests: "
 _VALUE_START = re.compile(r"""[^ -~]|["`\\{<]|(?<![a-z])'|\bb'|\[-?\d""")
-_WORD_PART = re.compile(r"[a-z]+|\d+")
 _ERROR_LABEL = re.compile(r"(?i)(?:error|exception|failed|llama\.cpp|\d|\]|\)):$")
 # A long prompt has all of these, so one of them alone is no sign that an error quotes it.
 _ERROR_WORDS = frozenset({
@@ -73,12 +72,14 @@ def scrub_text(text: str, known: Iterable[Span]) -> str:
 def mask_request_error(message: str, request_texts: Sequence[str]) -> str:
     """Keep an engine's error up to the first value or word of a request, and only known phrases after that."""
     requests = re.sub(r"\\[nrt]", " ", " ".join(request_texts)).lower()  # A request may be JSON.
-    whole_parts = set(_WORD_PART.findall(requests))  # Short parts must match whole, or they would match any request.
+    short_words = set(re.findall(r"\b\w{1,2}\b", requests))  # As substrings, these would match any request.
     words = message.split()
     n_kept = 0
     for word in words:
-        own_parts = set(_WORD_PART.findall(word.lower())) - _ERROR_WORDS
-        if _VALUE_START.search(word) or any(part in (requests if len(part) > 2 else whole_parts) for part in own_parts):
+        own_parts = set(re.findall(r"[a-z]+|\d{2,}", word.lower())) - _ERROR_WORDS
+        if re.search(r"\d", word):  # A password or a date may have only very short runs of letters and digits.
+            own_parts.update(word[start : start + 4].lower() for start in range(len(word) - 3))
+        if _VALUE_START.search(word) or any(part in (requests if len(part) > 2 else short_words) for part in own_parts):
             break
         n_kept += 1
         is_label = n_kept == 1 or _ERROR_LABEL.search(word)  # The first word may name an adopted server.
