@@ -11,12 +11,19 @@ import psutil
 import pytest
 
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import close_socket
-from exo_cli.engine.runner.protocol import Cancel, Generate, Transfer, Transferred
+from exo_cli.engine.runner.protocol import Cancel, Generate, LimitCache, Transfer, Transferred
 from tests.contracts.test_prefix_cache import count_prefilled, score, set_spare_bytes, start, tokenize
 from tests.e2e.cluster import wait_until
+from tests.engine.inference.llamacpp import test_backends
+from tests.engine.inference.llamacpp.random_gguf import write_model, write_projector
+from tests.engine.inference.llamacpp_env import BACKEND_ENVS
+from tests.engine.inference.tiny_models import LAYERS
+from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.agent_traffic import invent_conversation, invent_text
 from tests.support.ports import free_port
+from tests.support.tiny_vlms import write_vlm
 
 __all__ = ["start"]
 HOST, KEY = "127.0.0.1", Secret(bytes(32)).text
@@ -109,6 +116,34 @@ def test_prompt_prefilled_elsewhere_moves_between_busy_runners(pair):
         assert runner.wait_for_done("t-other").error is None
     assert count_prefilled(target, request) < 30
     assert score(target, request) == pytest.approx(expected, abs=0.02)
+
+
+@pytest.mark.accept
+@pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
+def test_prefix_with_an_image_moves_and_serves_only_that_image(engine, tmp_path):
+    def ask(color):
+        image = test_backends.make_image(color, size=(88, 56))
+        return ChatParams(messages=(ChatMessage(role="user", content=invent_text("image", 150), images=(image,)),))
+
+    env = BACKEND_ENVS.get(engine, dict)()
+    with RunnerProcess(env=env) as source, RunnerProcess(env=env) as target:
+        if engine == "mlx":
+            model = write_vlm(tmp_path / "tiny", "qwen3_vl")
+        else:
+            model = write_model(tmp_path / "m.gguf", context=1024)
+            paths = {"projector_path": write_projector(tmp_path / "mmproj.gguf")}
+        for runner in (source, target):
+            if engine == "mlx":
+                runner.make_ready(model=model, layers=LAYERS, context=1024)
+            else:
+                test_backends.start(runner, model, paths=paths)
+            runner.send(LimitCache(spare_bytes=(1 << 30,)))
+        count_prefilled(source, ask("red"))
+        assert transfer(source, target, ask("red")).error_message is None
+        assert count_prefilled(target, ask("red")) <= count_prefilled(source, ask("red")) < 10
+        red, blue = score(source, ask("red")), score(source, ask("blue"))
+        assert score(target, ask("red")) == pytest.approx(red, abs=1e-4)
+        assert score(target, ask("blue")) == pytest.approx(blue, abs=1e-4) != red
 
 
 def test_other_weights_get_nothing(pair):
