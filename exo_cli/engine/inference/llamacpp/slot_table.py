@@ -145,11 +145,12 @@ class SlotTable:
         self.idle: dict[int, PrefixEntry] = {}
         self.saved: list[SavedState] = []
         self.importing_bytes = 0  # Reserved for a state that another replica is sending.
+        self.exporting: list[SavedState] = []  # These take RAM until they are sent, even if they are evicted.
         self._last_sent_lengths: dict[int, int] = {}  # The length of the last prompt that each slot was sent.
 
     @property
     def saved_bytes(self) -> int:
-        return self.importing_bytes + sum(len(state.data) for state in self.saved)
+        return self.importing_bytes + sum(len(state.data) for state in {*self.saved, *self.exporting})
 
     @property
     def free_tokens(self) -> int:

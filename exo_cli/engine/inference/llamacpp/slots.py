@@ -171,7 +171,11 @@ class SlotPool:
                     size_bytes=len(state.data),
                     is_anchor=state.kind is not StateKind.STEP,
                 )
-                yield ExportedPrefix(offer, [state.data])
+                self._table.exporting.append(state)
+                try:
+                    yield ExportedPrefix(offer, [state.data])
+                finally:
+                    self._table.exporting.remove(state)
 
     def holds_prefix(self, offer: PrefixOffer) -> bool:
         with self._condition:

@@ -104,6 +104,15 @@ def test_no_request_continues_from_another_conversations_state(tmp_path, seed):
     assert not harness.table.running
 
 
+def test_evicted_state_counts_until_it_is_sent(tmp_path):
+    harness = Harness(tmp_path, is_trimmable=True, limit_bytes=1500)
+    harness.count_cached([1] * 270, [269])
+    with closing(harness.pool.export_prefixes(None)) as exports:
+        offer = next(exports).offer
+        assert not harness.pool.begin_import(offer, may_evict=True)
+    assert harness.pool.begin_import(offer, may_evict=True)
+
+
 @pytest.mark.parametrize("is_trimmable", [False, True])
 def test_without_ram_idle_conversations_stay_in_their_slots(tmp_path, is_trimmable):
     harness = Harness(tmp_path, is_trimmable=is_trimmable, limit_bytes=0)

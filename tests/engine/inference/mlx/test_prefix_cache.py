@@ -67,6 +67,17 @@ def test_spare_memory_keeps_a_conversation_until_it_is_withdrawn(tmp_path, name)
     assert store._detached.keys() == manager._prefixes.entries.keys() | manager._used_checkpoints()
 
 
+def test_evicted_prefix_counts_until_it_is_sent(tmp_path):
+    server = Server(write_model(tmp_path / "m", "llama"), context=CONTEXT)
+    cache = server.scheduler.portable_cache
+    server.run(chat(MAIN[0]))
+    [exported] = cache.export_prefixes(None)
+    offer = exported.offer
+    assert not cache.begin_import(offer, may_evict=True)
+    del exported
+    assert cache.begin_import(offer, may_evict=True)
+
+
 @pytest.mark.cpu_path  # A GPU releases its buffers after every prefill chunk.
 def test_full_cache_returns_memory_to_the_system_only_once_enough_is_free(tmp_path, monkeypatch):
     server, releases = Server(write_model(tmp_path / "m", "llama"), context=CONTEXT), []

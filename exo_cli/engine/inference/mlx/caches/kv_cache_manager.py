@@ -62,6 +62,8 @@ class KVCacheManager:
         self._allocated_checkpoint_ids: set[int] = set()  # The cache IDs of all saved checkpoints, of both kinds.
         self._optional_checkpoint_ids: set[int] = set()
         self._incoming: PrefixOffer | None = None
+        # The cache ID and offer of each export, for as long as its sender holds the parts.
+        self._outgoing = WeakKeyDictionary[Iterator[bytes], tuple[int, PrefixOffer]]()
         self._cache_ids = itertools.count(1)
         self.supports_batched_prefill = model_runner.kv_caches.supports_batched_prefill()
 
@@ -370,7 +372,9 @@ class KVCacheManager:
             checkpoints=tuple(checkpoints),
         )
         store.drop(fork_id)
-        return ExportedPrefix(offer, export_layers(leaves, length))
+        parts = export_layers(leaves, length)
+        self._outgoing[parts] = cache_id, offer
+        return ExportedPrefix(offer, parts)
 
     def holds_prefix(self, offer: PrefixOffer) -> bool:
         with self._between_steps():
@@ -461,9 +465,14 @@ class KVCacheManager:
         """
         prefix_lengths = [len(entry.tokens) for entry in self._prefixes.entries.values()]
         n_checkpoints = len(self._used_checkpoints())
-        if self._incoming:
-            prefix_lengths.append(len(self._incoming.tokens))
-            n_checkpoints += len(self._incoming.checkpoints)
+        in_transit = [self._incoming] if self._incoming else []
+        for cache_id, offer in self._outgoing.values():
+            entry = self._prefixes.entries.get(cache_id)
+            if entry is None or len(entry.tokens) < len(offer.tokens):  # Its eviction has freed nothing yet.
+                in_transit.append(offer)
+        for offer in in_transit:
+            prefix_lengths.append(len(offer.tokens))
+            n_checkpoints += len(offer.checkpoints)
         n_snapshots = max(n_snapshots, self._model_runner.kv_caches.count_snapshots())
         # A snapshot is as large as a checkpoint, so the budget counts them together.
         return self._budget.excess_bytes(prefix_lengths + running_lengths, n_checkpoints + n_snapshots, spare_bytes)
