@@ -64,12 +64,14 @@ class _Demand(NamedTuple):
     """The estimated size of a request.
 
     Attributes:
+        usual_output_tokens: The length of other chats' answers, which this request's token limit does not shorten.
         prefixes: Each prefix of the messages, shortest first.
         digests_to_cache: The digests of the system prompt and of all messages, which the chosen replica will hold.
     """
 
     prompt_tokens: int
     output_tokens: int = 0
+    usual_output_tokens: int = 0
     prefixes: Sequence[_Prefix] = ()
     digests_to_cache: tuple[str, ...] = ()
     is_transferable: bool = False
@@ -295,6 +297,7 @@ class RoutingTable:
         return _Demand(
             prompt_tokens=1 + prompt_tokens,  # Even the shortest prompt counts as one token.
             output_tokens=min(mean_output_tokens, request.sampling.max_tokens or mean_output_tokens),
+            usual_output_tokens=mean_output_tokens,
             prefixes=prefixes,
             digests_to_cache=() if request.count_only else tuple(prefix.digest for prefix in prefixes_to_cache),
             is_transferable=not request.count_only and request.prompt_logprobs is None,  # These use no prefix.
@@ -364,9 +367,10 @@ class RoutingTable:
         batch_slowdown = 1 + DENSE_POSITION_COST * n_others_in_batch
         decode_seconds = lone_decode_seconds * batch_slowdown
 
-        # Wait for a seat. If the requests ahead are like this one, `n_seats` of them end in the time that it takes.
+        # Wait for a seat. The requests ahead end `n_seats` at a time, and are like this one but for its token limit.
         queue_position = max(0, n_ahead + 1 - n_seats)
-        queue_seconds = queue_position * (prefill_seconds + decode_seconds) / n_seats
+        length_ratio = demand.usual_output_tokens / demand.output_tokens if demand.usual_output_tokens else 1
+        queue_seconds = queue_position * (prefill_seconds + decode_seconds * length_ratio) / n_seats
         for prefill in self._prefills.values():  # Also wait for the rest of the replica's current prefills.
             if prefill.instance_id == instance_id:
                 queue_seconds += max(0, (prefill.ends_at - now).total_seconds())

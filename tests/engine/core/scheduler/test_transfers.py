@@ -3,12 +3,13 @@
 import pytest
 
 from exo_cli.engine.core.events import RunnerStatusUpdated
-from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT
+from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, MLX_SEATS
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.observed_speeds import SpeedSample, add_sample
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.workloads import RequestSize
 from exo_cli.engine.core.runners import RunnerReady, RunnerShutdown
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.scheduler.routing import TRANSFER_RETRY_DELAY
 from exo_cli.engine.core.scheduler.transfers import find_successor
 from exo_cli.engine.core.state import Runner
@@ -65,6 +66,13 @@ def test_cache_follows_a_conversation_only_from_a_busy_or_excluded_replica():
     start_tasks(cluster.state, "i", 8)
     assert route(cluster, FOLLOW_UP) == ("j", "i")
     assert route(cluster, copy_with(FOLLOW_UP, {"client_id": (BACKGROUND_ACCOUNT, "job")}))[1] is None
+
+
+def test_short_request_does_not_expect_those_ahead_to_be_short():
+    cluster = connect()
+    cluster.log_request("i", FIRST)
+    start_tasks(cluster.state, "i", MLX_SEATS + 4)
+    assert route(cluster, copy_with(FOLLOW_UP, {"sampling": Sampling(max_tokens=2)})) == ("j", "i")
 
 
 @pytest.mark.parametrize(
