@@ -49,6 +49,7 @@ from exo_cli.engine.dataplane.timing import add_speed_sample
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request
 from tests.sim.disk import Disk
 from tests.sim.executor import SimExecutor
+from tests.sim.handoffs import Handoffs
 from tests.sim.monitors import Monitors
 from tests.sim.rare_states import find_rare_states
 from tests.support.builders import MIB, make_node_facts, wall_time
@@ -110,6 +111,7 @@ class SimNode:
         self._inbox, self._pending_effects, self._is_busy, self.is_frozen = deque(), deque(), False, False
         state = self.disk.replay_log()
         self.executor, self.monitors, self.routing_table = SimExecutor(self), Monitors(self), RoutingTable()
+        self.handoffs = Handoffs(self)
         if self.world.links:
             self.world.links.probe_endpoints(self)
         self.replica = Replica(
@@ -168,6 +170,8 @@ class SimNode:
             if not self.is_frozen:
                 self.monitors.tick()
                 self.deliver(Tick())
+                if self.world.links:  # A transfer needs a link of a known rate.
+                    self.handoffs.tick()
             self.world.call_later(self.tick_seconds, lambda: self._tick(incarnation))
 
     # Event loop

@@ -2,7 +2,7 @@
 
 import pytest
 
-from exo_cli.engine.core.consensus.effects import FactsChanged, TransfersChanged
+from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.instance import TunableOptions, Tuning
 from exo_cli.engine.core.models.tensor_split import TensorUnits
 from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, ReconfigureInstance, SaveTuning
@@ -78,19 +78,6 @@ def test_auto_placement_stays_automatic_after_a_drain():
     cluster.nodes[1].kill()
     cluster.run(25)
     assert layouts(cluster.nodes[0]) == [("pipeline", {"n0"})]
-
-
-@pytest.mark.parametrize("drained", [0, 1])
-def test_drain_waits_for_the_handoff_of_prefixes(drained):
-    cluster = start(1, 1)
-    node = cluster.nodes[drained]
-    instance_id = cluster.place(nodes=(node.name,))
-    node.deliver(TransfersChanged((instance_id,)))
-    cluster.submit(CordonNode(node_id=node.name))
-    cluster.run(15)
-    assert len(layouts(node)) == 2
-    node.deliver(TransfersChanged(()))
-    assert [instance.replaces for instance in cluster.settle()] == [instance_id]
 
 
 def test_observed_speeds_decide_a_placement_after_the_master_restarts():

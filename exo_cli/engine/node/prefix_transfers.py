@@ -20,7 +20,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.messages import TransferRequest, TransferResponse
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
-from exo_cli.engine.core.scheduler.transfers import find_successor, find_transfer_link
+from exo_cli.engine.core.scheduler.transfers import HandoffTracker, find_transfer_link
 from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.core.tasks import MAX_TRANSFER_ERROR_CHARS, ChatParams, TransferResult
 from exo_cli.engine.core.topology import RING_PORTS
@@ -60,22 +60,14 @@ class PrefixTransfers:
         self._nursery = nursery
         self._answers = OrderedDict[tuple[str, str], _Answer]()
         self._n_sending = Counter[str]()  # By instance.
-        self._handed_off_ids = set[str]()
+        self._handoffs = HandoffTracker(node.node_id)
 
     async def tick(self) -> None:
         """Start the handoff of each draining instance whose last request has ended, and hold its drain meanwhile."""
         node = self._node
-        due_ids = set[str]()
-        for instance_id, instance in node.state.instances.items():
-            if (successor := find_successor(node.state, instance)) is None:
-                continue
-            node.routing_table.successor_ids[instance_id] = successor.instance_id
-            has_requests = any(task.instance_id == instance_id for task, _ in node.requests.running)
-            if instance.node_ids == (node.node_id,) and not has_requests:
-                due_ids.add(instance_id)
-                if instance_id not in self._handed_off_ids:
-                    self._nursery.start_soon(self._hand_off, instance, successor)
-        self._handed_off_ids = due_ids
+        running_ids = {task.instance_id for task, _ in node.requests.running}
+        for source, target in self._handoffs.take_due(node.state, running_ids, node.routing_table.successor_ids):
+            self._nursery.start_soon(self._hand_off, source, target)
         sending_ids = tuple(sorted(self._n_sending))
         if sending_ids != node.replica.reconciler.sending_instances:
             await self._enqueue(TransfersChanged(sending_ids))
@@ -167,7 +159,13 @@ class PrefixTransfers:
         if instance is None or instance.node_ids != (self._node.node_id,):
             return _refuse(f"{request.instance_id} is not on node {self._node.node_id}")
         [runner_id] = instance.runner_ids
-        weights = await identify_weights(self._node, instance)
+        weights = ""
+        while not weights:  # A node without peers places a local model without hashing it.
+            try:
+                weights = await identify_weights(self._node, instance)
+            except UnavailableError as error:
+                if error.code != "hashing":
+                    raise
 
         def build_command(host: str, port: int) -> Transfer:
             return Transfer(

@@ -1,6 +1,7 @@
 """Which replicas can exchange cached prefixes, how long that takes, and which inherits those of a drained one."""
 
 import math
+from collections.abc import Container
 from typing import NamedTuple
 
 from exo_cli.engine.core.instance import Instance
@@ -94,3 +95,28 @@ def find_successor(state: State, instance: Instance) -> Instance | None:
             if estimate_transfer_seconds(state, instance, other, typical.new_tokens) < prefill_seconds:
                 return other
     return None
+
+
+class HandoffTracker:
+    """Decides when a node's draining instances hand over their prefixes."""
+
+    def __init__(self, node_id: str) -> None:
+        self._node_id = node_id
+        self._started_ids = set[str]()
+
+    def take_due(
+        self, state: State, running_ids: Container[str], successor_ids: dict[str, str]
+    ) -> list[tuple[Instance, Instance]]:
+        """Return the source and target of each handoff to start now, and enter all successors in `successor_ids`.
+
+        A handoff is due whenever a draining instance's last request has ended. `running_ids` still have requests.
+        """
+        handoffs = dict[str, tuple[Instance, Instance]]()
+        for instance_id, instance in state.instances.items():
+            if successor := find_successor(state, instance):
+                successor_ids[instance_id] = successor.instance_id
+                if instance.node_ids == (self._node_id,) and instance_id not in running_ids:
+                    handoffs[instance_id] = instance, successor
+        due = [handoff for instance_id, handoff in handoffs.items() if instance_id not in self._started_ids]
+        self._started_ids = set(handoffs)
+        return due
