@@ -7,6 +7,7 @@ A seat is one of a replica's slots for concurrent requests.
 """
 
 import hmac
+import math
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager
@@ -368,9 +369,11 @@ class RoutingTable:
         decode_seconds = lone_decode_seconds * batch_slowdown
 
         # Wait for a seat. The requests ahead end `n_seats` at a time, and are like this one but for its token limit.
-        queue_position = max(0, n_ahead + 1 - n_seats)
+        n_rounds = max(0, n_ahead + 1 - n_seats) / n_seats
+        if instance_id not in speeds.observed_ids:  # Its speed is an optimistic guess, so expect no seat early.
+            n_rounds = math.ceil(n_rounds)
         length_ratio = demand.usual_output_tokens / demand.output_tokens if demand.usual_output_tokens else 1
-        queue_seconds = queue_position * (prefill_seconds + decode_seconds * length_ratio) / n_seats
+        queue_seconds = n_rounds * (prefill_seconds + decode_seconds * length_ratio)
         for prefill in self._prefills.values():  # Also wait for the rest of the replica's current prefills.
             if prefill.instance_id == instance_id:
                 queue_seconds += max(0, (prefill.ends_at - now).total_seconds())

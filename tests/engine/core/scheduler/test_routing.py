@@ -65,6 +65,14 @@ def test_faster_replica_wins_until_it_is_busy_enough():
     assert cluster.choose(make_chat("hi")) == "i"
 
 
+def test_seat_on_a_full_untimed_replica_is_a_whole_request_away():
+    cluster = Cluster()
+    start_tasks(cluster.state, "i", routing.MLX_SEATS)
+    cluster.choose(make_chat("hi"))
+    _, full = cluster.routing.predictions
+    assert full.queue_seconds == pytest.approx(full.prefill_seconds + full.decode_seconds, rel=0.02)
+
+
 def test_waiting_background_requests_delay_only_each_other():
     cluster = Cluster(i=7, j=1)
     row = make_chat("row").model_copy(update={"client_id": (BACKGROUND_ACCOUNT, "job")})
