@@ -426,7 +426,7 @@ def _create_prefill(backend: Backend, slots: SlotPool, params: ChatParams, cance
     prefill = Prefill(params.client_id, settings.logical_batch_tokens, cancelled, may_pause=not params.benchmark)
     can_be_chunked = slots.allows_chunks and not params.benchmark and not params.images
     prefill.is_chunked = can_be_chunked and settings.has_slow_batches
-    prefill.is_pipelined = bool(settings.remote_layers)
+    prefill.is_pipelined = prefill.is_chunked and bool(settings.remote_layers)
     return prefill
 
 

@@ -5,7 +5,7 @@ setting against that. A cancelled request leaves its KV cache behind, though, so
 
 On a CPU, a batch takes seconds, and a cancellation would take several. There, a prompt is sent in chunks instead: as
 ever longer prefixes, each of which adds one batch. The chunks shrink while another client has work. The end of a
-chunk drains a split's pipeline, so a split sends the rest of its prompt as soon as no other client has work.
+chunk drains a split's pipeline, so a split uses chunks only while another client has work.
 """
 
 import math
@@ -32,6 +32,8 @@ class Prefill:
     """A request's prefill progress. Its time slice is the `n_batches` since `slice_start` while other clients had work.
 
     If it `is_chunked`, it reports its progress between requests, while the server has none of its batches.
+    If it `is_pipelined`, it leaves chunks when it is alone, and returns to them by cancelling its request. The server
+    then prefills `unreported_tokens` more, which the next chunk must include, or the server would discard them.
     Once it `is_done`, the request is a stream that decodes.
     """
 
@@ -46,6 +48,7 @@ class Prefill:
     batch_seconds: float = 0.0
     is_chunked: bool = False
     is_pipelined: bool = False
+    unreported_tokens: int = 0
 
 
 class PrefillGate:
@@ -84,8 +87,10 @@ class PrefillGate:
         """Return how many tokens a chunked prefill may add next, or None if it should stop using chunks."""
         with self._lock:
             is_contended = bool(self._list_others(prefill))
+        unreported_tokens = prefill.unreported_tokens
+        prefill.unreported_tokens = 0
         if is_contended:
-            return min(SHARED_CHUNK_TOKENS, prefill.batch_tokens)
+            return unreported_tokens + min(SHARED_CHUNK_TOKENS, prefill.batch_tokens)
         return None if prefill.is_pipelined else prefill.batch_tokens
 
     def record_progress(self, prefill: Prefill, processed: int, total: int) -> bool:
@@ -114,7 +119,8 @@ class PrefillGate:
         # Cancelling a request is worthwhile only if more than one batch remains when the cancellation takes effect.
         tokens_left_after_cancel = total - processed - _CANCEL_BATCHES * prefill.batch_tokens
         can_stop_in_time = prefill.is_chunked or tokens_left_after_cancel > prefill.batch_tokens
-        return prefill.may_pause and is_slice_over and can_stop_in_time
+        needs_chunks = prefill.is_pipelined and not prefill.is_chunked
+        return prefill.may_pause and (is_slice_over or needs_chunks) and can_stop_in_time
 
     def pause(self, prefill: Prefill) -> None:
         """Block a prefill whose time slice is over until it may resume, or its request is cancelled."""
@@ -137,6 +143,9 @@ class PrefillGate:
             # The cancellation lets the server run extra batches. The last of those batches is still running now.
             n_batches += _CANCEL_BATCHES
             seconds_until_server_is_free = prefill.batch_seconds
+            if prefill.is_pipelined:
+                prefill.is_chunked = True
+                prefill.unreported_tokens = _CANCEL_BATCHES * prefill.batch_tokens
         slice_seconds = n_batches * prefill.batch_seconds
         prefill.slice_start = None
         with self._lock:

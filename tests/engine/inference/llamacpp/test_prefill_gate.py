@@ -139,6 +139,22 @@ def test_split_gets_the_rest_of_its_prompt_once_it_is_alone():
     assert server.sizes == [120, PROMPT_TOKENS - 120]
 
 
+def test_split_returns_to_chunks_when_another_client_arrives():
+    server = ChunkServer()
+    with ExitStack() as stack:
+
+        def stream_whole_prompt(_payload, on_chunk):
+            del server.stream
+            assert not on_chunk(make_progress(PROMPT_TOKENS, 0, 0))
+            server.open_other(stack, B, is_stream=True)
+            assert on_chunk(make_progress(PROMPT_TOKENS, 0, 512))
+            server.cache = 3 * 512
+
+        server.stream = stream_whole_prompt
+        server.prefill(is_pipelined=True)
+    assert server.sizes == [*[120] * 28, 104]
+
+
 def test_stream_gets_a_third_of_the_time_between_chunks():
     server = ChunkServer()
     with ExitStack() as stack:
