@@ -189,8 +189,12 @@ def _select_wholly_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
     They get this margin because the speed model is least certain about a model that a GPU and a CPU share.
     """
     on_gpus = [candidate for candidate in candidates if candidate.plan.gpu_fraction == 1]
+    if not on_gpus:
+        return list(candidates)
     estimate_seconds = _create_time_key(candidates)
-    if on_gpus and min(map(estimate_seconds, on_gpus)) <= _MAX_GPU_SLOWDOWN * min(map(estimate_seconds, candidates)):
+    # A needless split loses later, so its speed must not decide between the other plans.
+    gpu_seconds = min(map(estimate_seconds, _drop_needless_splits(on_gpus)))
+    if gpu_seconds <= _MAX_GPU_SLOWDOWN * min(map(estimate_seconds, _drop_needless_splits(candidates))):
         return on_gpus
     return list(candidates)
 
@@ -220,9 +224,7 @@ def _identify_hardware(plan: Plan) -> tuple[frozenset[tuple[str, ...]], float]:
 
 def _select_enough_nodes(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Drop the plans that use too few nodes to be about as fast as the fastest plan."""
-    is_auto = candidates[0].plan.problem.is_auto
-    # Without `--strategy auto`, a faster plan justifies extra nodes only if that plan also puts more weights on GPUs.
-    justified_candidates = candidates if is_auto else _drop_needless_splits(candidates)
+    justified_candidates = _drop_needless_splits(candidates)
     n_nodes_needed = min(len(candidate.plan.shards) for candidate in _select_fast(justified_candidates, MIN_SPLIT_GAIN))
     # Plans that use more nodes than needed can stay, because the next criterion drops them.
     return [candidate for candidate in candidates if len(candidate.plan.shards) >= n_nodes_needed]
@@ -230,6 +232,8 @@ def _select_enough_nodes(candidates: Sequence[Candidate]) -> list[Candidate]:
 
 def _drop_needless_splits(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep the plans on the fewest nodes, and those that use more nodes to put more of the model on GPUs."""
+    if candidates[0].plan.problem.is_auto:  # With `--strategy auto`, speed alone justifies more nodes.
+        return list(candidates)
     n_fewest = min(len(candidate.plan.shards) for candidate in candidates)
     on_fewest_nodes = [candidate for candidate in candidates if len(candidate.plan.shards) == n_fewest]
     fraction_to_beat = max(candidate.plan.gpu_fraction for candidate in on_fewest_nodes)
