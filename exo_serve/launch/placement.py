@@ -232,7 +232,7 @@ def _place_with_offer(host: Host, client: Client, params: rpc.PlaceParams) -> rp
         instance = host.place(client, params)
         try:
             host.place(client, {**params, "new": True})
-        except InfeasibleError as error:
+        except ExoError as error:
             host.console.info(f"warning: continuing without a second replica: {error.message}")
         return instance
     return host.place(client, params)

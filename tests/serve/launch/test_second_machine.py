@@ -8,7 +8,15 @@ import pytest
 from exo_cli.engine.rpc.recommendations import Recommender
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import ModelRequest, prepare_instance
-from tests.support.households import ETHERNET, make_household, make_mac, make_neighbor, make_pc
+from tests.support.households import (
+    ETHERNET,
+    HOUSEHOLDS,
+    make_household,
+    make_link_lossy,
+    make_mac,
+    make_neighbor,
+    make_pc,
+)
 from tests.support.stand_in_node import StandInNode
 from tests.support.tiers import sample_first
 
@@ -24,6 +32,7 @@ SLOW_LINK = ETHERNET._replace(bytes_per_second=1_000_000)
             (TWIN, ETHERNET, {"Split": "n", "Load": "y"}, [["mac"], ["twin"]]),
             (TWIN, ETHERNET, {"Split": "", "Load": ""}, [["mac"]]),
             (TWIN, SLOW_LINK, {"Load": "n"}, [["mac"]]),
+            (make_mac("full", 64, 350, free_disk_bytes=1 << 30), ETHERNET, {}, [["mac"]]),
             (make_pc("cpu", 64), ETHERNET, {}, [["mac"]]),
             (make_neighbor(MAC, "neighbor"), ETHERNET, {}, [["mac"]]),
         ]
@@ -45,6 +54,20 @@ def test_launch_offers_only_what_is_faster(other, link, answers, expected_nodes)
     prepare_instance(host, None, ModelRequest(AGENTS["claude"], "qwen3.8-27b"), [])
     assert questions == list(answers)
     assert [sorted(instance.node_ids) for instance in node.state.instances.values()] == expected_nodes
+
+
+def test_no_split_is_offered_over_a_lossy_link():
+    state = make_household(MAC, TWIN)
+    make_link_lossy(state, "mac", "twin")
+    item = StandInNode(state).place("qwen3.8-27b", context_tokens=65536, dry_run=True)["item"]
+    assert [use["kind"] for use in item["second_machine"]] == ["replica"]
+
+
+@pytest.mark.parametrize("household", ["mac-and-pc-cable", "mac-and-pc-rpc-cable", "mac-and-pc-rpc-wifi"])
+def test_a_possible_split_does_not_move_an_agent_to_the_slower_machine(household):
+    item = StandInNode(HOUSEHOLDS[household]()).place("qwen3.6-35b-a3b", context_tokens=65536, dry_run=True)["item"]
+    assert [shard["node_id"] for shard in item["shards"]] == ["pc"]
+    assert not any(use["is_faster"] for use in item["second_machine"])
 
 
 def describe(*nodes, link=ETHERNET):

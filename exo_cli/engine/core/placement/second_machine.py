@@ -1,7 +1,7 @@
 """What a second machine gains a coding agent whose model fits one: as half of a split, or with a replica."""
 
-from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement.impairments import list_impairments
 from exo_cli.engine.core.placement.pipeline import plan_placement
 from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.score import MIN_SPLIT_GAIN
@@ -24,12 +24,17 @@ def compare_second_machine(plan: Plan) -> list[rpc.SecondMachineUse]:
     command = problem.command
     uses = list[rpc.SecondMachineUse]()
     split = plan_placement(problem.state, copy_with(command, {"min_nodes": 2}))
-    if not isinstance(split, Rejection):
+    if isinstance(split, Plan) and _is_usable(split):
         uses.append(_compare_split(plan, split))
     replica = plan_placement(problem.state, copy_with(command, {"nodes": other_ids}))
-    if not isinstance(replica, Rejection):
+    if isinstance(replica, Plan) and _is_usable(replica):
         uses.append(_compare_replica(plan, replica))
     return uses
+
+
+def _is_usable(plan: Plan) -> bool:
+    """Return whether a plan has its disk space and healthy nodes. If not, a replica would join the first one's node."""
+    return not plan.shards_without_disk and not list_impairments(plan.problem.state, plan.node_ids)
 
 
 def _compare_split(plan: Plan, split: Plan) -> rpc.SecondMachineUse:
