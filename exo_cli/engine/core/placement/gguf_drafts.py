@@ -63,11 +63,6 @@ def count_head_bytes(memory: GgufMemory, head: DraftHead) -> int:
     return size if head.is_whole_file else size + memory.compute_bytes(has_head=True)
 
 
-def count_head_state_bytes(head: DraftHead | None, n_tokens: int) -> int:
-    """Return what a head's float16 KV cache adds to the saved state of a sequence."""
-    return 2 * head.kv_size * n_tokens if head else 0
-
-
 def count_verification_bytes(memory: GgufMemory, head: DraftHead | None) -> int:
     """Return the RAM for verifying drafts: their logits, a recurrent state to roll back to, and any head's buffers."""
     state_bytes = FLOAT32_BYTES * sum(layer.state_size for layer in memory.layout.layers)

@@ -10,7 +10,7 @@ from functools import lru_cache
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import OffloadPlan
 from exo_cli.engine.core.instance import Instance, Shard
-from exo_cli.engine.core.models.layout import GgufLayer, GgufLayout
+from exo_cli.engine.core.models.layout import DraftHead, GgufLayer, GgufLayout
 from exo_cli.engine.core.placement.runtime_memory import FLOAT32_BYTES
 
 _KV_BLOCK_VALUES, _KV_BLOCK_BYTES = 32, {None: 64, 8: 34, 4: 18}
@@ -71,12 +71,14 @@ class GgufMemory:
             size += count * (self._kv_bytes(layer, window_tokens) + FLOAT32_BYTES * layer.state_size)
         return size
 
-    def sequence_bytes(self, context_tokens: int) -> int:
-        """Return the size of one sequence's KV caches and recurrent states, in all layers."""
+    def sequence_bytes(self, context_tokens: int, head: DraftHead | None) -> int:
+        """Return the size of one sequence's KV caches and recurrent states, in all layers and any draft head."""
         size = self.checkpoint_bytes(context_tokens)  # This covers the sliding-window caches and recurrent states.
         for layer, count in self._count_layers():
             if layer.window is None:  # Add the caches of the full attention layers.
                 size += count * self._kv_bytes(layer, context_tokens)
+        if head:  # Its cache is always float16.
+            size += 2 * head.kv_size * context_tokens
         return size
 
     def _count_layers(self) -> list[tuple[GgufLayer, int]]:

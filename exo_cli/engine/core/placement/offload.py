@@ -20,7 +20,6 @@ from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.gguf_drafts import (
     count_draft_tokens,
     count_head_bytes,
-    count_head_state_bytes,
     count_verification_bytes,
     find_draft_head,
     is_lookup_cheap,
@@ -479,8 +478,8 @@ class _Planner:
         generates_text = not self._layout.pooling  # Only embedding and reranking models have pooling.
         prompt_cache_bytes = 0
         if settings.has_prompt_cache and generates_text:
-            prompt_cache_bytes = memory.sequence_bytes(self._context_tokens) + settings.n_checkpoints * checkpoint_bytes
-            prompt_cache_bytes += count_head_state_bytes(self._draft_head, self._context_tokens)
+            prompt_cache_bytes = memory.sequence_bytes(self._context_tokens, self._draft_head)
+            prompt_cache_bytes += settings.n_checkpoints * checkpoint_bytes
         # These layers are on GPUs, but any experts that they have stay in RAM.
         gpu_layers_without_experts = range(assignment.first_layer, assignment.first_expert_layer)
         cpu_expert_layers = tuple(filter(self._has_experts, gpu_layers_without_experts))

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.links import best_link
 from exo_cli.engine.core.placement.eligibility import find_replacement, is_draining
+from exo_cli.engine.core.placement.gguf_drafts import find_draft_head
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.runtime_memory import RuntimeMemory
@@ -64,7 +65,8 @@ def estimate_transfer_seconds(state: State, source: Instance, target: Instance, 
         return math.inf
     card = source.model_card
     if card.gguf_layout and (plan := source.shards[0].offload):
-        size_bytes = GgufMemory.for_plan(source, card, plan).sequence_bytes(n_tokens)
+        head = find_draft_head(card, source.effective_draft)
+        size_bytes = GgufMemory.for_plan(source, card, plan).sequence_bytes(n_tokens, head)
     else:
         memory = RuntimeMemory(card, n_tokens, on_cpu=source.shards[0].uses_cpu, options=source, fast_kernels=True)
         size_bytes = sum(map(memory.reserved_cache_bytes, memory.layout.layers))

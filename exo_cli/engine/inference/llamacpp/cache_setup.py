@@ -6,7 +6,6 @@ from pathlib import Path
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.core.placement.gguf_drafts import count_head_state_bytes
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.inference import EngineConfig
 from exo_cli.engine.inference.cache_files import CacheFiles
@@ -66,7 +65,7 @@ def _describe_cache(backend: Backend, memory: GgufMemory) -> CacheShape:
     def count_bytes(n_tokens: int) -> int:
         """Estimate the size of a slot's file. Recent builds add the slot's checkpoints to it."""
         checkpoints_bytes = settings.n_server_checkpoints * memory.checkpoint_bytes(n_tokens)
-        state_bytes = memory.sequence_bytes(n_tokens) + count_head_state_bytes(settings.draft_head, n_tokens)
+        state_bytes = memory.sequence_bytes(n_tokens, settings.draft_head)
         return _HEADER_BYTES + _TOKEN_BYTES * n_tokens + state_bytes + checkpoints_bytes
 
     has_sliding_window = any(spec.window for spec in memory.layout.specs)

@@ -62,14 +62,13 @@ class ProgramBackend(Backend):
     def start(self, cancelled: Cancelled) -> None:
         """Adapt the settings to the options in the program's help, then launch it and supervise it."""
         environment = self._build_environment()
-        help_text = self._read_help(environment)
-        options = frozenset(re.findall(r"--[a-z][a-z0-9-]*", help_text))
-        if self.settings.plan.defaults_to_mtp and "draft-mtp" not in help_text:  # Recovery then plans without the head.
+        options = parse_help(self._read_help(environment))
+        if self.settings.plan.defaults_to_mtp and "draft-mtp" not in options:  # Recovery then plans without the head.
             raise EngineError(f"{self._program} has no draft-mtp: update llama.cpp", "no_backend")
         self._adapt_to_build(options)
 
         arguments = [*server_arguments(self.settings, options), "--slot-save-path", str(self.folder.path)]
-        check_arguments(self._program, arguments, help_text)
+        check_arguments(self._program, arguments, options)
 
         argv = build_command(self._program, "--host", str(self.folder.socket_path), *arguments)
         process = self._launch(self._network.wrap_command(argv), environment, cancelled)
@@ -170,9 +169,13 @@ class ProgramBackend(Backend):
         return False
 
 
-def check_arguments(program: Path, arguments: list[str], help_text: str) -> None:
+def parse_help(help_text: str) -> frozenset[str]:
+    """Return the words of a build's help, which include its flags and their possible values."""
+    return frozenset(re.findall(r"[\w-]+", help_text))
+
+
+def check_arguments(program: Path, arguments: list[str], known: frozenset[str]) -> None:
     """Raise EngineError if a build's help lacks a flag or a draft method in `arguments`, or shows it to be too old."""
-    known = frozenset(re.findall(r"[\w-]+", help_text))
     flags = [argument for argument in arguments if argument.startswith("--")]
     draft_types = arguments[arguments.index("--spec-type") + 1].split(",") if "--spec-type" in flags else []
     missing = [name for name in (*flags, *draft_types) if name not in known]
