@@ -250,7 +250,8 @@ class Completion:
         request = {"prompt": prompt, "n_predict": 1, "temperature": 0, "stream": True, "return_progress": True}
         images = {"images": self._request_template.get("images")}
         self._backend.stream(request | images | self._lease.request_fields, self._handle_progress_or_error)
-        self._previous_prefill_end = end
+        if not self._must_pause_prefill:  # A pause cancels the request before its end.
+            self._previous_prefill_end = end
 
     def _build_request(self, max_tokens: int) -> Payload:
         """Return a request for up to `max_tokens` more output tokens, and remember the length of its prompt."""
