@@ -13,6 +13,7 @@ from exo_cli.engine.core.placement.capability_match import served_capabilities
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.other_programs import can_overcommit, describe_other_programs, without_other_programs
 from exo_cli.engine.core.placement.second_machine import compare_second_machine
+from exo_cli.engine.core.placement.speed import MIN_SPEED_RATIO
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.placement_advice import assume_gpu_builds
@@ -95,8 +96,9 @@ class Recommender:
         slow = list[rpc.Recommendation]()
         for item in self._list_fitting(purpose):
             if not _is_slow(item):
-                # A small model may be slow, but not slower than a better one.
-                return next((better for better in slow if _get_seconds(better) <= _get_seconds(item)), item)
+                # A small model may be slow, but a worse model must be clearly faster than a better one.
+                max_seconds = MIN_SPEED_RATIO * _get_seconds(item)
+                return next((better for better in slow if _get_seconds(better) <= max_seconds), item)
             slow.append(item)
         return min(slow, key=_get_seconds, default=None)
 

@@ -46,6 +46,10 @@ def test_faster_card_does_not_cost_the_default_context_that_a_mac_holds(model, c
     assert plan("mac-and-pc-cable", model, context_tokens=8192)["nodes"] == ["pc"]
 
 
+def test_small_model_is_not_recommended_for_a_slight_gain_in_speed():
+    assert Recommender(HOUSEHOLDS["strix-halo"](), "auto", ()).recommend("agent")["name"] == "qwen3.6-35b-a3b"
+
+
 def test_documented_install_places_the_recommended_model_and_says_what_the_card_needs():
     item = plan("nvidia-pc", "qwen3.6-35b-a3b")
     assert (item["engine"], item["context_tokens"] >= 32_768) == ("llamacpp", True)
