@@ -95,7 +95,7 @@ def test_path_returns_through_another_node_after_a_restart(new_home, tmp_path, m
         response = complete(client, "one")
         assert response.is_success, response.text
         assert [event["instance"]["context_tokens"] for event in first.events("InstanceCreated")] == [512, 512]
-        assert "neither placed nor stored" in complete(client, "qwen3-0.6b").text
+        assert complete(client, "qwen3-0.6b").status_code == 404
         wait_until(lambda: not first.call("instances")["items"], "the idle timeout")
         files[0].unlink()
         assert "hint: exo delete one" in first.exo("chat", "-m", "one", "hi").err
