@@ -80,7 +80,8 @@ class Dispatcher:
         self._journal = journal
         self._started_at = self._last_progress_at = time.monotonic()
         try:
-            trio.run(self._dispatch, model)
+            # Otherwise Ctrl-C could come between a row's record in the journal and its entry in the index.
+            trio.run(self._dispatch, model, restrict_keyboard_interrupt_to_checkpoints=True)
         except BaseExceptionGroup as group:
             error: BaseException = group  # Each nursery wraps errors in a group. Raise the first one by itself.
             while isinstance(error, BaseExceptionGroup):

@@ -231,10 +231,10 @@ def test_answer_that_fills_a_context_moves_to_a_replica_with_a_longer_one(home, 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.accept)])
 def test_stopped_job_leaves_a_workbook_of_its_labels(home, script, tmp_path, number):
-    instance_id = home.place("slow", script("request 1:", r'token "\"yes\""', "always:", "block"))
+    instance_id = home.place("labeller", script("request 1:", r'token "\"yes\""', "always:", "block"))
     out, journal = tmp_path / "out.xlsx", tmp_path / "out.xlsx.jsonl"
     source = write_table(tmp_path / "in.xlsx", [["prompt"], ["a"], ["a"]])
-    job = home.spawn("batch", source, "--out", out, "-m", "slow", "--labels", "yes,no")
+    job = home.spawn("batch", source, "--out", out, "-m", "labeller", "--labels", "yes,no")
     wait_until(lambda: journal.exists() and journal.read_text(), "a row")
     job.process.send_signal(number)
     job.wait().failed(-number, "has 1 of 2 rows", "other sheets")
