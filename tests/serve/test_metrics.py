@@ -6,6 +6,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from exo_cli.api import NotFoundError
 from exo_cli.engine.core.cache_misses import MissCause
+from exo_cli.engine.core.chunks import CallIssue
 from tests.serve.client import CHAT_PATH, MESSAGES
 from tests.support.fake_rpc_server import (
     CHAT_RESULT,
@@ -51,7 +52,8 @@ async def test_metrics_count_tool_call_issues(node, api):
     node(chat=reply_with_events(STARTED, outcome={"item": result}), status=reply_with(STATUS), runners=NO_RUNNERS)
     await api.chat()
     values = await scrape_metrics(api)
-    assert [values["exo_tool_call_issues_total", issue] for issue in ("repaired", "malformed")] == [2, 0]
+    counts = {issue: values["exo_tool_call_issues_total", issue] for issue in get_args(CallIssue)}
+    assert counts == dict.fromkeys(get_args(CallIssue), 0) | {"repaired": 2}
 
 
 async def test_metrics_count_cache_misses_by_cause(node, api):
