@@ -120,7 +120,7 @@ def recover(
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Recover a strict cluster whose majority is gone for good.
+    """Recover a strict cluster whose majority is permanently gone.
 
     Makes this node the master and only voter. Changes that only the missing machines stored are lost, even if those
     machines return. Start every remaining node first, and run this on only one of them.
@@ -391,7 +391,7 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
             host.follow(client.stream(request))
         except ExoError:
             failed_ids.add(candidate_ids[0])  # It is not a voter, or was just lost.
-    hint = Hint("exo status", "on one of them; if the missing voters are gone for good, exo cluster recover")
+    hint = Hint("exo status", "on one of them; if the missing voters are permanently gone, exo cluster recover")
     host.console.warning("the remaining nodes have no quorum", hint)
 
 

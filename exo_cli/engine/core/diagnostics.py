@@ -41,7 +41,7 @@ NODE_LOST = Diagnostic(
     Hint(
         RESTART_HOST,
         "restart the node on {host}; if it runs, try exo doctor network; "
-        "if it is gone for good and all others are up, exo cluster rotate",
+        "if it is permanently gone and all others are up, exo cluster rotate",
     ),
 )
 DATA_MISSING = Diagnostic(
@@ -54,7 +54,7 @@ DATA_MISSING = Diagnostic(
 )
 NO_QUORUM = Diagnostic(
     "no quorum (unreachable voters: {hosts}); this cluster was created with --strict",
-    Hint("exo doctor network", "start or reconnect {hosts}; if gone for good, exo cluster recover"),
+    Hint("exo doctor network", "start or reconnect {hosts}; if permanently gone, exo cluster recover"),
 )
 NO_MASTER = Diagnostic(
     "the master {host} is unreachable, and a --client node cannot take over",

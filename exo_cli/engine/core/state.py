@@ -179,7 +179,7 @@ class State:
     `pending_placements` and `ended_placements` are keyed by placement ID; see `core.desired_state`. `conditions`,
     `speeds` and `memory_limits` may name nodes that are no longer members.
 
-    `roster` has every node that has joined and has not left for good. It gives each a distinct *epoch tag*, which keeps
+    `roster` has every node that has joined and is not retired. It gives each a distinct *epoch tag*, which keeps
     the terms of concurrent takeovers apart.
     """
 
@@ -254,7 +254,7 @@ class State:
         return node_id in self.nodes or node_id in self.roster or node_id in self.voters
 
     def is_retired(self, node_id: str) -> bool:
-        """Return whether a former member has left for good. An older log, which has no roster, cannot tell."""
+        """Return whether a former member has left permanently. An older log, which has no roster, cannot tell."""
         return bool(self.roster) and node_id not in self.roster and node_id not in self.nodes
 
     def cordon_generation(self, node_id: str) -> int:

@@ -283,7 +283,7 @@ class KnownPeerTracker:
         return {node_id: name for node_id, name in self.lost_names.items() if node_id not in self.peers.clients}
 
     async def retired_addresses(self) -> tuple[str, ...]:
-        """Return the last addresses of the nodes that left for good, and those that members have given up."""
+        """Return the last addresses of the nodes that left permanently, and those that members have given up."""
         self._refresh()
         return self.peers.retired
 

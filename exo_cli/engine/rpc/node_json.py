@@ -264,7 +264,7 @@ def _local_faults(node: RpcContext, link: rpc.MasterLink) -> Iterator[rpc.Fault]
         pass  # The health condition that disables this node is already reported as a fault.
     elif not node.state.cluster_id and node.discovery.known_peers.lost_names:
         fault = _fault_item(node.node_id, "waits for a master, because its event log is missing")
-        advice = "start the other machines; if they are gone for good, exo cluster leave"
+        advice = "start the other machines; if they are permanently gone, exo cluster leave"
         yield {**fault, "remedy": "exo doctor network", "advice": advice}
     elif link["phase"] not in {"master", "following"}:
         attempts = "".join(f"; {address}: {reason}" for address, reason in link["peer_errors"].items())

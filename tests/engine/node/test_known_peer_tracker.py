@@ -1,4 +1,4 @@
-"""The tracking of peers that were lost, moved or left for good."""
+"""The tracking of peers that were lost, moved or left permanently."""
 
 from types import SimpleNamespace
 

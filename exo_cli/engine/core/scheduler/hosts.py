@@ -66,7 +66,7 @@ def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
 
 
 def without_retired_nodes(state: State, saved: Instance) -> Instance:
-    """Return a saved instance whose constraints follow any reinstalled host, and omit the nodes that left for good."""
+    """Return a saved instance whose constraints follow any reinstalled host, and omit the retired nodes."""
     placement = saved.placement
     if placement is None or not any(map(state.is_retired, (*placement.nodes, *saved.node_ids))):
         return saved

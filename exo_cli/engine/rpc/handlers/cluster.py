@@ -211,7 +211,7 @@ class MembershipHandlers:
         return {"revision": self._node.state.index, "item": {"code": invitation.code.display_text, **item}}
 
     async def dismiss(self, params: rpc.NodeParams, _emit: object) -> rpc.ItemResult[rpc.Node]:
-        """Tell the cluster that the node `node_id` is gone for good.
+        """Tell the cluster that the node `node_id` is permanently gone.
 
         A current member is logged as "left", and is removed with its instances before its heartbeat times out.
         A lost node (one that has already timed out) is logged as "retired", so that nobody expects it to rejoin.

@@ -182,7 +182,7 @@ class RequestRouter:
     ) -> bool:
         """Return whether `exo apply` deleted an awaited instance and then placed another.
 
-        Raises BadStateError if a user deleted it for good, since placing the model again would undo that.
+        Raises BadStateError if a user deleted it, since placing the model again would undo that.
         """
         node = self._node
         if placement_status(node.state, placement_id or instance_id).ended is DeleteReason.DRAINED:

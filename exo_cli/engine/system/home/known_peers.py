@@ -22,7 +22,7 @@ def peers_file(paths: Paths) -> Path:
 class KnownPeers(FrozenModel):
     """The addresses and names of a cluster's nodes, by node ID, with the master first. `clients` are IDs.
 
-    `retired` holds the addresses of nodes that moved or left for good, which `--peer` or a stale beacon may still name.
+    `retired` holds the addresses of nodes that moved or were retired, which `--peer` or a stale beacon may still name.
     `rostered` holds the IDs that were seen in the state's roster, which lacks the peers lost before log format 7.
     """
 
