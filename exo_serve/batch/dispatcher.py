@@ -112,10 +112,18 @@ class Dispatcher:
     async def _interrupt_on_signal(self) -> None:
         """Treat `kill` and a closed terminal like Ctrl-C, so that the job can write its finished rows."""
         numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) is signal.SIG_DFL]
-        if numbers:  # `nohup` ignores SIGHUP.
+        if not numbers:  # `nohup` ignores SIGHUP.
+            return
+        try:
+            for number in numbers:  # `timeout` and a closing terminal send their signal twice.
+                signal.signal(number, signal.SIG_IGN)
             with trio.open_signal_receiver(*numbers) as signals:
                 self.stop_signal = await anext(signals)
-            raise KeyboardInterrupt
+        finally:
+            if not self.stop_signal:
+                for number in numbers:
+                    signal.signal(number, signal.SIG_DFL)
+        raise KeyboardInterrupt
 
     async def _dispatch(self, model: ServedModel) -> None:
         """Start a task for each pending row as soon as the concurrency window has room, and wait for them all."""

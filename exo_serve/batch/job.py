@@ -87,6 +87,7 @@ class Job:
             raise FailedError(f"cannot write the temporary index of the input: {error}", hint) from None
         finally:
             if self._dispatcher.stop_signal:
+                signal.signal(self._dispatcher.stop_signal, signal.SIG_DFL)
                 signal.raise_signal(self._dispatcher.stop_signal)
         if not n_preview:
             n_rows = self._index.n_rows

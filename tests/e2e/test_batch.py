@@ -3,6 +3,7 @@
 import csv
 import json
 import signal
+import time
 
 import pytest
 from openai.types import Completion
@@ -229,7 +230,7 @@ def test_answer_that_fills_a_context_moves_to_a_replica_with_a_longer_one(home, 
     home.delete(short_id, long_id)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.accept)])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_stopped_job_leaves_a_workbook_of_its_labels(home, script, tmp_path, number):
     instance_id = home.place("labeller", script("request 1:", r'token "\"yes\""', "always:", "block"))
     out, journal = tmp_path / "out.xlsx", tmp_path / "out.xlsx.jsonl"
@@ -237,6 +238,9 @@ def test_stopped_job_leaves_a_workbook_of_its_labels(home, script, tmp_path, num
     job = home.spawn("batch", source, "--out", out, "-m", "labeller", "--labels", "yes,no")
     wait_until(lambda: journal.exists() and journal.read_text(), "a row")
     job.process.send_signal(number)
+    while number == signal.SIGTERM and job.process.poll() is None and not out.exists():
+        job.process.send_signal(number)
+        time.sleep(0.002)
     job.wait().failed(-number, "has 1 of 2 rows", "other sheets")
     assert [row[:2] for row in read_table(out)] == [["prompt", "output"], ["a", "yes"]]
     home.delete(instance_id)
