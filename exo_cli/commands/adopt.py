@@ -155,7 +155,9 @@ def _place_model(host: Host, client: Client, server: "RemoteServer", name: str |
     for item in former:
         if item["instance_id"] != instance["instance_id"]:
             client.call(rpc.delete(instance_id=item["instance_id"], **host.command_metadata()))
-    return host.wait_until_ready(client, instance, None)
+    instance = host.wait_until_ready(client, instance, None)
+    host.console.info(f"adopted as {instance['model']}")
+    return instance
 
 
 def _read_key(file: str | None) -> str | None:
@@ -230,7 +232,7 @@ def _explain_failure(server: "RemoteServer", error: OSError) -> ExoError:
     from ssl import SSLCertVerificationError, SSLError
 
     from exo_cli.engine.system.remote_server import StatusError
-    from exo_cli.engine.system.server_probe import NotChatModelError
+    from exo_cli.engine.system.server_probe import ExoServerError, NotChatModelError
 
     url = urlsplit(server.url)
     message = f"cannot adopt {server.url}: {error.strerror or error}"
@@ -241,7 +243,9 @@ def _explain_failure(server: "RemoteServer", error: OSError) -> ExoError:
         message += f": {error.detail!a}" if error.detail else ""
         if error.status in {401, 403}:
             return AuthError(message, f"{_format_command(server)} --api-key-file FILE")
-    if server.model:  # The server has listed its models, so the address is right.
+    if isinstance(error, ExoServerError):
+        hint = Hint("exo cluster init", "prints the command that joins that machine to this one")
+    elif server.model:  # The server has listed its models, so the address is right.
         hint = Hint.advice("the server's log may show why")
     elif isinstance(error, SSLCertVerificationError):
         hint = Hint.advice("set SSL_CERT_FILE to the server's certificate, for this command and for the node")

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar, cast
 
@@ -299,6 +299,11 @@ def find_model(host: Host, model: str, *, details: bool = False) -> rpc.ItemResu
     name = normalize_model_name(model)
     reply = call_model_rpc(host, rpc.models(model=name, details=True) if details else rpc.models(model=name))
     if not reply["items"]:
+        info: rpc.ModelInfo = {}
+        with suppress(ExoError):  # No node is running, or the model is not placed either.
+            info = host.call(rpc.model_info(model=name, brief=True))["item"]
+        if info.get("format") == "adopted":
+            raise NotFoundError(f"{name!a} runs on an adopted server, which has its files", "exo ps -o wide")
         raise NotFoundError(f"{name!a} is not downloaded", f"exo models pull {quote(name)}", "exo models")
     return {"revision": reply.get("revision"), "item": reply["items"][0]}
 
@@ -634,7 +639,7 @@ def _remove_model(host: Host, model: str, *, force: bool) -> rpc.ItemResult[rpc.
         hint = Hint(f"exo models rm --force {quote(model)}", "deletes them anyway")
         host.console.warning(f"kept the files of {model}: they are needed by {', '.join(dependents)}", hint)
     if base_model := reply["item"].get("kept"):  # Only a preset was deleted.
-        host.console.info(f"kept the files of {base_model}")
+        host.console.info(f"deleted only the preset, and no files of {base_model}")
     return reply
 
 

@@ -29,11 +29,12 @@ def server(home):
 
 def test_adopted_model_has_its_own_name_no_memory_and_a_private_key(home, server, tmp_path):
     command = ("adopt", f"{server.url}/v1/", "--api-key-file", "-", "-o", "json")
-    item = home.exo(*command, stdin="sesame\n").ok().item
+    item = home.exo(*command, stdin="sesame\n").failed(0, "adopted as 127.0.0.1/m\n").item
     assert (item["model"], item["context_tokens"], item["keep_alive_seconds"]) == ("127.0.0.1/m", 4096, None)
     assert item["tokens_per_second"] is None
     assert home.exo("chat", "-m", item["model"], "Hi").ok().out == "from afar\n"
     assert home.call("model_info", model=item["model"])["item"]["reserved_bytes"] == 0
+    assert "pull" not in home.exo("show", item["model"]).failed(3, "adopted server", "exo ps").err
     assert item["model"] not in str(home.events("NodeDownloadProgress"))
     [file] = home.find_files_containing(b"sesame")
     assert (file.parent.name, file.stat().st_mode & 0o777) == ("servers", 0o600)
@@ -90,7 +91,9 @@ def test_tagged_name_works_and_a_redacted_outage_names_no_server(home, server):
     assert home.exo("chat", "-m", "pc/qwen3:30b", "Hi").ok().out == "from afar\n"
     home.exo("delete", "pc/qwen3:30b").ok()
     assert url in str(home.events("RunnerStatusUpdated"))
-    assert url not in home.exo("replay", "--export", "-", "--redact").ok().out
+    export = home.exo("replay", "--export", "-", "--redact").ok().out
+    assert url not in export
+    assert "the adopted server is unavailable" in export
 
 
 @pytest.mark.parametrize("program", FAKES)
@@ -156,4 +159,6 @@ def test_bad_input(home, server):
     home.exo("adopt", server.url).failed(4, "--api-key-file")
     server.routes["/v1/models"] = {"data": [{"id": "m"}]}
     home.exo("adopt", server.url).failed(2, "does not report its context")
+    server.routes["/v1/models"] = {"data": [{"id": "m", "owned_by": "exo"}]}
+    home.exo("adopt", server.url).failed(ExitCode.UNAVAILABLE, "it is an exo server", "exo cluster init")
     assert not home.call("instances")["items"]

@@ -29,6 +29,10 @@ class NotChatModelError(ConnectionError):
         super().__init__("it is not a chat model")
 
 
+class ExoServerError(ConnectionError):
+    """The server is exo's own, through which requests could go round in a circle."""
+
+
 def list_models(server: RemoteServer, route: str = "/v1/models") -> dict[str, dict[str, Any]]:
     """Return the entries of a list of models by name, in OpenAI's format or Ollama's."""
     reply = server.call(route)
@@ -50,8 +54,8 @@ def find_model(server: RemoteServer, route: str = "/v1/models") -> dict[str, Any
 def identify_server(server: RemoteServer) -> RemoteServer:
     """Recognize a server by the owner of its models, or by a route of its own."""
     owner = str(find_model(server).get("owned_by"))
-    if owner == "exo":  # Requests could go round in a circle.
-        raise ConnectionError("it is an exo server, whose node can join the cluster instead")
+    if owner == "exo":
+        raise ExoServerError("it is an exo server, whose node can join the cluster instead")
     if owner in {"sglang", "llama-swap"}:
         server = server.amend(variant=owner)
     if owner in _KINDS_BY_OWNER:

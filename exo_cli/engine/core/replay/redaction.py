@@ -16,7 +16,7 @@ from exo_cli.engine.core.chunks import FinishReason
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.health import MAX_DETAIL_CHARS
 from exo_cli.engine.core.ids import instance_id_from_runner_id
-from exo_cli.engine.core.placement.engines import ENGINES, LLAMACPP_CPU, LLAMACPP_GPU
+from exo_cli.engine.core.placement.engines import ADOPTED, ENGINES, LLAMACPP_CPU, LLAMACPP_GPU
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.replay.private_spans import HOST, PATH, SECRET, Span
 from exo_cli.engine.core.replay.scrubbing import extract_error_phrases, mask_error, scrub_text
@@ -271,7 +271,7 @@ class Redactor:
                 max_chars = None if key in {"error_message", "last_error"} else max(len(text), MAX_DETAIL_CHARS)
                 self._messages[text] = self.redact_messages(text)[:max_chars]
             return self._messages[text]
-        if key == "model_id" and text.rpartition("/")[0] in self._public_owners:
+        if key == "model_id" and (text == ADOPTED or text.rpartition("/")[0] in self._public_owners):
             return text
         if key == "runner_id":
             return self._redact_runner_id(text)
