@@ -242,18 +242,19 @@ def schedule_deletions(client: Client, changes: Sequence[InstanceChange], precon
 def _explain_infeasible(
     error: InfeasibleError, failed: InstanceChange, changes: Sequence[InstanceChange]
 ) -> InfeasibleError:
-    """Reword `error` to name the replica that does not fit. Drop `exo place` hints, which would bypass the file."""
+    """Reword `error` to name the replica that does not fit."""
     replicas = [change for change in changes if change.model == failed.model and change.action != "deleted"]
     replica_number = 1 + next(index for index, change in enumerate(replicas) if change is failed)
     subject = f"replica {replica_number} of {len(replicas)}" if len(replicas) > 1 else "a model"
     deletion_note = ", even after its deletions" if any(change.action == "deleted" for change in changes) else ""
+    advice = Hint("exo node list", "then lower replicas or context in the file")
+    return _blame_file(error, f"cannot apply the file{deletion_note}: no room for {subject}", advice)
+
+
+def _blame_file(error: InfeasibleError, prefix: str, advice: Hint) -> InfeasibleError:
+    """Prefix an error's message, and drop its `exo place` hints, which would bypass the file."""
     hints = [hint for hint in error.hints if not hint.startswith("exo place")]
-    return InfeasibleError(
-        f"cannot apply the file{deletion_note}: no room for {subject}: {error.message}",
-        *(hints or [Hint("exo node list", "then lower replicas or context in the file")]),
-        code=error.code,
-        details=error.details,
-    )
+    return InfeasibleError(f"{prefix}: {error.message}", *(hints or [advice]), code=error.code, details=error.details)
 
 
 class _ResolvedSpec(NamedTuple):
@@ -276,6 +277,9 @@ def _resolve_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_Resolved
             plan = call_place(client, rpc.place(**forced_params, dry_run=True))["item"]
         except UsageError as error:
             raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
+        except InfeasibleError as error:
+            advice = Hint("exo node list", f"then change the options of {spec.name} in the file")
+            raise _blame_file(error, f"cannot apply the file: {spec.name}", advice) from None
         first_name = spec_name_by_model.setdefault(plan["model"], spec.name)
         if first_name != spec.name:
             raise _file_error(f"{first_name} and {spec.name} are the same model")

@@ -101,6 +101,15 @@ def test_file_that_does_not_fit_exits_9_and_deletes_nothing(exo, full_node, comm
     assert "--force" not in outcome.err
 
 
+def test_impossible_options_are_to_be_changed_in_the_file(exo, node):
+    refusal = InfeasibleError("3 nodes are needed", "exo place big --context 512")
+    node(instances=reply_with({"items": []}), place=fail_with(refusal))
+    outcome = exo("diff", "-f", "-", stdin="[models.big]\nmin-nodes = 3")
+    assert (outcome.code, "exo place" in outcome.err) == (9, False)
+    assert "big: 3 nodes are needed" in outcome.err
+    assert "change the options of big in the file" in outcome.err
+
+
 def test_plan_is_checked_again_before_an_early_deletion(exo, full_node):
     deleted_ids = full_node(["i-2"], None)
     assert (exo("apply", "--prune", "-f", "-", stdin="[models.big]").code, deleted_ids) == (9, [])
