@@ -1,12 +1,13 @@
 """Two machines without a spare, in network namespaces (needs root): an absence in mid-answer is only a pause."""
 
 import json
+import signal
 import time
 
 import pytest
 
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
-from tests.accept.home_network import CHAT, CONTEXT_TOKENS, RECOVERY_SECONDS, boot, health, power_off
+from tests.accept.home_network import CHAT, CONTEXT_TOKENS, FREEZE_SECONDS, RECOVERY_SECONDS, boot, health, power_off
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan
 from tests.support.tiny_architectures import write_tiny_model
@@ -76,6 +77,18 @@ def test_dropout(pair, answer, record_metric, seconds, client):
     record_metric(f"rest of the answer after a {seconds} s dropout", f"{time.monotonic() - started_at:.1f} s")
     wait_until_healthy(pair)
     assert list_pids(*pair) == pids
+
+
+def test_sleep_of_the_machine_that_asked(pair, answer):
+    lap = pair[1]
+    chat = start_story(lap)
+    lap.signal_all(signal.SIGSTOP)
+    lap.set_connected(False)
+    time.sleep(FREEZE_SECONDS)
+    lap.set_connected(True)
+    lap.signal_all(signal.SIGCONT)
+    assert chat.wait(RECOVERY_SECONDS).ok().out == answer
+    wait_until_healthy(pair)
 
 
 def test_request_during_a_dropout(pair, answer):
