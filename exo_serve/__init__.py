@@ -34,7 +34,7 @@ def serve(
         typer.Option(
             "--auto-place/--no-auto-place",
             help="Let clients load, unload, pull, create and delete models.",
-            show_default="in a node's server; at a terminal or on a temporary node, unless there are keys or origins",
+            show_default="on in a node's server; else on at a terminal or temporary node without keys or origins",
         ),
     ] = None,
     endpoint: EndpointOption = None,

@@ -94,7 +94,7 @@ def delete(
 ) -> None:
     """Delete model instances and cancel their running requests.
 
-    A deleted model no longer returns with its path and options. That also applies to one that is unloaded now.
+    exo also forgets the model's path and options, even if it is unloaded now. A later request gets the defaults.
     """
     host = Host.of(ctx)
     selectors = _parse_selectors(instances or [], delete_all=every)

@@ -74,7 +74,7 @@ REQUESTS = {
     "Logprobs": {"top_logprobs": 1},
     "A final assistant message": {"messages": [COUNT, say("assistant", "1, 2,")]},
     "Tokenization": {"count_only": True, "tokenizer_query": {"form": "tokens"}},
-    "A token count above the context": {"messages": [say("user", "word " * 1100)], "count_only": True},
+    "Counting a prompt above the context": {"messages": [say("user", "word " * 1100)], "count_only": True},
 }
 NATIVE_OUTCOMES = dict.fromkeys(REQUESTS, "Yes") | {"Reasoning": "Ignored", "A prompt above the context": "Too long"}
 _OUTCOMES_BY_CODE = {"unsupported": "Refused", "context_overflow": "Too long", "generation_failed": "Fails"}

@@ -58,7 +58,7 @@ ImageFile = Annotated[
 ]
 Continue = Annotated[
     bool,
-    typer.Option("--continue", "-c", help="Continue the last chat at a terminal. It keeps its model and settings."),
+    typer.Option("--continue", "-c", help="Continue the last saved chat. It keeps its model and settings."),
 ]
 ConversationId = Annotated[
     str | None,

@@ -177,7 +177,7 @@ class Recommender:
             return
         uses = compare_second_machine(plan)
         if not uses:
-            yield f"no other machine can take a part or a replica of {item['name']}"
+            yield f"no other machine is healthy and has room for a part or a replica of {item['name']}"
         for use in uses:
             verdict = "speeds up" if use["is_faster"] else "does little for"
             yield f"{subject} {verdict} {item['name']}: {use['summary']}"
