@@ -98,16 +98,18 @@ def node_items(node: RpcContext, state: State | None = None) -> list[rpc.Node]:
     """List the nodes in `state` (default: the current state), or only this node if it has not joined a cluster."""
     state = state or node.state
     now = trio.current_time()
-    membership = node.replica.membership
+    replica = node.replica
+    is_cut_off = not (replica.is_master or replica.follower.hears_master(now)) and replica.follower.link.peer_errors
     items: list[rpc.Node] = []
     for node_id, member in state.nodes.items():
-        heartbeat = membership.peers.get(node_id)
-        is_suspect = node_id != node.node_id and membership.is_suspect(node_id, now)
-        item = _node_item(state, node_id, member.facts, "suspect" if is_suspect else "alive")
+        heartbeat = replica.membership.peers.get(node_id)
+        # A follower's failure detector knows only the peers that it has heard since it started.
+        is_silent = replica.membership.is_suspect(node_id, now) if heartbeat else is_cut_off
+        item = _node_item(state, node_id, member.facts, "suspect" if is_silent and node_id != node.node_id else "alive")
         if heartbeat and heartbeat.memory_available_bytes:
             item["memory_available_bytes"] = heartbeat.memory_available_bytes
         items.append(item)
-    return items or [_node_item(state, node.node_id, node.replica.facts, node.replica.follower.link.phase)]
+    return items or [_node_item(state, node.node_id, replica.facts, replica.follower.link.phase)]
 
 
 def _node_item(state: State, node_id: str, facts: NodeFacts, liveness: str) -> rpc.Node:

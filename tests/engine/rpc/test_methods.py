@@ -46,7 +46,7 @@ async def test_router_resolves_short_model_name():
     instance = make_instance("i", card=make_card("mlx-community/Qwen3-4B-4bit"))
     node = RoutingNode()
     node.state, node.node_id = make_state(instances=[instance], runners={"i-0": "Ready"}), "a"
-    node.replica = SimpleNamespace(membership=FailureDetector())
+    node.replica = SimpleNamespace(is_master=True, membership=FailureDetector())
     for name in ("qwen3-4b", "mlx-community/Qwen3-4B-4bit", None):
         rank_0 = await RequestRouter(node).route(name, ChatParams(messages=({"role": "user", "content": "hi"},)), None)
         assert rank_0.instance == instance
@@ -71,7 +71,7 @@ async def test_place_explains_why_committed_instance_is_missing(autojump_clock, 
         secret=None,
         engine_name=lambda engine: engine,
         options=SimpleNamespace(keep_alive_seconds=None),
-        replica=SimpleNamespace(membership=FailureDetector(), blocking_voters=lambda _now: []),
+        replica=SimpleNamespace(is_master=True, membership=FailureDetector(), blocking_voters=lambda _now: []),
         log_write_error="disk full",
     )
     node.store = ModelStore(Path("nowhere"))

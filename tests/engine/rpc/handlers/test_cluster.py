@@ -39,7 +39,7 @@ async def test_promote_fails_when_target_is_lost_or_times_out(autojump_clock, is
     async def emit(_event):
         await trio.lowlevel.checkpoint()
 
-    replica = SimpleNamespace(membership=FailureDetector())
+    replica = SimpleNamespace(is_master=True, membership=FailureDetector())
     node = SimpleNamespace(node_id="a", state=state, replica=replica, wait_changed=wait_changed)
     with pytest.raises(error, match=message):
         await LeadershipHandlers(node, SimpleNamespace(submit=submit)).promote({"node_id": "b"}, emit)
@@ -64,7 +64,7 @@ async def test_drain_waits_for_the_runner_of_an_instance_that_is_already_deleted
     log(RunnerStatusUpdated(runner_id="i-0", runner_status=make_status("Ready")))
     log(InstanceDeleted(instance_id="i"))
     assert list(state.runners) == ["i-0"]
-    replica = SimpleNamespace(membership=FailureDetector())
+    replica = SimpleNamespace(is_master=True, membership=FailureDetector())
     node = SimpleNamespace(node_id="a", state=state, replica=replica, wait_changed=wait_changed)
     await DrainHandlers(node, SimpleNamespace(submit=succeed, wait_applied=succeed)).drain({"node_id": "b"}, succeed)
     assert not state.runners
@@ -74,7 +74,7 @@ async def test_absent_node_is_uncordoned_by_name():
     state, commands = make_state(nodes="a"), SimpleNamespace(submit=succeed, wait_applied=succeed)
     apply(state, make_record(NodeCordoned(node_id="b"), state.index + 1))
     discovery = SimpleNamespace(known_peers=SimpleNamespace(lost_names={"b": "lap"}))
-    replica = SimpleNamespace(membership=FailureDetector())
+    replica = SimpleNamespace(is_master=True, membership=FailureDetector())
     node = SimpleNamespace(node_id="a", state=state, replica=replica, discovery=discovery)
     reply = await DrainHandlers(node, commands).uncordon({"node_id": "lap"}, None)
     assert (reply["item"]["node_id"], reply["item"]["name"]) == ("b", "lap")

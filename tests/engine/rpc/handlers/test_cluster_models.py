@@ -76,7 +76,7 @@ async def test_unresponsive_node_is_reported(tmp_path, failure):
     state = make_state(nodes={name: make_node_facts(name, addresses=(f"at_{name}",)) for name in "abc"})
     state.downloads = {"c": {"org/part": make_download("org/part", downloaded_bytes=1, total_bytes=4)}}
     peers = FakePeers(at_b=ControlResponse(result={"items": [COMPLETE_MODEL, "x", {}]}), at_c=failure)
-    replica = SimpleNamespace(membership=FailureDetector())
+    replica = SimpleNamespace(is_master=True, membership=FailureDetector())
     node = SimpleNamespace(
         node_id="a", state=state, store=make_store(tmp_path), request_peer=peers.request, replica=replica
     )

@@ -102,7 +102,10 @@ def make_handlers(peer):
     state = make_state(nodes={name: make_node_facts(name, addresses=(f"at_{name}",)) for name in "ab"})
     return LogFileHandlers(
         SimpleNamespace(
-            node_id="a", state=state, request_peer=peer.request, replica=SimpleNamespace(membership=FailureDetector())
+            node_id="a",
+            state=state,
+            request_peer=peer.request,
+            replica=SimpleNamespace(is_master=True, membership=FailureDetector()),
         )
     )
 

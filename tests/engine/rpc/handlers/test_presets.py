@@ -38,7 +38,7 @@ def node(tmp_path):
     state = make_state(
         instances=[small, make_instance("large", card=card)], runners={"small-0": "Ready", "large-0": "Ready"}
     )
-    replica = SimpleNamespace(membership=FailureDetector())
+    replica = SimpleNamespace(is_master=True, membership=FailureDetector())
     return SimpleNamespace(
         routing_table=RoutingTable(),
         now=RoutingNode().now,

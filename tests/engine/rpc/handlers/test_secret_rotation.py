@@ -77,7 +77,7 @@ def make_rotation(nursery):
             state=make_state(nodes=nodes),
             peers=peers,
             request_peer=peers.request,
-            replica=SimpleNamespace(membership=membership, facts=nodes["a"]),
+            replica=SimpleNamespace(is_master=True, membership=membership, facts=nodes["a"]),
             lost=lost,
             discovery=SimpleNamespace(known_peers=SimpleNamespace(lost_peers=lost.lost, forget_lost=lost.forget_lost)),
             rekey=lambda secret: setattr(node, "secret", secret),

@@ -34,7 +34,7 @@ def make_handlers(response):
     state = make_state(nodes={name: make_node_facts(name, addresses=(f"at_{name}",)) for name in "ab"})
     peer = FakePeer(state, response)
     requests = SimpleNamespace(running=[], remote=RemoteRequests(peer.send_request, nursery=None))
-    replica = SimpleNamespace(membership=FailureDetector())
+    replica = SimpleNamespace(is_master=True, membership=FailureDetector())
     return TaskHandlers(
         SimpleNamespace(node_id="a", state=state, request_peer=peer.request, requests=requests, replica=replica)
     )
