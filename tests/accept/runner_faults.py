@@ -868,6 +868,7 @@ class HomeFault:
         max_slowdown: How many times as long as before a chat may take.
         incident: A pattern for the incident's cause.
         remedy: A pattern for its remedy or advice.
+        max_incidents: How many unrelated faults it injects, which the log may show one by one.
     """
 
     inject: Callable[[Household], AbstractContextManager]
@@ -877,6 +878,7 @@ class HomeFault:
     max_slowdown: float = float("inf")
     incident: str = ""
     remedy: str = ""
+    max_incidents: int = 1
 
 
 UNPINNED, GGUF = Setup("shared", is_pinned=False), Setup(is_gguf=True)
@@ -896,7 +898,7 @@ HOME_FAULTS = {
         lambda h: combine(give_away(h.desk.weights.parent, mode="go-rwx"), kill(h.desk)), "/model.*Permission denied"
     ),
     "reads-fail": HomeFault(fail_reads, "/model.*Input/output error", heals_unaided=True),
-    "data-disk-full": HomeFault(fill_data_disk, "No space left.*/exo/", heals_unaided=True),
+    "data-disk-full": HomeFault(fill_data_disk, "No space left.*/exo/", heals_unaided=True, max_incidents=2),
     "memory-taken": HomeFault(take_memory, "short of memory", GGUF, heals_unaided=True, max_slowdown=3),
     "weights-copied-over": HomeFault(copy_over_weights, None, GGUF, incident=r"^$|model.*\.gguf"),
     "hub-cache-pruned": HomeFault(prune_hub_cache, "^(?!.*download).*/hub/.*(not found|missing)", Setup("hub")),
@@ -1001,7 +1003,7 @@ def test_home_fault(get_household, engine, name, record_metric, request):
     home.is_sound = True
     home.is_damaged |= not home.is_serving_on_desk()
     # A kill may also continue the crash loop of the earlier tests.
-    assert sum(datetime.fromisoformat(incident["at"]) >= start for incident in incidents) <= 1
+    assert sum(datetime.fromisoformat(incident["at"]) >= start for incident in incidents) <= fault.max_incidents
     assert re.search(fault.incident, "".join(incident["cause"] for incident in incidents))
 
 
