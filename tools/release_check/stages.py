@@ -42,7 +42,7 @@ SUITES = {
     "bug_report": declare(GATE, 3, ONE_CORE, f"{REAL_NODES} replay"),
     "chat_templates": declare(GATE, 1, ONE_CORE, "runner"),
     "cluster": declare(GATE, 15, WAITING, f"{NODES} replay"),
-    "conversations": declare(GATE, 3, ONE_CORE, f"{REAL_NODES} serve batch"),
+    "conversations": declare(GATE, 8, ONE_CORE, f"{REAL_NODES} serve batch"),
     "conversion": declare(QUALIFICATION, 7, ONE_CORE, f"{ENGINES} commands", memory_gb=9),
     "cpu_precision": declare(QUALIFICATION, 9, ONE_CORE, "runner mlx", memory_gb=6),
     "crash_recovery": declare(GATE, 9, WAITING, f"{NODES} mlx replay"),
@@ -62,7 +62,7 @@ SUITES = {
     "inference": declare(GATE, 7, WAITING, f"{NODES} mlx"),
     "invariance": declare(QUALIFICATION, 21, ONE_CORE, f"{NUMERICS} serve", memory_gb=3),
     "kv_quantization": declare(QUALIFICATION, 2, ONE_CORE, ENGINES),
-    "llama_rpc": declare(GATE, 12, ONE_CORE, f"{REAL_NODES} replay", memory_gb=8),
+    "llama_rpc": declare(GATE, 28, ONE_CORE, f"{REAL_NODES} replay", memory_gb=8),
     "memory": declare(QUALIFICATION, 23, ONE_CORE, "runner mlx", memory_gb=4),
     "migration": declare(GATE, 8, ONE_CORE, f"{REAL_NODES} serve"),
     "model_names": declare(GATE, 2, ONE_CORE, f"{REAL_NODES} serve launch"),
@@ -80,7 +80,7 @@ SUITES = {
     "rdma": declare(GATE, 1, ONE_CORE, f"{NODES} mlx"),
     "recovery": declare(GATE, 8, WAITING, f"{REAL_NODES} replay"),
     "replay": declare(GATE, 4, ONE_CORE, SIMULATOR),
-    "runner_faults": declare(GATE, 60, WAITING, f"{REAL_NODES} replay"),
+    "runner_faults": declare(GATE, 40, WAITING, f"{REAL_NODES} replay"),
     "self_test": declare(GATE, 8, ONE_CORE, f"{REAL_NODES} replay"),
     "serve": declare(GATE, 1, ONE_CORE, f"{REAL_NODES} serve"),
     "shared_server": declare(GATE, 3, ONE_CORE, f"{REAL_NODES} serve batch"),
@@ -91,7 +91,7 @@ SUITES = {
     "token_reuse": declare(GATE, 4, ONE_CORE, "runner llamacpp"),
     "tool_formats": declare(GATE, 1, ONE_CORE, "runner"),
     "topology": declare(GATE, 8, WAITING, f"{NODES} mlx"),
-    "two_nodes": declare(GATE, 17, WAITING, f"{NODES} mlx replay"),
+    "two_nodes": declare(GATE, 21, WAITING, f"{NODES} mlx replay"),
     "vision": declare(QUALIFICATION, 5, ONE_CORE, "requests runner mlx"),
 }
 """The suites in tests/accept."""
@@ -137,7 +137,7 @@ STAGES = {
         **declare(GATE, 15, ONE_CORE, SIMULATOR),
     ),
     "search": CommandStage(
-        ("python -m tests.sim.search",), ("tests/sim/search/",), **declare(GATE, 15, ONE_CORE, SIMULATOR)
+        ("python -m tests.sim.search",), ("tests/sim/search/",), **declare(GATE, 40, ONE_CORE, SIMULATOR)
     ),
     "diagnosis": CommandStage(
         ("python -m tests.sim.diagnosis --first {seed} --seeds 550",),
