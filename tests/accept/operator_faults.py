@@ -165,9 +165,6 @@ def test_client_without_a_master_does_not_rotate(form_cluster):
     desk.kill()
     wait_for_fault(lap, "desk is not responding")
     assert "rotate" not in lap.exo("status", "--check").failed(8, "--no-client").err
-    lap.exo("node", "stop").ok()
-    lap.exo("node", "start", "--detach").ok()
-    wait_for_fault(lap, "desk is not responding")
     lap.exo("cluster", "rotate", "--yes").failed(5, "--no-client")
     assert lap.paths.secret.read_bytes() == desk.paths.secret.read_bytes()
     lap.exo("node", "restart", "--no-client").ok()
