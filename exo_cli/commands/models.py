@@ -639,7 +639,7 @@ def _remove_model(host: Host, model: str, *, force: bool) -> rpc.ItemResult[rpc.
         hint = Hint(f"exo models rm --force {quote(model)}", "deletes them anyway")
         host.console.warning(f"kept the files of {model}: they are needed by {', '.join(dependents)}", hint)
     if base_model := reply["item"].get("kept"):  # Only a preset was deleted.
-        host.console.info(f"deleted only the preset, and no files of {base_model}")
+        host.console.info(f"kept the files of {base_model}")
     return reply
 
 

@@ -44,7 +44,7 @@ def test_preset_round_trips_through_json(exo, tmp_path):
     assert (outcome.code, outcome.out, outcome.err) == (
         0,
         "model/brief\n",
-        "deleted only the preset, and no files of org/tiny\n",
+        "kept the files of org/tiny\n",
     )
     assert exo("models", "show", "brief").code == 3
     assert exo("models", "show", "org/tiny").code == 0

@@ -180,7 +180,7 @@ class LocalModelHandlers:
         return {"revision": self._node.state.index, "item": item}
 
     async def remove_model(self, params: rpc.ModelParams, _emit: object) -> rpc.ItemResult[rpc.Model]:
-        """Delete `model` and return the `deleted` paths. For a preset, `kept` names its base model.
+        """Delete `model` and return the `deleted` paths. For a preset, `kept` names its base model if that is stored.
 
         Without `force`, files stay while presets or adapters need them, and `needed_by` names those.
 
@@ -189,8 +189,11 @@ class LocalModelHandlers:
         """
         name = await self._require_full_name(params)
         if preset := await find_preset(self._node, name):
+            copies = await trio.to_thread.run_sync(self._node.store.models, name)
             file = await trio.to_thread.run_sync(self._node.store.presets.remove, name)
-            item: rpc.Model = {"model": name, "deleted": [str(file)], "kept": preset.model}
+            item: rpc.Model = {"model": name, "deleted": [str(file)]}
+            if copies:
+                item["kept"] = preset.model
             return {"revision": self._node.state.index, "item": item}
         dependents = await trio.to_thread.run_sync(self._node.store.find_dependents, name)
         # This check is the last, so that a client may unload the model and expect the removal to succeed.

@@ -1,5 +1,6 @@
 """Model presets: storage, setting precedence and routing."""
 
+import shutil
 from types import SimpleNamespace
 
 import pytest
@@ -110,6 +111,12 @@ async def test_import_rejects_name_of_existing_preset(node, tmp_path):
         await ModelImportHandlers(node).import_model(
             {"path": str(tmp_path / "models/org--tiny"), "model": "brief"}, None
         )
+
+
+async def test_removing_preset_claims_no_files_that_are_gone(node, tmp_path):
+    await add_preset(node, **PRESET_PARAMS)
+    shutil.rmtree(tmp_path / "models/org--tiny")
+    assert "kept" not in (await LocalModelHandlers(node).remove_model({"model": "brief"}, None))["item"]
 
 
 async def test_removing_preset_keeps_model_files(node, tmp_path):
