@@ -135,7 +135,8 @@ def test_replay_names_every_injected_cause(backend, models, program, tmp_path, r
         desk.exo("delete", instance_id)
         instance_id = desk.exo(*place, "--nodes", "lap")["instance_id"]
         chat = client.follow(chat, ("reloaded", None))
-        replica_id = desk.exo(*place, "--nodes", "desk", "--new")["instance_id"]
+        # A replica with the same kind of cache could be sent the prefix.
+        replica_id = desk.exo(*place, "--nodes", "desk", "--new", "--kv-bits", 8)["instance_id"]
         chat = client.follow(chat)
         client.follow(client.follow(chat, ("other_replica", None), model=replica_id), model=replica_id)
 
