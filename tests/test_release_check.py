@@ -241,7 +241,7 @@ def test_only_tests_that_have_not_passed_run_again(check, options):
     Path("interrupt").touch()
     code, _, out = check(stages)
     assert code == 1
-    assert "FAILED tests/test_sweep.py::test_call\n" in out
+    assert re.search(r"FAILED tests/test_sweep.py::test_call: test_sweep.py:\d+: assert not True\n", out)
     assert "FAILED tests/test_sweep.py::test_teardown: in teardown\n" in out
     assert "FAILED pytest: stopped with exit code 2\n" in out
     Path("broken").unlink()

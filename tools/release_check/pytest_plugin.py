@@ -9,6 +9,8 @@ import pytest
 
 from tools.release_check.results import TEARDOWN
 
+_MAX_MESSAGE_CHARS = 300
+
 
 def measure_cpu_seconds():
     """Return the CPU time of this process and its finished children. Forks of the fork server are not children."""
@@ -71,6 +73,9 @@ class ResumePlugin:
             reason = report.longrepr[2].removeprefix("Skipped: ")
         elif report.failed and report.when == "teardown":
             reason = TEARDOWN
+        elif crash := getattr(report.longrepr, "reprcrash", None):  # The traceback appears only when the stage ends.
+            message = crash.message.partition("\n")[0][:_MAX_MESSAGE_CHARS]
+            reason = f"{Path(crash.path).name}:{crash.lineno}: {message}"
         test_id = report.nodeid
         module = test_id.partition("::")[0]
         self._results.record(
