@@ -41,11 +41,7 @@ def test_preset_round_trips_through_json(exo, tmp_path):
     assert exo("models", "add", "--file", str(tmp_path / "card.json"), "--replace").out == "brief\n"
     assert exo("models", "path", "brief").out == exo("models", "path", "org/tiny").out
     outcome = exo("models", "rm", "brief", "-o", "name")
-    assert (outcome.code, outcome.out, outcome.err) == (
-        0,
-        "model/brief\n",
-        "kept the files of org/tiny\n",
-    )
+    assert (outcome.code, outcome.out, outcome.err) == (0, "model/brief\n", "kept the files of org/tiny\n")
     assert exo("models", "show", "brief").code == 3
     assert exo("models", "show", "org/tiny").code == 0
 
