@@ -28,9 +28,9 @@ FORMATS = {
     "8-bit": (mx.bfloat16, 64, 8),
     "mxfp4": (mx.bfloat16, 32, 4, "mxfp4"),
     "bfloat16": (mx.bfloat16,),
-    "2-bit": (mx.float16, 64, 2),
+    "2-bit": (mx.float16, 32, 2),
     "3-bit": (mx.bfloat16, 128, 3),
-    "5-bit": (mx.float32, 32, 5),
+    "5-bit": (mx.float32, 128, 5),
     "6-bit": (mx.float16, 64, 6),
     "float16": (mx.float16,),
     "float32": (mx.float32,),
@@ -141,6 +141,15 @@ def test_matches_numpy_and_is_batch_invariant(monkeypatch, isa, name):
     rows = np.array([0, 17, ROWS - 1, 17])
     np.testing.assert_allclose(matrix.dequantize_rows(rows), weights[rows], atol=1e-6)
     np.testing.assert_array_equal(dequantize(module), weights)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["5-bit", "6-bit", "8-bit"])
+def test_outlier_coarsens_only_32_activations_of_wide_weights(name):
+    matrix, weights = interleave(make_module(normal(ROWS, COLUMNS), name))
+    x = np.zeros((1, COLUMNS), np.float32)
+    x[0, 5], x[0, 32:64] = 300, normal(32)
+    np.testing.assert_allclose(matmul([matrix], x)[0], x @ weights.T, atol=0.5)
 
 
 @pytest.mark.long

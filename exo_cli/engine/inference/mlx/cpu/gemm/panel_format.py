@@ -110,11 +110,10 @@ def select_input_format(weight_format: WeightFormat, isa: InstructionSet) -> Inp
         return InputFormat("bfloat16" if multiplies_bfloat16 else "float32")
     if weight_format.mode not in ("affine", "mxfp4"):
         return None
-    is_8_bit = weight_format.bits == 8
-    # Each block of activations shares one int8 scale. Blocks of 64 are a fifth faster than blocks of 32, but less
-    # accurate. The extra error is noticeable only with 8-bit weights, whose own error is small.
-    block_columns = min(weight_format.group_size, 32 if is_8_bit else 64)
-    if is_8_bit and not isa.has_dot_product:
+    # Each block of activations shares one int8 scale. Blocks of 64 are a fifth faster than blocks of 32, but double
+    # the error. That is noticeable with weights wider than 4 bits, whose own error is small.
+    block_columns = min(weight_format.group_size, 32 if weight_format.bits > 4 else 64)
+    if weight_format.bits == 8 and not isa.has_dot_product:
         # This CPU adds products in an int16. To prevent overflow, bound the sum of the activations within each word.
         int16_max, max_8_bit_weight = 32767, 255
         return InputFormat("int8", block_columns, SumLimit(words=1, total=int16_max // max_8_bit_weight))
