@@ -47,6 +47,8 @@ exec "$(dirname "$0")/real-server" "$@"
 CARD = "NVIDIA GeForce RTX 3060"
 LAVAPIPE_AS_CARD = f"""#!/bin/sh
 [ "$1" = --list-devices ] || exec "$(dirname "$0")/real-server" "$@"
+# The speed probe must recognize lavapipe, which needs minutes for the model that times a real card.
+grep -qa -e --measure-llamacpp /proc/$PPID/cmdline && exec "$(dirname "$0")/real-server" "$@"
 "$(dirname "$0")/real-server" "$@" | sed 's/llvmpipe ([^)]*)/{CARD}/'
 """
 REPOSITORY = "bartowski/SmolLM2-135M-Instruct-GGUF"
