@@ -47,7 +47,7 @@ SUITES = {
     "cpu_precision": declare(QUALIFICATION, 9, ONE_CORE, "runner mlx", memory_gb=6),
     "crash_recovery": declare(GATE, 12, WAITING, f"{NODES} mlx replay"),
     "embeddings": declare(GATE, 1, ONE_CORE, REAL_NODES),
-    "engine_install": declare(QUALIFICATION, 18, ONE_CORE, REAL_NODES),
+    "engine_install": declare(QUALIFICATION, 11, ONE_CORE, REAL_NODES),
     "evaluation_harness": declare(QUALIFICATION, 5, ONE_CORE, f"{NUMERICS} serve"),
     "failover": declare(GATE, 2, ALONE, NODES),
     "false_alarms": declare(GATE, 32, WAITING, f"{NODES} mlx replay"),
