@@ -510,6 +510,15 @@ def test_clean_stop_that_the_master_missed_is_no_power_cut(absence):
     assert "history is missing" in stop["cause"]
 
 
+@pytest.mark.parametrize("uptime", [15, 600])
+def test_restart_does_not_explain_an_outage_that_the_master_witnessed(uptime):
+    facts = join("n-b").facts.model_copy(update={"had_clean_stop": True})
+    back = events.NodeJoined(node_id="n-b", facts=facts, incarnation=2)
+    [incident] = replay(*SERVING, uptime, *LOSS, 45, back, *BACK)
+    assert (incident["kind"], incident["status"]) == ("node_lost", RECOVERED)
+    assert incident["cause"].startswith("while out of contact")
+
+
 def test_model_that_waits_for_a_node_without_its_secret_gets_that_remedy():
     [incident] = replay(*SERVING, 100, *LOSS, 5, raised("secret_missing", "n-b", "n-a", observer_id="n-a"))
     assert "copying the file secret" in incident["advice"]

@@ -87,7 +87,12 @@ def _explain_absence(history: FaultHistory, absence: Incident, signal: Signal, o
     is_unexplained = absence.kind == "node_lost" and absence.reason != "impaired"
     absence.has_crashed = is_unexplained and n_starts != 0 and not signal.had_clean_stop
     witness = history.hosts.get(absence.witness_id)
-    was_witness_away = witness and witness.joined and absence.detected.is_within(DETECTION_SECONDS, witness.joined)
+    witness_joined = witness.joined if witness else None
+    was_witness_away = (
+        witness_joined is not None
+        and absence.detected.is_within(DETECTION_SECONDS, witness_joined)
+        and (old.joined is None or old.joined.index < witness_joined.index)
+    )
     n_logged_stops = int(absence.kind == "node_stopped")
     if signal.had_clean_stop and n_starts > n_logged_stops and absence.reason != "impaired":
         if n_logged_stops or was_witness_away:
