@@ -76,7 +76,7 @@ def tree():
 
 def test_paths_that_the_sweeps_ignore_have_their_own_stage(tree):
     modules = PytestStage(("tests",)).list_parts(tree.files)
-    sweeps = [STAGES[name] for name in ("cluster-sweeps", "sweeps", "rpc-sweeps", "models")]
+    sweeps = [STAGES[name] for name in ("cluster-sweeps", "sweeps", "rpc-sweeps", "models", "cache-misses")]
     assert sorted(module for stage in sweeps for module in stage.list_parts(tree.files)) == sorted(modules)
 
 

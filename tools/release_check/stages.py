@@ -117,6 +117,7 @@ QUICK = "not system and not long and not accept"
 EMULATED_LONG = "long and not model and not system and not accept"
 EMULATED_GPU = {"EXO_EMULATE_GPU": "1"}
 MLX_TESTS, MODEL_TESTS = "tests/engine/inference/mlx", "tests/models"
+CACHE_MISS_TESTS = f"{MODEL_TESTS}/test_cache_misses.py"
 RPC_TESTS = "tests/engine/inference/llamacpp/test_rpc.py"
 ENGINE_TESTS = ("tests/contracts", "tests/engine/inference", "tests/oracle")
 PURE_TESTS = ("tests/engine/core", "tests/sim")
@@ -177,7 +178,13 @@ STAGES = {
     "models": PytestStage(
         (MODEL_TESTS,),
         (f"--model-cache={MODEL_CACHE}",),
-        **declare(QUALIFICATION, 55, ONE_CORE, f"{NUMERICS} serve replay", memory_gb=9),
+        (CACHE_MISS_TESTS,),
+        **declare(QUALIFICATION, 55, ONE_CORE, f"{NUMERICS} serve", memory_gb=9),
+    ),
+    "cache-misses": PytestStage(
+        (CACHE_MISS_TESTS,),
+        (f"--model-cache={MODEL_CACHE}",),
+        **declare(QUALIFICATION, 2, ONE_CORE, f"{NUMERICS} serve replay"),
     ),
     "arm": CommandStage(
         tuple(f"make test-arm CPUS={cpu}" for cpu in ("dotprod", "i8mm")),
