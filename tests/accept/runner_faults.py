@@ -980,6 +980,8 @@ def test_home_fault(get_household, engine, name, record_metric, request):
         record_metric(f"{name} on {engine}", f"{outcome} in {seconds:.0f} s", f"<= {DIAGNOSIS_SECONDS:g} s")
         incidents = list_incidents_since(home, start)
         assert outcome != "missed"
+        if outcome == "named" and not incidents:  # `exo status` names a condition before the master has logged it.
+            incidents = wait_until(lambda: list_incidents_since(home, start), "an incident", 10)
 
     def wait_for_recovery() -> None:
         wait_until(lambda: time.sleep(1) or not home.list_faults(), "the recovery", 2 * DIAGNOSIS_SECONDS)
@@ -988,7 +990,6 @@ def test_home_fault(get_household, engine, name, record_metric, request):
     if outcome == "named":
         if fault.heals_unaided:
             wait_for_recovery()
-        assert incidents
         if (incident := incidents[-1])["remedy"]:  # The cluster may have healed meanwhile.
             assert re.search(fault.remedy, f"{incident['remedy']} {incident['advice']}")
             assert incident["remedy"].startswith("exo ")
