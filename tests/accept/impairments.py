@@ -282,7 +282,8 @@ def is_healed(machine: Machine, client: Client, n_earlier_chars: int) -> bool:
 def list_incidents(machine: Machine) -> list[dict]:
     """Return the incidents, except the clean restarts that are part of some faults and remedies."""
     incidents = machine.exo("replay", "-o", "json").ok().item["incidents"]
-    return [incident for incident in incidents if incident["kind"] != "node_stopped"]
+    # A node that restarts before it has found its peers again logs the restart as a cluster of one.
+    return [each for each in incidents if each["kind"] != "node_stopped" and "stopped cleanly" not in each["cause"]]
 
 
 def paste(machine: Machine, command: str, shell: str) -> None:
