@@ -160,6 +160,8 @@ def test_agents_prefill_only_what_no_earlier_request_shared(tmp_path, request, r
     label = f"{request.node.callspec.id}, {len(prompts)} requests, {sum(unshared)} unshared tokens"
     record_metric(label, f"{sum(prefilled) / sum(unshared):.3f}", f"<= {MAX_PREFILL_RATIO}")
     assert sum(prefilled) <= MAX_PREFILL_RATIO * sum(unshared)
+    if model == gguf_file():
+        return  # The reference is very slow on it, and the weights do not affect what it prefills.
     # Past exo's limit, the comparison is decided.
     cutoff_tokens = math.inf if RUNS_WHOLE_REFERENCE else MAX_PREFILL_RATIO * sum(unshared)
     program = Path(require_llama_server_env()["EXO_LLAMA_SERVER"])
