@@ -13,6 +13,7 @@ from itertools import count
 import pytest
 
 from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.replay.incidents.faults import DETECTION_SECONDS
 from exo_cli.engine.core.topology import RING_PORTS
 from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import Machine, create_lan, run_ip
@@ -90,7 +91,10 @@ class Cluster:
     def find(self, *, is_master: bool) -> Machine:
         """Return the master or a follower, preferring one that holds a shard."""
         matches = [machine for machine in self.machines if machine.show()["master"] == is_master]
-        return max(matches, key=lambda machine: len(machine.runner_processes()))
+        found = max(matches, key=lambda machine: len(machine.runner_processes()))
+        if not found.runner_processes():
+            time.sleep(DETECTION_SECONDS)  # Without a new outage, replay groups its fault with the previous test's.
+        return found
 
     def others(self, machine: Machine) -> list[Machine]:
         return [other for other in self.machines if other is not machine]
