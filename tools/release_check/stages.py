@@ -32,7 +32,7 @@ def declare(level, minutes, load, areas, **fields):
 SUITES = {
     "adopted": declare(GATE, 19, ONE_CORE, f"{REAL_NODES} adopted serve batch replay", memory_gb=5),
     "agent_bugfix": declare(QUALIFICATION, 10, TWO_CORES, f"{AGENTS} {ENGINES}", memory_gb=4),
-    "agent_cache": declare(QUALIFICATION, 25, ONE_CORE, NUMERICS, after=("agent_requests",)),
+    "agent_cache": declare(QUALIFICATION, 19, ONE_CORE, NUMERICS, after=("agent_requests",)),
     "agent_requests": declare(GATE, 3, ONE_CORE, AGENTS),
     "agent_tasks": declare(GATE, 7, ONE_CORE, AGENTS),
     "agents": declare(GATE, 14, WAITING, AGENTS, memory_gb=4),
@@ -184,7 +184,7 @@ STAGES = {
     "cache-misses": PytestStage(
         (CACHE_MISS_TESTS,),
         (f"--model-cache={MODEL_CACHE}",),
-        **declare(QUALIFICATION, 2, ONE_CORE, f"{NUMERICS} serve replay"),
+        **declare(QUALIFICATION, 10, ONE_CORE, f"{NUMERICS} serve replay"),
     ),
     "arm": CommandStage(
         tuple(f"make test-arm CPUS={cpu}" for cpu in ("dotprod", "i8mm")),
