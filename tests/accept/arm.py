@@ -8,6 +8,7 @@ from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Assign, Load, Memory, Warmup
 from tests.engine.inference import smollm
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
+from tests.support import fork_server
 from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = [
@@ -16,6 +17,12 @@ pytestmark = [
     pytest.mark.skipif("EMULATED_CPU" not in os.environ, reason="run by make test-arm"),
 ]
 TIMEOUT_SECONDS = 1500
+
+
+@pytest.fixture(autouse=True)
+def execute_processes(monkeypatch):
+    """The fork server refuses to start with a second thread, which qemu always has."""
+    monkeypatch.setattr(fork_server, "_build_request", lambda *_arguments: None)
 
 
 def test_the_kernels_use_the_emulated_instructions():
