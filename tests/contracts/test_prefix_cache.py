@@ -188,3 +188,11 @@ def test_a_schema_can_take_back_the_first_token(runner, sampling):
     requests = invent_conversation(f"S{len(sampling)}", "", (0,))
     [(task_id, _)] = run_together(runner, requests, json_schema='{"const": "cd"}', sampling=Sampling(**sampling))
     assert runner.generated_text(task_id) == '"cd"'[: sampling["max_tokens"]]
+
+
+def test_a_schema_can_take_back_the_last_token_of_a_server_request(runner):
+    """With a presence penalty, llama.cpp generates the third and fourth tokens in one request."""
+    requests = invent_conversation("T", "", (0,))
+    sampling = Sampling(max_tokens=9, presence_penalty=1)
+    [(task_id, _)] = run_together(runner, requests, json_schema='{"const": "czd"}', sampling=sampling)
+    assert runner.generated_text(task_id) == '"czd"'

@@ -40,6 +40,8 @@ _DRAFT_COUNTS = ("draft_n", "draft_n_accepted")
 _MAX_TOKENS_WITHOUT_DRAFT = 2
 """The server has no switch for drafts per request, but leaves no room for one in a request for this many tokens."""
 _SUSPECT_REPEATS = 32
+_OVERRUN_CHUNKS = 2
+"""A token is cached when the next one is sent. After this many chunks, a slot holds more than the output so far."""
 
 
 class Completion:
@@ -100,7 +102,7 @@ class Completion:
         self._n_empty_requests = 0  # Consecutive requests that hit their token limit without producing text.
         self._sent_prompt_length = 0  # The length of the latest request's prompt.
         self._previous_prefill_end = 0  # The length of the latest prefix that was sent only to be prefilled.
-        self._known_slot_length: int | None = None  # How many tokens the slot has cached, or None if that is unknown.
+        self._n_chunks_since_stop = 0  # Counts from the chunk at which the current request was to stop.
 
         # What a response can require of the next request.
         self._must_pause_prefill = False  # It is another client's turn.
@@ -217,8 +219,9 @@ class Completion:
 
     def _request_output(self) -> None:
         """Run one streaming request that continues the output, and pass its chunks to the caller."""
-        self._n_tokens_from_request = 0
-        self._backend.stream(self._build_request(self._request_max_tokens), self._handle_chunk)
+        self._n_tokens_from_request = self._n_chunks_since_stop = 0
+        on_chunk = self._handle_chunk_with_overrun if self._backend.aborts_on_repeat else self._handle_chunk
+        self._backend.stream(self._build_request(self._request_max_tokens), on_chunk)
         self._finished_draft_counts += self._request_draft_counts
         self._request_draft_counts.clear()
         # `_n_requests` sets the next request's seed. A request that was paused during its prefill is not counted,
@@ -271,11 +274,11 @@ class Completion:
     def _bypass_cache_if_unsafe(self, request: Payload) -> None:
         """Turn off `cache_prompt` in `request` if reusing the slot's cache would crash the server."""
         if self._n_requests > 0:  # The first request keeps the payload's value of `cache_prompt`.
-            slot_holds_exact_prompt = self._known_slot_length == len(self._tokens)  # `_tokens` only ever grows.
-            would_crash_server = slot_holds_exact_prompt and self._backend.aborts_on_repeat
-            request["cache_prompt"] = not would_crash_server
+            request["cache_prompt"] = True
+        if self._backend.aborts_on_repeat and self._lease.slot_length == len(self._tokens):
+            request["cache_prompt"] = False
         # Prepare the next check. A request for one token leaves only its prompt in the slot's cache.
-        self._known_slot_length = len(self._tokens) if request["n_predict"] == 1 else None
+        self._lease.slot_length = len(self._tokens) if request["n_predict"] == 1 else None
 
     def _vary_seed(self, request: Payload) -> None:
         """Change the seed in `request`, so that it does not draw the same random numbers as an earlier request."""
@@ -329,6 +332,19 @@ class Completion:
         """Report the prefilled tokens to the gate, which answers whether to pause for another client's turn."""
         if not self._prefill.is_chunked:  # A chunked prefill asks the gate only between requests.
             self._must_pause_prefill = self._gate.record_progress(self._prefill, n_prefilled, self._sent_prompt_length)
+
+    def _handle_chunk_with_overrun(self, chunk: Chunk) -> bool:
+        """Like `_handle_chunk`, but never leave it to chance whether the slot holds exactly the next prompt.
+
+        A stream that is to stop runs on until its slot holds more than that, or until its end gives the slot's length.
+        """
+        if "choices" not in chunk:
+            return self._n_chunks_since_stop > 0 or self._handle_chunk(chunk)
+        if chunk["choices"][0]["finish_reason"] is not None:  # The last sampled token is not in the cache.
+            self._lease.slot_length = self._sent_prompt_length + chunk["timings"]["predicted_n"] - 1
+        if self._n_chunks_since_stop or self._handle_chunk(chunk):
+            self._n_chunks_since_stop += 1
+        return self._n_chunks_since_stop > _OVERRUN_CHUNKS
 
     def _handle_chunk(self, chunk: Chunk) -> bool:
         """Handle one chunk of a request that generates output. Return True to stop the request."""
@@ -454,7 +470,7 @@ class Completion:
 
     def _sample_allowed_token(self) -> Chunk:
         """Request one token without streaming. With a local grammar, logit biases rule out the tokens it forbids."""
-        request = self._build_request(self._request_max_tokens)
+        request = self._build_request(max_tokens=1)
         if self._local_grammar is not None:
             request["logit_bias"] = self._local_grammar.mask_biases(request)
         response = self._backend.sample_token(request)

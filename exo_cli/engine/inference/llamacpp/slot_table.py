@@ -360,9 +360,9 @@ class SlotTable:
                 self.idle[slot] = replace(entry, checkpoints=_as_checkpoints(cache_end))
 
     def _may_hold_exact_prompt(self, slot: int, prompt: list[int]) -> bool:
-        """Whether an idle slot's KV cache may hold exactly `prompt`, because the slot was last sent the same prompt."""
+        """Whether an idle slot's KV cache may hold exactly `prompt`: its last prompt, with or without the response."""
         cached = self.idle[slot].tokens[:-1]  # The last sampled token may not be in the KV cache.
-        return len(prompt) == self._last_sent_lengths[slot] and prompt[: len(cached)] == cached
+        return len(prompt) in (self._last_sent_lengths[slot], len(cached)) and prompt[: len(cached)] == cached
 
     def _choose_source(self, claim: SlotClaim) -> tuple[int, SavedState | None, int]:
         """Return the slot for `claim`, the saved state to restore there or None, and the number of reused tokens."""

@@ -30,12 +30,13 @@ class FakeBackend:
     def sample_token(self, _payload):
         return {"completion_probabilities": [{"logprob": self.logprob}]}
 
-    def complete(self, payload, on_chunk, prefill=None):
-        """Run a completion in a pool of its own."""
+    def complete(self, payload, on_chunk, prefill=None, then=()):
+        """Run a completion in a pool of its own, and `then` those of more payloads in the same slot."""
         shape = CacheShape(1, self.settings.context_tokens, True, lambda n_tokens: n_tokens, 1)
         prefill = prefill or Prefill(None, 1, lambda: False)
         lease = SlotLease(SlotPool(SlotTable(shape, 0), None), SlotClaim([], 0), prefill.cancelled)
-        Completion(self, lease, self.gate, prefill, payload, on_chunk).run()
+        for each in (payload, *then):
+            Completion(self, lease, self.gate, prefill, each, on_chunk).run()
         self.gate.leave(prefill)
 
 

@@ -167,6 +167,15 @@ def test_server_that_would_abort_is_not_sent_the_prompt_that_its_slot_holds(tmp_
     assert harness.count_cached(prompt, [70, 99]) == expected
 
 
+def test_such_a_server_is_not_sent_the_prompt_and_response_that_its_slot_holds(tmp_path):
+    table = Harness(tmp_path, is_trimmable=False, aborts_on_repeat=True).table
+    slot = table.assign(first := SlotClaim([1] * 100, 103)).slot
+    first.tokens, first.sent_tokens = [*first.tokens, 2, 3, 4], 100
+    table.release(slot)
+    assignment = table.assign(SlotClaim(first.tokens[:-1], 103))
+    assert (assignment.cached_tokens, slot in assignment.erase) == (0, True)
+
+
 def test_prefill_does_not_stop_where_the_checkpoint_of_such_a_server_may_be(tmp_path):
     """A request that was restored at its last boundary leaves the server's checkpoint exactly there."""
     table = Harness(tmp_path, is_trimmable=False, aborts_on_repeat=True).table
