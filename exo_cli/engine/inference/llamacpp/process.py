@@ -113,8 +113,8 @@ class ServerProcess:
         if self._process.returncode == 0:  # Only a signal makes the server exit cleanly.
             return GroupLostError(f"{self._name} exited cleanly, as if it {was_killed}")
         lines = list(self.log)
-        # A second signal during the server's shutdown makes it log a message and exit with code 1.
-        if self._process.returncode == 1 and any(line.startswith(_SECOND_INTERRUPT_MESSAGE) for line in lines):
+        # A second signal during the server's shutdown makes it log a message, and then exit with code 1 or crash.
+        if any(line.startswith(_SECOND_INTERRUPT_MESSAGE) for line in lines):
             return GroupLostError(f"{self._name} was interrupted twice, as if it {was_killed}")
         cause = find_crash_cause(lines)
         return GroupLostError(f"{self.describe_exit()}: {cause}" if cause else self.describe_exit())

@@ -86,3 +86,11 @@ def test_reason_survives_the_real_logger_and_abort(tmp_path):
         assert server.wait_for_exit(60)
         assert find_stated_cause(str(server.loss_error())) == "device_memory"
         assert len(server.log) == 3, "a backtrace would push the reason out of the wheel's last output"
+
+
+@pytest.mark.parametrize("ending", ["exit 1", "kill -SEGV $$"])
+def test_second_interrupt_is_the_cause_even_if_the_exit_crashes(ending):
+    script = f"ulimit -c 0; echo 'Received second interrupt, terminating immediately.'; {ending}"
+    server = ServerProcess("llama-server", ["sh", "-c", script], build_environment(), 0)
+    assert server.wait_for_exit(60)
+    assert "was interrupted twice, as if it was killed by signal 15" in str(server.loss_error())
