@@ -6,6 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
+from exo_cli.engine.client.placement import call_place
+from exo_cli.engine.core.protocol import rpc
 from tests.e2e.cluster import filter_by_argument, wait_until
 from tests.support.fake_hub import REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS_FILE, FakeHub, make_safetensors, serve_hub
 
@@ -51,7 +53,8 @@ def place_on_each(homes, via=None):
     """Place an instance on every node concurrently. Each request goes to `via`, or to the target node by default."""
 
     def place(home):
-        (via or home).call("place", model="org/tiny", engine="mlx", new=True, nodes=[home.show()["node_id"]])
+        with (via or home).client() as client:
+            call_place(client, rpc.place(model="org/tiny", engine="mlx", new=True, nodes=[home.show()["node_id"]]))
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(place, homes))
