@@ -275,10 +275,10 @@ class Completion:
         """Turn off `cache_prompt` in `request` if reusing the slot's cache would crash the server."""
         if self._n_requests > 0:  # The first request keeps the payload's value of `cache_prompt`.
             request["cache_prompt"] = True
-        if self._backend.aborts_on_repeat and self._lease.slot_length == len(self._tokens):
+        if self._backend.aborts_on_repeat and self._lease.claim.slot_length == len(self._tokens):
             request["cache_prompt"] = False
         # Prepare the next check. A request for one token leaves only its prompt in the slot's cache.
-        self._lease.slot_length = len(self._tokens) if request["n_predict"] == 1 else None
+        self._lease.claim.slot_length = len(self._tokens) if request["n_predict"] == 1 else None
 
     def _vary_seed(self, request: Payload) -> None:
         """Change the seed in `request`, so that it does not draw the same random numbers as an earlier request."""
@@ -341,7 +341,7 @@ class Completion:
         if "choices" not in chunk:
             return self._n_chunks_since_stop > 0 or self._handle_chunk(chunk)
         if chunk["choices"][0]["finish_reason"] is not None:  # The last sampled token is not in the cache.
-            self._lease.slot_length = self._sent_prompt_length + chunk["timings"]["predicted_n"] - 1
+            self._lease.claim.slot_length = self._sent_prompt_length + chunk["timings"]["predicted_n"] - 1
         if self._n_chunks_since_stop or self._handle_chunk(chunk):
             self._n_chunks_since_stop += 1
         return self._n_chunks_since_stop > _OVERRUN_CHUNKS

@@ -80,6 +80,7 @@ class SlotClaim:
         position: How far it has prefilled.
         inherited_tokens: The length of the sequence in its slot, until the server trims that.
         sent_tokens: The length of the last prompt that the server has finished.
+        slot_length: How many tokens the server's last request has left in the slot, or None if that is unknown.
     """
 
     tokens: list[int]
@@ -92,6 +93,7 @@ class SlotClaim:
     position: int = 0
     inherited_tokens: int = 0
     sent_tokens: int = PREFILL_UNFINISHED
+    slot_length: int | None = None
 
 
 class Assignment(NamedTuple):
@@ -147,6 +149,7 @@ class SlotTable:
         self.importing_bytes = 0  # Reserved for a state that another replica is sending.
         self.exporting: list[SavedState] = []  # These take RAM until they are sent, even if they are evicted.
         self._last_sent_lengths: dict[int, int] = {}  # The length of the last prompt that each slot was sent.
+        self._slot_lengths: dict[int, int | None] = {}  # The `slot_length` of the last claim on each slot.
 
     @property
     def saved_bytes(self) -> int:
@@ -285,6 +288,7 @@ class SlotTable:
     def release(self, slot: int) -> None:
         """Mark a finished request's slot as idle. Record its reusable tokens, and the length of its last prompt."""
         claim = self.running.pop(slot)
+        self._slot_lengths[slot] = claim.slot_length
         if claim.sent_tokens != PREFILL_UNFINISHED:
             self._last_sent_lengths[slot] = claim.sent_tokens  # Lets `assign` recognize a repeat of this prompt.
             tokens = claim.tokens
@@ -362,7 +366,8 @@ class SlotTable:
     def _may_hold_exact_prompt(self, slot: int, prompt: list[int]) -> bool:
         """Whether an idle slot's KV cache may hold exactly `prompt`: its last prompt, with or without the response."""
         cached = self.idle[slot].tokens[:-1]  # The last sampled token may not be in the KV cache.
-        return len(prompt) in (self._last_sent_lengths[slot], len(cached)) and prompt[: len(cached)] == cached
+        possible_lengths = (self._last_sent_lengths[slot], len(cached), self._slot_lengths[slot])
+        return len(prompt) in possible_lengths and prompt[: len(cached)] == cached
 
     def _choose_source(self, claim: SlotClaim) -> tuple[int, SavedState | None, int]:
         """Return the slot for `claim`, the saved state to restore there or None, and the number of reused tokens."""

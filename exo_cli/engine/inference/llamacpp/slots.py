@@ -324,7 +324,6 @@ class SlotLease:
 
     `cached_tokens` is what the server reused at first. What the request prefills itself is no cache hit.
     `queue_seconds` is how long it waited for its first slot.
-    `slot_length` is how many tokens the server's last request has left in the slot, or None if that is unknown.
     """
 
     def __init__(self, pool: SlotPool, claim: SlotClaim, cancelled: Cancelled) -> None:
@@ -334,7 +333,6 @@ class SlotLease:
         self._slot: int | None = None
         self.cached_tokens: int | None = None
         self.queue_seconds = 0.0
-        self.slot_length: int | None = None
 
     @property
     def request_fields(self) -> dict[str, int | None]:

@@ -167,13 +167,19 @@ def test_server_that_would_abort_is_not_sent_the_prompt_that_its_slot_holds(tmp_
     assert harness.count_cached(prompt, [70, 99]) == expected
 
 
-def test_such_a_server_is_not_sent_the_prompt_and_response_that_its_slot_holds(tmp_path):
+@pytest.mark.parametrize(
+    ("slot_length", "prompt_length", "cached_tokens"), [(None, 102, 0), (102, 102, 0), (103, 103, 0), (102, 103, 102)]
+)
+def test_such_a_server_is_not_sent_the_prompt_and_response_that_its_slot_holds(
+    tmp_path, slot_length, prompt_length, cached_tokens
+):
+    """The slot holds all 103 tokens if the stream was to stop one token before its request ended."""
     table = Harness(tmp_path, is_trimmable=False, aborts_on_repeat=True).table
     slot = table.assign(first := SlotClaim([1] * 100, 103)).slot
-    first.tokens, first.sent_tokens = [*first.tokens, 2, 3, 4], 100
+    first.tokens, first.sent_tokens, first.slot_length = [*first.tokens, 2, 3, 4], 100, slot_length
     table.release(slot)
-    assignment = table.assign(SlotClaim(first.tokens[:-1], 103))
-    assert (assignment.cached_tokens, slot in assignment.erase) == (0, True)
+    assignment = table.assign(SlotClaim(first.tokens[:prompt_length], 103))
+    assert (assignment.cached_tokens, slot in assignment.erase) == (cached_tokens, cached_tokens == 0)
 
 
 def test_prefill_does_not_stop_where_the_checkpoint_of_such_a_server_may_be(tmp_path):
