@@ -47,7 +47,9 @@ def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage:
     if basis.model_class.drafts_new_text or timing.prompt_tokens >= MIN_DEEP_TOKENS:
         n_steps, n_drafts = usage.tokens - 1, 0
     can_time_prefill = n_prefilled >= _MIN_PREFILL_TOKENS and timing.prefill_seconds >= _MIN_SECONDS
-    has_few_drafts = n_drafts <= _MAX_DRAFTS_PER_STEP * n_steps
+    # In a long context, two bad lookups can double the time of a short answer, which then says little about others.
+    n_rejected_lookups = 0 if basis.model_class.drafts_new_text else usage.draft_tokens - usage.accepted_draft_tokens
+    has_few_drafts = max(n_drafts, n_rejected_lookups) <= _MAX_DRAFTS_PER_STEP * n_steps
     can_time_decode = n_steps >= _MIN_DECODE_STEPS and timing.decode_seconds >= _MIN_SECONDS and has_few_drafts
     if not can_time_prefill and not can_time_decode:
         return None

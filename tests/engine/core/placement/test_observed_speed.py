@@ -182,6 +182,15 @@ def test_agent_is_predicted_from_its_nearest_steps_including_their_drafts():
     assert rates == pytest.approx([20, 2], rel=0.01)
 
 
+def test_rejected_drafts_in_an_agents_short_answers_do_not_lower_its_predicted_speed():
+    state = make_pair()
+    instance = place(state, "a")
+    finish(state, instance, 140, prompt_tokens=26_000, times=3)
+    before = predict_rates(state, instance, 30_000).decode
+    finish(state, instance, 70, prompt_tokens=30_000, times=2, draft_tokens=24, accepted_draft_tokens=1)
+    assert predict_rates(state, instance, 30_000).decode == before
+
+
 def test_short_prompts_and_many_drafts_teach_nothing():
     state = make_pair()
     finish(state, place(state, "a"), 50, prompt_tokens=20, draft_tokens=24, accepted_draft_tokens=16)
