@@ -31,7 +31,7 @@ def declare(level, minutes, load, areas, **fields):
 
 SUITES = {
     "adopted": declare(GATE, 19, ONE_CORE, f"{REAL_NODES} adopted serve batch replay", memory_gb=5),
-    "agent_bugfix": declare(QUALIFICATION, 10, TWO_CORES, f"{AGENTS} {ENGINES}", memory_gb=4),
+    "agent_bugfix": declare(QUALIFICATION, 4, TWO_CORES, f"{AGENTS} {ENGINES}", memory_gb=4),
     "agent_cache": declare(QUALIFICATION, 19, ONE_CORE, NUMERICS, after=("agent_requests",)),
     "agent_requests": declare(GATE, 3, ONE_CORE, AGENTS),
     "agent_tasks": declare(GATE, 7, ONE_CORE, AGENTS),
@@ -44,14 +44,14 @@ SUITES = {
     "cluster": declare(GATE, 15, WAITING, f"{NODES} replay"),
     "conversations": declare(GATE, 8, ONE_CORE, f"{REAL_NODES} serve batch"),
     "conversion": declare(QUALIFICATION, 7, ONE_CORE, f"{ENGINES} commands", memory_gb=9),
-    "cpu_precision": declare(QUALIFICATION, 9, ONE_CORE, "runner mlx", memory_gb=6),
+    "cpu_precision": declare(QUALIFICATION, 7, ONE_CORE, "runner mlx", memory_gb=6),
     "crash_recovery": declare(GATE, 12, WAITING, f"{NODES} mlx replay"),
     "embeddings": declare(GATE, 1, ONE_CORE, REAL_NODES),
     "engine_install": declare(QUALIFICATION, 11, ONE_CORE, REAL_NODES),
     "evaluation_harness": declare(QUALIFICATION, 5, ONE_CORE, f"{NUMERICS} serve"),
     "failover": declare(GATE, 2, ALONE, NODES),
     "false_alarms": declare(GATE, 32, WAITING, f"{NODES} mlx replay"),
-    "full_size": declare(QUALIFICATION, 35, ALONE, f"{REAL_NODES} replay"),
+    "full_size": declare(QUALIFICATION, 30, ALONE, f"{REAL_NODES} replay"),
     "gguf_families": declare(QUALIFICATION, 10, ONE_CORE, NUMERICS, memory_gb=3),
     "gpu_default_head": declare(GATE, 2, ONE_CORE, f"{REAL_NODES} replay"),
     "gpu_offload": declare(GATE, 5, ONE_CORE, f"{REAL_NODES} serve"),
@@ -84,7 +84,7 @@ SUITES = {
     "self_test": declare(GATE, 14, ONE_CORE, f"{REAL_NODES} replay"),
     "serve": declare(GATE, 1, ONE_CORE, f"{REAL_NODES} serve"),
     "shared_server": declare(GATE, 6, ONE_CORE, f"{REAL_NODES} serve batch"),
-    "speeds": declare(QUALIFICATION, 15, ALONE, f"{REAL_NODES} replay"),
+    "speeds": declare(QUALIFICATION, 40, ALONE, f"{REAL_NODES} replay"),
     "spreadsheets": declare(GATE, 1, ONE_CORE, f"{NODES} serve batch"),
     "stalls": declare(GATE, 9, WAITING, REAL_NODES),
     "tensor": declare(QUALIFICATION, 11, ONE_CORE, "requests runner mlx", memory_gb=5),
@@ -158,7 +158,7 @@ STAGES = {
         ENGINE_TESTS,
         select("accept", 2),
         (RPC_TESTS,),
-        **declare(QUALIFICATION, 30, TWO_CORES, ENGINES, memory_gb=6),
+        **declare(QUALIFICATION, 35, TWO_CORES, ENGINES, memory_gb=6),
     ),
     "rpc-sweeps": PytestStage((RPC_TESTS,), **declare(QUALIFICATION, 1, ONE_CORE, ENGINES, needs=("llama-rpc",))),
     "gpu-path": PytestStage(
@@ -194,7 +194,7 @@ STAGES = {
     "bench": CommandStage(
         tuple(f"python -m bench {name}" for name in BENCHMARKS),
         ("bench/",),
-        **declare(QUALIFICATION, 20, ALONE, EVERYTHING),
+        **declare(QUALIFICATION, 26, ALONE, EVERYTHING),
     ),
     **{name: load_suite(SUITES_DIR / f"{name}.py", fields) for name, fields in SUITES.items()},
 }
