@@ -16,6 +16,8 @@ from exo_cli.engine.core.tasks import RequestTiming
 _MIN_PREFILL_TOKENS, _MIN_DECODE_STEPS, _MIN_SECONDS = 128, 8, 0.02
 _MAX_DRAFTS_PER_STEP = 0.5
 """The cost of a looked-up draft token is a guess, so a request with more would say little about the processors."""
+_MIN_LONG_ANSWER_TOKENS = 128
+"""In a long context, two rejected drafts can double the time of a short answer. Over this many tokens they even out."""
 
 
 def create_speed_model(state: State, instance: Instance) -> SpeedModel:
@@ -43,13 +45,13 @@ def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage:
     n_prefilled = timing.prompt_tokens - timing.cached_tokens
     n_steps = usage.tokens - usage.accepted_draft_tokens - 1  # Accepted drafts and the first token take no decode step.
     n_drafts = usage.draft_tokens
+    has_few_rejections = n_drafts - usage.accepted_draft_tokens <= _MAX_DRAFTS_PER_STEP * usage.tokens
+    has_typical_drafts = has_few_rejections or usage.tokens >= _MIN_LONG_ANSWER_TOKENS
     # A head drafts in every step, and an agent copies in most requests. Their speed is that of their output.
-    if basis.model_class.drafts_new_text or timing.prompt_tokens >= MIN_DEEP_TOKENS:
+    if basis.model_class.drafts_new_text or (timing.prompt_tokens >= MIN_DEEP_TOKENS and has_typical_drafts):
         n_steps, n_drafts = usage.tokens - 1, 0
     can_time_prefill = n_prefilled >= _MIN_PREFILL_TOKENS and timing.prefill_seconds >= _MIN_SECONDS
-    # In a long context, two bad lookups can double the time of a short answer, which then says little about others.
-    n_rejected_lookups = 0 if basis.model_class.drafts_new_text else usage.draft_tokens - usage.accepted_draft_tokens
-    has_few_drafts = max(n_drafts, n_rejected_lookups) <= _MAX_DRAFTS_PER_STEP * n_steps
+    has_few_drafts = n_drafts <= _MAX_DRAFTS_PER_STEP * n_steps
     can_time_decode = n_steps >= _MIN_DECODE_STEPS and timing.decode_seconds >= _MIN_SECONDS and has_few_drafts
     if not can_time_prefill and not can_time_decode:
         return None

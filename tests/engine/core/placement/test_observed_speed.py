@@ -53,13 +53,15 @@ def log(state, event, at=START):
     apply(state, Record.model_validate_json(record.model_dump_json()))
 
 
-def finish(state, instance, decode_rate, prefill_rate=100, *, prompt_tokens=512, times=1, **usage):
-    """Log requests of 33 tokens that ran at these rates."""
+def finish(state, instance, decode_rate, prefill_rate=100, *, prompt_tokens=512, tokens=33, times=1, **usage):
+    """Log requests that ran at these rates."""
     for _ in range(times):
         timing = RequestTiming(
-            prefill_seconds=prompt_tokens / prefill_rate, decode_seconds=32 / decode_rate, prompt_tokens=prompt_tokens
+            prefill_seconds=prompt_tokens / prefill_rate,
+            decode_seconds=(tokens - 1) / decode_rate,
+            prompt_tokens=prompt_tokens,
         )
-        speed = sample_speed(state, instance, timing, Usage(tokens=33, **usage))
+        speed = sample_speed(state, instance, timing, Usage(tokens=tokens, **usage))
         timing = timing.model_copy(update={"speed": speed})
         log(state, TaskCreated(task_id="t", task=TextGeneration(task_id="t", instance_id=instance.instance_id)))
         log(state, TaskStatusUpdated(task_id="t", task_status=TaskStatus.COMPLETE, timing=timing))
@@ -182,13 +184,15 @@ def test_agent_is_predicted_from_its_nearest_steps_including_their_drafts():
     assert rates == pytest.approx([20, 2], rel=0.01)
 
 
-def test_rejected_drafts_in_an_agents_short_answers_do_not_lower_its_predicted_speed():
+def test_many_rejected_drafts_count_towards_an_agents_speed_only_in_long_answers():
     state = make_pair()
     instance = place(state, "a")
     finish(state, instance, 140, prompt_tokens=26_000, times=3)
     before = predict_rates(state, instance, 30_000).decode
     finish(state, instance, 70, prompt_tokens=30_000, times=2, draft_tokens=24, accepted_draft_tokens=1)
     assert predict_rates(state, instance, 30_000).decode == before
+    finish(state, instance, 200, prompt_tokens=30_000, tokens=520, times=2, draft_tokens=987, accepted_draft_tokens=241)
+    assert predict_rates(state, instance, 30_000).decode == pytest.approx(200, rel=0.01)
 
 
 def test_short_prompts_and_many_drafts_teach_nothing():
