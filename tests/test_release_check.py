@@ -255,6 +255,13 @@ def test_only_tests_that_have_not_passed_run_again(check, options):
     assert min(good["seconds"], good["cpu_seconds"]) >= 0.08
 
 
+def test_interrupt_stops_a_stage_although_a_cleanup_fails(check):
+    write("tests/test_masked.py", "def test_it():\n  try: raise KeyboardInterrupt\n  finally: assert False")
+    code, ran, out = check({"sweep": PytestStage(("tests",))})
+    assert (code, ran) == (1, [])
+    assert "stopped with exit code 2" in out
+
+
 def test_modules_behind_a_crashed_worker_run_next_time(check):
     stages = {"sweep": PytestStage(("tests",), ("-p", "xdist.plugin", "-n", "1", "--max-worker-restart", "0"))}
     write("tests/test_crash.py", "import os\ndef test_it(): os.path.exists('broken') and os._exit(1)")

@@ -49,6 +49,13 @@ class ResumePlugin:
         self._cpu_seconds_at_last_report = cpu_seconds
         return report
 
+    def pytest_exception_interact(self, call):
+        """Stop after Ctrl-C even if a test's cleanup, whose processes got the signal too, raised another error."""
+        error = call.excinfo.value
+        while error := error.__context__:
+            if isinstance(error, KeyboardInterrupt):
+                raise KeyboardInterrupt
+
     def pytest_collectreport(self, report):
         if not report.passed:
             self._record(report)
