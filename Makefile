@@ -104,7 +104,7 @@ test-long: llamacpp llama-server
 
 test-slice: llamacpp llama-server
 	@echo "to repeat: make test-slice SLICE=$(SLICE)"
-	@$(PYTEST_PARALLEL) -n 2 -m accept --timeout 900 \
+	@$(PYTEST_PARALLEL) -n 3 -m accept --timeout 900 \
 		-o "python_files=test_*.py tests/accept/*.py" -p tools.slow_slice --slice="$(SLICE)"
 
 test-models: llamacpp llama-server

@@ -48,6 +48,7 @@ def pytest_configure(config):
     os.environ.setdefault("MLX_ENABLE_TF32", "0")
     # Parallel tests oversubscribe the cores, where even llama.cpp's shortened spinning doubles its CPU time.
     os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+    os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")  # Its threads spin for 2 ** N cycles, by default 2 ** 28.
     if not config.getoption("hypothesis_profile"):
         # Hypothesis also draws the literals of every imported module. Parsing those takes 9 s, and makes a test's
         # inputs depend on which other tests were collected. No setting turns it off.

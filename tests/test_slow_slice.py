@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 SUITE = """
-import time, pytest
+import sys, time, pytest
 
 @pytest.fixture
 def cluster():
     yield
-    print("cleaned up")
+    print("cleaned up", file=sys.stderr)
 
 def test_endless(cluster):
     time.sleep(600)
@@ -34,8 +34,9 @@ def test_unfinished_test_is_skipped_and_leaves_the_sweeps_their_time(tmp_path):
     (tmp_path / "pytest.ini").write_text("[pytest]\npython_files = *.py\nmarkers = accept\n")
     (tmp_path / "conftest.py").write_text("import tools.slow_slice\ntools.slow_slice.BUDGET_SECONDS = 2\n")
     command = [sys.executable, "-m", "pytest", "-srs", "--disable-plugin-autoload", "-p", "tools.slow_slice"]
+    command += ["-p", "xdist.plugin", "-n", "2", "--dist", "loadfile"]
     result = subprocess.run(
         [*command, "--slice=a", tmp_path], cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False
     )
     for text in ("1 failed, 1 skipped", "not finished within the slice's 2 s", "cleaned up"):
-        assert text in result.stdout
+        assert text in result.stdout + result.stderr

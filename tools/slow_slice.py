@@ -4,15 +4,14 @@ import hashlib
 import signal
 import threading
 import time
-from collections import Counter
 
 import pytest
 
 N_SWEEP_CASES, N_SUITES = 30, 2
 BUDGET_SECONDS = 120
-"""How long a worker may spend on sweep cases, and again on acceptance tests. The rest is reported as skipped."""
+"""How long a worker may run tests. The rest is reported as skipped."""
 _DEADLINE_SIGNAL = signal.SIGVTALRM  # pytest-timeout uses SIGALRM.
-_spent_seconds = Counter()
+_DEADLINE = pytest.StashKey[float]()
 
 
 def pytest_addoption(parser):
@@ -57,7 +56,8 @@ def pytest_collection_modifyitems(config, items):
     selected = select_slice(candidates, config.getoption("slice"))
     config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in selected])
     items[:] = [item for item in items if item.nodeid in selected]
-    items.sort(key=lambda item: not is_acceptance_test(item.nodeid))  # Each worker starts with one.
+    # A worker starts with each of these, which mostly wait, and one more worker with the sweep cases.
+    items.sort(key=lambda item: not is_acceptance_test(item.nodeid))
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)
@@ -71,21 +71,19 @@ def pytest_runtest_call(item):
 
 
 def run_within_budget(item):
-    """Wrap a phase of a test, and skip the test once the time for its kind is used up."""
+    """Wrap a phase of a test, and skip the test once the time is used up."""
 
     def skip(*_):
         pytest.skip(f"not finished within the slice's {BUDGET_SECONDS} s; the release check runs it")
 
-    kind = "suite" if is_acceptance_test(item.nodeid) else "sweep"
-    remaining_seconds = BUDGET_SECONDS - _spent_seconds[kind]
+    deadline = item.config.stash.setdefault(_DEADLINE, time.monotonic() + BUDGET_SECONDS)
+    remaining_seconds = deadline - time.monotonic()
     if remaining_seconds <= 0:
         skip()
     signal.signal(_DEADLINE_SIGNAL, skip)
     timer = threading.Timer(remaining_seconds, signal.pthread_kill, (threading.get_ident(), _DEADLINE_SIGNAL))
-    started_at = time.monotonic()
     timer.start()
     try:
         return (yield)
     finally:
         timer.cancel()
-        _spent_seconds[kind] += time.monotonic() - started_at
