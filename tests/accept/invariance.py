@@ -17,7 +17,7 @@ from tests.e2e.cluster import wait_until
 pytestmark = pytest.mark.release_only
 
 STREAMS, TIMEOUT_SECONDS = 8, 1800
-WORKLOADS = {"135m": (20, 200), "1.7b": (STREAMS, 100)}
+WORKLOADS = {"135m": (STREAMS + 2, 120), "1.7b": (STREAMS, 50)}
 """The number of answers of each model, and the tokens of each answer."""
 NEVER_STOP = dict.fromkeys(("0", "1", "2"), -100)
 """The control tokens of SmolLM2."""

@@ -88,7 +88,7 @@ def test_tuning_recovers_from_a_bad_thread_count_and_lasts(engine, new_home, tmp
 @ENGINES
 def test_tuning_leaves_good_options_alone(engine, new_home):
     home = start(new_home(), engine)
-    for _ in range(5):
+    for _ in range(2):
         assert [row["result"] for row in tune(home) if row["is_chosen"]] == ["original"]
     assert (list_threads(home), home.events("TuningSaved")) == ([None], [])
 

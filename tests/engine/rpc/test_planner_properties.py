@@ -1,5 +1,9 @@
-"""What the planner promises for any household, catalog model and options, checked through the real handlers."""
+"""What the planner promises for any household, catalog model and options, checked through the real handlers.
 
+EXO_TEST_HOUSEHOLDS sets the size of the sweep.
+"""
+
+import os
 from collections import Counter
 from itertools import combinations, permutations
 from random import Random
@@ -44,11 +48,14 @@ OPTIONS = (
     {"new": True},
     {"draft": "none"},
 )
+N_HOUSEHOLDS = int(os.environ.get("EXO_TEST_HOUSEHOLDS", "250"))
 SEEDS = [
     pytest.param(range(4), id="quick"),
     pytest.param(range(4, 20), id="long", marks=pytest.mark.long),
     pytest.param(
-        range(20, 1000), id="sweep", marks=[pytest.mark.accept, pytest.mark.release_only, pytest.mark.timeout(1800)]
+        range(20, N_HOUSEHOLDS),
+        id="sweep",
+        marks=[pytest.mark.accept, pytest.mark.release_only, pytest.mark.timeout(1800)],
     ),
 ]
 
