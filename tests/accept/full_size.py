@@ -44,9 +44,10 @@ def expected_logprobs(model):
     return logprobs
 
 
-@pytest.fixture
-def machines(tmp_path):
-    with create_lan(tmp_path, "desk", "lap") as machines:
+@pytest.fixture(scope="module")
+def machines(model, tmp_path_factory):
+    """Only desk has the model. The engines share these nodes, because the transfer is slow and the same for both."""
+    with create_lan(tmp_path_factory.mktemp("lan"), "desk", "lap") as machines:
         share_secret(machines)
         desk, lap = machines
         desk.paths.models.mkdir(exist_ok=True)
@@ -55,6 +56,7 @@ def machines(tmp_path):
             machine.environment |= require_rpc_env()
             boot(machine, "--max-memory", "12GB")
         wait_until(lambda: all(len(machine.nodes()) == 2 for machine in machines), "two nodes")
+        desk.exo("models", "import", model, "full", seconds=LOAD_SECONDS).ok()
         yield machines
     for machine in machines:
         shutil.rmtree(machine.paths.models, ignore_errors=True)
@@ -79,14 +81,14 @@ def measure_longest_silence(command):
 
 @pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
 def test_split_model_survives_a_kill(model, expected_logprobs, machines, engine, record_metric):
-    """Only desk has the model. lap is rank 0, which needs the file on both engines."""
+    """lap is rank 0, which needs the file on both engines."""
     desk, lap = machines
+    desk.clear()
     size, start = model.stat().st_size, time.monotonic()
-    desk.exo("models", "import", model, "full", seconds=LOAD_SECONDS).ok()
     placing = desk.spawn("place", "full", "--engine", engine, "--layers", "lap=24,desk=24", "--context", 1024)
     silent_seconds = measure_longest_silence(placing)
     assert len(set(re.findall(r"loading layer \d+", placing.wait().ok().err))) > 3, placing.err
-    record_metric(f"{engine}: seconds to fetch and load", f"{time.monotonic() - start:.0f}")
+    record_metric(f"{engine}: seconds to place", f"{time.monotonic() - start:.0f}")
     record_metric(f"{engine}: longest silence, seconds", f"{silent_seconds:.0f}", f"< {MAX_SILENT_SECONDS}")
 
     request = {"raw": True, "prompt_token_ids": PROMPT, "messages": [{"role": "user", "content": ""}]}
