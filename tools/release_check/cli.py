@@ -18,7 +18,7 @@ from tools.release_check.stage import Load
 from tools.release_check.stages import LEVELS, STAGES
 
 RESULTS_DIR = Path("build/release-check")
-WAITING_CPU_SHARE = 0.4
+WAITING_CPU_SHARE = 0.35
 """The part of a core that a waiting stage uses on average."""
 
 

@@ -43,7 +43,7 @@ class Stage:
     areas: frozenset[str] = frozenset()
     load: Load = Load.ONE_CORE
     minutes: float = 1
-    """The usual wall time, which orders the stages."""
+    """The usual wall time without neighbors on its cores, which orders the stages."""
     memory_gb: int = 2
     needs: tuple[str, ...] = ()
     """The prerequisites to install."""
