@@ -12,6 +12,7 @@ from exo_cli.engine.inference.mlx.cpu.layers import linear
 from exo_cli.engine.inference.mlx.loading.loader import load_model, open_model_directory, select_precision
 from exo_cli.engine.inference.mlx.model_runner import GenericModel, StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
+from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 from tests.models.reference import mlx_lm_perplexity
 
 TEXT = Path(__file__).parents[1] / "data" / "perplexity.txt"
@@ -41,7 +42,7 @@ def compute_logits(model, tokens):
 
 def main(path):
     tokens, expected = mlx_lm_perplexity(path, TEXT.read_text())  # Before MLX is patched.
-    logits = compute_logits(load_for_cpu(path, path, 2), tokens[:-1])
+    logits = compute_logits(load_for_cpu(path, path, default_thread_count()), tokens[:-1])
     losses = [
         np.log(np.exp(row, dtype=np.float64).sum()) - row[token] for row, token in zip(logits, tokens[1:], strict=True)
     ]

@@ -12,6 +12,8 @@ from tests.models.test_smollm2 import check_perplexity, convert_model
 from tests.models.test_tool_calling import MESSAGES, TOOLS
 
 pytestmark = pytest.mark.timeout(3600)
+ON_ONE_NODE = pytest.mark.parametrize("chat", [1], ids="{}node".format, indirect=True)
+"""For long answers that test a parser, which only the first rank runs."""
 
 
 @pytest.fixture(scope="module", params=[1, 2], ids="{}node".format)
@@ -41,6 +43,7 @@ def test_answers_without_reasoning(chat):
     assert (answer["finish_reason"], answer.get("reasoning")) == ("stop", None)
 
 
+@ON_ONE_NODE
 def test_reasoning_is_separate_from_the_answer(chat, record_property):
     """Without its default system prompt, the converted model may leave its reasoning empty."""
     answer = chat("What is 2 + 3? Give only the number.")
@@ -57,6 +60,7 @@ def test_answers_after_its_reasoning_is_cut(chat):
     assert "51" in answer["text"]
 
 
+@ON_ONE_NODE
 def test_chooses_a_valid_tool_call(chat, tmp_path):
     (tmp_path / "tools.json").write_text(json.dumps(TOOLS))
     answer = chat("--no-think", "--tools", tmp_path / "tools.json", MESSAGES[0]["content"])
