@@ -65,12 +65,15 @@ def send(
 
 
 def grow_conversation(home: Home, instance_id: str) -> Messages:
-    """Reach an agent's depth in ten requests. To save time, prompts stand in for most of each answer."""
+    """Reach an agent's depth in ten requests. To save time, prompts stand in for most of the earlier answers.
+
+    The last answers are whole, because this model ends a short one too soon to average out the machine's noise.
+    """
     step_tokens = STEP.new_tokens + STEP.output_tokens
     messages = send(home, instance_id, [], STEP.cached_tokens - (N_REQUESTS - 1) * step_tokens).messages
-    for _ in range(N_REQUESTS - 1):
+    for _ in range(N_REQUESTS - 1 - N_CHECKS):
         messages = send(home, instance_id, messages, step_tokens - SHORT_OUTPUT_TOKENS).messages
-    return messages
+    return time_steps(home, instance_id, messages)[-1].messages
 
 
 def time_steps(home: Home, instance_id: str, messages: Messages) -> list[Step]:
