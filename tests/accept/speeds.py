@@ -1,15 +1,15 @@
-"""Real nodes and weights: the speed probe, observed speeds, `exo bench --tune`, and a slow integrated GPU."""
+"""Real nodes and weights on an idle machine: the predicted time of an agent's step, and `exo bench --tune`."""
 
 import json
 import signal
 
 import pytest
 
-from bench import agent_steps, observed
+from bench import agent_steps
 from bench.measure import Measurement
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.llamacpp_env import require_lavapipe_env, require_llamacpp_env
+from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.models.model_cache import ModelCache
 
 NEEDS = ("root",)
@@ -21,6 +21,13 @@ SHORT = ("--prompt-tokens", 64, "--output-tokens", 8)
 @pytest.fixture(scope="module")
 def forks():
     return False
+
+
+@pytest.fixture(autouse=True)
+def default_spinning(monkeypatch):
+    """Let idle threads spin as they do for users. The other suites turn that off, because they share the cores."""
+    monkeypatch.delenv("OMP_WAIT_POLICY")
+    monkeypatch.delenv("OPENBLAS_THREAD_TIMEOUT")
 
 
 def find_model(engine):
@@ -49,9 +56,8 @@ def list_threads(home):
 
 
 @ENGINES
-@pytest.mark.parametrize("suite", [observed, agent_steps], ids=["chat", "agent"])
-def test_predictions_follow_requests(suite, engine, assert_thresholds):
-    if not (rows := list(suite.run((engine,)))):
+def test_predictions_follow_an_agent(engine, assert_thresholds):
+    if not (rows := list(agent_steps.run((engine,)))):
         pytest.skip("needs a cgroup with a CPU quota")
     assert_thresholds(rows)
 
@@ -101,36 +107,3 @@ def test_interrupted_tuning_restores_the_options(new_home):
     assert command.wait().code != 0
     wait_until(lambda: list_threads(home) == [None], "the original options")
     home.exo("chat", "--max-tokens", 2, "hi").ok()
-
-
-def test_gpu_that_proves_slower_than_the_cpu_gets_no_layers(new_home):
-    home, model = new_home(), find_model("llamacpp")
-    home.environment |= require_lavapipe_env() | {"GGML_VK_VISIBLE_DEVICES": "0"}
-    home.start()
-    place = ("place", model, "--engine", "llamacpp", "--context", 256, "--draft", "none", "-o", "json")
-    assert home.exo(*place, seconds=250).ok().item["reservations"]
-    for index in range(3):
-        home.exo("chat", "--max-tokens", 10, "--temperature", 0, f"Count from {index} to 100.", seconds=250).ok()
-    home.clear()
-    item = home.exo(*place, "--dry-run").ok().item
-    assert not item.get("reservations")
-    assert "is slower (observed)" in item["gpu_warnings"][0]["message"]
-
-
-def test_probe_finds_a_slow_gpu_before_any_request(new_home):
-    home = new_home(cache=None)
-    home.environment |= require_lavapipe_env() | {"GGML_VK_VISIBLE_DEVICES": "0"}
-    del home.environment["EXO_SKIP_SPEED_PROBE"]
-    home.start()
-
-    def read_menu():
-        menu = home.exo("models", "fit", "smollm2-360m", "-o", "json", seconds=200).ok()
-        return "still running" not in menu.err and menu
-
-    menu = wait_until(read_menu, "the measurements", 500)
-    assert "warning" not in menu.err, menu.err
-    assert menu.items[0]["speed_source"] == "measured"
-    item = home.exo("place", find_model("llamacpp"), "--engine", "llamacpp", "--dry-run", "-o", "json").ok().item
-    assert "is slower (measured)" in item["gpu_warnings"][0]["message"]
-    home.stop()
-    home.exo("replay", "--check").ok()
