@@ -20,11 +20,14 @@ from exo_cli.engine.client.__init__ import consume_stream
 from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.workloads import AGENT, RequestSize
+from exo_cli.engine.core.state import State
 from tests.e2e.cluster import Home, Item
 
 QUOTAS = {"slow": 0.5, "fast": 0.99}
 STEP = AGENT.request
 MAX_ERROR_PERCENT, MIN_QUICKER_FRACTION = 30.0, 0.9
+MAX_ERROR_PERCENT_AFTER_SHORT_ANSWERS = 45.0
+"""This model ends a short answer too soon to average out the machine's noise."""
 N_CHECKS, SHORT_OUTPUT_TOKENS = 3, 32
 N_DEEP_RACES, SHORT_HISTORIES = 4, (8000, 4000, 2000, 1000, 500, 250)
 _WORDS = ["the", "and", "for", "not", "you", "all", "new", "one", "out", "use", "may", "see", "get", "now", "day"]
@@ -65,15 +68,12 @@ def send(
 
 
 def grow_conversation(home: Home, instance_id: str) -> Messages:
-    """Reach an agent's depth in ten requests. To save time, prompts stand in for most of the earlier answers.
-
-    The last answers are whole, because this model ends a short one too soon to average out the machine's noise.
-    """
+    """Reach an agent's depth in ten requests. To save time, prompts stand in for most of each answer."""
     step_tokens = STEP.new_tokens + STEP.output_tokens
     messages = send(home, instance_id, [], STEP.cached_tokens - (N_REQUESTS - 1) * step_tokens).messages
-    for _ in range(N_REQUESTS - 1 - N_CHECKS):
+    for _ in range(N_REQUESTS - 1):
         messages = send(home, instance_id, messages, step_tokens - SHORT_OUTPUT_TOKENS).messages
-    return time_steps(home, instance_id, messages)[-1].messages
+    return messages
 
 
 def time_steps(home: Home, instance_id: str, messages: Messages) -> list[Step]:
@@ -82,6 +82,15 @@ def time_steps(home: Home, instance_id: str, messages: Messages) -> list[Step]:
         steps.append(send(home, instance_id, messages, STEP.new_tokens, STEP.output_tokens))
         messages = steps[-1].messages
     return steps
+
+
+def compare_step(label: str, state: State, instance_id: str, steps: list[Step], bar: float) -> Measurement:
+    """Compare the median step with its predicted time."""
+    instance = state.instances[instance_id]
+    step = sorted(steps, key=lambda each: each.seconds)[N_CHECKS // 2]
+    predicted = create_speed_model(state, instance).estimate(instance.shards, step.size).seconds
+    name = f"{label}: {predicted:.3g} s for {step.seconds:.3g} s"
+    return Measurement(name, 100 * abs(predicted / step.seconds - 1), bar, at_least=False, unit="% off")
 
 
 def race(home: Home, model_id: str, replicas: dict[str, str], history: Messages) -> Measurement:
@@ -109,10 +118,15 @@ def measure_engine(home: Home, model: Path, engine: str) -> Iterator[Measurement
     replicas = {node: home.exo(*place, "--nodes", node, seconds=600).ok().item["instance_id"] for node in QUOTAS}
     with ThreadPoolExecutor() as pool:
         conversations = list(pool.map(partial(grow_conversation, home), replicas.values()))
-        states = {"ten requests": read_settled_state(home)}
-        checks = dict(zip(replicas, pool.map(partial(time_steps, home), replicas.values(), conversations), strict=True))
+        for label, bar in ("ten short answers", MAX_ERROR_PERCENT_AFTER_SHORT_ANSWERS), ("steps", MAX_ERROR_PERCENT):
+            state = read_settled_state(home)
+            steps_of_replicas = pool.map(partial(time_steps, home), replicas.values(), conversations)
+            checks = dict(zip(replicas, steps_of_replicas, strict=True))
+            for node, steps in checks.items():
+                yield compare_step(f"{engine}, {node}, after {label}", state, replicas[node], steps, bar)
+            conversations = [steps[-1].messages for steps in checks.values()]
 
-    model_id = states["ten requests"].instances[replicas["slow"]].model_card.model_id
+    model_id = state.instances[replicas["slow"]].model_card.model_id
     races = [race(home, model_id, replicas, checks["slow"][-1].messages) for _ in range(N_DEEP_RACES)]
     for n_tokens in SHORT_HISTORIES:
         history = send(home, replicas["slow"], [], n_tokens).messages
@@ -123,15 +137,9 @@ def measure_engine(home: Home, model: Path, engine: str) -> Iterator[Measurement
 
     for instance_id in [*replicas.values()] * N_REQUESTS:
         send(home, instance_id, [], 200)
-    states["short chats"] = read_settled_state(home)
-    for label, state in states.items():
-        for node, steps in checks.items():
-            instance = state.instances[replicas[node]]
-            step = sorted(steps, key=lambda each: each.seconds)[N_CHECKS // 2]
-            predicted = create_speed_model(state, instance).estimate(instance.shards, step.size).seconds
-            name = f"{engine}, {node}, after {label}: {predicted:.3g} s for {step.seconds:.3g} s"
-            error_percent = 100 * abs(predicted / step.seconds - 1)
-            yield Measurement(name, error_percent, MAX_ERROR_PERCENT, at_least=False, unit="% off")
+    state = read_settled_state(home)
+    for node, steps in checks.items():
+        yield compare_step(f"{engine}, {node}, after short chats", state, replicas[node], steps, MAX_ERROR_PERCENT)
     home.clear()
 
 

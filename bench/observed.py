@@ -110,6 +110,8 @@ def disturb(home: Home, model: Path, engine: str, fast_group: Path) -> Iterator[
         slowdown = read_settled_state(home).speeds[-1].decode
         if slowdown.samples[-1] <= 1.1 * slowdown.value:
             break
+    else:
+        raise AssertionError(f"the estimate did not follow {N_REQUESTS} slow requests: {slowdown}")
     before = plan(home, model, engine)
     with ExitStack() as stack:
         for _ in range(3):
