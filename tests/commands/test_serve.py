@@ -7,6 +7,7 @@ import re
 import signal
 import socket
 import sys
+from contextlib import closing
 
 import pytest
 
@@ -69,19 +70,20 @@ def test_serve_listens_on_ipv6(node, start_server):
 
 
 def test_second_signal_forces_exit_despite_stalled_client(node, start_server):
+    larger_than_socket_buffers = "x" * 20_000_000
     node(
         instances=reply_with(READY),
-        chat=reply_with_events(STARTED, *make_chunk_events(*["x" * 100_000] * 200), outcome=None),
+        chat=reply_with_events(STARTED, *make_chunk_events(larger_than_socket_buffers), outcome=None),
     )
     process, port = start_server()
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=60)
-    connection.request("POST", "/v1/chat/completions", CHAT)
-    assert connection.getresponse().status == 200
-    process.terminate()
-    assert process.stderr.readline() == b"stopping\n"
-    process.terminate()
-    assert wait_for_exit(process) == (128 + signal.SIGTERM, "")
-    connection.close()
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        connection.request("POST", "/v1/chat/completions", CHAT)
+        # Until the server has begun to send the chunk, one signal ends the response.
+        assert connection.getresponse().read(10_000).endswith(b"xxx")
+        process.terminate()
+        assert process.stderr.readline() == b"stopping\n"
+        process.terminate()
+        assert wait_for_exit(process) == (128 + signal.SIGTERM, "")
 
 
 def test_serve_exits_11_when_port_is_in_use(exo):
