@@ -1,6 +1,7 @@
 """Probing and reporting of this node's facts: its hardware, free memory and disk, endpoints and speed."""
 
 import logging
+import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -97,6 +98,15 @@ class FactsProbe:
         return await trio.to_thread.run_sync(partial(list_endpoints, address, preferred, listens_on_all=listens_on_all))
 
 
+def _find_neighbors(state: State, node_id: str) -> dict[str, NodeFacts]:
+    """Return the logged facts of the other nodes on this host, by node ID."""
+    host = state.nodes[node_id].facts.host if node_id in state.nodes else None
+    if host is None:
+        return {}
+    others = {other_id: node.facts for other_id, node in state.nodes.items() if other_id != node_id}
+    return {other_id: facts for other_id, facts in others.items() if facts.host and facts.host.host_id == host.host_id}
+
+
 def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerProcess]:
     """Yield a stand-in for each GPU runner of the other nodes on this host, for this node's memory monitor.
 
@@ -104,16 +114,11 @@ def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerPr
     For a listed GPU, the monitor reports the free VRAM from before the runner loaded. Otherwise the runner's VRAM
     would be subtracted twice: once from the reported free VRAM, and again by the scheduler as the shard's reservation.
     """
-    host = state.nodes[node_id].facts.host if node_id in state.nodes else None
-    if host is None:
-        return
+    neighbors = _find_neighbors(state, node_id)
     shards = (shard for instance in state.instances.values() for shard in instance.shards)
     for shard in shards:
-        is_on_other_node = shard.node_id != node_id and shard.node_id in state.nodes
-        if not (shard.devices and is_on_other_node):
-            continue
-        facts = state.nodes[shard.node_id].facts
-        if facts.host is None or facts.host.host_id != host.host_id:
+        facts = neighbors.get(shard.node_id)
+        if facts is None or not shard.devices:
             continue
         # The shard does use VRAM, so a discrete GPU without `runner_bytes` means that the use is unattributed.
         unattributed_ids = {gpu.device_id for gpu in facts.devices if not gpu.runner_bytes and not gpu.shares_ram}
@@ -122,24 +127,45 @@ def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerPr
 
 
 class FactsReporter:
-    """Sends the replica new facts periodically, and as soon as a network interface changes."""
+    """Sends the replica new facts periodically, and as soon as a network interface or a neighbor's memory changes."""
 
     def __init__(self, probe: FactsProbe, event_loop: EventLoop, runner_pids: Callable[[], Mapping[str, int]]) -> None:
         self._probe = probe
         self._event_loop = event_loop
         self._runner_pids = runner_pids
         self._runners_by_pid: dict[int, RunnerProcess] = {}
+        self._lock = trio.Lock()
 
     async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._follow_neighbors)
+            while True:
+                with trio.move_on_after(FACTS_REFRESH_SECONDS):
+                    await self._wait_for_endpoint_change()
+                await self.report()
+
+    async def _follow_neighbors(self) -> None:
+        """Report whenever the other nodes on this host report a change in what their runners hold.
+
+        The ledger takes the lowest free figure on a host, so it would count what they freed as another program's.
+        """
+        replica = self._event_loop.replica
+        last_bytes = 0
         while True:
-            with trio.move_on_after(FACTS_REFRESH_SECONDS):
-                await self._wait_for_endpoint_change()
-            await self.report()
+            neighbors = _find_neighbors(replica.state, replica.node_id).values()
+            pools = [pool for facts in neighbors for pool in (facts.host, *facts.devices) if pool]
+            runner_bytes = sum(pool.runner_bytes for pool in pools)
+            if runner_bytes == last_bytes:
+                await self._event_loop.wait_changed(math.inf)
+            else:
+                last_bytes = runner_bytes
+                await self.report()
 
     async def report(self) -> None:
-        with suppress(OSError):  # e.g. too many open files; keep the previous facts
-            facts = await self._probe.probe(self._event_loop.replica.address, self._refresh_runners())
-            await self._event_loop.enqueue(FactsChanged(facts))
+        async with self._lock:  # A slow probe must not overwrite the result of a later one.
+            with suppress(OSError):  # e.g. too many open files; keep the previous facts
+                facts = await self._probe.probe(self._event_loop.replica.address, self._refresh_runners())
+                await self._event_loop.enqueue(FactsChanged(facts))
 
     def _refresh_runners(self) -> list[RunnerProcess]:
         """Rebuild `_runners_by_pid`. Return those runners, then the GPU runners of the other nodes on this host."""
