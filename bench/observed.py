@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from bench.measure import Measurement
 from bench.speed import create_cpu_quota, supports_cpu_quota
+from exo_cli.engine.core.observed_speeds import _TOLERANCE
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.workloads import RequestSize
 from exo_cli.engine.core.state import State, load
@@ -108,7 +109,7 @@ def disturb(home: Home, model: Path, engine: str, fast_group: Path) -> Iterator[
     for _ in range(N_REQUESTS):
         rate = send_request(home, instance_id).decode_rate
         slowdown = read_settled_state(home).speeds[-1].decode
-        if slowdown.samples[-1] <= 1.1 * slowdown.value:
+        if slowdown.samples[-1] <= _TOLERANCE * slowdown.value:
             break
     else:
         raise AssertionError(f"the estimate did not follow {N_REQUESTS} slow requests: {slowdown}")
