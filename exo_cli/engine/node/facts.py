@@ -145,7 +145,7 @@ class FactsReporter:
                 await self.report()
 
     async def _follow_neighbors(self) -> None:
-        """Report whenever the other nodes on this host report a change in what their runners hold.
+        """Report whenever the other nodes on this host report a change in the RAM that their runners hold.
 
         The ledger takes the lowest free figure on a host, so it would count what they freed as another program's.
         """
@@ -153,8 +153,7 @@ class FactsReporter:
         last_bytes = 0
         while True:
             neighbors = _find_neighbors(replica.state, replica.node_id).values()
-            pools = [pool for facts in neighbors for pool in (facts.host, *facts.devices) if pool]
-            runner_bytes = sum(pool.runner_bytes for pool in pools)
+            runner_bytes = sum(facts.host.runner_bytes for facts in neighbors if facts.host)
             if runner_bytes == last_bytes:
                 await self._event_loop.wait_changed(math.inf)
             else:
