@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 
 import pytest
 
-from exo_cli.engine.system.home.known_peers import read_peer_addresses
 from exo_cli.ui.replay_incidents import format_incident_list
 from tests.accept.home_network import boot, form_cluster, power_off
 from tests.accept.impairments import Cluster
@@ -124,7 +123,7 @@ def test_old_address_raises_no_alarm_and_a_power_cut_is_one_incident(tmp_path, c
         moved = [f"{lap.ip}:7101"]
         wait_until(lambda: moved in [node["addresses"] for node in desk.nodes()], "the new address", TIMEOUT_SECONDS)
         # The log can have the address before the first heartbeat from it, which retires the old one.
-        wait_until(lambda: moved[0] in read_peer_addresses(desk.paths), "a heartbeat from it", TIMEOUT_SECONDS)
+        wait_until(lambda: "10.77.0.2:7101" not in desk.show()["beacon"]["peers"], "the old address to be retired", 3)
         desk.exo("status", "--wait", "1m", seconds=TIMEOUT_SECONDS).ok()
         desk.exo("doctor", "network", seconds=TIMEOUT_SECONDS).ok()
         assert "10.77.0.2:" not in desk.exo("doctor", seconds=TIMEOUT_SECONDS).out
