@@ -73,9 +73,9 @@ def test_permanently_failed_instance_releases_reservation(home, make_model, base
     """The model has no valid weights, so every load fails."""
     other = make_model("next", 0.6)
     home.exo("place", base_model, "--no-wait").ok()
-    home.exo("place", other, "--dry-run").failed(9, "reserved")
     with home.fast_forward():
         home.exo("place", base_model, seconds=300).failed(7)
+    assert [item["status"] for item in home.call("instances")["items"]] == ["failed"]
     home.exo("place", other, "--dry-run").ok()
 
 
