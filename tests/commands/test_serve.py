@@ -78,8 +78,10 @@ def test_second_signal_forces_exit_despite_stalled_client(node, start_server):
     process, port = start_server()
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
         connection.request("POST", "/v1/chat/completions", CHAT)
+        response = connection.getresponse()
+        assert response.status == 200
         # Until the server has begun to send the chunk, one signal ends the response.
-        assert connection.getresponse().read(10_000).endswith(b"xxx")
+        assert response.read(10_000).endswith(b"xxx")
         process.terminate()
         assert process.stderr.readline() == b"stopping\n"
         process.terminate()
