@@ -1,6 +1,7 @@
 """Placement on a real node: memory reservations, saved plans and validation errors."""
 
 import json
+from unittest.mock import patch
 
 import pytest
 
@@ -15,13 +16,28 @@ CONFIG = {
     "vocab_size": 100,
     "max_position_embeddings": 512,
 }
+SITE_CUSTOMIZE = """
+import os, pathlib, time
+
+while "EXO_RUNNER_ID" in os.environ and pathlib.Path(__file__).with_name("hold").exists():
+    time.sleep(0.05)
+"""
 
 
 @pytest.fixture(scope="module")
-def home(new_home):
+def hold_file(tmp_path_factory):
+    """While this file exists, runners wait at startup. Otherwise their load fails at once and frees the reservation."""
+    folder = tmp_path_factory.mktemp("site")
+    (folder / "sitecustomize.py").write_text(SITE_CUSTOMIZE)
+    return folder / "hold"
+
+
+@pytest.fixture(scope="module")
+def home(new_home, hold_file):
     home = new_home()
     home.environment |= SKIP_MODEL_CHECK  # the models have a size, but no weights
-    home.start(name="only")
+    with patch.dict(home.environment, PYTHONPATH=str(hold_file.parent)):
+        home.start(name="only")
     return home
 
 
@@ -45,8 +61,10 @@ def make_model(home, tmp_path_factory):
 
 
 @pytest.fixture
-def base_model(home, make_model):
+def base_model(home, make_model, hold_file):
+    hold_file.touch()
     yield make_model("base", 0.6)
+    hold_file.unlink(missing_ok=True)
     home.clear()
 
 
@@ -69,12 +87,13 @@ def test_concurrent_placements_cannot_overcommit_memory(home, make_model, base_m
 
 
 @pytest.mark.timeout(400)
-def test_permanently_failed_instance_releases_reservation(home, make_model, base_model):
+def test_permanently_failed_instance_releases_reservation(home, make_model, base_model, hold_file):
     """The model has no valid weights, so every load fails."""
     other = make_model("next", 0.6)
     home.exo("place", base_model, "--no-wait").ok()
-    with home.fast_forward():
-        home.exo("place", base_model, seconds=300).failed(7)
+    home.exo("place", other, "--dry-run").failed(9, "reserved")
+    hold_file.unlink()
+    home.exo("place", base_model, seconds=300).failed(7)
     assert [item["status"] for item in home.call("instances")["items"]] == ["failed"]
     home.exo("place", other, "--dry-run").ok()
 
