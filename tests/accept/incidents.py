@@ -24,6 +24,10 @@ def list_members(machine: Machine) -> set[str]:
     return {node["name"] for node in machine.nodes()}
 
 
+def read_incarnation(machine: Machine, name: str) -> int:
+    return next((node["incarnation"] for node in machine.nodes() if node["name"] == name), 0)
+
+
 def wait_for_members(machine: Machine, *names: str) -> None:
     wait_until(lambda: time.sleep(0.5) or list_members(machine) == set(names), f"the members {names}", TIMEOUT_SECONDS)
 
@@ -142,11 +146,14 @@ def test_old_address_raises_no_alarm_and_a_power_cut_is_one_incident(tmp_path, c
 
 def test_restart_and_kill_are_two_incidents_until_the_machines_are_retired(machines):
     desk, lap, mini = machines
+    incarnation = read_incarnation(desk, "lap")
     lap.node.process.send_signal(signal.SIGTERM)
     lap.node.wait()
     power_off(desk)
     boot(lap)
     wait_for_members(mini, "lap", "mini")
+    # No master has removed the stopped node, so it is listed before it has rejoined.
+    wait_until(lambda: read_incarnation(mini, "lap") > incarnation, "lap to rejoin", TIMEOUT_SECONDS)
     incidents = {item["host"]: (item["kind"], item["status"]) for item in read_incidents(mini)}
     assert incidents == {"lap": ("node_stopped", "ended"), "desk": ("node_lost", "ongoing")}
 
