@@ -1,6 +1,7 @@
 """`exo cluster`: init, join, invite, show, topology, promote, recover, rotate and leave."""
 
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -361,7 +362,9 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
     """
     deadline = time.monotonic() + HANDOVER_TIMEOUT_SECONDS
     failed_ids = set[str]()
-    while time.monotonic() < deadline:
+    timeout_counts = Counter[str]()
+    while True:
+        is_overdue = time.monotonic() >= deadline
         nodes = client.call(rpc.nodes())["items"]
         live_peers = [node for node in nodes if node["node_id"] != node_id and node["state"] == "alive"]
         is_peer_master = any(node["master"] for node in live_peers)
@@ -370,6 +373,10 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
             n_remaining_voters = sum(peer["node_id"] in voters for peer in live_peers)
             if 2 * n_remaining_voters > len(voters):
                 return  # The peers have a quorum of their own.
+            if is_overdue:
+                advice = "on one of them; if the missing voters are permanently gone, exo cluster recover"
+                host.console.warning("the remaining nodes have no quorum", Hint("exo status", advice))
+                return
             host.console.progress("waiting for the remaining nodes to form a quorum")
             host.interrupt_message = "interrupted; this node does not vote until exo node restart"
             with suppress(UsageError):  # The node may still run an older release.
@@ -378,21 +385,24 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
             continue
 
         candidate_ids = [node["node_id"] for node in live_peers if node["node_id"] not in failed_ids]
-        if not candidate_ids:
+        if is_overdue or not candidate_ids:
             status = client.call(rpc.status())["item"]
             if live_peers and status.get("strict") and status["voters"] == [node_id]:
                 raise ConflictError(
                     "this is the only voter of a strict cluster, and no other machine can take its place",
                     Hint("exo node restart --vote", "on another machine, then leave again"),
                 )
+            if is_overdue or timeout_counts:
+                host.console.warning("no other node has become the master yet", Hint("exo status", "on one of them"))
             return
+        candidate_id = min(candidate_ids, key=lambda peer_id: timeout_counts[peer_id])
         try:
-            request = rpc.promote(node_id=candidate_ids[0], timeout_seconds=5.0, **host.command_metadata())
+            request = rpc.promote(node_id=candidate_id, timeout_seconds=5.0, **host.command_metadata())
             host.follow(client.stream(request))
+        except WaitTimeoutError:
+            timeout_counts[candidate_id] += 1  # It may be reconnecting, as after a rotation of the secret.
         except ExoError:
-            failed_ids.add(candidate_ids[0])  # It is not a voter, or was just lost.
-    hint = Hint("exo status", "on one of them; if the missing voters are permanently gone, exo cluster recover")
-    host.console.warning("the remaining nodes have no quorum", hint)
+            failed_ids.add(candidate_id)  # It is not a voter, or was just lost.
 
 
 def _notify_departure(host: Host, address: str, node_id: str | None) -> bool:

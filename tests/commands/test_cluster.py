@@ -1,14 +1,16 @@
 """Tests for `exo cluster` validation and output that need no real node."""
 
+import itertools
 import socket
 
 import pytest
 
 from exo_cli.commands.cluster import parse_invitation
+from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.home.known_peers import KnownPeers, peers_file, write_peers
 from exo_cli.engine.system.home.paths import HomeLock, find_paths
-from tests.support.fake_rpc_server import FakeNode, reply_with
+from tests.support.fake_rpc_server import HELLO, FakeNode, fail_with, reply_with
 from tests.support.tiers import sample_first
 
 JOIN_HINT = "hint: exo cluster join k7mr-3xwt@192.168.1.20"
@@ -73,6 +75,40 @@ def test_init_strict_rejects_existing_non_strict_cluster(exo, args, is_strict, c
 def test_leave_without_a_cluster_is_a_no_op(exo):
     outcome = exo("cluster", "leave")
     assert (outcome.code, outcome.err) == (0, "this machine is not in a cluster\n")
+
+
+def leave_with_slow_peer(exo, node, monkeypatch, n_timeouts, **status):
+    """Leave as the master, while the first promotions of the peer time out. Return the outcome and the peer's item."""
+    peer = {"node_id": "n-b", "state": "alive", "master": False, "addresses": []}
+    status["voters"] = [HELLO["node_id"]]
+    attempts = itertools.count()
+
+    def promote(params):
+        if next(attempts) < n_timeouts:
+            return fail_with(WaitTimeoutError("the transfer remains pending", "exo status"))(params)
+        peer["master"] = True
+        status["voters"] = ["n-b"]
+        return reply_with({"item": peer})(params)
+
+    members = [peer | {"node_id": HELLO["node_id"], "master": True}, peer]
+    node(nodes=reply_with({"items": members}), status=reply_with({"item": status}), promote=promote)
+    monkeypatch.setattr("exo_cli.commands.cluster.stop_node", lambda *_: None)
+    return exo("cluster", "leave", "--yes"), peer
+
+
+def test_leave_retries_a_transfer_that_timed_out(exo, node, monkeypatch):
+    outcome, peer = leave_with_slow_peer(exo, node, monkeypatch, n_timeouts=1)
+    assert (outcome.code, peer["master"], "warning" in outcome.err) == (0, True, False)
+
+
+@pytest.mark.parametrize(
+    ("strict", "code", "message"),
+    [(False, 0, "warning: no other node has become the master"), (True, 11, "error: this is the only voter")],
+)
+def test_leave_reports_a_transfer_that_never_completes(exo, node, monkeypatch, strict, code, message):
+    monkeypatch.setattr("exo_cli.commands.cluster.HANDOVER_TIMEOUT_SECONDS", 0)
+    outcome, _ = leave_with_slow_peer(exo, node, monkeypatch, n_timeouts=1, strict=strict)
+    assert (outcome.code, message in outcome.err) == (code, True)
 
 
 def test_stopped_member_without_its_secret_gets_no_new_one_and_is_warned_before_leaving(exo):
