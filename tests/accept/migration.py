@@ -77,6 +77,7 @@ def run_round(homes, clients, reference, number):
         wait_until(lambda: len(arrivals) >= 3 + number % 20, "some tokens over SSE", TIMEOUT_SECONDS)
         victim.kill()
         killed_at = time.time()  # noqa: TID251 - compared with log timestamps
+        print(f"round {number + 1}: killed after {len(arrivals)} deltas over SSE, and in the chat after {chat.out!r}")
         text, usage = sse.result()
     expected = reference.choices[0].message.content.rstrip("\n")
     matches = sum(output.rstrip("\n") == expected for output in (text, chat.wait(5).ok().out))
@@ -88,7 +89,11 @@ def run_round(homes, clients, reference, number):
     def read_migrations():
         return [found for record in read_records() if (found := record["event"].get("task", {}).get("migration"))]
 
-    wait_until(lambda: len(read_migrations()) == 2, "both migrations in the log")
+    try:
+        wait_until(lambda: len(read_migrations()) == 2, "both migrations in the log")
+    except AssertionError as error:
+        error.add_note("\n".join(map(str, read_records())))
+        raise
     records, migrations = read_records(), read_migrations()
     assert all(item["cause"] == "node_lost" and 0 < item["tokens"] < MAX_TOKENS for item in migrations), migrations
     assert not any(record["event"].get("task_status") == "Cancelled" for record in records)
