@@ -1,7 +1,6 @@
 """Placement on a real node: memory reservations, saved plans and validation errors."""
 
 import json
-from unittest.mock import patch
 
 import pytest
 
@@ -36,7 +35,8 @@ def hold_file(tmp_path_factory):
 def home(new_home, hold_file):
     home = new_home()
     home.environment |= SKIP_MODEL_CHECK  # the models have a size, but no weights
-    with patch.dict(home.environment, PYTHONPATH=str(hold_file.parent)):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(home.environment, "PYTHONPATH", str(hold_file.parent))
         home.start(name="only")
     return home
 
