@@ -392,7 +392,7 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
                     "this is the only voter of a strict cluster, and no other machine can take its place",
                     Hint("exo node restart --vote", "on another machine, then leave again"),
                 )
-            if is_overdue or timeout_counts:
+            if is_overdue:
                 host.console.warning("no other node has become the master yet", Hint("exo status", "on one of them"))
             return
         candidate_id = min(candidate_ids, key=lambda peer_id: timeout_counts[peer_id])
