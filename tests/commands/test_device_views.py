@@ -12,7 +12,7 @@ from exo_cli.engine.core.placement.device_budgets import device_items
 from exo_cli.engine.core.protocol.instance_json import instance_item, runner_items
 from exo_cli.engine.core.replay.history import describe_event
 from exo_cli.engine.core.replay.redaction import Redactor
-from exo_cli.engine.node.facts import list_unattributed_neighbors
+from exo_cli.engine.node.facts import list_neighbor_runners
 from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
 from exo_cli.engine.system.gpu.idle_gpus import advise
 from exo_cli.engine.system.machine import wsl
@@ -93,8 +93,8 @@ def test_redacted_state_keeps_its_budgets(state):
 def test_node_holds_its_figure_for_a_neighbor_that_cannot_measure_vram(state):
     others = {"b": make_pc(name="b"), "c": make_pc(name="c", host_id="other")}
     state.nodes |= make_state(nodes=others).nodes
-    held = {key: [{*runner.device_bytes} for runner in list_unattributed_neighbors(state, key)] for key in "abc"}
-    assert held == {"a": [], "b": [{"nvidia0", "amd0"}], "c": []}
+    held = {key: [runner.device_bytes for runner in list_neighbor_runners(state, key)] for key in "abc"}
+    assert held == {"a": [], "b": [{"nvidia0": 0, "amd0": 0}], "c": []}
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the commands are those of Linux")

@@ -107,23 +107,18 @@ def _find_neighbors(state: State, node_id: str) -> dict[str, NodeFacts]:
     return {other_id: facts for other_id, facts in others.items() if facts.host and facts.host.host_id == host.host_id}
 
 
-def list_unattributed_neighbors(state: State, node_id: str) -> Iterator[RunnerProcess]:
-    """Yield a stand-in for each GPU runner of the other nodes on this host, for this node's memory monitor.
+def list_neighbor_runners(state: State, node_id: str) -> Iterator[RunnerProcess]:
+    """Yield a stand-in for the runners of each other node on this host that uses a discrete GPU.
 
-    A stand-in lists only the GPUs on which its node cannot attribute VRAM use to the runner, so it may list none.
-    For a listed GPU, the monitor reports the free VRAM from before the runner loaded. Otherwise the runner's VRAM
-    would be subtracted twice: once from the reported free VRAM, and again by the scheduler as the shard's reservation.
+    This node's memory monitor would otherwise count their VRAM as another program's. It would then be subtracted twice
+    if their node cannot measure it, and stay subtracted until the next query after they have exited.
     """
-    neighbors = _find_neighbors(state, node_id)
-    shards = (shard for instance in state.instances.values() for shard in instance.shards)
-    for shard in shards:
-        facts = neighbors.get(shard.node_id)
-        if facts is None or not shard.devices:
-            continue
-        # The shard does use VRAM, so a discrete GPU without `runner_bytes` means that the use is unattributed.
-        unattributed_ids = {gpu.device_id for gpu in facts.devices if not gpu.runner_bytes and not gpu.shares_ram}
-        device_ids = [part.device_id for part in shard.devices if part.device_id in unattributed_ids]
-        yield RunnerProcess(pid=None, device_bytes=dict.fromkeys(device_ids, 0))  # Only the device IDs matter.
+    shards = [shard for instance in state.instances.values() for shard in instance.shards]
+    for neighbor_id, facts in _find_neighbors(state, node_id).items():
+        used_ids = {part.device_id for shard in shards if shard.node_id == neighbor_id for part in shard.devices}
+        gpus = [gpu for gpu in facts.devices if gpu.device_id in used_ids and not gpu.shares_ram]
+        if gpus:
+            yield RunnerProcess(pid=None, device_bytes={gpu.device_id: gpu.runner_bytes for gpu in gpus})
 
 
 class FactsReporter:
@@ -145,7 +140,7 @@ class FactsReporter:
                 await self.report()
 
     async def _follow_neighbors(self) -> None:
-        """Report whenever the other nodes on this host report a change in the RAM that their runners hold.
+        """Report whenever the other nodes on this host report a change in the memory that their runners hold.
 
         The ledger takes the lowest free figure on a host, so it would count what they freed as another program's.
         """
@@ -153,7 +148,8 @@ class FactsReporter:
         last_bytes = 0
         while True:
             neighbors = _find_neighbors(replica.state, replica.node_id).values()
-            runner_bytes = sum(facts.host.runner_bytes for facts in neighbors if facts.host)
+            pools = [pool for facts in neighbors for pool in (facts.host, *facts.devices) if pool]
+            runner_bytes = sum(pool.runner_bytes for pool in pools)
             if runner_bytes == last_bytes:
                 await self._event_loop.wait_changed(math.inf)
             else:
@@ -176,7 +172,7 @@ class FactsReporter:
             if runner is None:  # The state does not say how much memory is reserved, so keep the last known amounts.
                 runner = previous_by_pid.get(pid, RunnerProcess(pid))
             self._runners_by_pid[pid] = runner
-        runners_of_other_nodes = list_unattributed_neighbors(replica.state, replica.node_id)
+        runners_of_other_nodes = list_neighbor_runners(replica.state, replica.node_id)
         return [*self._runners_by_pid.values(), *runners_of_other_nodes]
 
     def _build_runner_with_reservations(self, runner_id: str, pid: int) -> RunnerProcess | None:

@@ -2,13 +2,14 @@
 
 from types import SimpleNamespace
 
+import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
 from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.node.facts import FactsReporter
 from tests.support.builders import make_state
-from tests.support.machines import GIB, make_machine
+from tests.support.machines import GIB, make_card_device, make_machine
 
 
 class Node:
@@ -40,14 +41,16 @@ class Node:
         self.log(event.facts)
 
 
-def make_half_of_pc(name, runner_bytes=0):
-    """Return the facts of one of two nodes on a PC, whose runners each hold `runner_bytes`."""
-    facts = make_machine(name, 64, host_id="pc", runner_bytes=2 * runner_bytes)
-    return facts.model_copy(update={"host": facts.host.model_copy(update={"runner_bytes": runner_bytes})})
+def make_half_of_pc(name, ram_bytes=0, vram_bytes=0):
+    """Return the facts of one of two nodes on a PC, whose runners each hold these amounts."""
+    card = make_card_device(12, free_bytes=12 * GIB - 2 * vram_bytes, runner_bytes=vram_bytes)
+    facts = make_machine(name, 64, card, host_id="pc", runner_bytes=2 * ram_bytes)
+    return facts.model_copy(update={"host": facts.host.model_copy(update={"runner_bytes": ram_bytes})})
 
 
-async def test_ram_that_a_neighbor_frees_stays_in_the_budget(nursery, mock_clock):
-    node = Node(make_half_of_pc("a", 9 * GIB), make_half_of_pc("b", 9 * GIB))
+@pytest.mark.parametrize("held", [{"ram_bytes": 9 * GIB}, {"vram_bytes": 4 * GIB}], ids=["RAM", "VRAM"])
+async def test_memory_that_a_neighbor_frees_stays_in_the_budget(nursery, mock_clock, held):
+    node = Node(make_half_of_pc("a", **held), make_half_of_pc("b", **held))
     budget = Ledger(node.replica.state).budget("a")
     nursery.start_soon(FactsReporter(node, node, dict).run)
     await wait_all_tasks_blocked()

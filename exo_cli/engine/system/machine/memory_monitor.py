@@ -23,7 +23,8 @@ IDLE_QUERY_SECONDS = 60.0
 class RunnerProcess:
     """A live runner. `device_bytes` has its reservations by device ID, or is None if it may use any device.
 
-    `pid` is None for the speed probe, or a runner of another node. `host_bytes` is the rest of its reservation.
+    `host_bytes` is the rest of its reservation. `pid` is None for the speed probe, and for the runners of another node.
+    Their `device_bytes` are what that node has measured, or 0 if it could not.
     """
 
     pid: int | None
@@ -44,7 +45,7 @@ class MemoryMonitor:
     """Reports memory so that a loaded model is not counted twice, as other programs' use and as a reservation.
 
     Where a driver cannot attribute memory to processes, the monitor falls back on a baseline: the memory that was free
-    without this node's runners, when that was last known.
+    without runners, when that was last known.
 
     A runner is a process that serves a model. A discrete GPU is busy while a runner may use it, and idle otherwise.
     """
@@ -161,7 +162,7 @@ class MemoryMonitor:
     def _read_usage(
         self, gpu: Gpu, runners: Sequence[RunnerProcess], nvidia_sample: _NvidiaSample, *, was_busy: bool
     ) -> tuple[int, int]:
-        """Return the free bytes of a discrete GPU, and the bytes that `runners` use on it.
+        """Return the free bytes of a discrete GPU, and the bytes that this node's `runners` use on it.
 
         If either is unknown, return the baseline and 0, as if no runner were loaded. Otherwise update the baseline.
         """
@@ -169,18 +170,19 @@ class MemoryMonitor:
             free_bytes = nvidia_sample.free_bytes.get(gpu.uuid)
         else:
             free_bytes = read_free_vram_bytes(gpu.pci_address, self._root)
-        bytes_per_runner = [
+        own_bytes = [
             sum(nvidia_sample.process_bytes.get((gpu.uuid, process.pid), 0) for process in _process_tree(runner.pid))
             for runner in runners
+            if runner.pid is not None
         ]
+        other_bytes = [(runner.device_bytes or {}).get(gpu.device_id, 0) for runner in runners if runner.pid is None]
         # A driver may take a moment to free the memory of a runner that has just exited.
         has_just_exited = was_busy and not runners
-        has_unmeasured_runner = 0 in bytes_per_runner
+        has_unmeasured_runner = 0 in own_bytes or 0 in other_bytes
         if free_bytes is None or has_unmeasured_runner or has_just_exited:
             return self._baseline_free_vram[gpu.device_id], 0
-        runner_bytes = sum(bytes_per_runner)
-        self._baseline_free_vram[gpu.device_id] = free_bytes + runner_bytes
-        return free_bytes, runner_bytes
+        self._baseline_free_vram[gpu.device_id] = free_bytes + sum(own_bytes) + sum(other_bytes)
+        return free_bytes, sum(own_bytes)
 
 
 def _process_tree(pid: int | None) -> list[psutil.Process]:

@@ -1,21 +1,27 @@
 """A node's devices and their memory, on fake PCs."""
 
+import itertools
 import os
 import subprocess
 import sys
 
 import pytest
 
+from exo_cli.engine.core.devices import DeviceReservation
 from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.node.facts import list_neighbor_runners
 from exo_cli.engine.system import hardware
 from exo_cli.engine.system.gpu import nvidia
 from exo_cli.engine.system.gpu.device_inventory import discover_devices
 from exo_cli.engine.system.machine.host import read_host_id
-from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerProcess
+from exo_cli.engine.system.machine.memory_monitor import IDLE_QUERY_SECONDS, MemoryMonitor, RunnerProcess
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV, NodeOptions
 from exo_cli.engine.system.software import llama_server
 from exo_cli.engine.system.software.llama_server import LlamaBuild, LlamaDevice, find_llama_server
+from tests.support.builders import make_instance, make_state
 from tests.support.fake_gpus import GIB, MIB, FakePc, card_uuid, write_llama_server, write_program
+from tests.support.machines import make_card_device, make_machine
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="a Mac has one GPU")
 RTX_3060, RTX_4090, RX_7900 = "NVIDIA GeForce RTX 3060", "NVIDIA GeForce RTX 4090", "Radeon RX 7900 XTX (RADV NAVI31)"
@@ -309,6 +315,26 @@ def test_unattributed_vram_keeps_the_figure_from_before_the_runner(pc, platform)
     set_free(20000)
     assert read_budget() == 20000
     assert nvidia.has_nvidia_driver(pc.root) == (platform == "wsl")
+
+
+@pytest.mark.parametrize("own_mib", [0, 2000], ids=["idle", "busy"])
+def test_vram_of_another_node_is_free_as_soon_as_its_runner_exits(pc, own_mib):
+    pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
+    monitor = start_monitor(pc, clock=itertools.count(step=IDLE_QUERY_SECONDS).__next__)
+    card = make_card_device(12, device_id="nvidia0", runner_bytes=8000 * MIB)
+    nodes = {"a": make_machine("a", 64, card, host_id="pc"), "b": make_machine("b", 64, host_id="pc")}
+    instance = make_instance()
+    reservation = DeviceReservation(device_id="nvidia0", memory_bytes=9 * GIB, n_layers=1)
+    shards = (copy_with(instance.shards[0], {"devices": (reservation,)}),)
+    state = make_state(nodes=nodes, instances=[copy_with(instance, {"shards": shards})])
+
+    pc.set_nvidia(0x01, RTX_3060, 12288, 4000 - own_mib)
+    pc.set_processes((0x01, os.getpid(), own_mib))
+    runners = [*list_neighbor_runners(state, "b"), *([RUNNER] if own_mib else [])]
+    device = read_devices(monitor, *runners)["nvidia0"]
+    assert (device.free_bytes // MIB, device.runner_bytes // MIB) == (4000 - own_mib, own_mib)
+    pc.write_pci("0000:01:00.0", {"power/runtime_status": "suspended"})
+    assert read_devices(monitor)["nvidia0"].free_bytes == 12000 * MIB
 
 
 def test_idle_cards_are_rarely_queried_and_never_woken(pc):
