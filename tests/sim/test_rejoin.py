@@ -45,6 +45,21 @@ def test_address_change_keeps_the_instance_and_restarts_its_ring(n_nodes, movers
     assert [after.runners[key].attempt > runner.attempt for key, runner in before.runners.items()] == [True] * n_nodes
 
 
+def test_move_is_not_reported_as_a_duplicate_id():
+    world, clients = start_cluster(3)
+    master, mover, _ = world.nodes.values()
+    mover.kill()
+    mover.change_address("moved:7101")
+    mover.start()
+    world.trace.clear()
+    world.run(world.now + 2)
+    journal = [(source, parts[1]) for _, source, parts in world.trace if parts[0] == "journal"]
+    assert (mover.name, "peer failed") in journal, "its first Hello is rejected"
+    assert (master.name, "hello refused") not in journal
+    world.run(world.now + 30)
+    check_all(world, clients)
+
+
 def test_strict_cluster_elects_a_master_after_every_node_reboots_at_a_new_address():
     world = make_world(1, n_nodes=3)
     for node in world.nodes.values():

@@ -389,8 +389,7 @@ class PeerRequestHandler:
         """Tell a node which master to follow, or why it cannot join yet. A rival's `Hello` may depose this master."""
         context = self._context
         envelope = request.envelope
-        if rejection := self._identity.check_duplicate_id(request, hello, now):
-            effects.journal.append(JournalEntry("hello refused", {"address": hello.address, "why": rejection.reason}))
+        if rejection := self._identity.check_duplicate_id(envelope.source, hello, now, effects):
             return rejection
         link = context.follower.link  # stepping down below would replace this with an empty link that names no master
         if context.is_master and envelope.cluster == context.cluster_id:

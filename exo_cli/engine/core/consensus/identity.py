@@ -13,7 +13,6 @@ from exo_cli.engine.core.consensus.effects import (
     Now,
     PeersDiscovered,
     PeersRestored,
-    RequestReceived,
     ResponseReceived,
     StopNode,
     Subscribe,
@@ -47,6 +46,7 @@ class IdentityGuard:
         self._context = context
         self._duplicate_address = ""  # where the last `Hello` with this node's own ID came from
         self._rejected_since: float | None = None  # when a peer first rejected this node's ID as a duplicate
+        self._first_rejection_times: dict[str, float] = {}  # by the ID of a peer, until its next accepted `Hello`
         self._last_request_id_in_grace = 0  # the last request that this node sent before the grace period was over
 
     def tick(self, now: Now) -> None:
@@ -61,28 +61,32 @@ class IdentityGuard:
         """Return whether peers have been rejecting this node's ID for longer than the grace period."""
         return self._rejected_since is not None and now.seconds - self._rejected_since > DUPLICATE_GRACE_SECONDS
 
-    def check_duplicate_id(self, request: RequestReceived, hello: Hello, now: Now) -> ErrorResponse | None:
+    def check_duplicate_id(self, source: str, hello: Hello, now: Now, effects: Effects) -> ErrorResponse | None:
         """Return a rejection if this node, or a live peer at another address, has the sender's ID. Otherwise None.
 
         If the sender has this node's own ID, the node that started later must stop. For that decision, this node
-        remembers the sender's address and puts its own uptime into the rejection.
+        remembers the sender's address and puts its own uptime into the rejection. A peer that has just moved is
+        rejected too, so that rejection is journaled only once the old address has been heard again.
         """
         context = self._context
-        source = request.envelope.source
-        hint = Hint.advice("give the copy a fresh EXO_HOME, or delete its node-id file")
+        membership = context.membership
+        peer = membership.peers.get(source)
+        details: dict[str, object]
         if source == context.node_id:
             self._duplicate_address = hello.address
-            details: dict[str, object] = {"address": context.address, "uptime_seconds": now.seconds - self.started_at}
-            reason = f"node id {source} is in use at {context.address}"
-            return ErrorResponse(code="duplicate_id", reason=reason, hint=hint, details=details)
-        peer = context.membership.peers.get(source)
-        if peer is None or context.membership.is_suspect(source, now.seconds):
+            details = {"address": context.address, "uptime_seconds": now.seconds - self.started_at}
+            is_confirmed = True
+        elif peer and peer.address not in ("", hello.address) and not membership.is_suspect(source, now.seconds):
+            details = {"address": peer.address}
+            is_confirmed = peer.seen_at > self._first_rejection_times.setdefault(source, now.seconds)
+        else:
+            self._first_rejection_times.pop(source, None)
             return None
-        is_peer_address_known = peer.address != ""
-        if is_peer_address_known and peer.address != hello.address:
-            reason = f"node id {source} is in use at {peer.address}"
-            return ErrorResponse(code="duplicate_id", reason=reason, hint=hint, details={"address": peer.address})
-        return None
+        reason = f"node id {source} is in use at {details['address']}"
+        if is_confirmed:
+            effects.journal.append(JournalEntry("hello refused", {"address": hello.address, "why": reason}))
+        hint = Hint.advice("give the copy a fresh EXO_HOME, or delete its node-id file")
+        return ErrorResponse(code="duplicate_id", reason=reason, hint=hint, details=details)
 
     def handle_duplicate_rejection(
         self, response: ResponseReceived, rejection: ErrorResponse, address: str, now: Now, effects: Effects
