@@ -1,7 +1,9 @@
 """Tests for `exo cluster` validation and output that need no real node."""
 
-import itertools
+import math
 import socket
+import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -77,28 +79,33 @@ def test_leave_without_a_cluster_is_a_no_op(exo):
     assert (outcome.code, outcome.err) == (0, "this machine is not in a cluster\n")
 
 
-def leave_with_slow_peer(exo, node, monkeypatch, n_timeouts, **status):
-    """Leave as the master, while the first promotions of the peer time out. Return the outcome and the peer's item."""
-    peer = {"node_id": "n-b", "state": "alive", "master": False, "addresses": []}
+def leave_with_slow_peers(exo, node, monkeypatch, n_timeouts, **status):
+    """Leave as the master of two peers, whose first promotions time out. Return the outcome and the promoted IDs."""
+    members = {
+        node_id: {"node_id": node_id, "state": "alive", "master": node_id == HELLO["node_id"], "addresses": []}
+        for node_id in (HELLO["node_id"], "n-b", "n-c")
+    }
     status["voters"] = [HELLO["node_id"]]
-    attempts = itertools.count()
+    promoted_ids = []
 
     def promote(params):
-        if next(attempts) < n_timeouts:
+        promoted_ids.append(params["node_id"])
+        if len(promoted_ids) <= n_timeouts:
             return fail_with(WaitTimeoutError("the transfer remains pending", "exo status"))(params)
-        peer["master"] = True
-        status["voters"] = ["n-b"]
-        return reply_with({"item": peer})(params)
+        members[params["node_id"]]["master"] = True
+        status["voters"] = [params["node_id"]]
+        return reply_with({"item": members[params["node_id"]]})(params)
 
-    members = [peer | {"node_id": HELLO["node_id"], "master": True}, peer]
-    node(nodes=reply_with({"items": members}), status=reply_with({"item": status}), promote=promote)
+    node(nodes=reply_with({"items": list(members.values())}), status=reply_with({"item": status}), promote=promote)
     monkeypatch.setattr("exo_cli.commands.cluster.stop_node", lambda *_: None)
-    return exo("cluster", "leave", "--yes"), peer
+    clock = SimpleNamespace(**vars(time) | {"monotonic": lambda: 5.0 * len(promoted_ids)})
+    monkeypatch.setattr("exo_cli.commands.cluster.time", clock)
+    return exo("cluster", "leave", "--yes"), promoted_ids
 
 
-def test_leave_retries_a_transfer_that_timed_out(exo, node, monkeypatch):
-    outcome, peer = leave_with_slow_peer(exo, node, monkeypatch, n_timeouts=1)
-    assert (outcome.code, peer["master"], "warning" in outcome.err) == (0, True, False)
+def test_leave_tries_slow_peers_in_turn(exo, node, monkeypatch):
+    outcome, promoted_ids = leave_with_slow_peers(exo, node, monkeypatch, n_timeouts=2)
+    assert (outcome.code, promoted_ids, "warning" in outcome.err) == (0, ["n-b", "n-c", "n-b"], False)
 
 
 @pytest.mark.parametrize(
@@ -106,9 +113,8 @@ def test_leave_retries_a_transfer_that_timed_out(exo, node, monkeypatch):
     [(False, 0, "warning: no other node has become the master"), (True, 11, "error: this is the only voter")],
 )
 def test_leave_reports_a_transfer_that_never_completes(exo, node, monkeypatch, strict, code, message):
-    monkeypatch.setattr("exo_cli.commands.cluster.HANDOVER_TIMEOUT_SECONDS", 0)
-    outcome, _ = leave_with_slow_peer(exo, node, monkeypatch, n_timeouts=1, strict=strict)
-    assert (outcome.code, message in outcome.err) == (code, True)
+    outcome, promoted_ids = leave_with_slow_peers(exo, node, monkeypatch, n_timeouts=math.inf, strict=strict)
+    assert (outcome.code, message in outcome.err, len(promoted_ids)) == (code, True, 4)
 
 
 def test_stopped_member_without_its_secret_gets_no_new_one_and_is_warned_before_leaving(exo):
