@@ -164,7 +164,8 @@ class MemoryMonitor:
     ) -> tuple[int, int]:
         """Return the free bytes of a discrete GPU, and the bytes that this node's `runners` use on it.
 
-        If either is unknown, return the baseline and 0, as if no runner were loaded. Otherwise update the baseline.
+        If either is unknown, return the baseline and 0, as if no runner were loaded. The baseline is updated only while
+        no other node uses the GPU, because that node's figures may be out of date.
         """
         if gpu.uuid:  # An NVIDIA card.
             free_bytes = nvidia_sample.free_bytes.get(gpu.uuid)
@@ -178,10 +179,13 @@ class MemoryMonitor:
         other_bytes = [(runner.device_bytes or {}).get(gpu.device_id, 0) for runner in runners if runner.pid is None]
         # A driver may take a moment to free the memory of a runner that has just exited.
         has_just_exited = was_busy and not runners
-        has_unmeasured_runner = 0 in own_bytes or 0 in other_bytes
-        if free_bytes is None or has_unmeasured_runner or has_just_exited:
-            return self._baseline_free_vram[gpu.device_id], 0
-        self._baseline_free_vram[gpu.device_id] = free_bytes + sum(own_bytes) + sum(other_bytes)
+        baseline_bytes = self._baseline_free_vram[gpu.device_id]
+        if free_bytes is None or 0 in own_bytes or has_just_exited:
+            return baseline_bytes, 0
+        if 0 in other_bytes:  # Keep the own figure: two nodes that each withheld it for the other would never settle.
+            free_bytes = max(0, baseline_bytes - sum(own_bytes) - sum(other_bytes))
+        elif not other_bytes:
+            self._baseline_free_vram[gpu.device_id] = free_bytes + sum(own_bytes)
         return free_bytes, sum(own_bytes)
 
 

@@ -317,11 +317,16 @@ def test_unattributed_vram_keeps_the_figure_from_before_the_runner(pc, platform)
     assert nvidia.has_nvidia_driver(pc.root) == (platform == "wsl")
 
 
-@pytest.mark.parametrize("own_mib", [0, 2000], ids=["idle", "busy"])
-def test_vram_of_another_node_is_free_as_soon_as_its_runner_exits(pc, own_mib):
+@pytest.mark.parametrize(
+    ("own_mib", "logged_mib", "free_mib"),
+    [(0, 8000, 4000), (2000, 8000, 2000), (0, 1000, 4000), (0, 0, 12000), (2000, 0, 10000)],
+    ids=["idle", "busy", "out of date", "unmeasured", "busy and unmeasured"],
+)
+def test_vram_of_another_node_is_free_as_soon_as_its_runner_exits(pc, own_mib, logged_mib, free_mib):
+    """The runner of node `a` holds 8000 MiB, of which the log knows `logged_mib`."""
     pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
     monitor = start_monitor(pc, clock=itertools.count(step=IDLE_QUERY_SECONDS).__next__)
-    card = make_card_device(12, device_id="nvidia0", runner_bytes=8000 * MIB)
+    card = make_card_device(12, device_id="nvidia0", runner_bytes=logged_mib * MIB)
     nodes = {"a": make_machine("a", 64, card, host_id="pc"), "b": make_machine("b", 64, host_id="pc")}
     instance = make_instance()
     reservation = DeviceReservation(device_id="nvidia0", memory_bytes=9 * GIB, n_layers=1)
@@ -332,7 +337,7 @@ def test_vram_of_another_node_is_free_as_soon_as_its_runner_exits(pc, own_mib):
     pc.set_processes((0x01, os.getpid(), own_mib))
     runners = [*list_neighbor_runners(state, "b"), *([RUNNER] if own_mib else [])]
     device = read_devices(monitor, *runners)["nvidia0"]
-    assert (device.free_bytes // MIB, device.runner_bytes // MIB) == (4000 - own_mib, own_mib)
+    assert (device.free_bytes // MIB, device.runner_bytes // MIB) == (free_mib, own_mib)
     pc.write_pci("0000:01:00.0", {"power/runtime_status": "suspended"})
     assert read_devices(monitor)["nvidia0"].free_bytes == 12000 * MIB
 
