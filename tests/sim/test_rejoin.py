@@ -45,18 +45,20 @@ def test_address_change_keeps_the_instance_and_restarts_its_ring(n_nodes, movers
     assert [after.runners[key].attempt > runner.attempt for key, runner in before.runners.items()] == [True] * n_nodes
 
 
-def test_move_is_not_reported_as_a_duplicate_id():
-    world, clients = start_cluster(3)
-    master, mover, _ = world.nodes.values()
-    mover.kill()
-    mover.change_address("moved:7101")
-    mover.start()
-    world.trace.clear()
-    world.run(world.now + 2)
-    journal = [(source, parts[1]) for _, source, parts in world.trace if parts[0] == "journal"]
-    assert (mover.name, "peer failed") in journal, "its first Hello is rejected"
-    assert (master.name, "hello refused") not in journal
-    world.run(world.now + 30)
+@pytest.mark.parametrize("n_nodes", [3, 4])
+def test_moves_are_not_reported_as_a_duplicate_id(n_nodes):
+    world, clients = start_cluster(n_nodes)
+    *_, mover = world.nodes.values()
+    for number in range(3):
+        mover.kill()
+        mover.change_address(f"moved{number}:7101")
+        mover.start()
+        world.trace.clear()
+        world.run(world.now + 2)
+        journal_kinds = {parts[1] for _, _, parts in world.trace if parts[0] == "journal"}
+        assert "peer failed" in journal_kinds, "its first Hello is rejected"
+        assert "hello refused" not in journal_kinds
+        world.run(world.now + 30)
     check_all(world, clients)
 
 

@@ -18,7 +18,7 @@ class PeerStatus:
     `alive_since` is the start of uninterrupted contact. `term` and `head` give the end of the peer's log.
     `follower_count` includes the peer itself, and is 0 unless it is a master. `busy_instances` (those with running
     requests), `unreachable_peers` and `conditions` are None until the first heartbeat. `name` is the host name in
-    its `Hello`, if it sent one.
+    its `Hello`, if it sent one. `contested_at` is when another address first claimed its ID.
     """
 
     incarnation: int
@@ -36,6 +36,7 @@ class PeerStatus:
     conditions: tuple[Condition, ...] | None = None
     is_client: bool = False
     name: str = ""
+    contested_at: float | None = None
 
 
 class FailureDetector:
@@ -54,7 +55,9 @@ class FailureDetector:
             peer = self.peers[node_id] = PeerStatus(incarnation, address, seen_at=now, alive_since=now)
         elif now - peer.seen_at > SUSPECT_SECONDS:  # contact was interrupted
             peer.alive_since = now
-        peer.address = address
+        if peer.address != address:
+            peer.address = address
+            peer.contested_at = None
         peer.seen_at = now
         return peer
 

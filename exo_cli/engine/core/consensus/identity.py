@@ -17,7 +17,7 @@ from exo_cli.engine.core.consensus.effects import (
     StopNode,
     Subscribe,
 )
-from exo_cli.engine.core.consensus.failure_detector import SUSPECT_SECONDS
+from exo_cli.engine.core.consensus.failure_detector import HEARTBEAT_INTERVAL_SECONDS, SUSPECT_SECONDS
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.protocol.messages import ErrorResponse, Hello, Welcome
@@ -46,7 +46,6 @@ class IdentityGuard:
         self._context = context
         self._duplicate_address = ""  # where the last `Hello` with this node's own ID came from
         self._rejected_since: float | None = None  # when a peer first rejected this node's ID as a duplicate
-        self._first_rejection_times: dict[str, float] = {}  # by the ID of a peer, until its next accepted `Hello`
         self._last_request_id_in_grace = 0  # the last request that this node sent before the grace period was over
 
     def tick(self, now: Now) -> None:
@@ -78,9 +77,10 @@ class IdentityGuard:
             is_confirmed = True
         elif peer and peer.address not in ("", hello.address) and not membership.is_suspect(source, now.seconds):
             details = {"address": peer.address}
-            is_confirmed = peer.seen_at > self._first_rejection_times.setdefault(source, now.seconds)
+            if peer.contested_at is None:
+                peer.contested_at = now.seconds
+            is_confirmed = peer.seen_at > peer.contested_at + HEARTBEAT_INTERVAL_SECONDS  # One may have been in flight.
         else:
-            self._first_rejection_times.pop(source, None)
             return None
         reason = f"node id {source} is in use at {details['address']}"
         if is_confirmed:
