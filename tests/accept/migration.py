@@ -69,9 +69,9 @@ def run_round(homes, clients, reference, number):
     [instance] = next(iter(homes.values())).call("instances")["items"]
     [spare_id] = homes.keys() - set(instance["nodes"])
     spare, client, victim = homes[spare_id], clients[spare_id], homes[instance["nodes"][number % 2]]
+    first_index, arrivals = spare.records()[-1]["index"], []
     chat = spare.spawn("chat", "-m", MODEL, "--temperature", 0, "--max-tokens", MAX_TOKENS, PROMPT)
     wait_until(lambda: chat.out, "the first token", TIMEOUT_SECONDS)
-    first_index, arrivals = spare.records()[-1]["index"], []
     with ThreadPoolExecutor(2) as pool:
         sse, cli = pool.submit(stream_sse, client, arrivals), pool.submit(watch_output, chat)
         wait_until(lambda: len(arrivals) >= 3 + number % 20, "some tokens over SSE", TIMEOUT_SECONDS)
