@@ -59,11 +59,13 @@ def time_follow_ups(first: Send, send: Send, seed: str, n_notes: int, max_tokens
 def compare_conversations(
     label: str, senders: Sequence[Send], find_fast_share: Callable[[int], float], bar: float | None
 ) -> Iterator[Measurement]:
-    """A conversation begins on the slow replica. With a long history it should stay, and with a long answer move.
+    """A conversation begins on the slow replica. Its next turns should run wherever they are quicker.
 
     `senders` reach the slow replica, the fast one and the router. `find_fast_share(n)` covers the last `n` requests.
     """
     for name, n_notes, max_tokens in (("long history", 60, 4), ("long answer", 1, 48)):
+        for index, send in enumerate(senders[:2]):  # A replica captures programs for each new shape of request.
+            time_follow_ups(senders[0], send, f"warmup {name} {index}", n_notes, max_tokens)
         stay, move, routed = (
             time_follow_ups(senders[0], send, f"{name} {index}", n_notes, max_tokens)
             for index, send in enumerate(senders)
