@@ -120,7 +120,8 @@ def test_reused_state_is_the_conversations_own(runner):
 
 
 def test_idle_conversations_borrow_spare_memory_and_give_it_back(runner):
-    conversations = [invent_conversation(name, invent_text(name, 1200), (1,), step_characters=60) for name in "CDEFG"]
+    names = [f"C{index}" for index in range(8)]  # With its checkpoints, a sliding window's reservation holds five.
+    conversations = [invent_conversation(name, invent_text(name, 1200), (1,), step_characters=60) for name in names]
     for requests in conversations:
         count_prefilled(runner, requests[0])
     assert max(count_prefilled(runner, requests[1]) for requests in conversations) < 150
