@@ -31,18 +31,18 @@ IDLE_SECONDS = 140.0  # 20 rounds of probes, so that a single thorough one does 
 PUBLISH_PORT = 7102
 PACKET_HEADER_BYTES = 66
 DIAL_RANK = """
-import sys, pynng
+import os, sys, pynng
 from exo_cli.engine.core.protocol.secret import parse_secret
-from exo_cli.engine.net.nng_patches import close_socket, psk_tls_config
+from exo_cli.engine.net.nng_patches import psk_tls_config
 
 key = parse_secret(text) if (text := input()) else None
 socket = pynng.Pair0(tls_config=psk_tls_config(key, is_server=False))
 try:
     socket.dial(f"{'tls+tcp' if key else 'tcp'}://{sys.argv[1]}", block=True)
-    print("accepted")
+    print("accepted", flush=True)
 except pynng.NNGException:
-    print("rejected")
-close_socket(socket)
+    print("rejected", flush=True)
+os._exit(0)  # As a runner does. pynng's exit handler frees a mutex that a failed handshake's thread may still need.
 """
 
 
