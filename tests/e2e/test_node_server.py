@@ -60,7 +60,7 @@ def test_server_outlives_a_taken_port_and_a_kill_but_not_its_node(new_home, scri
     with home.fast_forward():
         second = wait_for_server(home, first["pid"])
     assert get_tags(second["url"])[0] == 200
-    assert second["url"] in home.exo("status", "--check").ok().out
+    assert second["url"] in home.exo("status", "--wait", 60).ok().out
 
     server = psutil.Process(second["pid"])
     home.kill()
