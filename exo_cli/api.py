@@ -18,7 +18,7 @@ from exo_cli import __version__
 from exo_cli.config import chat_options, short_schemas
 from exo_cli.config.settings import option_source
 from exo_cli.engine.client import Client, consume_stream
-from exo_cli.engine.client.endpoint import RESPONSE_TIMEOUT_SECONDS, Endpoint, local_endpoint
+from exo_cli.engine.client.endpoint import CONNECT_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS, Endpoint, local_endpoint
 from exo_cli.engine.client.watch_client import ReconnectingClient
 from exo_cli.engine.core.errors import (
     AuthError,
@@ -116,6 +116,7 @@ class Host(OutputPrinter):
         self.offer_gpu_setup: Callable[..., bool] = lambda **_: False
         # A `wait` request can watch a list of instances. Each instance's progress bars are keyed by its list index.
         self._progress_rows: dict[int | None, list[ProgressRow]] = {}
+        self._handshake_seconds = RESPONSE_TIMEOUT_SECONDS
         console.names = DisplayNames(self._list_nodes)
 
     @property
@@ -149,15 +150,28 @@ class Host(OutputPrinter):
         """Whether a person is there to take an offer. A script that captures stdout may run on a terminal."""
         return self.console.can_ask and self.console.out.isatty() and not self.json_output
 
-    def connect(self) -> Client:
-        """Connect to the node. The caller must close the client."""
-        return Client(self.endpoint)
+    def connect(self, *, timeout_seconds: float | None = None) -> Client:
+        """Connect to the node. The caller must close the client.
+
+        `timeout_seconds`, the limit of the caller's whole operation, shortens the wait for a busy node.
+        """
+        handshake_seconds = self._handshake_seconds
+        if timeout_seconds is not None:
+            handshake_seconds = min(handshake_seconds, max(timeout_seconds, CONNECT_TIMEOUT_SECONDS))
+        try:
+            client = Client(self.endpoint, handshake_seconds=handshake_seconds)
+        except UnavailableError as error:
+            if error.details.get("reason") == "hung" and handshake_seconds == RESPONSE_TIMEOUT_SECONDS:
+                self._handshake_seconds = CONNECT_TIMEOUT_SECONDS  # A command that goes on waits in full only once.
+            raise
+        self._handshake_seconds = RESPONSE_TIMEOUT_SECONDS
+        return client
 
     def call(
         self, request: rpc.Request[ResultT, Any], *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS
     ) -> ResultT:
         """Send one request, such as `rpc.nodes()`, on a new connection and return its result."""
-        with self.connect() as client:
+        with self.connect(timeout_seconds=deadline_seconds) as client:
             return client.call(request, deadline_seconds=deadline_seconds)
 
     def _list_nodes(self) -> list[rpc.Node]:
@@ -167,13 +181,13 @@ class Host(OutputPrinter):
         except ExoError:
             return []
 
-    def connect_or_start(self, purpose: str, *, start: bool = True) -> Client:
+    def connect_or_start(self, purpose: str, *, start: bool = True, timeout_seconds: float | None = None) -> Client:
         """Connect to the node. If none is running, no endpoint was selected and `start` is true, start one first.
 
         That node (a solo node) exits with its last client. `purpose`, such as `chat`, appears in the notice.
         """
         try:
-            return self.connect()
+            return self.connect(timeout_seconds=timeout_seconds)
         except UnavailableError as error:
             is_default_node_absent = self.endpoint.source is None and error.details.get("reason") == "absent"
             if not is_default_node_absent or not start:
@@ -183,10 +197,10 @@ class Host(OutputPrinter):
         self.console.info(f"no node is running: starting one for this {purpose}")
         return start_solo(self.paths.output(solo=True), self.endpoint, _NODE_START_TIMEOUT_SECONDS)
 
-    def connect_and_set_up(self, purpose: str, *, start: bool = True) -> Client:
+    def connect_and_set_up(self, purpose: str, *, start: bool = True, timeout_seconds: float | None = None) -> Client:
         """Like `connect_or_start`. On a terminal, while no model is placed, first offer to put an idle GPU to use."""
         with ExitStack() as stack:
-            client = stack.enter_context(self.connect_or_start(purpose, start=start))
+            client = stack.enter_context(self.connect_or_start(purpose, start=start, timeout_seconds=timeout_seconds))
             may_offer = False
             with suppress(ExoError):  # The command's own requests report it.
                 if self.is_interactive and self.selected_endpoint is None:
@@ -194,7 +208,7 @@ class Host(OutputPrinter):
             if not (may_offer and self.offer_gpu_setup(expects_peers=False)):
                 stack.pop_all()
                 return client
-        return self.connect_or_start(purpose, start=start)
+        return self.connect_or_start(purpose, start=start, timeout_seconds=timeout_seconds)
 
     def async_client(self) -> "AsyncClient":
         """Create a trio client for concurrent requests to the node."""

@@ -154,7 +154,7 @@ async def _report_startup(host: Host, context: ServerContext, urls: list[str], _
     try:
         reply = await context.node.call(rpc.instances(), deadline_seconds=NODE_CHECK_TIMEOUT_SECONDS)
     except ExoError as error:
-        host.console.info(f"warning: {error.message}; requests will fail until a node is running")
+        host.console.info(f"warning: {error.message}; requests will fail until a node responds")
         return
     if host.is_interactive and context.auto_place:
         host.console.note("a request loads the model that it names; clients can also pull and delete models")

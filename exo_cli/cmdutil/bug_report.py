@@ -21,7 +21,7 @@ from pydantic import ValidationError
 from exo_cli import __version__
 from exo_cli.api import Client, ExoError, FailedError, Host
 from exo_cli.cmdutil.check_result import CheckResult
-from exo_cli.engine.client.endpoint import RESPONSE_TIMEOUT_SECONDS, Endpoint, local_endpoint
+from exo_cli.engine.client.endpoint import CONNECT_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS, Endpoint, local_endpoint
 from exo_cli.engine.core.events import InstanceCreated, NodeGatheredInfo, NodeJoined, Record, RunnerStatusUpdated
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
@@ -234,9 +234,10 @@ class BugReport:
         """Fetch a node's own view of itself and of the cluster, from the first of its addresses that answers."""
         node = self._nodes[node_id]
         endpoints = [node.endpoint] if node.endpoint else map(Endpoint, node.addresses)
+        handshake_seconds = RESPONSE_TIMEOUT_SECONDS
         for endpoint in endpoints:
             try:
-                with Client(endpoint) as client:
+                with Client(endpoint, handshake_seconds=handshake_seconds) as client:
                     if client.hello.get("node_id") != node_id:
                         node.error = f"another node answers at {endpoint}"
                         continue
@@ -250,6 +251,7 @@ class BugReport:
                         node.state = load(client.call(rpc.state())["item"])
             except ExoError as error:
                 node.error = error.message
+                handshake_seconds = CONNECT_TIMEOUT_SECONDS  # A hung node is silent at each of its addresses.
             else:
                 node.endpoint, node.error = endpoint, None
                 return

@@ -104,7 +104,7 @@ def image(
         elif event["type"] == "waiting":
             host.console.progress(str(event.get("text", "")))
 
-    with host.connect() as client:
+    with host.connect(timeout_seconds=timeout) as client:
         stream = client.stream(
             rpc.image(
                 model=model and normalize_model_name(model),

@@ -82,7 +82,7 @@ def wait(
     }
     if host.console.shows_bars:  # Progress bars need the progress of each node.
         params["per_node"] = True
-    with host.connect() as client:
+    with host.connect(timeout_seconds=timeout) as client:
         reply = host.follow(ReconnectingClient(client, host.console.info, reconnect_timeout).stream(rpc.wait(**params)))
     if host.format is Format.NAME:
         for item in reply["items"]:

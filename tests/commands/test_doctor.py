@@ -8,6 +8,7 @@ import pytest
 
 from exo_cli.commands import doctor
 from exo_cli.commands.doctor import check_local_network
+from exo_cli.engine.client.endpoint import unavailable_error
 from exo_cli.engine.net.local_network import describe_network_error
 from exo_cli.engine.system.home.paths import HomeLock, find_paths
 from tests.support.builders import make_card, make_instance, make_node_facts, make_state
@@ -73,6 +74,19 @@ def test_doctor_reports_unresponsive_home_lock_holder(exo):
     assert items["lock"]["remedy"].startswith("kill")
     assert items["node"]["status"] == "warning"
     assert {"program", "engine", "memory", "disk", "ports"} <= set(items)
+
+
+@pytest.mark.long
+def test_doctor_waits_in_full_for_a_hung_node_only_once(exo, monkeypatch):
+    waits = []
+
+    def time_out(endpoint, *, handshake_seconds):
+        waits.append(handshake_seconds)
+        raise unavailable_error(endpoint, "the node is not responding", "hung")
+
+    monkeypatch.setattr("exo_cli.api.Client", time_out)
+    assert "not responding" in exo("doctor").out
+    assert (waits[0], set(waits[1:])) == (15, {2})
 
 
 @pytest.mark.long

@@ -1,6 +1,7 @@
 """Connecting to a node: its reported address, wrong ports and suspended processes."""
 
 import signal
+import time
 
 import psutil
 import pytest
@@ -42,14 +43,17 @@ def test_wrong_port_error_suggests_control_port(home, port_offset):
     home.exo(*hint.split()[2:]).ok()
 
 
-@pytest.mark.skipif(not psutil.LINUX, reason="process state is read from /proc")
 def test_suspended_node_is_reported_with_resume_hint(home):
     process = psutil.Process(int(home.start_result.out.split()[1]))
     process.send_signal(signal.SIGSTOP)
     try:
         result = home.exo("node", "stop").failed(5, f"error: the node is suspended (pid {process.pid})")
         assert f"hint: kill -CONT {process.pid}\n" in result.err
-        home.exo("node", "show", "--endpoint", home.address).failed(5, "error: the node is not responding")
+        patient = home.spawn("node", "show", "--endpoint", home.address)
+        hurried = home.exo("wait", "m", "--timeout", 0, "--endpoint", home.address)
+        hurried.failed(5, "error: the node is not responding")
+        time.sleep(1)  # The pause also outlasts the other command's first dial.
     finally:
         process.send_signal(signal.SIGCONT)
+    patient.wait().ok()
     home.exo("node", "show").ok()

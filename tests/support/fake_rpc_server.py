@@ -115,6 +115,7 @@ class FakeNode:
         self.requests: list[Message] = []
         self.connections = self._active_clients = 0
         self.path = path
+        self.hello_delay_seconds = 0.0
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(os.fspath(path))
         self._listener.listen()
@@ -169,6 +170,7 @@ class FakeNode:
         with contextlib.suppress(OSError), self._track_client(), connection, connection.makefile("rb") as lines:
             if self.hello is None:
                 threading.Event().wait()
+            threading.Event().wait(self.hello_delay_seconds)
             self._send(connection, {"hello": self.hello})
             for line in lines:
                 frame = json.loads(line)

@@ -284,7 +284,7 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
     """Stream one response and add it to the conversation, starting a temporary (solo) node if needed."""
     conversation.start_turn()
     for attempts_left in (2, 1, 0):
-        with host.connect_and_set_up("chat", start=start) as client:
+        with host.connect_and_set_up("chat", start=start, timeout_seconds=conversation.timeout_seconds) as client:
             if host.is_interactive:  # An installation does not count toward --timeout.
                 conversation.start_turn()
             try:
@@ -335,7 +335,7 @@ def _connect_session(host: Host, conversation: Conversation, start: bool) -> Ite
         raise UsageError(
             "--tools requires a prompt and no session, which cannot return tool results", "exo chat --help"
         )
-    with host.connect_and_set_up("chat", start=start) as client:
+    with host.connect_and_set_up("chat", start=start, timeout_seconds=conversation.timeout_seconds) as client:
         preload_model(host, client, conversation)
         # `preload_model` places the model only if the node is temporary (solo) and --no-place was not given.
         was_placed_by_preload = client.hello.get("solo") and conversation.auto_place

@@ -31,6 +31,7 @@ from exo_cli.commands.chat.session import Conversation, attach_named_images, req
 from exo_cli.config.chat_options import JSON_OBJECT_SCHEMA, SAMPLING_OPTIONS
 from exo_cli.config.modelfile import find_parameter, parse_sampling_parameter
 from exo_cli.engine.client import Client
+from exo_cli.engine.client.endpoint import CONNECT_TIMEOUT_SECONDS
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol import rpc
@@ -195,7 +196,7 @@ def _run_turn(repl: Repl, typed_text: str = "", *, keeps_partial: bool = True) -
         _report_unfinished_load(host, default_interrupt_message)
         # The stream may have stopped mid-frame. Reconnecting cancels the request and resets the framing.
         with suppress(ExoError):  # the next request reports the error
-            client.reconnect()
+            client.reconnect(handshake_seconds=CONNECT_TIMEOUT_SECONDS)
         if not (keeps_partial and conversation.keep_partial_answer()):
             conversation.unanswered_prompt = conversation.messages.pop()
             host.console.info("/again sends this prompt again" if keeps_partial else "kept the previous response")
@@ -352,7 +353,8 @@ def _place_if_needed(repl: Repl, conversation: Conversation) -> list[rpc.Instanc
         return require_model(repl.host, repl.client, conversation)
     except KeyboardInterrupt:
         repl.host.console.info(repl.host.interrupt_message)
-        repl.client.reconnect()  # The interrupted request may have stopped mid-frame.
+        # The interrupted request may have stopped mid-frame.
+        repl.client.reconnect(handshake_seconds=CONNECT_TIMEOUT_SECONDS)
         raise
     finally:
         repl.host.interrupt_message = default_interrupt_message

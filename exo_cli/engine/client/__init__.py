@@ -1,8 +1,8 @@
 """The blocking client for a node's control API.
 
 A local node is reached over its Unix socket with the standard library alone. A node at HOST:PORT is reached over the
-peer transport, which is imported on demand. No wait is unbounded: connecting times out after 2 s, calls have a
-deadline, and an idle stream triggers a liveness probe.
+peer transport, which is imported on demand. No wait is unbounded: the handshake and calls have a deadline, and an
+idle stream triggers a liveness probe.
 """
 
 import math
@@ -22,6 +22,8 @@ from exo_cli.engine.client.endpoint import (
     connect_error,
     decode_error,
     encode_frame,
+    find_node_pid,
+    is_suspended,
     parse_hello,
     unavailable_error,
 )
@@ -37,7 +39,7 @@ from exo_cli.engine.system.waits import waiting_for
 class LocalConnection:
     """A control connection that exchanges newline-delimited JSON over a Unix socket."""
 
-    def __init__(self, endpoint: Endpoint, path: str) -> None:
+    def __init__(self, endpoint: Endpoint, path: str, handshake_seconds: float = RESPONSE_TIMEOUT_SECONDS) -> None:
         """Connect and read the node's hello message."""
         self._endpoint = endpoint
         self._path = path
@@ -46,7 +48,7 @@ class LocalConnection:
         self.hello: rpc.Hello = {}
         self._socket = self._connect()
         try:
-            self.hello = parse_hello(endpoint, self._receive(time.monotonic() + CONNECT_TIMEOUT_SECONDS))
+            self.hello = parse_hello(endpoint, self._receive(time.monotonic() + handshake_seconds))
         except BaseException:
             self._socket.close()
             raise
@@ -107,17 +109,20 @@ class LocalConnection:
 
     def _read_chunk(self, deadline: float | None) -> bytes:
         """Return the next bytes, or b"" if the connection has ended. Raises UnavailableError if the node hangs."""
+        probe_interval = IDLE_PROBE_SECONDS if self.hello else CONNECT_TIMEOUT_SECONDS
         while True:
             remaining = math.inf if deadline is None else deadline - time.monotonic()
             if remaining <= 0:
                 raise unavailable_error(self._endpoint, "the node is not responding", "hung")
             try:
-                self._socket.settimeout(min(remaining, IDLE_PROBE_SECONDS))
+                self._socket.settimeout(min(remaining, probe_interval))
                 return self._socket.recv(1 << 16)
             except TimeoutError:
-                # Once the handshake is done, probe an idle node: a new handshake raises if it is hung or gone.
-                if self.hello and remaining > IDLE_PROBE_SECONDS:
-                    LocalConnection(self._endpoint, self._path).close()
+                remaining -= probe_interval
+                if self.hello and remaining > 0:  # A new handshake raises if the node is hung or gone.
+                    LocalConnection(self._endpoint, self._path, min(remaining, RESPONSE_TIMEOUT_SECONDS)).close()
+                elif (pid := find_node_pid(self._endpoint)) is not None and is_suspended(pid):
+                    raise unavailable_error(self._endpoint, "the node is not responding", "hung") from None
             except OSError:
                 return b""
 
@@ -137,14 +142,14 @@ class ControlConnection(Protocol):
 class Client:
     """A blocking RPC client connected to one node."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
-        """Connect to the node at `endpoint`.
+    def __init__(self, endpoint: Endpoint, *, handshake_seconds: float = RESPONSE_TIMEOUT_SECONDS) -> None:
+        """Connect to the node at `endpoint`. A caller that polls until a deadline should shorten `handshake_seconds`.
 
         Raises:
             UnavailableError: the node is absent or unresponsive; see `details["reason"]`.
         """
         self.endpoint = endpoint
-        self._connection = _open_connection(endpoint)
+        self._connection = _open_connection(endpoint, handshake_seconds)
 
     @property
     def hello(self) -> rpc.Hello:
@@ -188,9 +193,9 @@ class Client:
         result = yield from announce_waits(events, request.method)
         return request.method.add_aliases(result)
 
-    def reconnect(self) -> None:
+    def reconnect(self, *, handshake_seconds: float = RESPONSE_TIMEOUT_SECONDS) -> None:
         """Open a new connection, then close the old one, canceling its requests."""
-        new = _open_connection(self.endpoint)
+        new = _open_connection(self.endpoint, handshake_seconds)
         old = self._connection
         self._connection = new
         old.close()
@@ -217,11 +222,11 @@ def consume_stream(stream: Generator[EventT, None, ResultT], on_event: Callable[
             on_event(event)
 
 
-def _open_connection(endpoint: Endpoint) -> ControlConnection:
+@waiting_for("a connection to the node")
+def _open_connection(endpoint: Endpoint, handshake_seconds: float) -> ControlConnection:
     """Connect over the Unix socket of a local endpoint, or over the peer transport for HOST:PORT."""
     if (path := endpoint.socket_path) is not None:
-        return LocalConnection(endpoint, path)
-    with waiting_for("a connection to the node"):
-        from exo_cli.engine.client.remote import RemoteConnection
+        return LocalConnection(endpoint, path, handshake_seconds)
+    from exo_cli.engine.client.remote import RemoteConnection
 
-        return RemoteConnection(endpoint)
+    return RemoteConnection(endpoint, handshake_seconds)

@@ -13,7 +13,15 @@ from pathlib import Path
 from typing import BinaryIO
 
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Endpoint, is_suspended, kill_hint, local_endpoint, process_state
+from exo_cli.engine.client.endpoint import (
+    CONNECT_TIMEOUT_SECONDS,
+    RESPONSE_TIMEOUT_SECONDS,
+    Endpoint,
+    is_suspended,
+    kill_hint,
+    local_endpoint,
+    process_state,
+)
 from exo_cli.engine.core.errors import ConflictError, ExitCode, FailedError, UnavailableError, WaitTimeoutError
 from exo_cli.engine.core.hints import Hint, format_hint, quote
 from exo_cli.engine.core.protocol import rpc
@@ -307,7 +315,9 @@ def wait_for_restart(
     mismatch_since = 0.0
     while (elapsed_seconds := time.monotonic() - started_at) < timeout_seconds:
         mismatch = None
-        with suppress(UnavailableError), Client(endpoint) as client:  # The endpoint may itself be restarting.
+        handshake_seconds = min(timeout_seconds - elapsed_seconds + CONNECT_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS)
+        # The endpoint may itself be restarting.
+        with suppress(UnavailableError), Client(endpoint, handshake_seconds=handshake_seconds) as client:
             if _has_rejoined(client, old):
                 return None
             is_own_view = client.hello.get("node_id") == node_id
@@ -359,7 +369,7 @@ def _stop_timeout_error(client: Client, pid: object, timeout: float) -> WaitTime
 def _has_node_stopped(client: Client, pid: object) -> bool:
     """Return whether the endpoint is closed and, for a local node, its process has exited."""
     try:
-        Client(client.endpoint).close()
+        Client(client.endpoint, handshake_seconds=CONNECT_TIMEOUT_SECONDS).close()
     except UnavailableError as error:
         is_closed = error.details.get("reason") == "absent"
     else:

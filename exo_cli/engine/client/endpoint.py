@@ -22,6 +22,7 @@ from exo_cli.engine.system.software.installation import resolve_install_hint
 
 CONTROL_VERSION = 1
 CONNECT_TIMEOUT_SECONDS = 2.0
+# This also applies to a handshake: a node that swaps or competes for a core can be silent for several seconds.
 RESPONSE_TIMEOUT_SECONDS = 15.0
 # A stream can be idle during a long prefill. After this interval, a new handshake checks that the node is alive.
 IDLE_PROBE_SECONDS = 5.0
@@ -75,12 +76,10 @@ def unavailable_error(endpoint: Endpoint, message: str, reason: str) -> Unavaila
         hints = (endpoint_hint(endpoint.source),)
     elif reason == "absent":
         hints = ("exo node start --detach",)
-    elif reason == "hung":
-        pid = _home_lock_pid()
-        if pid is not None:
-            if is_suspended(pid):
-                message = f"the node is suspended (pid {pid}) and cannot respond"
-            hints = (kill_hint(pid), *hints)
+    elif reason == "hung" and (pid := find_node_pid(endpoint)) is not None:
+        if is_suspended(pid):
+            message = f"the node is suspended (pid {pid}) and cannot respond"
+        hints = (kill_hint(pid), *hints)
     return UnavailableError(
         f"{message} at {endpoint}",
         *hints,
@@ -174,8 +173,13 @@ def kill_hint(pid: int) -> str:
 
 
 def is_suspended(pid: int) -> bool:
-    """Return whether a process is stopped (Ctrl-Z, SIGSTOP). Always false without /proc."""
-    return process_state(pid) in {"T", "t"}
+    """Return whether a process is stopped (Ctrl-Z, SIGSTOP)."""
+    import psutil
+
+    try:
+        return psutil.Process(pid).status() in {psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP}
+    except (psutil.Error, OverflowError):
+        return False
 
 
 def process_state(pid: int) -> str | None:
@@ -188,10 +192,12 @@ def process_state(pid: int) -> str | None:
         return None
 
 
-def _home_lock_pid() -> int | None:
-    """Return the PID in the lock file of this process's exo home, or None if there is no valid one."""
+def find_node_pid(endpoint: Endpoint) -> int | None:
+    """Return the PID in the lock file of the default local node. None for another endpoint, or without a valid file."""
     from exo_cli.engine.system.home.paths import find_paths
 
+    if endpoint.source is not None or endpoint.socket_path is None:
+        return None
     try:
         pid = find_paths().lock.read_text().strip()
     except (OSError, ValueError):

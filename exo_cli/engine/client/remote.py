@@ -3,6 +3,7 @@
 This module imports pynng and pydantic, so callers import it lazily.
 """
 
+import math
 import os
 import time
 from contextlib import closing, suppress
@@ -12,7 +13,6 @@ from exo_cli import __version__
 from exo_cli.engine.client.endpoint import (
     CONNECT_TIMEOUT_SECONDS,
     CONTROL_VERSION,
-    IDLE_PROBE_SECONDS,
     RESPONSE_TIMEOUT_SECONDS,
     Endpoint,
     ResponseStream,
@@ -39,7 +39,7 @@ _NODE_INFO_REQUEST = messages.ControlRequest(method=rpc.node.name)
 class RemoteConnection:
     """A control connection over nng. A request returns a result or a stream that is long-polled on the data socket."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: Endpoint, handshake_seconds: float = RESPONSE_TIMEOUT_SECONDS) -> None:
         """Connect with the local cluster secret, if any, and build `hello` from the node's status."""
         self._endpoint = endpoint
         secret = read_secret(find_paths().secret)
@@ -48,7 +48,7 @@ class RemoteConnection:
         except ValueError as error:
             raise UsageError(f"{error} (from {endpoint.source})", "exo node list") from None
         try:
-            reply = self._round_trip(_NODE_INFO_REQUEST, CONNECT_TIMEOUT_SECONDS)
+            reply = self._round_trip(_NODE_INFO_REQUEST, handshake_seconds)
         except ExoError as error:
             self.close()
             control_address = _find_base_address(self._requester.address, secret) if _may_be_wrong_port(error) else None
@@ -86,9 +86,14 @@ class RemoteConnection:
         has_final_frame = False
         try:
             while True:
-                if deadline is not None and time.monotonic() > deadline:
+                remaining = math.inf if deadline is None else deadline - time.monotonic()
+                if remaining < 0:
                     raise unavailable_error(self._endpoint, "the node is not responding", "hung")
-                for frame in self._fetch_frames(stream_id, after=last_sequence):
+                poll = messages.PollRequest(after={stream_id: last_sequence}, wait_seconds=LONG_POLL_SECONDS)
+                reply = self._poll_frames(poll, LONG_POLL_SECONDS + min(remaining, RESPONSE_TIMEOUT_SECONDS))
+                if not isinstance(reply, messages.PollResponse) or stream_id in reply.unknown:
+                    raise unavailable_error(self._endpoint, "the node lost the stream", "lost")
+                for frame in reply.control.get(stream_id, ()):
                     last_sequence += 1
                     if "event" in frame:
                         yield cast("JsonObject", frame["event"])
@@ -103,18 +108,12 @@ class RemoteConnection:
                 with suppress(ExoError):
                     self._round_trip(cancel, CONNECT_TIMEOUT_SECONDS)
 
-    def _fetch_frames(self, stream_id: str, after: int) -> tuple[dict[str, object], ...]:
-        reply = self._poll_frames(messages.PollRequest(after={stream_id: after}, wait_seconds=LONG_POLL_SECONDS))
-        if not isinstance(reply, messages.PollResponse) or stream_id in reply.unknown:
-            raise unavailable_error(self._endpoint, "the node lost the stream", "lost")
-        return reply.control.get(stream_id, ())
-
-    def _poll_frames(self, poll: messages.PollRequest) -> messages.Message:
+    def _poll_frames(self, poll: messages.PollRequest, timeout_seconds: float) -> messages.Message:
         """Send a poll. After a disconnect, reread the secret, which may have been rotated, and retry for a while."""
         retry_deadline: float | None = None
         while True:
             try:
-                return self._round_trip(poll, LONG_POLL_SECONDS + IDLE_PROBE_SECONDS, data=True)
+                return self._round_trip(poll, timeout_seconds, data=True)
             except (AuthError, UnavailableError) as error:
                 if error.details.get("reason") == "hung":  # The poll timed out, which is not a disconnect.
                     raise

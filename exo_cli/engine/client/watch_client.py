@@ -6,6 +6,7 @@ from contextlib import closing
 from typing import Any, NamedTuple, Protocol, cast
 
 from exo_cli.engine.client import Client
+from exo_cli.engine.client.endpoint import RESPONSE_TIMEOUT_SECONDS
 from exo_cli.engine.client.keywords import check_request
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -147,7 +148,7 @@ class ReconnectingClient:
             self._clock.sleep(min(backoff, remaining))
             backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)
             try:
-                self._client.reconnect()
+                self._client.reconnect(handshake_seconds=min(remaining, RESPONSE_TIMEOUT_SECONDS))
             except UnavailableError as error:
                 if error.details.get("reason") not in _RETRYABLE_REASONS:
                     raise

@@ -2,6 +2,7 @@
 
 import socket
 import time
+from contextlib import suppress
 
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import CONTROL_PORT_OFFSET, DATA_PORT_OFFSET, peer_requires_tls, split_address
@@ -14,6 +15,10 @@ _CONNECT_POLL_SECONDS = 0.1  # a healthy node accepts within this time
 
 class WrongSecretError(ConnectionError):
     """The peer has a different cluster secret, or only one side has a secret."""
+
+
+class _SilentListenerError(Exception):
+    """The kernel accepted a connection for a process that is frozen or swapping, and may yet resume."""
 
 
 class BlockingRequester:
@@ -49,9 +54,10 @@ class BlockingRequester:
     def _send(self, payload: bytes, port_offset: int, deadline: float) -> BlockingRequestSocket:
         """Send a request, reconnecting if needed, and return the socket to read the response from. Raises OSError."""
         while True:
-            sock = self._ensure_connected(port_offset, deadline)
-            if sock.send(payload, min(_SEND_POLL_SECONDS, deadline - time.monotonic())):
-                return sock
+            with suppress(_SilentListenerError):
+                sock = self._ensure_connected(port_offset, deadline)
+                if sock.send(payload, min(_SEND_POLL_SECONDS, deadline - time.monotonic())):
+                    return sock
             if time.monotonic() >= deadline:
                 raise TimeoutError
 
@@ -92,7 +98,7 @@ class BlockingRequester:
                 raise WrongSecretError(f"the node has {peer_secret}")
             if time.monotonic() > deadline:
                 if peer_requires_tls(*target, timeout_seconds) is None:
-                    raise TimeoutError  # The kernel still accepts connections for a frozen process.
+                    raise _SilentListenerError
                 if sock.wait_connected(timeout_seconds / 2):  # It has just resumed.
                     return
                 raise ConnectionError(f"the service at {self.address} is not an exo node")

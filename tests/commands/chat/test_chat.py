@@ -366,8 +366,8 @@ def test_explicit_endpoint_never_starts_a_solo_node(exo, home, tmp_path, monkeyp
 
 @pytest.mark.long
 def test_hung_node_does_not_trigger_a_solo_node(exo, node, home):
-    node().hello = None
-    outcome = exo("chat", "hi")
+    node().hello_delay_seconds = 10
+    outcome = exo("chat", "hi", "--timeout", "1")
     assert outcome.code == 5
     assert "the node is not responding" in outcome.err
     assert not (home / "state").exists()

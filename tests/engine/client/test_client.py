@@ -8,7 +8,7 @@ import pytest
 
 from exo_cli.engine import client as engine_client
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.endpoint import Endpoint, decode_error, local_endpoint
+from exo_cli.engine.client.endpoint import Endpoint, decode_error, local_endpoint, unavailable_error
 from exo_cli.engine.core.errors import (
     BadStateError,
     ConflictError,
@@ -18,6 +18,7 @@ from exo_cli.engine.core.errors import (
     NotFoundError,
     UnavailableError,
 )
+from exo_cli.engine.system.home.paths import HomeLock, find_paths
 from tests.e2e.cluster import wait_until
 from tests.support.fake_rpc_server import HELLO, FakeNode, fail_with, reply_with, reply_with_events
 
@@ -99,11 +100,49 @@ def test_overlong_socket_path_raises_unavailable_error(tmp_path: Path) -> None:
         _connect(tmp_path / ("x" * 200))
 
 
-def test_handshake_timeout_is_reported_as_hung(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(engine_client, "CONNECT_TIMEOUT_SECONDS", 0.1)
+def test_handshake_timeout_is_reported_as_hung(path: Path) -> None:
     with FakeNode(path, {}, hello=None), pytest.raises(UnavailableError) as caught:
-        _connect(path)
+        Client(Endpoint(f"unix:{path}"), handshake_seconds=0.1)
     assert _get_reason(caught) == "hung"
+
+
+def test_slow_handshakes_fail_neither_a_connection_nor_an_idle_stream(path, monkeypatch):
+    monkeypatch.setattr(engine_client, "CONNECT_TIMEOUT_SECONDS", 0.02)
+    monkeypatch.setattr(engine_client, "IDLE_PROBE_SECONDS", 0.02)
+
+    def answer_after_a_probe(_params):
+        wait_until(lambda: node.connections > 1, "a probe")
+        yield {"n": 1}
+
+    with FakeNode(path, {"chat": answer_after_a_probe}) as node:
+        node.hello_delay_seconds = 0.1
+        with _connect(path) as client:
+            assert list(client.stream("chat")) == [{"n": 1}]
+
+
+def test_liveness_probe_ends_at_the_deadline_of_the_call(path, monkeypatch):
+    monkeypatch.setattr(engine_client, "IDLE_PROBE_SECONDS", 0.02)
+    with FakeNode(path, {"status": reply_with_events(outcome=None)}) as node, _connect(path) as client:
+        node.hello = None
+        start = time.monotonic()
+        with pytest.raises(UnavailableError, match="not responding"):
+            client.call("status", deadline_seconds=0.1)
+        assert time.monotonic() - start < engine_client.RESPONSE_TIMEOUT_SECONDS
+
+
+def test_suspended_node_is_not_waited_for(path, monkeypatch):
+    monkeypatch.setattr(engine_client, "CONNECT_TIMEOUT_SECONDS", 0.02)
+    monkeypatch.setattr("psutil.Process.status", lambda _process: "stopped")
+    with HomeLock(find_paths()), FakeNode(path, {}) as node:
+        node.hello_delay_seconds = 10
+        with pytest.raises(UnavailableError, match="the node is suspended"):
+            _connect(path)
+
+
+def test_silent_peer_does_not_suggest_killing_the_local_node():
+    with HomeLock(find_paths()):
+        assert unavailable_error(local_endpoint(), "silent", "hung").hints[0].startswith("kill")
+        assert unavailable_error(Endpoint("desk:7101"), "silent", "hung").hints == ("exo node logs",)
 
 
 def test_non_exo_service_is_reported_as_foreign(path: Path) -> None:
@@ -147,7 +186,7 @@ def test_idle_stream_stays_open_while_liveness_probe_succeeds(path: Path, monkey
 
         def disable_handshake(_self: object) -> None:
             node.hello = None
-            monkeypatch.setattr(engine_client, "CONNECT_TIMEOUT_SECONDS", 0.1)
+            monkeypatch.setattr(engine_client, "RESPONSE_TIMEOUT_SECONDS", 0.1)
 
         original = engine_client.LocalConnection.close
         # The first probe succeeds and the second times out, so the node is reported as hung.

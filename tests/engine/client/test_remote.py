@@ -1,10 +1,10 @@
-"""Streams from a remote node when the connection drops."""
+"""Streams from a remote node when it is slow or the connection drops."""
 
 import pytest
 
 from exo_cli.engine.client import Client, remote
 from exo_cli.engine.client.endpoint import Endpoint
-from exo_cli.engine.core.errors import UnavailableError
+from exo_cli.engine.core.errors import UnavailableError, WaitTimeoutError
 from exo_cli.engine.core.protocol import messages
 
 
@@ -24,9 +24,11 @@ def queue_responses(monkeypatch):
         def __init__(self, address, _secret):
             self.address = address
 
-        def request(self, _payload, _timeout_seconds, _data):
+        def request(self, _payload, timeout_seconds, _data):
             seconds, response = steps.pop(0)
-            now[0] += seconds
+            now[0] += min(seconds, timeout_seconds)
+            if seconds > timeout_seconds:
+                raise TimeoutError
             if isinstance(response, Exception):
                 raise response
             return messages.encode_envelope(messages.Envelope(source="n-a", version="1", body=response))
@@ -54,6 +56,19 @@ def test_stream_retries_after_connection_loss_during_long_poll(queue_responses):
         ]
     )
     assert list(Client(Endpoint("h:7101", "a test")).stream("chat")) == [{"n": 1}]
+
+
+@pytest.mark.parametrize("slow_step", range(3), ids=["handshake", "request", "poll"])
+def test_busy_node_is_waited_for(queue_responses, slow_step):
+    steps = enumerate([*OPEN_RESPONSES, (0, FINAL_RESPONSE)])
+    queue_responses((10 if index == slow_step else 0, response) for index, (_, response) in steps)
+    assert list(Client(Endpoint("h:7101", "a test")).stream("chat")) == [{"n": 1}]
+
+
+def test_deadline_of_a_stream_limits_its_poll(queue_responses):
+    queue_responses([*OPEN_RESPONSES, (10, FINAL_RESPONSE), (0, CONNECTION_LOST)])
+    with pytest.raises(WaitTimeoutError):
+        list(Client(Endpoint("h:7101", "a test")).stream("chat", deadline_seconds=1))
 
 
 def test_stream_fails_when_node_stays_unreachable(queue_responses):
