@@ -116,6 +116,8 @@ def test_nodes_without_a_route_are_not_blamed_on_a_firewall(machines):
                 assert (incident["root_cause"], incident["remedy"]) == ("link", "exo doctor network")
         for machine in machines:
             machine.exo("status", "--wait", "1m", seconds=TIMEOUT_SECONDS).ok()
+        # The status follows heartbeats, which precede the log. Once cut off, mini would never get the last records.
+        wait_until(lambda: not mini.call("state")["item"].get("conditions"), "the logged recovery", TIMEOUT_SECONDS)
 
 
 def test_old_address_raises_no_alarm_and_a_power_cut_is_one_incident(tmp_path, cache):
