@@ -11,11 +11,11 @@ import pytest
 
 from exo_cli.engine.core.consensus.master import SETTLE_SECONDS
 from tests.e2e.cluster import filter_alive, wait_until
+from tests.e2e.log_growth import list_own_records
 
 ASLEEP_SECONDS = 120
 IDLE_SECONDS = 600
 MAX_IDLE_RECORDS = 12
-FREE_SPACE_FACTS = ("memory_available_bytes", "free_disk_bytes")
 
 
 @pytest.fixture
@@ -112,19 +112,6 @@ def test_commands_are_deduplicated_by_id(start_cluster):
     assert {item["instance_id"] for item in homes[0].call("instances")["items"]} == placed
 
 
-def list_idle_events(home):
-    """Return the logged events, without reports that other programs took or freed a 32nd of the memory or disk."""
-    events, facts_by_node = [], {}
-    for record in home.records():
-        event = record["event"]
-        if new := event.get("facts"):
-            old, facts_by_node[event["node_id"]] = facts_by_node.get(event["node_id"], new), new
-            if any(abs(new[name] - old[name]) > old[name] / 32 for name in FREE_SPACE_FACTS):
-                continue
-        events.append(event)
-    return events
-
-
 @pytest.mark.release_only
 def test_idle_cluster_uses_little_log_space(start_cluster, record_metric):
     """CPU time depends on the machine, so `python -m bench idle --baseline EXO` judges it."""
@@ -132,17 +119,17 @@ def test_idle_cluster_uses_little_log_space(start_cluster, record_metric):
     time.sleep(15)  # let startup reports finish
     processes = [psutil.Process(home.pid) for home in homes]
     before = [
-        (sum(process.cpu_times()[:2]), len(list_idle_events(home)))
+        (sum(process.cpu_times()[:2]), len(list_own_records(home)))
         for process, home in zip(processes, homes, strict=True)
     ]
     time.sleep(IDLE_SECONDS)
     cpu_usage, counts = [], []
-    for process, home, (cpu_seconds, n_events) in zip(processes, homes, before, strict=True):
+    for process, home, (cpu_seconds, n_records) in zip(processes, homes, before, strict=True):
         cpu_usage.append((sum(process.cpu_times()[:2]) - cpu_seconds) / IDLE_SECONDS)
-        counts.append(len(list_idle_events(home)) - n_events)
+        counts.append(len(list_own_records(home)) - n_records)
     record_metric("three idle nodes, CPU per node", ", ".join(f"{100 * usage:.2f} %" for usage in cpu_usage), "1 %")
     record_metric(f"records per node in {IDLE_SECONDS} s", ", ".join(map(str, counts)), "a handful")
-    assert max(counts) <= MAX_IDLE_RECORDS, list_idle_events(homes[0])[-counts[0] :]
+    assert max(counts) <= MAX_IDLE_RECORDS, list_own_records(homes[0])[-counts[0] :]
 
 
 @pytest.mark.parametrize("damage", ["empty", "torn"])

@@ -13,6 +13,7 @@ import pytest
 from exo_cli.engine.core.errors import BadDataError, BadStateError
 from exo_cli.engine.replay import replay
 from tests.e2e.cluster import PROGRAM, UNLIMITED_TOKENS, filter_alive, wait_until
+from tests.e2e.log_growth import count_own_bytes
 from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
 
 pytestmark = pytest.mark.release_only
@@ -202,14 +203,14 @@ def test_idle_node_uses_little_memory_and_log_space(new_home, scripts, record_me
     node = psutil.Process(home.pid)
     [runner] = home.runner_processes()
     time.sleep(3.0)  # let debounced status updates reach the log
-    before, size, start = node.cpu_times(), home.log_bytes(), time.monotonic()
+    before, size, start = node.cpu_times(), count_own_bytes(home), time.monotonic()
     runner_before = runner.cpu_times()
     time.sleep(IDLE_SECONDS)
     elapsed, now = time.monotonic() - start, node.cpu_times()
     node_cpu = (now.user + now.system - before.user - before.system) / elapsed
     runner_cpu = (sum(runner.cpu_times()[:2]) - sum(runner_before[:2])) / elapsed
     memory = node.memory_info().rss >> 20
-    size = home.log_bytes() - size
+    size = count_own_bytes(home) - size
     record_metric("idle node, CPU", f"{100 * node_cpu:.2f} %", "under 1 %")
     record_metric("idle scripted runner, CPU", f"{100 * runner_cpu:.2f} %")
     record_metric("idle node, resident memory", f"{memory} MiB", "under 120 MB")

@@ -6,6 +6,7 @@ import pytest
 
 from exo_cli.engine.core.errors import BadStateError
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
+from tests.e2e.log_growth import count_own_bytes
 from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
 from tests.support.fork_server import override_stall_timeouts
 
@@ -159,7 +160,7 @@ def test_waiting_chat_fails_when_instance_is_deleted(home, scripts):
 
 
 def test_load_failure_reports_reason_with_bounded_log_growth(home):
-    before, counts = home.log_bytes(), home.record_counts()
+    before, counts = count_own_bytes(home), home.record_counts()
     with home.fast_forward():
         placement = home.exo("place", "broken").failed(7, "tensor 7 is missing")
     instance = placement.out.strip()
@@ -172,29 +173,29 @@ def test_load_failure_reports_reason_with_bounded_log_growth(home):
     home.exo("chat", "hi").failed(7, "tensor 7 is missing", "hint: exo runners restart")
     new_records = home.record_counts() - counts
     assert sum(new_records.values()) <= 7 * 5 + 5, new_records
-    assert home.log_bytes() - before <= 13_500
+    assert count_own_bytes(home) - before <= 13_500
     # Retries have stopped, so the log no longer grows.
-    settled_bytes = home.log_bytes()
+    settled_bytes = count_own_bytes(home)
     time.sleep(1.0)
-    assert home.log_bytes() == settled_bytes
+    assert count_own_bytes(home) == settled_bytes
     assert "tensor 7 is missing" in home.exo("runners", "logs", runner["runner_id"]).ok().out
 
 
 def test_download_failure_reports_reason_with_bounded_log_growth(home):
-    before, counts = home.log_bytes(), home.record_counts()
+    before, counts = count_own_bytes(home), home.record_counts()
     instance = home.call("place", model="org/tiny", engine="mlx")["item"]["instance_id"]
     with pytest.raises(BadStateError, match="org/tiny"):
         home.wait_for(instance, "ready")
     [item] = home.call("instances")["items"]
     assert item["status"] == "failed"
-    settled_bytes = home.log_bytes()
+    settled_bytes = count_own_bytes(home)
     time.sleep(1.0)
-    assert home.log_bytes() == settled_bytes
+    assert count_own_bytes(home) == settled_bytes
     new_records = home.record_counts() - counts
     # At most one record each for pending, ongoing (only after one second) and failed.
     assert new_records["NodeDownloadProgress"] <= 3
     assert sum(new_records.values()) <= 9
-    assert home.log_bytes() - before <= 4000
+    assert count_own_bytes(home) - before <= 4000
 
 
 def test_killed_node_leaves_no_orphans_and_recovers_from_log(home, scripts):

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
+from tests.e2e.log_growth import count_own_bytes
 
 CANARY = "xylophone-canary-4711"
 MAX_LOG_BYTES_PER_CHAT = 1800
@@ -149,11 +150,11 @@ def test_commands_work_over_tcp_endpoint(home, scripts):
 def test_chat_log_records_are_small_and_omit_prompt(home, scripts):
     instance = home.place("long", scripts["long"])
     echo = home.place("echo", scripts["echo"])
-    before = home.log_bytes()
+    before = count_own_bytes(home)
     result = home.exo("chat", "-m", "long", f"Tell me of the {CANARY}. " + "Filler text. " * 100, "-o", "json").ok()
     assert result.item["usage"]["tokens"] == 200
-    wait_until(lambda: home.log_bytes() > before, "the task to be logged")
-    assert home.log_bytes() - before <= MAX_LOG_BYTES_PER_CHAT
+    wait_until(lambda: count_own_bytes(home) > before, "the task to be logged")
+    assert count_own_bytes(home) - before <= MAX_LOG_BYTES_PER_CHAT
     assert CANARY in home.exo("chat", "-m", "echo", f"Say {CANARY}", "--system", f"You are {CANARY}").ok().out
     assert home.find_files_containing(CANARY.encode()) == []
     home.delete(instance, echo)
@@ -162,11 +163,11 @@ def test_chat_log_records_are_small_and_omit_prompt(home, scripts):
 @pytest.mark.long
 def test_long_chat_has_bounded_log_growth(home, scripts):
     instance = home.place("slow", scripts["endless"])
-    before = home.log_bytes()
+    before = count_own_bytes(home)
     home.exo("chat", "-m", "slow", "hello", "--max-tokens", 300).ok()
     wait_until(lambda: home.call("node")["item"]["index"] and home.record_counts()["TaskDeleted"], "TaskDeleted")
     wait_until(lambda: home.records()[-1]["event"].get("runner_status", {}).get("type") == "RunnerReady", "idle again")
-    assert home.log_bytes() - before <= MAX_LOG_BYTES_PER_CHAT
+    assert count_own_bytes(home) - before <= MAX_LOG_BYTES_PER_CHAT
     home.delete(instance)
 
 
