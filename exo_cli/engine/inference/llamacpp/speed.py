@@ -17,6 +17,8 @@ _NARROW, _MEDIUM, _WIDE = ModelSize(4, 256, 256), ModelSize(4, 512, 2048), Model
 """The wide model has the layers of an 8B model. Its 530 MiB exceed the caches of CPUs and GPUs."""
 _TRIALS, _TRIAL_SECONDS, _TYPICAL_PREFILL_GAIN = 3, 0.25, 8
 _PILOT_STEPS, _MAX_STEPS, _MAX_PROMPT_TOKENS = 3, 128, 1536
+_MIN_PROMPT_TOKENS = 32
+"""llama.cpp uses BLAS from this batch size, so a shorter prompt can take ten times longer per token than a real one."""
 _MIN_WEIGHT_FRACTION = 0.25
 """The least part of a time that is attributed to the weights, so that noise cannot make a rate infinite."""
 
@@ -36,7 +38,7 @@ def measure_speed(folder: Path, threads: int, device_id: str, llamacpp_name: str
             _time_request(engine, 1, 1)  # Warm up.
             step_seconds = _time_request(engine, 1, _PILOT_STEPS).step_seconds
             n_steps = max(1, int(_TRIAL_SECONDS / step_seconds))
-            n_prompt = min(_TYPICAL_PREFILL_GAIN * n_steps, max_prompt_tokens)
+            n_prompt = min(max(_TYPICAL_PREFILL_GAIN * n_steps, _MIN_PROMPT_TOKENS), max_prompt_tokens)
             # The best trial counts, to ignore other load and the compilation of kernels.
             trials = range(_TRIALS if step_seconds < _TRIAL_SECONDS else 2)
             prefill_seconds = min(_time_request(engine, n_prompt, 1).prefill_seconds for _ in trials)
