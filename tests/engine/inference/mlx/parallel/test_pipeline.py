@@ -99,7 +99,7 @@ def test_pipeline_runners_match_single_runner(folders):
         )
         assert follower_done.reason == "stop"
         group.submit("t-3", "endless", **LONG_OUTPUT_SAMPLING)
-        group.submit("t-4", "waits", temperature=1)
+        group.submit("t-4", "waits", **LONG_OUTPUT_SAMPLING)
         group.children[0].wait_for_tokens(3)
         group.cancel("t-4")
         group.cancel("t-3")
