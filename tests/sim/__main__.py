@@ -20,6 +20,7 @@ _SCARCE_STATES = (
     RareState.THREE_MASTERS,
     RareState.TORN_APPEND,
     RareState.UNWRITTEN_SNAPSHOT,
+    RareState.UNWRITTEN_VOTE,
     RareState.RESUMED_INSTANCE,
 )
 COVERAGE_SEEDS = {state: 3000 if state in _SCARCE_STATES else 200 for state in RareState}
