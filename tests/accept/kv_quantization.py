@@ -74,7 +74,9 @@ def test_divergence_is_close_to_llama_cpp(tmp_path, model_cache, record_metric, 
     program, checkpoint = model_cache.program("llama-perplexity"), model_cache.checkpoint("135m")
     versions = read_llama_cpp_version(program), Path(gguf_writer.__file__)
     tokens, expected = run_reference(measure_llama_cpp, program, checkpoint, TEXT, has_outliers, versions=versions)
-    dtype = "float32" if path == "gpu" else "bfloat16"  # MLX's 16-bit matmul would take hours on a CPU.
+    # MLX's 16-bit matmul would take hours on a CPU. The CPU kernels get float16, as llama.cpp does: with bfloat16, some
+    # CPUs round the activations, differently in the two runs, which adds as much divergence as an 8-bit cache.
+    dtype = "float32" if path == "gpu" else "float16"
     folder = write_model(checkpoint, tmp_path / "m", has_outliers=has_outliers, dtype=dtype)
     environment = os.environ | blas_environment(tmp_path, 1) | {EMULATE_GPU_ENV: str(int(path == "gpu"))}
     command = [sys.executable, "-m", kv_divergence_worker.__name__, folder]
