@@ -59,6 +59,8 @@ _ADMIT_TIMEOUT_SECONDS, _ADMIT_RETRY_SECONDS = PAUSE_SECONDS + 30.0, 0.5
 _MAX_LOGGED_ERROR_CHARS = 500
 _MAX_REMEMBERED_TASKS = 1024
 """A peer repeats an admission if its link goes silent, and the copy can arrive after the task has ended."""
+_NODE_FIELDS: dict[str, bool | set[str]] = {"client_id": True, "checkpoint": {"request_id", "seed"}}
+"""The parameters that a node adds to a request. They are not private, and can match a number in an error by chance."""
 _LOG = logging.getLogger(__name__)
 
 InputSink = Callable[[Input], Awaitable[None]]
@@ -246,7 +248,7 @@ class RequestManager:
             return
         from exo_cli.engine.core.replay.scrubbing import mask_request_error  # Its patterns would slow down the start.
 
-        texts = [params.model_dump_json(exclude_defaults=True) for params in self.params.values()]
+        texts = [params.model_dump_json(exclude=_NODE_FIELDS, exclude_defaults=True) for params in self.params.values()]
         texts += map("".join, self._output_texts.values())
         _LOG.info("request %s failed: %s", done.task_id, mask_request_error(done.error, texts))
 
