@@ -5,11 +5,13 @@ import os
 import shutil
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from exo_cli.engine.inference.mlx.cpu.codegen.jit import host_features
 from tests.models.model_cache import ModelCache, list_packages, run_reference
 from tests.models.nodes import Node
 
@@ -18,7 +20,7 @@ NEEDS = ("lm-eval",)
 LM_EVAL = shutil.which(os.environ.get("LM_EVAL", "lm_eval"))
 EXO = Path(sys.executable).with_name("exo")
 TOLERANCE = 0.02
-"""In nats, for the log-likelihood of an answer. A CPU runner keeps its KV cache in float16."""
+"""In nats, for an answer's log-likelihood with float32 activations. A CPU runner keeps its KV cache in float16."""
 _LEDGER = " ".join(f"On day {day}, the baker sold {day * 7 % 23} loaves." for day in range(1, 22))
 QUESTIONS = [
     ("What is the capital of Italy?", ["Rome", "Oslo", "Lima", "New Delhi"], 0),
@@ -80,10 +82,21 @@ def evaluate(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def reference(evaluate, checkpoint):
-    def evaluate_with_transformers(folder):
-        return evaluate("hf", f"pretrained={folder},dtype=float32", "--device", "cpu")
+    """A function that returns transformers' results in a dtype."""
 
-    return run_reference(evaluate_with_transformers, checkpoint, versions=list_packages(LM_EVAL))
+    def evaluate_with_transformers(folder, dtype):
+        return evaluate("hf", f"pretrained={folder},dtype={dtype}", "--device", "cpu")
+
+    return partial(run_reference, evaluate_with_transformers, checkpoint, versions=list_packages(LM_EVAL))
+
+
+@pytest.fixture(scope="module")
+def tolerance(reference):
+    """The largest error to accept. A CPU that rounds activations to bfloat16 must do as well as transformers then."""
+    if "avx512bf16" not in host_features():
+        return TOLERANCE
+    (_, exact, _), (_, rounded, _) = reference("float32"), reference("bfloat16")
+    return np.abs(np.subtract(rounded, exact)).max()
 
 
 @pytest.fixture(scope="module")
@@ -100,7 +113,7 @@ def node(tmp_path_factory):
     ("n_nodes", "strategy", "batch_size"), [(1, "pipeline", 1), (2, "pipeline", 8), (2, "tensor", 8)]
 )
 def test_scores_equal_those_of_transformers(
-    node, checkpoint, evaluate, reference, record_metric, n_nodes, strategy, batch_size
+    node, checkpoint, evaluate, reference, tolerance, record_metric, n_nodes, strategy, batch_size
 ):
     instance = node.exo("place", checkpoint, "--context", 2048, "--min-nodes", n_nodes, "--strategy", strategy)
     try:
@@ -112,12 +125,14 @@ def test_scores_equal_those_of_transformers(
             )
     finally:
         node.exo("delete", instance["instance_id"])
-    expected_scores, expected_loglikelihoods, expected_is_greedy = reference
+    expected_scores, expected_loglikelihoods, expected_is_greedy = reference("float32")
     error = np.abs(np.subtract(loglikelihoods, expected_loglikelihoods)).max()
     label = f"{strategy}, {n_nodes} nodes"
     record_metric(
         f"{label}: acc, acc_norm", "{:.4f}, {:.4f}".format(*scores), "{:.4f}, {:.4f}".format(*expected_scores)
     )
-    record_metric(f"{label}: largest error of {len(loglikelihoods)} answers", f"{error:.4f} nats", f"<= {TOLERANCE}")
+    record_metric(
+        f"{label}: largest error of {len(loglikelihoods)} answers", f"{error:.4f} nats", f"<= {tolerance:.2f}"
+    )
     assert (scores, is_greedy) == (expected_scores, expected_is_greedy)
-    assert error <= TOLERANCE
+    assert error <= tolerance
