@@ -20,19 +20,19 @@ from tests.engine.runner.child_harness import RunnerProcess
 pytestmark = pytest.mark.release_only
 
 ROUNDS = int(os.environ.get("ROUNDS", "20"))
-MODEL, PROMPT, MAX_TOKENS = "smollm2", "Tell a long story about a dragon.", 96
+MODEL, PROMPT, MAX_TOKENS = "smollm2", "Tell a long story about a dragon.", 160
 MESSAGES = [{"role": "user", "content": PROMPT}]
 SLACK_SECONDS, TIMEOUT_SECONDS = 3.0, 300
 
 
 def stream_sse(client, arrivals):
-    """Return the text and usage of a greedy response, appending the time of each delta to `arrivals`."""
+    """Return the text and usage of a greedy response, appending the time of each character to `arrivals`."""
     text = ""
     options = {"temperature": 0, "max_tokens": MAX_TOKENS, "stream_options": {"include_usage": True}}
     for chunk in client.chat.completions.create(model=MODEL, messages=MESSAGES, stream=True, **options):
         if chunk.choices and chunk.choices[0].delta.content:
             text += chunk.choices[0].delta.content
-            arrivals.append(time.monotonic())
+            arrivals += [time.monotonic()] * len(chunk.choices[0].delta.content)
     return text, chunk.usage
 
 
@@ -74,10 +74,10 @@ def run_round(homes, clients, reference, number):
     wait_until(lambda: chat.out, "the first token", TIMEOUT_SECONDS)
     with ThreadPoolExecutor(2) as pool:
         sse, cli = pool.submit(stream_sse, client, arrivals), pool.submit(watch_output, chat)
-        wait_until(lambda: len(arrivals) >= 3 + number % 20, "some tokens over SSE", TIMEOUT_SECONDS)
+        wait_until(lambda: len(arrivals) >= 12 + 4 * (number % 20), "some tokens over SSE", TIMEOUT_SECONDS)
         victim.kill()
         killed_at = time.time()  # noqa: TID251 - compared with log timestamps
-        print(f"round {number + 1}: killed after {len(arrivals)} deltas over SSE, and in the chat after {chat.out!r}")
+        print(f"round {number + 1}: killed after {len(arrivals)} characters over SSE and {len(chat.out)} in the chat")
         text, usage = sse.result()
     expected = reference.choices[0].message.content.rstrip("\n")
     matches = sum(output.rstrip("\n") == expected for output in (text, chat.wait(5).ok().out))
