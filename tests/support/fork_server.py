@@ -20,6 +20,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from contextlib import ExitStack, suppress
 from functools import cache, partial
 from importlib import import_module
@@ -311,7 +312,10 @@ def _accept_request(listener, owner_pid=None):
             return _accept_request(spawner_listener, os.getppid())
         process_identity.set_command_line(request.argv, request.environment)
     _replace_streams(fds)
+    monitor_pid = os.getppid()
     os.close(setup_fd)
+    while owner_pid and os.getppid() == monitor_pid:  # A job exits if its parent changes, so await the adoption.
+        time.sleep(0.001)
     return request
 
 
