@@ -4,10 +4,12 @@ from contextlib import nullcontext
 
 import pytest
 
+from exo_cli.engine.core.protocol.commands import PromoteNode
 from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.scheduler.reconciler import Reconciler
 from tests.sim.invariants import check_all
 from tests.sim.links import Links
+from tests.sim.node import SimNode
 from tests.sim.scenario import make_world
 from tests.sim.test_placements import Cluster
 from tests.sim.workload import Clients
@@ -211,3 +213,22 @@ def test_master_is_elected_when_the_newest_log_is_on_a_sole_member_that_waits_fo
     cluster.run(20)
     assert [node.replica.is_member for node in (old_master, survivor)] == [True, True]
     assert old_master.replica.state.master == survivor.replica.state.master
+
+
+@pytest.mark.parametrize("n_newcomers", [1, 2], ids=["the newcomer loses", "the newcomer wins"])
+@pytest.mark.parametrize("first_master", ["n0", "n1"])
+def test_partition_heals_although_one_master_joined_during_it(first_master, n_newcomers):
+    """That master has no address on the other side, because those nodes were lost before it joined."""
+    cluster = Cluster(3)
+    world = cluster.world
+    cluster.isolate("n2")
+    for name in ("n3", "n4")[:n_newcomers]:
+        world.nodes[name] = SimNode(world, name, ("n2:7101",))
+        world.partitions |= {pair for other in ("n0", "n1") for pair in ((name, other), (other, name))}
+        world.nodes[name].start()
+    cluster.run(8)
+    cluster.submit(PromoteNode(node_id=first_master), via=0)
+    cluster.submit(PromoteNode(node_id="n3"), via=2)
+    assert [name for name, node in world.nodes.items() if node.replica.is_master] == [first_master, "n3"]
+    cluster.settle()
+    assert world.nodes["n3"].replica.state.master == (first_master if n_newcomers == 1 else "n3")

@@ -363,6 +363,9 @@ class Election:
         """As master, check a peer's heartbeat for a rival. As follower, check it for a better master to follow."""
         context = self._context
         if context.is_master:
+            if heartbeat.head >= 0 and term_epoch(heartbeat.term) != term_epoch(context.log.term):
+                # The two masters may never have met. A probe names the rival, or tells it of this master.
+                context.follower.mark_lost(heartbeat.address)
             if not self._follows_unheard_rival(envelope.source, heartbeat):
                 self.resolve_master_conflict(envelope.source, heartbeat, now, effects)
             return
