@@ -3,12 +3,12 @@
 import re
 import shutil
 import time
-from datetime import datetime
 
 import psutil
 import pytest
 
 from exo_cli.ui.console import PIPED_PROGRESS_SECONDS
+from tests.accept.migration import find_times
 from tests.e2e.cluster import filter_alive, wait_until
 from tests.e2e.namespaces import create_lan
 from tests.e2e.rpc_splits import LOAD_SECONDS, boot, list_runner_family, read_instance, run_chat, share_secret
@@ -81,31 +81,20 @@ def measure_longest_silence(command):
     return longest
 
 
-def measure_load_seconds(home):
-    """Return how long the ranks of the only instance took to read their weights, according to the log."""
-    runner_ids = {runner["runner_id"] for runner in home.runners()}
-    times = [
-        datetime.fromisoformat(record["at"])
-        for record in home.records()
-        if (event := record["event"])["type"] == "RunnerStatusUpdated"
-        and event["runner_id"] in runner_ids
-        and event["runner_status"]["type"] in ("RunnerLoading", "RunnerLoaded")
-    ]
-    return (times[-1] - times[0]).total_seconds()
-
-
 @pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
 def test_split_model_survives_a_kill(model, expected_logprobs, machines, engine, record_metric):
     """lap is rank 0, which needs the file on both engines."""
     desk, lap = machines
     desk.clear()
+    n_earlier_records = len(desk.records())
     size, start = model.stat().st_size, time.monotonic()
     placing = desk.spawn("place", "full", "--engine", engine, "--layers", "lap=24,desk=24", "--context", 1024)
     silent_seconds = measure_longest_silence(placing)
     shown_layers = set(re.findall(r"loading layer \d+", placing.wait().ok().err))
     record_metric(f"{engine}: seconds to place", f"{time.monotonic() - start:.0f}")
     record_metric(f"{engine}: longest silence, seconds", f"{silent_seconds:.0f}", f"< {MAX_SILENT_SECONDS}")
-    load_seconds = measure_load_seconds(desk)
+    records = desk.records()[n_earlier_records:]
+    load_seconds = find_times(records, "RunnerLoaded")[-1] - find_times(records, "RunnerLoading")[0]
     record_metric(f"{engine}: progress lines, seconds to load", f"{len(shown_layers)} in {load_seconds:.0f}")
     # A pipe gets one progress line per interval at most, so a short load has time for few.
     assert len(shown_layers) > min(3, load_seconds / PIPED_PROGRESS_SECONDS / 2), placing.err
