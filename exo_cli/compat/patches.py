@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 VERSION_BOUNDS = {
     "mlx": ">=0.32.2,<0.33",
-    "patchelf": ">=0.18,<1",
+    "patchelf": ">=0.18,<0.20",
     "pydantic": ">=2.12,<3",
     "scipy-openblas32": ">=0.3.29,<0.4",
     "transformers": ">=5.7,<6",
