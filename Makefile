@@ -4,27 +4,19 @@
 #   BACKEND=cuda                 the CUDA build of MLX on Linux (default: the CPU build; macOS always has Metal)
 #   GPU_PATH=1                   run the GPU code path on the CPU, in any target: make test GPU_PATH=1
 #   PROMPT="..."                 the prompt for "make chat"
-#   SUITE=replay                 which tests/accept/*.py, or other stage of the release check, "make accept" runs
-#   STAGES="gate sweeps"         which levels or stages "make release-check" and "make test-changed" run (default: all)
-#   LIST=1                       make those two print what they would run, and how long it takes
-#   FRESH=1                      make them repeat what has already passed
-#   SLICE=KEY                    the key by which "make test-slice" chooses its tests (default: the commit hash)
+#   TESTS="tests/oracle -k gguf" the paths and pytest options of "make test-long", "test-slow" and "test-numerics"
 #   TYPES="llama qwen3"          which architectures "make oracle" regenerates (default: all that have cases)
 #   CPUS="dotprod i8mm neon"     which CPUs "make test-arm" emulates (default: the first two)
 #   SEEDS=200                    how many seeds "make sim" runs
-#   MINUTES=10                   how long "make soak" lasts
-#   MODELS=135m                  which model "make test-models" runs: 135m, 1.7b, 3b, granite-moe, granite-2b or all (default)
-#   SAMPLE=1                     limit "make test-models" to the cases that CI runs
-#   MODEL_CACHE=DIR              where "make test-models" keeps its downloads and GGUF files (default: build/test-models)
-#   EXO=/path/to/exo             the executable that "make test-models" tests (default: .venv/bin/exo)
-#   BASE=main                    the commit that "make test-changed" and "make size" compare with (default: where this
-#                                branch left main), or "make plans" (default: HEAD)
+#   MINUTES=30                   how long "make explore" lasts
+#   MODEL_CACHE=DIR              where the tests keep real models (default: build/test-models)
+#   BASE=main                    the commit that "make size" compares with (default: where this branch left main),
+#                                or "make plans" (default: HEAD)
 #   ARGS="--model 'qwen3*'"      the filters of "make plans"; ARGS=--help lists them
 
 PROMPT ?= What is the capital of France? Answer in one sentence.
 SEEDS ?= 200
-MINUTES ?= 10
-SLICE ?= $(shell git rev-parse --short=12 HEAD)
+MINUTES ?= 30
 
 export PYTHON BACKEND
 ifeq ($(GPU_PATH),1)
@@ -39,7 +31,7 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp llama-server ready chat test test-changed test-models test-long test-slice test-arm check release-check size plans lock bench accept oracle docs site sim search soak clean
+.PHONY: help env llamacpp llama-server ready chat test test-long test-slow test-numerics test-arm explore check size plans lock bench oracle docs site sim clean
 
 help:
 	@echo "make env      create .venv from the lock file"
@@ -47,20 +39,16 @@ help:
 	@echo "make llama-server  install llama.cpp's programs and lavapipe for the tests, with micromamba"
 	@echo "make chat     prompt a small model: make chat PROMPT=\"...\""
 	@echo "make test     run the quick tests"
-	@echo "make test-changed  run every test that the current change can affect; LIST=1 only lists the stages"
 	@echo "make test-long  run the long and system tests"
-	@echo "make test-slice  run the few slow tests that CI chooses for this commit"
-	@echo "make test-models  compare real models with llama.cpp and mlx-lm: make test-models MODELS=135m"
-	@echo "make test-arm  run the kernel tests and a real model on emulated aarch64 CPUs"
 	@echo "make check    run all CI checks without installing system packages"
-	@echo "make release-check  run the stages that are out of date: make release-check STAGES=gate"
+	@echo "make test-slow  run real processes under faults, real clients and real weights"
+	@echo "make test-numerics  sweep models, kernels and emulated platforms: make test-numerics TESTS=tests/oracle"
+	@echo "make test-arm  run the kernel tests and a real model on emulated aarch64 CPUs"
+	@echo "make explore  look for new faults with fresh seeds: make explore MINUTES=30"
 	@echo "make size     print the change in source lines per package: make size BASE=main"
 	@echo "make plans    show how placement plans differ from those of a commit: make plans BASE=main"
-	@echo "make accept   run an acceptance suite: make accept SUITE=replay"
 	@echo "make oracle   regenerate the expected logits with transformers: make oracle TYPES=llama"
 	@echo "make sim      simulate a cluster with fault injection: make sim SEEDS=200"
-	@echo "make search   search sequences of faults on two and three simulated nodes"
-	@echo "make soak     kill and pause real nodes under load: make soak MINUTES=10"
 	@echo "make bench    run the benchmarks"
 	@echo "make docs     regenerate the reference, man pages and JSON Schemas"
 	@echo "make site     build the manual as a searchable site in build/site"
@@ -86,10 +74,10 @@ chat:
 
 # Abort if a worker crashes: xdist would otherwise continue without it and hang at the end.
 XDIST = --max-worker-restart 0 --dist loadfile --no-loadscope-reorder
-PYTEST_PARALLEL = .venv/bin/pytest -q $(XDIST)
+PYTEST = .venv/bin/pytest -q
 
 # One process for each core. Under xdist, each would collect every test and import every library.
-QUICK_TESTS = .venv/bin/pytest -q -m "not system and not long and not accept"
+QUICK_TESTS = $(PYTEST) -m "not long and not system and not slow and not numerics and not explore"
 FIRST_HALF = $(addprefix tests/,compat contracts e2e oracle test_compat.py test_patches.py) \
 	$(addprefix tests/engine/,inference net node runner store system)
 
@@ -100,35 +88,26 @@ test: ready
 
 # These tests mostly wait for other processes, so they need more workers than cores.
 test-long: llamacpp llama-server
-	@$(PYTEST_PARALLEL) -n 3 -m "(system or long) and not accept"
+	@$(PYTEST) $(XDIST) -n 3 -m "(long or system) and not slow and not numerics and not explore" $(TESTS)
 
-test-slice: llamacpp llama-server
-	@echo "to repeat: make test-slice SLICE=$(SLICE)"
-	@$(PYTEST_PARALLEL) -n 3 -m accept --timeout 900 \
-		-o "python_files=test_*.py tests/accept/*.py" -p tools.slow_slice --slice="$(SLICE)"
+test-slow: llamacpp llama-server
+	@$(PYTEST) $(XDIST) -n 3 --timeout 1800 -m "slow and not numerics and not explore" $(TESTS)
 
-test-models: llamacpp llama-server
-	@.venv/bin/pytest tests/models -q --tb=short $(if $(MODELS),--models="$(MODELS)") \
-		$(if $(MODEL_CACHE),--model-cache="$(MODEL_CACHE)") $(if $(EXO),--exo="$(EXO)") \
-		$(if $(SAMPLE),-m "not accept" -n 2 $(XDIST))
+test-numerics: llamacpp llama-server
+	@$(PYTEST) $(XDIST) -n 2 --timeout 7200 -m "numerics and not explore" $(TESTS)
+
+explore: llamacpp llama-server
+	@.venv/bin/python -m tests.explore --minutes $(MINUTES)
 
 KERNEL_TESTS = $(patsubst %,tests/engine/inference/mlx/cpu/test_%.py,\
 	attention cached_attention graph_primitives kernels panel_matmul recurrence thread_pool)
 
 test-arm: ready
-	@sh tools/arm.sh -m "not accept or model" $(KERNEL_TESTS) tests/accept/arm.py \
+	@sh tools/arm.sh -m "not numerics or model" $(KERNEL_TESTS) tests/numerics/test_arm.py \
 		tests/engine/inference/mlx/parallel/test_transports.py::test_all_reduce_gives_every_rank_the_bits_of_numpy
 
 check:
 	@.ci/run --without-packages
-
-RELEASE_CHECK = .venv/bin/python -m tools.release_check $(STAGES) $(if $(LIST),--list) $(if $(FRESH),--fresh)
-
-release-check: llamacpp llama-server
-	@$(RELEASE_CHECK)
-
-test-changed: llamacpp llama-server
-	@$(RELEASE_CHECK) --changed $(BASE)
 
 size: ready
 	@.venv/bin/python tools/size.py $(BASE)
@@ -136,20 +115,11 @@ size: ready
 plans: ready
 	@.venv/bin/python tools/compare_plans.py $(or $(BASE),HEAD) $(ARGS)
 
-accept: llamacpp llama-server
-	@.venv/bin/python -m tools.release_check --once "$(SUITE)"
-
 oracle: ready
 	@sh tools/oracle.sh $(TYPES)
 
 sim: ready
 	@.venv/bin/python -m tests.sim --seeds $(SEEDS)
-
-search: ready
-	@.venv/bin/python -m tests.sim.search
-
-soak: ready
-	@.venv/bin/python -m tests.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 bench: llamacpp llama-server
 	@.venv/bin/python -m bench

@@ -25,9 +25,9 @@ from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import EXO
 from tests.e2e.cluster import wait_until
 from tests.models.model_cache import ModelCache
+from tests.support import prerequisites
 from tests.support.foreign_servers import OLLAMA_TEMPLATE
 from tests.support.ports import free_port
-from tools import prerequisites
 
 BASELINE_COMMIT = "b7df1a4d39413317f728231f1962316e63738750"  # 0.6.0
 ROUNDS, TOKENS, TIMEOUT_SECONDS = 3, 8, 900

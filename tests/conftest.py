@@ -16,11 +16,11 @@ from hypothesis.internal.conjecture import providers
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
 
-pytest_plugins = ["tests.support.hint_audit", "tests.support.cli_fixtures"]
+pytest_plugins = ["tests.support.hint_audit", "tests.support.cli_fixtures", "tests.support.prerequisites"]
 
 _HOME_IDS = itertools.count()
 _TMP_PATH_IDS = itertools.count()
-_LONG_MODULE = re.compile(r"^pytestmark = \[?\s*(.*, )?pytest\.mark\.long\b", re.MULTILINE)
+_MODULE_MARKS = re.compile(r"^pytestmark = (\[\n(.+\n)+?\]|.*)", re.MULTILINE)
 _SLOW_SUITES = {"compat", "contracts", "inference", "oracle", "replay", "rpc", "runner", "serve", "sim"}
 _END_TO_END_SPAN = 0.7
 """The fraction of the other modules that have started when the last end-to-end module does."""
@@ -64,13 +64,15 @@ def pytest_collection_finish():
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Do not import modules that have only long tests unless those can be selected. Some import large SDKs."""
-    terms = config.option.markexpr.split(" and ")
-    if "not long" not in terms or " or " in config.option.markexpr:
+    """Do not import a module whose `pytestmark` deselects all its tests. Some import large SDKs."""
+    excluded = re.findall(r"(?:^| and )not (\w+)", config.option.markexpr)
+    has_alternatives = " or " in re.sub(r"\([^()]*\)", "", config.option.markexpr)
+    if not excluded or has_alternatives or not collection_path.match("test_*.py"):
         return None
-    if collection_path.match("test_*.py"):
-        return bool(_LONG_MODULE.search(collection_path.read_text())) or None
-    return ("not accept" in terms and collection_path.match("tests/accept")) or None
+    marks = _MODULE_MARKS.search(collection_path.read_text())
+    if marks and re.search(rf"(?<![=\w])pytest\.mark\.({'|'.join(excluded)})\b", marks[1]):
+        return True
+    return None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -151,7 +153,7 @@ def isolated_home(homes_root, monkeypatch):
     """Point HOME and EXO_HOME at a per-test directory, without creating it."""
     home = homes_root / str(next(_HOME_IDS))
     for name in [name for name in os.environ if name.startswith(("EXO_", "XDG_"))]:
-        if name not in {"EXO_TEST_NEED_ALL", EMULATE_GPU_ENV, KERNEL_CACHE_VARIABLE}:
+        if not name.startswith("EXO_TEST_") and name not in {EMULATE_GPU_ENV, KERNEL_CACHE_VARIABLE}:
             monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setenv("OLLAMA_MODELS", str(home / ".ollama/models"))

@@ -27,7 +27,7 @@ def test_committed_pages_are_up_to_date():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", sample(["1", "2"], "1", rest=pytest.mark.accept))
+@pytest.mark.parametrize("seed", sample(["1", "2"], "1", rest=pytest.mark.explore))
 def test_generated_pages_are_independent_of_hash_seed(seed):
     """Some option names come from sets, whose order depends on the hash seed."""
     environment = {**os.environ, "PYTHONHASHSEED": seed}

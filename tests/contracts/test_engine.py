@@ -358,7 +358,7 @@ def test_endless_reasoning_leaves_a_quarter_of_the_room_for_an_answer(child, max
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("child", sample(REAL_ENGINES, "llamacpp", "mlx", rest=pytest.mark.accept), indirect=True)
+@pytest.mark.parametrize("child", sample(REAL_ENGINES, "llamacpp", "mlx", rest=pytest.mark.numerics), indirect=True)
 def test_constrained_arguments_are_streamed_and_resume(child):
     tool = Tool(name="go", parameters={"properties": {"n": {"const": "x" * 60}}, "required": ["n"]})
     options = {"sampling": {"max_tokens": 150, "temperature": 0}, "tool_choice": "go", "stream_calls": True}
@@ -581,7 +581,7 @@ def test_response_resumes_from_any_point(child, case, monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.model
-@pytest.mark.parametrize("engine", sample(BACKEND_ENVS, "llamacpp", rest=pytest.mark.accept))
+@pytest.mark.parametrize("engine", sample(BACKEND_ENVS, "llamacpp", rest=pytest.mark.numerics))
 def test_llamacpp_response_resumes_inside_an_accepted_draft(start_runner, engine):
     prompt = " The quick brown fox jumps over the lazy dog near the old river bank." * 3 + " The quick"
     params = make_chat_params(prompt, temperature=0, max_tokens=10).model_copy(update={"raw": True})

@@ -30,7 +30,9 @@ CONTEXT, SPARE_BYTES = 2304, 1 << 30
 IN_CI = {("mlx", "recurrent"), ("llamacpp", "full"), ("llama-server", "recurrent")}
 CASES = [
     pytest.param(
-        (engine, kind), id=f"{engine}-{kind}", marks=pytest.mark.long if (engine, kind) in IN_CI else pytest.mark.accept
+        (engine, kind),
+        id=f"{engine}-{kind}",
+        marks=pytest.mark.long if (engine, kind) in IN_CI else pytest.mark.numerics,
     )
     for engine in ("mlx", *BACKEND_ENVS)
     for kind in CACHE_KINDS

@@ -101,7 +101,7 @@ def test_moved_conversation_has_the_logprobs_of_one_that_stayed(pair, is_handoff
         assert score(target, request) == pytest.approx(score(source, request), abs=1e-4)
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_prompt_prefilled_elsewhere_moves_between_busy_runners(pair):
     source, target = pair
     request, *_ = converse("remote")
@@ -118,7 +118,7 @@ def test_prompt_prefilled_elsewhere_moves_between_busy_runners(pair):
     assert score(target, request) == pytest.approx(expected, abs=0.02)
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
 def test_prefix_with_an_image_moves_and_serves_only_that_image(engine, tmp_path):
     def ask(color):
@@ -154,7 +154,7 @@ def test_other_weights_get_nothing(pair):
     assert count_prefilled(target, request) > 0.9 * n_tokens
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_quantized_cache_moves_only_to_its_own_type(start, pair):
     first, step, _ = converse("type")
     with start(kv_bits=8) as source, start(kv_bits=8) as target:
@@ -164,7 +164,7 @@ def test_quantized_cache_moves_only_to_its_own_type(start, pair):
         assert score(target, step) == pytest.approx(score(source, step), abs=1e-4)
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_handoff_stays_within_the_reservation_and_evicts_nothing(start, pair):
     source, _ = pair
     for name in "ABCD":
@@ -196,7 +196,7 @@ def test_traffic_is_ciphertext(pair):
     [
         ("cut", 0),
         ("damage", 0),
-        *(pytest.param(fault, side, marks=pytest.mark.accept) for fault in ("freeze", "kill") for side in (0, 1)),
+        *(pytest.param(fault, side, marks=pytest.mark.slow) for fault in ("freeze", "kill") for side in (0, 1)),
     ],
 )
 def test_failed_transfer_costs_only_a_prefill(request, start, pair, fault, side):

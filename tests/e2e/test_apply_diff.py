@@ -105,7 +105,7 @@ def test_concurrent_runs_from_two_nodes_converge(new_home, script):
         homes[0].exo("diff", "-f", "-", stdin=manifest).ok()
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_edits_converge_among_drains_and_losses_and_end_no_answer(new_home, script):
     engine, desk, lap = script("seats 8", "rate 10", 'repeat 100 token "w{n} "'), new_home(), new_home()
     desk.start(engine=engine, name="desk")

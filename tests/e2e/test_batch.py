@@ -195,7 +195,7 @@ def test_another_adopted_model_or_a_longer_context_repeats_a_cut_answer(home, tm
         assert [run("a", 256), run("a", 512), run("b", 512), run("a", 256)] == ["a 256", "a 512", "b 512", "a 512"]
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_updated_ollama_tag_repeats_its_rows_from_any_node(new_home, tmp_path):
     owner, other = new_home(), new_home()
     owner.start()
@@ -260,7 +260,7 @@ def test_option_that_would_be_ignored_is_refused(home, tmp_path, options, messag
     home.exo("batch", "-", "--out", tmp_path / "out", *options, stdin="a").failed(2, message)
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_only_pending_rows_wait_for_the_model_and_its_failure_ends_the_job(new_home, script, tmp_path):
     home, engine = new_home(), script("echo")
     home.start("--no-fsync", engine=engine)
@@ -285,7 +285,7 @@ def test_job_yields_a_seat_excludes_a_second_copy_and_stops_on_ctrl_c(home, scri
     home.delete(instance_id)
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_spread_uses_another_node_for_the_length_of_the_job(home, new_home, script, tmp_path):
     engine = script("seats 2", "sleep 0.2", "echo")
     other = new_home()

@@ -20,7 +20,7 @@ FORMATS = list(itertools.product((*OUTPUTS, "tab"), OUTPUTS))
 
 def list_seeds(count, in_ci):
     return [
-        pytest.param(seed, marks=pytest.mark.long if seed in in_ci else pytest.mark.accept) for seed in range(count)
+        pytest.param(seed, marks=pytest.mark.long if seed in in_ci else pytest.mark.explore) for seed in range(count)
     ]
 
 
@@ -104,7 +104,7 @@ def place(home, tmp_path, kind):
         home.delete(*(item["instance_id"] for item in home.call("instances")["items"]))
 
 
-@pytest.mark.accept
+@pytest.mark.explore
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("seed", "kind"), list(enumerate(["preset"] * 8 + ["native", "adopted"] * 2)))
 def test_any_edits_trials_and_kills_end_with_the_answers_of_a_fresh_run(home, log, tmp_path, place, seed, kind):

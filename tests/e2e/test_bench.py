@@ -56,7 +56,7 @@ def test_warns_about_other_requests(home, script):
     assert "other requests" in bench(home)[-1]["warnings"][0]
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_measures_a_draft_model_and_skips_a_test_that_exceeds_the_context(home, tmp_path):
     model = write_tiny_model(tmp_path / "large", "llama")
     home.exo("place", model, "--draft", shutil.copytree(model, tmp_path / "small"), "--context", 256, seconds=120).ok()

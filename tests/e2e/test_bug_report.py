@@ -64,7 +64,7 @@ def test_report_without_a_local_node_has_what_happened_since(new_home, script, t
     assert ERROR in str(report["runner_logs"])
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_values_planted_in_options_and_errors_stay_out(seed, homes_root, cache, tmp_path):
     """The node is alone in a network namespace, and dials only loopback."""
@@ -129,7 +129,7 @@ def test_values_planted_in_options_and_errors_stay_out(seed, homes_root, cache, 
     assert report["nodes"][0]["name"] == later["nodes"][0]["name"]
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_values_planted_by_a_hub_and_an_adopted_server_stay_out(seed, homes_root, tmp_path):
     """Both servers listen on the loopback of the node's namespace. Generated addresses are only error text."""

@@ -110,7 +110,7 @@ def test_corrupt_peers_file_is_rewritten_with_warning(new_home):
     wait_until(lambda: peers_file(home.paths).read_text() != "{", "the file to be rewritten")
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_node_with_a_lost_peer_survives_the_renaming_of_its_log(new_home):
     """While a peer is lost, the node searches each new record for that peer's departure."""
     first, second = new_home(), new_home()

@@ -51,7 +51,7 @@ def test_llamacpp_looks_up_by_default(new_home, homes_root):
     assert 0 < usage["accepted_draft_tokens"] <= usage["draft_tokens"]
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_mtp_is_placed_and_measured_or_refused(new_home, tmp_path):
     home = new_home()
     home.start()

@@ -9,7 +9,7 @@ from tests.e2e.cluster import wait_until
 from tests.e2e.namespaces import create_lan
 from tests.support.system_requirements import require_programs
 
-pytestmark = [pytest.mark.accept, pytest.mark.system]
+pytestmark = [pytest.mark.slow, pytest.mark.system]
 
 
 def test_deletion_during_a_partition_is_not_lost(homes_root, cache, script):

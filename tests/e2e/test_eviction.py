@@ -41,7 +41,7 @@ def replay_states(home):
         yield record, state
 
 
-@pytest.mark.parametrize("n_chats", [4, pytest.param(30, marks=pytest.mark.accept)])
+@pytest.mark.parametrize("n_chats", [4, pytest.param(30, marks=pytest.mark.slow)])
 def test_models_that_do_not_fit_together_evict_each_other(home, models, n_chats):
     for number in range(n_chats):
         result = home.exo("chat", "-m", models[number % 3], "--max-tokens", 2, f"number {number}", "-o", "json")

@@ -45,7 +45,7 @@ def home(new_home):
     return home
 
 
-@pytest.mark.parametrize("architecture", sample(MODELS, "qwen3_moe", rest=pytest.mark.accept))
+@pytest.mark.parametrize("architecture", sample(MODELS, "qwen3_moe", rest=pytest.mark.numerics))
 def test_peak_rss_matches_memory_estimate(home, tmp_path, architecture):
     model = write_tiny_model(tmp_path / architecture, architecture, narrow=True, **MODELS[architecture])
     plan = home.exo("place", model, "--dry-run", "-o", "json").ok().item

@@ -90,7 +90,7 @@ def test_three_nodes_download_from_hub_once(start_nodes, hub):
         assert byte_counts == sorted(byte_counts)
 
 
-@pytest.mark.parametrize("signum", [pytest.param(signal.SIGKILL, marks=pytest.mark.accept), signal.SIGSTOP])
+@pytest.mark.parametrize("signum", [pytest.param(signal.SIGKILL, marks=pytest.mark.slow), signal.SIGSTOP])
 def test_peer_resumes_hub_download_when_downloader_fails(start_nodes, hub, signum):
     hub.chunk_delay_seconds = 0.03
     homes = start_nodes(3)

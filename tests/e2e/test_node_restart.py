@@ -44,7 +44,7 @@ def test_member_restarts_a_client_whose_absence_is_no_fault(new_home, script):
     assert [each["kind"] for each in incidents] == ["placement_rejected"]
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_runner_that_outlives_its_node_is_found_and_killed(new_home, script):
     home = new_home(forks=False)
     home.start(engine=script("echo"))
@@ -57,7 +57,7 @@ def test_runner_that_outlives_its_node_is_found_and_killed(new_home, script):
     assert filter_alive([runner]) == []
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_changed_package_is_reported_until_a_restart_loads_it(new_home, script, tmp_path):
     package = shutil.copytree(Path(exo_cli.__file__).parent, tmp_path / "exo_cli")
     home = new_home(forks=False)
@@ -81,7 +81,7 @@ def test_changed_package_is_reported_until_a_restart_loads_it(new_home, script, 
     home.exo("status", "--check").ok()
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_rolling_upgrade_of_a_strict_pair_exits_0_and_keeps_a_model_that_may_not_move(new_home, script, tmp_path):
     desk, lap = new_home(forks=False), new_home(forks=False)
     for name, home in (("desk", desk), ("lap", lap)):

@@ -41,7 +41,7 @@ def test_node_runs_its_server(new_home, script):
     assert not is_alive(process)
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_server_outlives_a_taken_port_and_a_kill_but_not_its_node(new_home, script):
     home = new_home()
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -67,7 +67,7 @@ def test_server_outlives_a_taken_port_and_a_kill_but_not_its_node(new_home, scri
     wait_until(lambda: not is_alive(server), "the server to exit with its node")
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_server_is_remembered_with_its_keys_until_it_is_turned_off(new_home, script, tmp_path):
     home, keys = new_home(), tmp_path / "keys"
     keys.write_text("secret\n")
@@ -93,7 +93,7 @@ def test_server_is_remembered_with_its_keys_until_it_is_turned_off(new_home, scr
     home.exo("status", "--wait", 60).ok()
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_server_that_cannot_start_is_refused_and_changes_nothing(new_home, script, tmp_path):
     home, start = new_home(), ("node", "start", "--detach", "--serve")
     (tmp_path / "hypercorn.py").write_text("raise ModuleNotFoundError(name='hypercorn')")
@@ -112,8 +112,7 @@ def test_server_that_cannot_start_is_refused_and_changes_nothing(new_home, scrip
     assert home.show()["options"] == before["options"]
 
 
-@pytest.mark.accept
-@pytest.mark.release_only
+@pytest.mark.slow
 def test_frozen_server_and_taken_port_are_conditions_and_incidents(new_home, script):
     desk, lap, engine = new_home(), new_home(), script("echo")
 

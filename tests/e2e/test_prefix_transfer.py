@@ -12,7 +12,7 @@ from tests.engine.inference.llamacpp.random_gguf import write_model
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.support.agent_traffic import invent_text
 
-pytestmark = pytest.mark.accept
+pytestmark = pytest.mark.slow
 CONTEXT = 16384
 ONLY_Z = [[ord("z"), 100]]
 

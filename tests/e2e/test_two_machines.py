@@ -33,7 +33,7 @@ def init_join_place_and_chat(first, second):
     assert {item["node_id"] for item in first.runners()} == {item["node_id"] for item in second.nodes()}
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 @pytest.mark.model
 def test_first_run_with_cold_caches_takes_under_a_minute(homes_root):
     with create_lan(homes_root, "first", "second") as machines:

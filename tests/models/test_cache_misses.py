@@ -15,7 +15,7 @@ from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.models.gguf_writer import write_f16_gguf
 from tests.models.nodes import Node
 
-pytestmark = [pytest.mark.accept, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
 CONTEXT_TOKENS = 512
 # SmolLM2's format, with two habits of other templates: an option at the top, and reasoning only for the latest answer.

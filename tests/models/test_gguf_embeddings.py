@@ -29,7 +29,7 @@ def files(model_cache, tmp_path_factory):
     return folder
 
 
-@pytest.fixture(scope="module", params=["llamacpp", pytest.param("llama-server", marks=pytest.mark.accept)])
+@pytest.fixture(scope="module", params=["llamacpp", pytest.param("llama-server", marks=pytest.mark.slow)])
 def node(request, program, tmp_path_factory):
     with Node(program, tmp_path_factory.mktemp("node"), BACKEND_ENVS[request.param]()) as node:
         yield node

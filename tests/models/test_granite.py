@@ -7,7 +7,7 @@ from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.models.nodes import Node, track_peak_memory
 from tests.models.test_smollm2 import MIB, QUESTION, is_linux_cpu
 
-pytestmark = [pytest.mark.accept, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
 
 @pytest.fixture(scope="module", params=["granite-moe", "granite-2b"])

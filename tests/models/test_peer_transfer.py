@@ -73,7 +73,7 @@ def zero_weights(file):
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_hub_model_is_placed_from_node_that_lacks_it(nodes):
     _, b = nodes
     run_split(b, REPOS["135m"])
@@ -92,7 +92,7 @@ def test_folder_is_transferred_and_damaged_copies_are_not_loaded(nodes, root, mo
     assert run_split(a, folder) == expected
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_imported_split_gguf_is_placed_from_other_node(nodes, model_cache):
     a, b = nodes
     a.exo("models", "import", model_cache.split_gguf("135m")[0], "parts", seconds=SECONDS).ok()
@@ -100,7 +100,7 @@ def test_imported_split_gguf_is_placed_from_other_node(nodes, model_cache):
     assert len(list(b.paths.models.glob("parts@local-*/*.gguf"))) == len(model_cache.split_gguf("135m"))
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_converted_model_is_transferred(nodes):
     a, _ = nodes
     run_split(
@@ -108,7 +108,7 @@ def test_converted_model_is_transferred(nodes):
     )
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 def test_failure_does_not_outlive_its_instance(nodes, root, model_cache):
     a, _ = nodes
     folder = shutil.copytree(model_cache.checkpoint("135m"), root / "disk/linked")

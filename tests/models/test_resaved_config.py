@@ -6,7 +6,7 @@ import shutil
 import pytest
 from transformers import AutoConfig
 
-pytestmark = [pytest.mark.timeout(3600), pytest.mark.accept]
+pytestmark = [pytest.mark.timeout(3600), pytest.mark.slow]
 
 FILLER = "Rain fell over quiet hills, and rivers ran down to meet a calm sea. "
 # transformers answers "My dog is Zanzibar." A model of this size fails many other wordings.

@@ -89,7 +89,7 @@ class Run:
 def pytest_generate_tests(metafunc):
     cases = [case for case in CASES if metafunc.config.getoption("models") in ("all", case.size)]
     if "case" in metafunc.fixturenames:
-        params = [pytest.param(case, marks=() if case in SAMPLE else pytest.mark.accept) for case in cases]
+        params = [pytest.param(case, marks=() if case in SAMPLE else pytest.mark.slow) for case in cases]
         metafunc.parametrize("case", params, ids=str, scope="module")
     else:
         metafunc.parametrize("size", sorted({case.size for case in cases}))

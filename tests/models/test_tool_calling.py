@@ -49,7 +49,7 @@ def call_with_openai(url, model, **options):
 
 @pytest.mark.parametrize(
     ("engine", "n_seeds"),
-    [("mlx", 5), *(pytest.param(engine, 20, marks=pytest.mark.accept) for engine in ("mlx", "llamacpp"))],
+    [("mlx", 5), *(pytest.param(engine, 20, marks=pytest.mark.slow) for engine in ("mlx", "llamacpp"))],
 )
 def test_required_call_is_always_valid(serve, engine, n_seeds):
     with serve("135m", engine) as (url, model):

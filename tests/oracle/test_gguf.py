@@ -47,7 +47,7 @@ def sample_cases(*quick, long=()):
     """Put `quick` in the quick tier. Of the other cases with `SLOW_PREFIXES`, only `long` run in CI."""
     is_swept = [name.startswith(SLOW_PREFIXES) and name not in long for name in CASES]
     params = zip(sample(CASES, *quick), is_swept, strict=True)
-    return [pytest.param(*each.values, marks=pytest.mark.accept) if flag else each for each, flag in params]
+    return [pytest.param(*each.values, marks=pytest.mark.numerics) if flag else each for each, flag in params]
 
 
 def load_stage(file, layers):
@@ -179,14 +179,14 @@ QUANTIZED_SAMPLE = [("gpt_oss", "MXFP4"), ("glm4_moe_lite", "Q4_1"), ("qwen3_5_m
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", sample(QUANTIZED, *QUANTIZED_SAMPLE, rest=pytest.mark.accept), ids="-".join)
+@pytest.mark.parametrize("case", sample(QUANTIZED, *QUANTIZED_SAMPLE, rest=pytest.mark.numerics), ids="-".join)
 def test_quantized_tensors_are_rearranged_like_floats(tmp_path, case):
     quantized, rounded = write_quantized(gguf_cases.write_gguf(tmp_path, case[0]), Type[case[1]])
     assert cases.relative_error(compute_logits(quantized), compute_logits(rounded)) < 1e-5
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", sample(CASES, "glm4_moe_lite", "qwen3_5_moe", rest=pytest.mark.accept))
+@pytest.mark.parametrize("name", sample(CASES, "glm4_moe_lite", "qwen3_5_moe", rest=pytest.mark.numerics))
 def test_gpu_computes_in_16_bits_but_keeps_sensitive_parameters(tmp_path, name):
     quantized, _ = write_quantized(gguf_cases.write_gguf(tmp_path, name), Type.Q8_0)
     model, spec = load_stage(quantized, range(converted_card(*read_gguf(quantized, "m")).n_layers))
@@ -281,7 +281,7 @@ def test_glm_stops_at_the_end_of_a_turn_or_tool_call(tmp_path):
     assert {tokens[index] for index in config["eos_token_id"]} == {"<|endoftext|>", "<|user|>", "<|observation|>"}
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("name", ["gemma4_moe", "gemma4_shared", "glm_moe_dsa", "glm_moe_dsa_shared"])
 def test_card_has_the_cuts_that_a_trial_finds(tmp_path, name):
     card = converted_card(*read_gguf(file := gguf_cases.write_gguf(tmp_path, name), "m"))
@@ -289,7 +289,7 @@ def test_card_has_the_cuts_that_a_trial_finds(tmp_path, name):
     assert list(card.cuts or range(1, card.n_layers)) == find_cuts(config)
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize(
     ("name", "source", "layer"), [("gemma4_shared", "blk.4.attn_k", 6), ("glm_moe_dsa_shared", "blk.0.indexer", 1)]
 )
@@ -302,7 +302,7 @@ def test_tensors_of_layers_that_share_state_are_skipped(tmp_path, name, source, 
     assert cases.relative_error(compute_logits(file), gguf_cases.load_expected(name)["logits"]) < TOLERANCE
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 def test_older_qwen3_next_layout(tmp_path):
     """The first files have the four input projections in one tensor, with the rows of each key head together."""
     waiting = []

@@ -73,7 +73,7 @@ QUANTIZED_SAMPLE = [("gpt_oss", "MXFP4"), ("glm4_moe_lite", "Q8_0"), ("qwen3_5_m
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("case", sample(QUANTIZED, *QUANTIZED_SAMPLE, rest=pytest.mark.accept), ids="-".join)
+@pytest.mark.parametrize("case", sample(QUANTIZED, *QUANTIZED_SAMPLE, rest=pytest.mark.numerics), ids="-".join)
 def test_blocks_stay_in_the_file_and_give_its_logits(tmp_path, case):
     quantized, rounded = write_quantized(gguf_cases.write_gguf(tmp_path, case[0]), Type[case[1]])
     stages, card = load_pipeline(quantized)
@@ -90,7 +90,7 @@ def test_blocks_stay_in_the_file_and_give_its_logits(tmp_path, case):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", sample(CASES, "qwen3_5", rest=pytest.mark.accept))
+@pytest.mark.parametrize("name", sample(CASES, "qwen3_5", rest=pytest.mark.numerics))
 def test_floats_from_the_file_match_transformers(tmp_path, name):
     stages, card = load_pipeline(file := gguf_cases.write_gguf(tmp_path, name))
     assert cases.relative_error(runner.compute_logits(*stages), gguf_cases.load_expected(name)["logits"]) < TOLERANCE
@@ -131,7 +131,7 @@ def test_file_that_shrinks_while_loading_is_reported(tmp_path):
     sample(
         ["qwen3_5_moe", "gpt_oss", "glm4_moe_lite", "granitemoehybrid", "lfm2_moe", "mistral4", "muse_glimmer"],
         "qwen3_5_moe",
-        rest=pytest.mark.accept,
+        rest=pytest.mark.numerics,
     ),
 )
 def test_node_runs_the_blocks_without_a_fallback(tmp_path, name):

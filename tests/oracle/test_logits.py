@@ -96,7 +96,7 @@ def test_logits_match(tmp_path, model_type, style):
 @pytest.mark.parametrize(
     "model_type",
     [
-        pytest.param(name, marks=pytest.mark.long if name in ("gemma3", "llama", "qwen3_moe") else pytest.mark.accept)
+        pytest.param(name, marks=pytest.mark.long if name in ("gemma3", "llama", "qwen3_moe") else pytest.mark.numerics)
         for name in MODEL_TYPES
     ],
 )
@@ -116,7 +116,9 @@ def test_each_setting_is_honored_or_refused_by_name(tmp_path, model_type):
 @pytest.mark.parametrize(
     "model_type",
     [
-        pytest.param(name, marks=pytest.mark.long if name in (*QUICK, "gemma2", "qwen3_5_moe") else pytest.mark.accept)
+        pytest.param(
+            name, marks=pytest.mark.long if name in (*QUICK, "gemma2", "qwen3_5_moe") else pytest.mark.numerics
+        )
         for name in MODEL_TYPES
         if not needs_split_check(name) and name not in UNSPLITTABLE_LAYOUTS
     ],

@@ -16,7 +16,7 @@ from tests.support.tiers import sample
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("model_type", sample(mtp_cases.MODEL_TYPES, "glm4_moe_lite", rest=pytest.mark.accept))
+@pytest.mark.parametrize("model_type", sample(mtp_cases.MODEL_TYPES, "glm4_moe_lite", rest=pytest.mark.numerics))
 def test_draft_logits_match(tmp_path, model_type):
     path = mtp_cases.write_checkpoint(tmp_path / "model", model_type)
     stage = runner.load(path)

@@ -17,7 +17,7 @@ SAMPLE = ("kimi_k3", "llama4", "llava", "qwen4_exp", "step3p7")
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(name, marks=() if config["model_type"] in SAMPLE else pytest.mark.accept)
+        pytest.param(name, marks=() if config["model_type"] in SAMPLE else pytest.mark.numerics)
         for name, config in FAMILY_CONFIGS.items()
     ],
 )

@@ -41,7 +41,7 @@ def mark_types(names, *, long):
     """Run the types in `long` in CI, and the others in `make accept`."""
     params = []
     for name in names:
-        marks = [pytest.mark.long if name in long else pytest.mark.accept]
+        marks = [pytest.mark.long if name in long else pytest.mark.numerics]
         if name.removesuffix("_text") in ON_MLX_VLM:
             marks.append(needs_mlx_vlm)
         params.append(pytest.param(name, marks=marks))
@@ -126,7 +126,7 @@ def test_text_half_is_split_without_a_check(tmp_path):
     assert cases.relative_error(runner.compute_logits(*stages), expected) < cases.TOLERANCE
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 def test_text_half_is_tensor_parallel(tmp_path):
     path, expected = write_case(tmp_path, "qwen3_5_text")
     logits = compute_sharded_logits(2, [path], "tensor", runner.__name__, seconds=110)

@@ -129,7 +129,7 @@ def test_openai_sdk_completes_raw_prompts(node, client):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("args", [[], pytest.param(["--no-stream"], marks=pytest.mark.accept)])
+@pytest.mark.parametrize("args", [[], pytest.param(["--no-stream"], marks=pytest.mark.slow)])
 def test_llm_cli_chats_with_server(node, context, tmp_path, args):
     """Configure `llm` as its documentation describes, with plugins disabled."""
     fake = node(chat=reply_with_chat("Hel", "lo"))
@@ -215,7 +215,7 @@ def test_sampled_requests_conform_to_openapi_schema(openapi_url):
     check_case()
 
 
-@pytest.mark.accept
+@pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_full_schemathesis_run_passes(openapi_url, tmp_path):
     program = Path(sys.executable).with_name("schemathesis")

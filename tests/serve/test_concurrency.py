@@ -139,7 +139,7 @@ async def reach_peak_concurrency(home, api):
             await trio.to_thread.run_sync(partial(home.call, "delete", instance_id=instance_id))
 
 
-@pytest.mark.parametrize("rounds", [4, pytest.param(10, marks=pytest.mark.accept)])
+@pytest.mark.parametrize("rounds", [4, pytest.param(10, marks=pytest.mark.slow)])
 async def test_disconnects_and_instance_deletion_do_not_affect_other_streams(home, server, rounds):
     command, api = server
     await reach_peak_concurrency(home, api)

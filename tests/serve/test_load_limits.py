@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.cluster import Home, wait_until
 from tests.serve.client import CHAT_PATH, MESSAGES
 
-pytestmark = [pytest.mark.accept, pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")]
 MIB = 1 << 20
 
 

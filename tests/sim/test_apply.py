@@ -95,7 +95,7 @@ def apply_concurrently(seed):
     cluster.settle()
 
 
-@pytest.mark.parametrize("seed", sample(range(24), 1, rest=pytest.mark.accept))
+@pytest.mark.parametrize("seed", sample(range(24), 1, rest=pytest.mark.explore))
 def test_concurrent_runs_converge(seed):
     apply_concurrently(seed)
 

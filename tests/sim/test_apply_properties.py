@@ -151,12 +151,12 @@ def run_seed(monkeypatch, tmp_path):
     return run
 
 
-@pytest.mark.parametrize("seed", sample(range(20), 1, rest=pytest.mark.accept))
+@pytest.mark.parametrize("seed", sample(range(20), 1, rest=pytest.mark.explore))
 def test_cluster_equals_the_file_and_no_answer_ends(run_seed, seed):
     run_seed(seed)
 
 
-@pytest.mark.accept
+@pytest.mark.explore
 def test_deletion_without_a_drain_ends_answers(run_seed, monkeypatch):
     monkeypatch.setattr(instances, "termination_events", instances.placement_deletion_events)
     with pytest.raises(AssertionError, match="an answer was ended"):

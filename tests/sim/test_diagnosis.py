@@ -10,7 +10,7 @@ SAMPLED = [*(fault for fault in FAULTS if fault not in IMPAIRMENT_CAUSES), "read
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", sample(FAULTS, *SAMPLED, rest=pytest.mark.accept))
+@pytest.mark.parametrize("fault", sample(FAULTS, *SAMPLED, rest=pytest.mark.explore))
 def test_replay_names_the_injected_fault(fault):
     result, _ = diagnose(FAULTS.index(fault))
     assert result.is_correct, result

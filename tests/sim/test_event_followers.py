@@ -80,7 +80,7 @@ def attach_followers(world, outcomes):
     return [Follower(node, mode, outcomes) for node in world.nodes.values() for mode in ("list", "rewind", "stored")]
 
 
-@pytest.mark.parametrize("seed", sample(range(40), 0, 1, rest=pytest.mark.accept))
+@pytest.mark.parametrize("seed", sample(range(40), 0, 1, rest=pytest.mark.explore))
 def test_followers_end_with_the_cluster_state(seed):
     world = make_world(seed, n_nodes=2 + seed % 3)
     enable_admin_operations(world)

@@ -50,7 +50,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(
-    "case", sample(CASES, "2 n0:read_only_disk", "2 n1:hung_disk", "2 n1:memory_pressure", rest=pytest.mark.accept)
+    "case", sample(CASES, "2 n0:read_only_disk", "2 n1:hung_disk", "2 n1:memory_pressure", rest=pytest.mark.explore)
 )
 def test_lasting_fault_is_reported_and_heals(case):
     size, *faults = case.split()

@@ -59,7 +59,7 @@ def test_rerun_reproduces_recorded_effects(recordings):
         assert result["item"]["inputs"] == len(read_steps(file))
 
 
-@pytest.mark.parametrize("hash_seed", sample(["1", "2"], "1", rest=pytest.mark.accept))
+@pytest.mark.parametrize("hash_seed", sample(["1", "2"], "1", rest=pytest.mark.explore))
 def test_rerun_is_independent_of_hash_seed(recordings, hash_seed):
     script = "import sys; from exo_cli.engine.replay.debug_modes import rerun_recording\n"
     script += "sys.exit(sum(rerun_recording(file)['exit_code'] for file in sys.argv[1:]))"

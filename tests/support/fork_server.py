@@ -1,9 +1,9 @@
 """Start `exo` and `python -m` processes by forking a server that has already imported the program.
 
 Imports are most of the CPU time of a command, a node or a scripted runner. A forked process has its own PID,
-environment, working directory, standard streams and exit status. On Linux, /proc also reports its own command line and
+environment, working directory, standard streams and exit status. /proc also reports its own command line and
 environment, and a forked node gets a spawner: a private server from which it forks its runners and probes, as its own
-children. Tests of start-up, imports or memory use must use `subprocess` instead.
+children. Only Linux forks. Tests of start-up, imports or memory use must use `subprocess` instead.
 """
 
 import atexit
@@ -107,6 +107,8 @@ def is_spawner(process):
 
 def _build_request(argv, environment, start_new_session):
     """Return the request for a process, or None if a fork cannot reproduce it."""
+    if sys.platform != "linux":  # macOS's system frameworks crash in a process that forked without exec.
+        return None
     if _startup_variables(environment) != _startup_variables(_SERVER_ENVIRONMENT):
         return None
     argv = list(map(str, argv))

@@ -12,7 +12,10 @@ from exo_cli.engine.system.software.llama_server import find_rpc_server
 
 LLAMACPP_DIR = Path(__file__).parents[3] / ".venv" / "llamacpp"
 CONDA_PREFIX = Path(__file__).parents[3] / "build" / "llama.cpp"
-PROGRAMS_PREFIX = Path(os.environ.get("LLAMACPP_PREFIX") or CONDA_PREFIX)
+
+
+def _get_programs_prefix():
+    return Path(os.environ.get("LLAMACPP_PREFIX") or CONDA_PREFIX)
 
 
 def _skip(target):
@@ -28,7 +31,7 @@ def require_llamacpp_env():
 
 def find_program(name):
     """Return a llama.cpp program from conda-forge's build, or else from PATH, or None."""
-    found = shutil.which(PROGRAMS_PREFIX / "bin" / name) or shutil.which(name)
+    found = shutil.which(_get_programs_prefix() / "bin" / name) or shutil.which(name)
     return found and Path(found)
 
 
@@ -42,7 +45,7 @@ def require_llama_server_env():
 def require_llama_source():
     """Return llama.cpp's source tree, which has real templates and vocabularies, or skip the test."""
     if not (folder := os.environ.get("LLAMA_CPP_SOURCE")):
-        pytest.skip("not run: needs LLAMA_CPP_SOURCE, which make accept sets")
+        pytest.skip("not run: needs LLAMA_CPP_SOURCE, which the marker needs('llama-source') sets")
     return Path(folder).absolute()
 
 
@@ -57,7 +60,7 @@ def require_lavapipe_env():
     """Like `require_llama_server_env`, with two software Vulkan devices."""
     if sys.platform != "linux":
         pytest.skip("not run: lavapipe needs Linux")
-    folders = (prefix / "share/vulkan/icd.d" for prefix in (PROGRAMS_PREFIX, CONDA_PREFIX, Path("/usr")))
+    folders = (prefix / "share/vulkan/icd.d" for prefix in (_get_programs_prefix(), CONDA_PREFIX, Path("/usr")))
     if not (driver := next((file for folder in folders for file in folder.glob("lvp_icd*.json")), None)):
         _skip("llama-server")
     devices = {"VK_DRIVER_FILES": str(driver), "GGML_VK_VISIBLE_DEVICES": "0,0"}

@@ -19,7 +19,7 @@ from tests.engine.runner.child_harness import RunnerProcess, make_chat_params
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import write_tiny_model
 
-pytestmark = [pytest.mark.long, pytest.mark.parametrize("n_schemas", sample([24, 200], 24, rest=pytest.mark.accept))]
+pytestmark = [pytest.mark.long, pytest.mark.parametrize("n_schemas", sample([24, 200], 24, rest=pytest.mark.explore))]
 FLOAT_MAX = sys.float_info.max
 CONCURRENCY, MAX_TOKENS = 16, 400
 

@@ -55,7 +55,7 @@ SEEDS = [
     pytest.param(
         range(20, N_HOUSEHOLDS),
         id="sweep",
-        marks=[pytest.mark.accept, pytest.mark.release_only, pytest.mark.timeout(1800)],
+        marks=[pytest.mark.explore, pytest.mark.timeout(1800)],
     ),
 ]
 

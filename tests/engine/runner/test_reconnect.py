@@ -30,7 +30,7 @@ def submit(runners, task_id, max_tokens):
 
 
 @pytest.mark.parametrize(
-    "case", sample([("qwen3_5_moe", 0), ("llama", 1)], ("qwen3_5_moe", 0), rest=pytest.mark.accept)
+    "case", sample([("qwen3_5_moe", 0), ("llama", 1)], ("qwen3_5_moe", 0), rest=pytest.mark.numerics)
 )
 def test_survivor_answers_alike_after_its_neighbor_dies_in_mid_answer(case, tmp_path):
     family, survivor = case

@@ -31,7 +31,7 @@ SIZES = {"mostly in RAM": 0.35, "partly in RAM": 0.8, "on both cards": 1.6, "on 
 SAMPLE = {("gemma4-26b-a4b", "partly in RAM"), ("qwen3.6-27b", "on both cards"), ("glm-4.7-flash", "mostly in RAM")}
 LARGE_BATCH_MODELS = ("qwen3-30b-a3b", "gemma4-26b-a4b", "gpt-oss-20b", "glm-4.7-flash")
 CASES = [
-    pytest.param(name, size, marks=() if (name, size) in SAMPLE else pytest.mark.accept)
+    pytest.param(name, size, marks=() if (name, size) in SAMPLE else pytest.mark.numerics)
     for name in RECIPES
     for size in SIZES
     if name not in {"qwen3-235b-a22b", "gpt-oss-120b"}  # With fewer experts, these repeat their smaller siblings.
@@ -81,7 +81,7 @@ def test_reservations_cover_the_buffers_within_15_percent(name, size, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "name", ["qwen3.6-35b-a3b", *(pytest.param(name, marks=pytest.mark.accept) for name in LARGE_BATCH_MODELS)]
+    "name", ["qwen3.6-35b-a3b", *(pytest.param(name, marks=pytest.mark.numerics) for name in LARGE_BATCH_MODELS)]
 )
 def test_reservations_cover_the_buffers_of_a_large_batch(name, tmp_path):
     # The logits of a batch must also fit in one of lavapipe's buffers.

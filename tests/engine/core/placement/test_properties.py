@@ -226,6 +226,6 @@ def test_placement_property_holds(check):
 
 @pytest.mark.long
 @pytest.mark.parametrize("check", PROPERTIES)
-@pytest.mark.parametrize("examples", sample([100, 400], 100, rest=pytest.mark.accept))
+@pytest.mark.parametrize("examples", sample([100, 400], 100, rest=pytest.mark.explore))
 def test_placement_property_holds_for_many_examples(check, examples):
     make_property_test(check, *PROPERTIES[check], examples=examples)()

@@ -162,7 +162,7 @@ def test_default_context_does_not_move_auto_to_a_slower_node():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", sample(range(12), 0, long=(1, 2, 3), rest=pytest.mark.accept))
+@pytest.mark.parametrize("seed", sample(range(12), 0, long=(1, 2, 3), rest=pytest.mark.explore))
 def test_no_explicit_plan_beats_auto(seed):
     rng = Random(seed)
     state = make_cluster(*rng.choices(range(1, 9), k=3), memory_mib=rng.choices(range(5000, 15_000), k=3))

@@ -114,7 +114,7 @@ def is_equivalent(left: object, right: object) -> bool:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [Start, *get_args(Input)], ids=lambda kind: kind.__name__)
-@pytest.mark.parametrize("examples", sample([15, 40], 15, rest=pytest.mark.accept))
+@pytest.mark.parametrize("examples", sample([15, 40], 15, rest=pytest.mark.explore))
 def test_input_round_trips(kind, examples):
     @settings(max_examples=examples, deadline=None, database=None)
     @given(build_dataclass_strategy(kind), TIMES, st.floats(0, 1e9), st.none() | st.integers(0, 99))
@@ -143,7 +143,7 @@ def test_input_round_trips(kind, examples):
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", list_effect_types(), ids=lambda kind: kind.__name__)
-@pytest.mark.parametrize("examples", sample([10, 25], 10, rest=pytest.mark.accept))
+@pytest.mark.parametrize("examples", sample([10, 25], 10, rest=pytest.mark.explore))
 def test_effects_serialize_to_equal_json_only_if_equal(kind, examples):
     @settings(max_examples=examples, deadline=None, database=None)
     @given(build_dataclass_strategy(kind), build_dataclass_strategy(kind))

@@ -119,7 +119,7 @@ def test_error_is_scrubbed_unless_upstream_exo_wrote_it(is_upstream):
     assert redactor.redact_field("error_message", "KeyError: rope in /home/jo/x") == expected
 
 
-@pytest.mark.parametrize("seed", sample(range(20), 0, rest=pytest.mark.accept))
+@pytest.mark.parametrize("seed", sample(range(20), 0, rest=pytest.mark.explore))
 def test_no_part_of_an_unknown_value_survives_but_the_cause_does(seed):
     rng = Random(seed)
     for _ in range(500):

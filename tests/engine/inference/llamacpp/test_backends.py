@@ -93,7 +93,7 @@ def wait_for_cleanup(processes, folder):
 # Plans
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 def test_each_device_gets_its_planned_layers_despite_the_environment(tmp_path):
     model = write_model(tmp_path / "moe.gguf", layers=12, experts=4)
     env = log_verbosely(tmp_path, require_lavapipe_env())
@@ -129,7 +129,7 @@ def test_plan_without_devices_touches_no_gpu_and_keeps_experts_mapped(tmp_path):
     assert re.findall(r"CLIP using (\w+) backend", log) == ["CPU"]
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @both_backends
 @pytest.mark.parametrize("batch_tokens", [64, 512], ids=["cancelled", "chunked"])
 def test_prefill_pauses_for_another_clients_stream_and_keeps_its_result(backend, batch_tokens, tmp_path):

@@ -72,8 +72,8 @@ def test_unusable_head_is_refused(files, draft, options, message):
     ("backend", "drafts"),
     [
         ("llamacpp", ("mtp", "eagle3", "dflash")),
-        pytest.param("llamacpp", ("mtp-file",), marks=pytest.mark.accept),
-        pytest.param("llama-server", ("mtp", "mtp-file"), marks=pytest.mark.accept),
+        pytest.param("llamacpp", ("mtp-file",), marks=pytest.mark.numerics),
+        pytest.param("llama-server", ("mtp", "mtp-file"), marks=pytest.mark.numerics),
     ],
 )
 def test_head_drafts_and_leaves_the_text_unchanged(files, backend, drafts):
@@ -89,7 +89,7 @@ def test_head_drafts_and_leaves_the_text_unchanged(files, backend, drafts):
     assert len(set(texts.values())) == 1, texts
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("backend", BACKEND_ENVS)
 def test_default_head_keeps_the_text_after_an_image_and_in_streams_that_overfill_one_context(tmp_path, backend):
     files = {"model": write_hybrid_model(tmp_path / "model.gguf", has_good_head=True)}
@@ -125,7 +125,7 @@ def test_program_without_the_kind_of_head_is_refused(files, tmp_path):
         assert "too old for --draft (it has no draft-dflash)" in runner.wait_for_status("RunnerFailed").error_message
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("draft", [None, "mtp-file"])
 def test_reservation_covers_the_buffers_of_an_mtp_head(draft, tmp_path):
     shape = {"hidden": 1024, "context": 16384}

@@ -68,8 +68,10 @@ def test_reranker_that_needs_token_types_is_refused(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("backend", ["llamacpp", pytest.param("llama-server", marks=pytest.mark.accept)])
-@pytest.mark.parametrize("kind", [*KINDS[::3], *(pytest.param(kind, marks=pytest.mark.accept) for kind in KINDS[1:3])])
+@pytest.mark.parametrize("backend", ["llamacpp", pytest.param("llama-server", marks=pytest.mark.numerics)])
+@pytest.mark.parametrize(
+    "kind", [*KINDS[::3], *(pytest.param(kind, marks=pytest.mark.numerics) for kind in KINDS[1:3])]
+)
 def test_inputs_are_independent_and_truncated_to_the_context(kind, backend, tmp_path):
     options = {"query": "which one? " * 20} if "reranker" in kind else {}
     with start(write_pooled_model(tmp_path / "m.gguf", kind), backend) as (runner, _):
@@ -82,7 +84,7 @@ def test_inputs_are_independent_and_truncated_to_the_context(kind, backend, tmp_
     assert len({row.tobytes() for row in alone}) == len(TEXTS)
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("backend", BACKEND_ENVS)
 @pytest.mark.parametrize("kind", KINDS)
 def test_reservation_covers_a_full_context(kind, backend, tmp_path):

@@ -18,7 +18,7 @@ PROMPT = f"{SENTENCE} {SENTENCE} {SENTENCE} The quick"
 
 
 @pytest.mark.model
-@pytest.mark.parametrize("backend", ["llamacpp", pytest.param("llama-server", marks=pytest.mark.accept)])
+@pytest.mark.parametrize("backend", ["llamacpp", pytest.param("llama-server", marks=pytest.mark.numerics)])
 def test_every_token_has_logprobs_although_it_could_be_drafted(backend):
     sampling = {"max_tokens": 30}
     schema = json.dumps({"const": SENTENCE})
@@ -36,7 +36,7 @@ def test_every_token_has_logprobs_although_it_could_be_drafted(backend):
 
 
 @pytest.mark.model
-@pytest.mark.accept
+@pytest.mark.numerics
 def test_a_repeated_phrase_starts_no_draft():
     prompt = "Repeat this sentence exactly: The quick brown fox jumps over the lazy dog."
     with RunnerProcess(env=BACKEND_ENVS["llamacpp"]()) as runner:

@@ -80,7 +80,7 @@ def invent_request(rng, history):
     return prompt, boundaries, output
 
 
-@pytest.mark.parametrize("seed", sample(range(400), 0, 1, long=range(2, 12), rest=pytest.mark.accept))
+@pytest.mark.parametrize("seed", sample(range(400), 0, 1, long=range(2, 12), rest=pytest.mark.explore))
 def test_no_request_continues_from_another_conversations_state(tmp_path, seed):
     """Nor does the KV cache overflow, or a slot serve two requests, or the saved states exceed their limit."""
     rng, history, running = random.Random(seed), [], []

@@ -101,7 +101,7 @@ class Server:
         "gemma4_shared_kv",
         "nemotron_h",
         "step3p5",
-        rest=pytest.mark.accept,
+        rest=pytest.mark.numerics,
     ),
 )
 def test_later_requests_reuse_the_common_prefix(tmp_path, name):

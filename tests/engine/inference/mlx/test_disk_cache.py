@@ -98,7 +98,7 @@ def test_key_is_that_of_the_last_release_until_the_corrections_change(tmp_path, 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("small_blocks")
-@pytest.mark.parametrize("name", sample(CONFIGS | VARIANTS, "qwen3_5", "gpt_oss", rest=pytest.mark.accept))
+@pytest.mark.parametrize("name", sample(CONFIGS | VARIANTS, "qwen3_5", "gpt_oss", rest=pytest.mark.numerics))
 def test_new_process_continues_a_conversation(tmp_path, name):
     start = partial(Server, write_model(tmp_path / "m", name), disk=tmp_path / "p")
     first = start().run(FIRST)
@@ -139,7 +139,7 @@ DAMAGE = {
 
 
 @pytest.mark.usefixtures("small_blocks")
-@pytest.mark.parametrize("damage", sample(DAMAGE, "one bit", long=["swapped"], rest=pytest.mark.accept))
+@pytest.mark.parametrize("damage", sample(DAMAGE, "one bit", long=["swapped"], rest=pytest.mark.numerics))
 def test_damaged_files_cost_one_prefill(tmp_path, damage):
     start = partial(Server, write_model(tmp_path / "m", "llama"), disk=tmp_path / "p")
     first = start().run(FIRST)
@@ -239,7 +239,7 @@ def test_quantized_cache_is_restored_only_at_its_own_precision(tmp_path):
     assert logits[-1] == logits[0]
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 def test_new_split_restores_layers_from_any_files_that_cover_them(tmp_path):
     cluster = Cluster(tmp_path, "gpt_oss")
     cluster.run_once("aa", LONG)
@@ -249,7 +249,7 @@ def test_new_split_restores_layers_from_any_files_that_cover_them(tmp_path):
     assert cluster.run_once("a-", LONG_NEXT) == 0
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("name", ["qwen3_5", "gpt_oss"])
 def test_cpu_kernels_continue_from_disk_exactly_as_from_memory(tmp_path, name):
     """These kernels update caches in place, while the files are still being written."""

@@ -267,7 +267,7 @@ def test_smollm_answers_factual_question(baseline):
 
 
 @pytest.mark.model
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize(("size", "split"), [(2, {"borders": [0, 14, 30]}), (3, {"strategy": "tensor"})])
 def test_sharded_smollm_matches_single_rank(baseline, cache, size, split):
     with ExitStack() as stack:
@@ -304,7 +304,7 @@ def test_quantized_concurrent_pipeline_output_matches_sequential_single_rank(cac
     assert outputs[0] == outputs[1]
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.model
 @pytest.mark.timeout(1800)
 def test_smollm_greedy_output_is_identical_across_shardings(cache):
@@ -326,7 +326,7 @@ def test_smollm_greedy_output_is_identical_across_shardings(cache):
     assert {name: texts for name, texts in outputs.items() if texts != outputs["unsharded"]} == {}
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.model
 def test_reference_question_has_wide_logit_margin(cache):
     """Greedy outputs are only guaranteed to match when the top two logits are not nearly tied."""

@@ -136,7 +136,7 @@ def test_prefill_builds_fewer_nodes_than_tokens(monkeypatch, library, per_channe
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("chunk_tokens", [8, pytest.param(64, marks=pytest.mark.accept)])
+@pytest.mark.parametrize("chunk_tokens", [8, pytest.param(64, marks=pytest.mark.numerics)])
 @pytest.mark.parametrize(
     "model_type", ["bailing_hybrid", "kimi_linear", "olmo_hybrid", "qwen3_5", "qwen3_5_moe", "qwen3_next"]
 )

@@ -56,7 +56,7 @@ def test_checkpoint_restores_a_cache_whose_state_is_read_only():
     assert (store.get(1)[0].offset, store.get(1)[0].window.tolist()) == (3, [[[1, 1]] * 3])
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 def test_checkpoint_restores_the_offset_of_an_mlx_vlm_cache():
     store, kv = KVCacheStore(lambda: [import_mlx_vlm("models.cache").RotatingKVCache(4)]), mx.ones((1, 1, 6, 2))
     store.fork(1, 0, 0)
@@ -67,7 +67,7 @@ def test_checkpoint_restores_the_offset_of_an_mlx_vlm_cache():
     assert store.get(1)[0].offset == 6
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 def test_fork_leaves_a_pooling_cache_unchanged():
     """DeepSeek V4's cache claims to be trimmable until it has pooled 128 positions, but its offset counts pools."""
     store, rows = KVCacheStore(lambda: [import_mlx_vlm("models.cache").PoolingCache(128)]), mx.ones((1, 20, 2))

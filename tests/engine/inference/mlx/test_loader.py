@@ -71,7 +71,7 @@ def test_load_reports_layer_progress_and_can_be_cancelled(tmp_path):
         BASELINE_ARCHITECTURES,
         "llama",
         long=("cohere2", "gemma3", "gpt_oss", "mistral3", "mixtral", "phi3", "qwen3_moe"),
-        rest=pytest.mark.accept,
+        rest=pytest.mark.numerics,
     ),
 )
 def test_shard_needs_only_its_own_files(tmp_path, architecture):

@@ -109,8 +109,8 @@ UNSPLIT_LAYERS = {
     ("size", "strategy", "is_sample"),
     [
         (2, "tensor", True),
-        pytest.param(2, "tensor", False, marks=pytest.mark.accept),
-        *(pytest.param(size, "pipeline", False, marks=pytest.mark.accept) for size in (1, 2)),
+        pytest.param(2, "tensor", False, marks=pytest.mark.numerics),
+        *(pytest.param(size, "pipeline", False, marks=pytest.mark.numerics) for size in (1, 2)),
     ],
 )
 def test_logits_match_the_reference(tmp_path, size, strategy, is_sample):

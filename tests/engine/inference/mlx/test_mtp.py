@@ -128,7 +128,7 @@ def load_library_models(path, name):
 
 
 @pytest.mark.parametrize(
-    "name", sample(["qwen3_5", "qwen3_5_moe", "qwen3_next", "glm_moe_dsa"], "qwen3_5", rest=pytest.mark.accept)
+    "name", sample(["qwen3_5", "qwen3_5_moe", "qwen3_next", "glm_moe_dsa"], "qwen3_5", rest=pytest.mark.numerics)
 )
 def test_drafts_equal_those_of_the_library(tmp_path, monkeypatch, name):
     session = Session(path := write_mtp_model(tmp_path / "m", name))
@@ -167,7 +167,7 @@ def test_drafts_equal_those_of_the_library(tmp_path, monkeypatch, name):
     assert relative_error(mx.stack(logits).tolist(), mx.stack(expected_logits[: len(logits)]).tolist()) < tolerance
 
 
-@pytest.mark.parametrize("name", sample(MTP_FAMILIES, "qwen3_5", rest=pytest.mark.accept))
+@pytest.mark.parametrize("name", sample(MTP_FAMILIES, "qwen3_5", rest=pytest.mark.numerics))
 def test_head_catches_up_after_backing_off(tmp_path, name):
     resumed, fresh = Session(path := write_mtp_model(tmp_path / "m", name)), Session(path)
     for n_plain_steps in (0, 3, 1, 2):
@@ -180,7 +180,7 @@ def test_head_catches_up_after_backing_off(tmp_path, name):
     assert mx.allclose(resumed.last_logits, fresh.last_logits, rtol=0, atol=2e-5)
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("encoding", ["affine", "fp8"])
 @pytest.mark.parametrize("name", MTP_LAYER_FAMILIES)
 def test_quantized_head_layer_is_decoded(tmp_path, name, encoding):
@@ -228,7 +228,7 @@ def test_missing_or_mismatched_weights_are_named(tmp_path, name, key):
     assert "rank 0 lacks b.safetensors" in explain(file.parent)
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 def test_first_rank_drafts_from_a_partial_download(tmp_path):
     path, first_layers = write_mtp_model(tmp_path / "m", "glm4_moe_lite"), FileSelection(range(1))
     weight_map = write_one_file_per_layer(path, mx.load(str(path / "model.safetensors")))
@@ -240,7 +240,7 @@ def test_first_rank_drafts_from_a_partial_download(tmp_path):
     assert mx.array_equal(layer.eh_proj.weight, mx.load(str(path / weight_map[HEAD_PROJECTION]))[HEAD_PROJECTION])
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize(
     ("name", "ranks", "strategy", "precision"),
     [

@@ -48,7 +48,7 @@ def test_prefix_is_trimmed_before_it_is_evicted(tmp_path):
     server.assert_matches_cold_run(request, chat(*MAIN))
 
 
-@pytest.mark.parametrize("name", sample(["llama", "gpt_oss", "qwen3_5"], "gpt_oss", rest=pytest.mark.accept))
+@pytest.mark.parametrize("name", sample(["llama", "gpt_oss", "qwen3_5"], "gpt_oss", rest=pytest.mark.numerics))
 def test_spare_memory_keeps_a_conversation_until_it_is_withdrawn(tmp_path, name):
     server = Server(write_model(tmp_path / "m", name), context=CONTEXT)
     scheduler, store, reserved_bytes = server.scheduler, server.runner.kv_caches, server.budget.reserved_bytes[0]

@@ -18,7 +18,7 @@ from tests.engine.inference.tiny_models import CONTEXT
 from tests.support.tiny_architectures import write_tiny_model
 
 
-@pytest.fixture(scope="module", params=["llama", pytest.param("qwen3_next", marks=pytest.mark.accept)])
+@pytest.fixture(scope="module", params=["llama", pytest.param("qwen3_next", marks=pytest.mark.numerics)])
 def folder(request, tmp_path_factory):
     return write_tiny_model(tmp_path_factory.mktemp("models") / "m", request.param, narrow=request.param == "llama")
 

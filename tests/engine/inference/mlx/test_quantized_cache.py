@@ -113,7 +113,7 @@ def test_rows_keep_their_contents_as_they_join_and_leave_a_batch():
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize(
     "name",
-    sample(["llama", "gpt_oss", "qwen3_5", "gemma4_shared_kv", "nemotron_h"], "gpt_oss", rest=pytest.mark.accept),
+    sample(["llama", "gpt_oss", "qwen3_5", "gemma4_shared_kv", "nemotron_h"], "gpt_oss", rest=pytest.mark.numerics),
 )
 def test_concurrent_requests_decode_together_and_reuse_prefixes(tmp_path, path, name):
     folder = write_model(tmp_path / "m", name, **WIDE_HEADS)

@@ -84,13 +84,13 @@ def assert_rollbacks_are_exact(name, seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", sample(range(30), 0, rest=pytest.mark.accept))
+@pytest.mark.parametrize("seed", sample(range(30), 0, rest=pytest.mark.numerics))
 @pytest.mark.parametrize("name", sample(CACHE_TYPES, "qwen3_5"))
 def test_random_rollbacks_match_one_pass_without_a_cache(name, seed):
     assert_rollbacks_are_exact(name, seed)
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("name", CONFIGS)
 def test_every_architecture_rolls_back(name):
     assert_rollbacks_are_exact(name, 1)

@@ -119,7 +119,7 @@ def generate_unbatched(model, prompts, **sampling):
     [
         ("llama", LocalModelRunner),
         *(
-            pytest.param(name, LocalModelRunner, marks=pytest.mark.accept if index % 6 else pytest.mark.long)
+            pytest.param(name, LocalModelRunner, marks=pytest.mark.numerics if index % 6 else pytest.mark.long)
             for index, name in enumerate(BATCHING_ARCHITECTURES)
             if name != "llama"
         ),
@@ -290,7 +290,7 @@ def test_memory_pressure_preempts_newest_request(models, monkeypatch, runner_fac
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", sample(range(15), 0, 1, 2, rest=pytest.mark.accept))
+@pytest.mark.parametrize("seed", sample(range(15), 0, 1, 2, rest=pytest.mark.numerics))
 def test_random_arrivals_and_cancellations_preserve_output(models, monkeypatch, seed):
     monkeypatch.setattr(scheduler, "CACHE_GROWTH_TOKENS", 4)
     rng, lengths = random.Random(seed), {}

@@ -69,7 +69,7 @@ def compare_with_plain(monkeypatch, server, params, tolerance=TOLERANCE):
 
 @pytest.mark.parametrize(
     "name",
-    sample(CONFIGS, "qwen3_5", "gpt_oss", "deepseek_v32", "gemma4", "llama", "nemotron_h", rest=pytest.mark.accept),
+    sample(CONFIGS, "qwen3_5", "gpt_oss", "deepseek_v32", "gemma4", "llama", "nemotron_h", rest=pytest.mark.numerics),
 )
 def test_every_architecture_speculates_exactly(monkeypatch, tmp_path, name):
     server = Server(write_model(tmp_path / "m", name))
@@ -94,7 +94,7 @@ def test_sampling_and_limits_are_unchanged(monkeypatch, llama, eager, sampling, 
     assert 0 < request.accepted_draft_tokens < request.draft_tokens
 
 
-@pytest.mark.parametrize("name", sample(["qwen3_5", "gpt_oss", "nemotron_h"], "qwen3_5", rest=pytest.mark.accept))
+@pytest.mark.parametrize("name", sample(["qwen3_5", "gpt_oss", "nemotron_h"], "qwen3_5", rest=pytest.mark.numerics))
 def test_speculation_stays_within_the_reservation_and_saves_a_correct_prefix(monkeypatch, tmp_path, name):
     folder = write_model(tmp_path / "m", name)
     server, sizes = Server(folder, context=80, disk=tmp_path), []

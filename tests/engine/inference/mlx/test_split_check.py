@@ -23,7 +23,7 @@ def _without_compiler():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("model_type", sample(CUTS, "deepseek_v41", "gemma4", rest=pytest.mark.accept))
+@pytest.mark.parametrize("model_type", sample(CUTS, "deepseek_v41", "gemma4", rest=pytest.mark.numerics))
 def test_layers_that_share_state_stay_together(tmp_path, model_type):
     card = check_card(path := write_split_case(tmp_path / "model", model_type))
     assert (card.split_refusal, card.cuts) == (None, CUTS[model_type])

@@ -131,7 +131,7 @@ def test_prefix_cache_keys_on_image_content(models, name, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param("qwen3_vl", marks=pytest.mark.long), pytest.param("gemma3", marks=pytest.mark.accept)]
+    "name", [pytest.param("qwen3_vl", marks=pytest.mark.long), pytest.param("gemma3", marks=pytest.mark.numerics)]
 )
 def test_migrated_request_restores_only_its_own_images_from_disk(models, name, monkeypatch, tmp_path):
     for module in (keys, coordinator):

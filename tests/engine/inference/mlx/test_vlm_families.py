@@ -69,7 +69,7 @@ def test_each_pass_has_its_own_cache(write):
     assert card.context_length == 8192
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("model_type", TEXT_CONFIGS)
 def test_answers_do_not_depend_on_cached_or_concurrent_requests(write, model_type):
     path = write(model_type)

@@ -16,7 +16,7 @@ WRITE = Tool(name="write", parameters={"type": "object", "properties": PROPERTIE
 THINK = ReasoningMarkers()
 PROSE = ["I'll write it.\n\n", "First `ls`, then:\n", "```sh\nls\n```\n", "write it\n"]
 VALUES = ["a", "two\nlines", 'say "hi"', "x < y", "{b}", "\xe9"]
-ROUNDS = [pytest.param(1, id="sample"), pytest.param(12, id="sweep", marks=pytest.mark.accept)]
+ROUNDS = [pytest.param(1, id="sample"), pytest.param(12, id="sweep", marks=pytest.mark.explore)]
 
 
 def parse(rng, name, text):

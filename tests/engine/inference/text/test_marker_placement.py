@@ -19,7 +19,7 @@ ALL_MARKERS = list(
 )
 PROSE = [*"ab \n\t\\\"'`<>{}[](),:=é😀", "\n\n", "    ", "```", "null", "12", "write", "\r\n", "> "]
 CALL, PARSED = render_call("hermes", "write", {"text": "a"}), ("write", {"text": "a"})
-ROUNDS = [pytest.param(3, id="sample"), pytest.param(150, id="sweep", marks=pytest.mark.accept)]
+ROUNDS = [pytest.param(3, id="sample"), pytest.param(150, id="sweep", marks=pytest.mark.explore)]
 
 
 def list_markers(markers, format_name):

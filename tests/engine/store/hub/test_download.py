@@ -544,7 +544,7 @@ def fork_server(hub, fetch):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("kills", "min_offsets"), [(30, 3), pytest.param(100, 10, marks=pytest.mark.accept)])
+@pytest.mark.parametrize(("kills", "min_offsets"), [(30, 3), pytest.param(100, 10, marks=pytest.mark.explore)])
 def test_killed_download_resumes_without_corrupt_files(hub, fetch, fork_server, kills, min_offsets):
     rng = random.Random(kills)
     hub.chunk_delay_seconds = 0.002

@@ -99,14 +99,16 @@ def test_latent_keys_and_soft_cap(length):
     "shape",
     sample(
         [((2, 2), (6, 0, 6)), ((3, 1), (5, 0, 3)), ((4, 4), (80, 0, 80)), ((20, 1), (512, 64, 512))],
-        rest=pytest.mark.accept,
+        rest=pytest.mark.numerics,
     ),
 )
 def test_head_shapes(shape, length):
     check("window", length, 100, "float16", *shape)
 
 
-@pytest.mark.parametrize("missing", sample([{"avx512bw"}, {"avx512bw", "avx2"}], {"avx512bw"}, rest=pytest.mark.accept))
+@pytest.mark.parametrize(
+    "missing", sample([{"avx512bw"}, {"avx512bw", "avx2"}], {"avx512bw"}, rest=pytest.mark.numerics)
+)
 def test_narrower_instruction_sets(missing, monkeypatch):
     compilers = prefill_attention.compile_prefill_attention, compile_decode_attention, compile_merge_parts
     for module in (strided, attention_blocks):

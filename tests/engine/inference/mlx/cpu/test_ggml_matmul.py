@@ -98,7 +98,7 @@ def select_tier(isa, name):
         ("avx512bw", "Q3_K"),
         ("i8mm", "IQ4_XS"),
     }
-    return pytest.mark.long if is_sampled else pytest.mark.accept
+    return pytest.mark.long if is_sampled else pytest.mark.numerics
 
 
 def test_placement_knows_the_types_that_have_kernels():

@@ -135,7 +135,7 @@ def batch(adapter, _cache):
         yield step(adapter, store.get(1), 1)
 
 
-@pytest.mark.parametrize("name", sample(CONFIGS, "qwen3_moe", *LAYER_KINDS.values(), rest=pytest.mark.accept))
+@pytest.mark.parametrize("name", sample(CONFIGS, "qwen3_moe", *LAYER_KINDS.values(), rest=pytest.mark.numerics))
 def test_every_architecture_is_captured_and_matches_mlx_lm(name):
     assert_same(lambda *args: [*chat(*args), *batch(*args)], name)
 
@@ -154,8 +154,8 @@ def test_forks_do_not_overwrite_each_other(name):
     assert_same(scenario, name)
 
 
-@pytest.mark.parametrize("seed", sample(range(4), 1, rest=pytest.mark.accept))
-@pytest.mark.parametrize("name", sample(CACHE_TYPES, "qwen3_5", "gpt_oss", rest=pytest.mark.accept))
+@pytest.mark.parametrize("seed", sample(range(4), 1, rest=pytest.mark.numerics))
+@pytest.mark.parametrize("name", sample(CACHE_TYPES, "qwen3_5", "gpt_oss", rest=pytest.mark.numerics))
 def test_programs_roll_back_like_mlx_lm(name, seed):
     assert_same(lambda adapter, _: run_random_rollbacks(LocalModelRunner(adapter), seed, lengths=(1, 4))[1], name)
 
@@ -230,7 +230,7 @@ def test_a_draft_has_the_same_bits_as_single_steps_and_can_be_trimmed():
     np.testing.assert_array_equal(together, np.concatenate(apart, axis=1))
 
 
-@pytest.mark.parametrize("name", sample(sorted(ALL_CONFIGS.keys()), "qwen3_5", rest=pytest.mark.accept))
+@pytest.mark.parametrize("name", sample(sorted(ALL_CONFIGS.keys()), "qwen3_5", rest=pytest.mark.numerics))
 def test_logits_do_not_depend_on_draft_lengths(name):
     """Draft lengths follow timings, so a seeded request would not be repeatable otherwise."""
     adapter, tokens = capture(build_tiny_model(CONFIGS[name])), make_tokens(24)
@@ -344,7 +344,8 @@ def test_what_cannot_be_captured_takes_the_ordinary_path(change, failure):
 
 
 @pytest.mark.parametrize(
-    "name", sample(["gpt_oss", "llama", "qwen3_5", "gemma4_shared_kv", "stablelm"], "gpt_oss", rest=pytest.mark.accept)
+    "name",
+    sample(["gpt_oss", "llama", "qwen3_5", "gemma4_shared_kv", "stablelm"], "gpt_oss", rest=pytest.mark.numerics),
 )
 def test_a_quantized_cache_is_captured(name):
     config = copy.deepcopy(CONFIGS[name])

@@ -56,7 +56,7 @@ def test_a_sample_of_models(tmp_path):
     assert_invariant([write_model(tmp_path, *model) for model in models], tmp_path)
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("hidden", ["", *list_hidden_features()])
 @pytest.mark.parametrize("kv_bits", [4, 8])
 def test_quantized_caches(tmp_path, kv_bits, hidden):
@@ -64,7 +64,7 @@ def test_quantized_caches(tmp_path, kv_bits, hidden):
     assert_invariant(folders, tmp_path, seed=2, trials=4, hidden=hidden)
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("hidden", ["", *list_hidden_features()])
 @pytest.mark.parametrize("bits", [4, 8, 16])
 def test_every_width_and_instruction_set(tmp_path, bits, hidden):
@@ -72,7 +72,7 @@ def test_every_width_and_instruction_set(tmp_path, bits, hidden):
     assert_invariant(folders, tmp_path, seed=1, ranks=3, trials=4, hidden=hidden)
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 def test_every_architecture(tmp_path):
     names = sorted(ALL_CONFIGS)
     folders = [write_tiny_model(tmp_path / name, name, quantized=True, dtype="bfloat16") for name in names]

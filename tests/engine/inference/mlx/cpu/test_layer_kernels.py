@@ -36,7 +36,7 @@ CONFIGS = {
     "sparse": ALL_CONFIGS["deepseek_v32"] | {"num_hidden_layers": 2},
 }
 ORACLE_TYPES = ("deepseek_v32", "glm_moe_dsa", "llama4", "mamba", "falcon_mamba", "jamba")
-NAMES = sample(list(CONFIGS), "jamba", "llama4", "sparse", rest=pytest.mark.accept)
+NAMES = sample(list(CONFIGS), "jamba", "llama4", "sparse", rest=pytest.mark.numerics)
 
 
 @pytest.fixture(autouse=True)
@@ -55,8 +55,8 @@ def widen_experts(model):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("cut", sample([0, 2], 2, rest=pytest.mark.accept))
-@pytest.mark.parametrize("name", sample(ORACLE_TYPES, "glm_moe_dsa", "llama4", rest=pytest.mark.accept))
+@pytest.mark.parametrize("cut", sample([0, 2], 2, rest=pytest.mark.numerics))
+@pytest.mark.parametrize("name", sample(ORACLE_TYPES, "glm_moe_dsa", "llama4", rest=pytest.mark.numerics))
 def test_whole_and_split_models_match_transformers(tmp_path, name, cut):
     """GLM-5's case shares its indexers, and only a loaded model has the corrections of its family."""
     case = cases.load_cases(name)["indexer_types" if name == "glm_moe_dsa" else "base"]
@@ -68,7 +68,7 @@ def test_whole_and_split_models_match_transformers(tmp_path, name, cut):
     assert [stage.replayer.failures for stage in stages] == [[]] * len(stages)
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("name", CONFIGS)
 def test_layers_are_captured_and_match_mlx_lm(name):
     assert_same(chat if name == "llama4" else lambda *args: [*chat(*args), *batch(*args)], name)

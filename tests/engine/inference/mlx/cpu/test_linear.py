@@ -142,7 +142,7 @@ print(json.dumps([[name, quantized, max_error(name, quantized)] for name, quanti
 """
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 def test_stored_weights_match_float32_for_every_architecture(tmp_path):
     environment = {**os.environ, **blas_environment(tmp_path / "cache", 1)}
     command = [sys.executable, "-c", ARCHITECTURES_SCRIPT, str(tmp_path)]

@@ -109,7 +109,7 @@ def select_tier(isa, name):
     if isa == HOST:
         return [] if name == "4-bit" else pytest.mark.long
     is_sampled = (isa.features[-1], name) in {("avx2", "8-bit"), ("avx2", "6-bit"), ("i8mm", "8-bit")}
-    return pytest.mark.long if is_sampled else pytest.mark.accept
+    return pytest.mark.long if is_sampled else pytest.mark.numerics
 
 
 @pytest.mark.parametrize(

@@ -49,7 +49,7 @@ def folders(tmp_path_factory):
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("size", "names"),
-    [(2, TWO_RANK_MODELS), (3, THREE_RANK_MODELS), pytest.param(2, MODEL_NAMES, marks=pytest.mark.accept)],
+    [(2, TWO_RANK_MODELS), (3, THREE_RANK_MODELS), pytest.param(2, MODEL_NAMES, marks=pytest.mark.numerics)],
     ids=["two-ranks", "three-ranks", "every-model"],
 )
 def test_split_logits_equal_single_rank(folders, size, names):

@@ -61,7 +61,7 @@ def assert_speculates_exactly(group, name, params):
 
 @pytest.mark.parametrize(
     "case",
-    sample(CASES, ("nemotron_h", 1, "pipeline", "cpu"), rest=pytest.mark.accept),
+    sample(CASES, ("nemotron_h", 1, "pipeline", "cpu"), rest=pytest.mark.numerics),
     ids=lambda case: "-".join(map(str, case)),
 )
 def test_seed_grammar_stop_string_and_cancellation(tmp_path, case):
@@ -83,7 +83,7 @@ def test_seed_grammar_stop_string_and_cancellation(tmp_path, case):
         group.stop()
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize("name", ["qwen3_5", "gpt_oss", "deepseek_v3"])
 def test_session_at_30000_tokens_on_a_pipeline(tmp_path, name):
     """Each turn extends the last prompt with its response and a tool result."""
@@ -98,7 +98,7 @@ def test_session_at_30000_tokens_on_a_pipeline(tmp_path, name):
         group.stop()
 
 
-@pytest.mark.accept
+@pytest.mark.numerics
 @pytest.mark.parametrize(
     "case", [case for case in CASES if case[1] > 1 and case[3] == "cpu"], ids=lambda case: "-".join(map(str, case))
 )

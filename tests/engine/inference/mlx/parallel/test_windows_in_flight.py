@@ -109,7 +109,7 @@ SAMPLED = (("qwen3_5", 2, "cpu", 0), ("gpt_oss", 3, "gpu", 1), ("llama", 2, "gpu
 
 @pytest.mark.long
 @pytest.mark.cpu_path
-@pytest.mark.parametrize("case", sample(CASES, *SAMPLED, rest=pytest.mark.accept), ids=str)
+@pytest.mark.parametrize("case", sample(CASES, *SAMPLED, rest=pytest.mark.numerics), ids=str)
 def test_any_pattern_of_rejections_keeps_the_output(monkeypatch, get_folder, case):
     """Another request may join midway, or the request is cancelled. Then it runs again, from the cached prefix."""
     name, n_ranks, path, seed = case

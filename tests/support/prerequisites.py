@@ -1,20 +1,26 @@
-"""What a stage of the release check may need, and how it is installed. A suite lists these names in its `NEEDS`.
+"""A pytest plugin that installs what the selected tests name in `@pytest.mark.needs`, before the first one starts.
 
-Everything goes into build/, except Debian packages.
+Everything goes into build/, except Debian packages. While such a test and its fixtures run, an environment variable
+holds the path of each prerequisite. Set that variable yourself to use another copy.
 """
 
 import os
 import shutil
 import subprocess
 import sys
-from functools import cache
 from importlib.metadata import version
 from pathlib import Path
 
-BUILD_DIR = Path("build").absolute()
+import pytest
+from filelock import FileLock
+
+ROOT = Path(__file__).parents[2]
+BUILD_DIR = ROOT / "build"
 NPM_AGENTS = ("@anthropic-ai/claude-code@2.1.358", "@openai/codex@0.177.3", "opencode-ai@1.19.5")
 AIDER, LM_EVAL, TORCH = "aider-chat==0.86.2", "lm-eval[api,hf]==0.4.13", "torch==2.13.0"
 INSTALL_SECONDS = 2 * 3600
+_VARIABLES = pytest.StashKey[dict[str, dict[str, str]]]()
+_ERRORS = pytest.StashKey[dict[str, str]]()
 
 
 class UnavailableError(Exception):
@@ -24,9 +30,10 @@ class UnavailableError(Exception):
 def run(*command):
     """Return the output of an installation step."""
     try:
-        return subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True, timeout=INSTALL_SECONDS).strip()
+        output = subprocess.check_output(command, cwd=ROOT, stdin=subprocess.DEVNULL, timeout=INSTALL_SECONDS)
     except (OSError, subprocess.SubprocessError) as error:
         raise UnavailableError(str(error)) from error
+    return output.decode().strip()
 
 
 def require_root():
@@ -35,7 +42,9 @@ def require_root():
 
 
 def require_api_specifications():
-    raise UnavailableError("set EXO_TEST_API_SPECS to the folder that tests/accept/api_specifications.py describes")
+    raise UnavailableError(
+        "set EXO_TEST_API_SPECS to the folder that tests/clients/test_api_specifications.py describes"
+    )
 
 
 def install_debian_packages(package_by_program):
@@ -133,23 +142,45 @@ INSTALLERS = {
 """The installer of each prerequisite, and the environment variable that tells the tests the path that it returns."""
 
 
-@cache
 def install(name):
     """Install a prerequisite unless its variable is set, and return the variables to add. Raises UnavailableError."""
     installer, variable = INSTALLERS[name]
     if variable and os.environ.get(variable):
         return {}
-    path = installer()
+    BUILD_DIR.mkdir(exist_ok=True)
+    with FileLock(BUILD_DIR / f"{name}.lock"):  # Every xdist worker installs.
+        path = installer()
     return {variable: str(path)} if variable else {}
 
 
-def describe_programs(names):
-    """Return what identifies the builds that this file does not pin: conda-forge's, and those that a variable names."""
-    builds = [file.name for file in BUILD_DIR.glob("llama.cpp/conda-meta/llama.cpp-*")]
-    if "ollama" in names:
-        builds += [file.name for file in BUILD_DIR.glob("ollama/conda-meta/ollama-*")]
-    variables = {"LLAMACPP_PREFIX", *(INSTALLERS[name][1] for name in names)} - {None}
-    for path in (Path(os.environ[variable]) for variable in variables if os.environ.get(variable)):
-        files = filter(Path.is_file, (path, *path.glob("*"), *path.glob("bin/*")))
-        builds += [f"{file} {file.stat().st_size} {file.stat().st_mtime_ns}" for file in files]
-    return sorted(builds)
+def list_needs(item):
+    return [name for marker in item.iter_markers("needs") for name in marker.args]
+
+
+def pytest_collection_finish(session):
+    """Install here, where no test's time limit applies."""
+    variables = session.config.stash[_VARIABLES] = {}
+    errors = session.config.stash[_ERRORS] = {}
+    if session.config.option.collectonly:
+        return
+    for name in sorted({name for item in session.items for name in list_needs(item)}):
+        try:
+            variables[name] = install(name)
+        except UnavailableError as error:
+            errors[name] = f"not run: needs {name}: {error}"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    with pytest.MonkeyPatch.context() as patch:
+        for name in list_needs(item):
+            for variable, path in item.config.stash[_VARIABLES].get(name, {}).items():
+                patch.setenv(variable, path)
+        return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)  # before any fixture
+def pytest_runtest_setup(item):
+    for name in list_needs(item):
+        if error := item.config.stash[_ERRORS].get(name):
+            (pytest.fail if os.environ.get("EXO_TEST_NEED_ALL") else pytest.skip)(error)
