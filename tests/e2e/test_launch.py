@@ -1,4 +1,4 @@
-"""`exo launch` with stand-ins for the agents. tests/accept/agent*.py run the real ones."""
+"""`exo launch` with stand-ins for the agents. tests/clients/test_agent_*.py run the real ones."""
 
 import signal
 import sys

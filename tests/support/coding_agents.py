@@ -1,9 +1,10 @@
 """Run real coding agents with an empty HOME and environment, in a network namespace that has only loopback.
 
-EXO_TEST_AGENTS names a directory with `claude`, `codex`, `opencode` and `aider`, which `make accept` installs.
-This needs root.
+EXO_TEST_AGENTS names a directory with `claude`, `codex`, `opencode` and `aider`. Mark a test with
+`needs("root", "agents")` to install them.
 """
 
+import json
 import os
 import re
 import signal
@@ -14,14 +15,29 @@ from pathlib import Path
 
 import pexpect
 import pyte
-import pytest
 
 from tests.e2e.cluster import shared_kernel_cache, wait_until
 from tests.e2e.namespaces import create_isolated_machine
 
-AGENTS_DIR = os.environ.get("EXO_TEST_AGENTS")
 BUGGY, FIXED = (f"def add(a, b):\n    return a {operator} b\n" for operator in "-+")
+ENTER, DOWN = "\r", "\x1b[B"
+FIRST_RUN_DIALOGS = {
+    "claude": {
+        "Choose the text style": [ENTER],
+        "Press Enter to continue": [ENTER],
+        "trust this folder": [DOWN, ENTER],
+    },
+    "codex": {"Trust and continue": [ENTER]},
+    "opencode": {},
+    "aider": {"Add .aider.* to .gitignore": [ENTER], "what's new": ["n", ENTER], "anonymous analytics": ["n", ENTER]},
+}
+READY = {"claude": r"\? for shortcuts", "codex": "coder.* · ", "opencode": "Ask anything", "aider": r"(?m)^\w*>$"}
 _COLUMNS, _ROWS = 140, 50
+
+
+def token(text):
+    """Return the scripted engine's directive that emits `text`."""
+    return f"token {json.dumps(text)}"
 
 
 def format_unattended_arguments(agent, prompt, file):
@@ -37,16 +53,15 @@ def format_unattended_arguments(agent, prompt, file):
 @contextmanager
 def create_agent_machine(root, agent):
     """Yield a machine whose `working_dir` is a git repository with a bug in calc.py."""
-    if not AGENTS_DIR:
-        pytest.skip("set EXO_TEST_AGENTS to a directory with the agents' executables")
-    assert (Path(AGENTS_DIR) / agent).exists(), f"{agent} is not in {AGENTS_DIR}"
+    agents_dir = os.environ["EXO_TEST_AGENTS"]
+    assert (Path(agents_dir) / agent).exists(), f"{agent} is not in {agents_dir}"
     with create_isolated_machine(root) as machine:
         (home := root / "user").mkdir()
         (project := root / "project").mkdir()
         machine.working_dir = project
         machine.environment = {
             "HOME": str(home),
-            "PATH": f"{AGENTS_DIR}:/usr/bin:/bin:/usr/sbin:/sbin",
+            "PATH": f"{agents_dir}:/usr/bin:/bin:/usr/sbin:/sbin",
             "EXO_HOME": str(machine.path),
             **shared_kernel_cache(),
         }

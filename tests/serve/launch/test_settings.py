@@ -1,4 +1,4 @@
-"""What each agent is told. tests/accept/agent_tasks.py checks that the real ones obey."""
+"""What each agent is told. tests/clients/test_agent_tasks.py checks that the real ones obey."""
 
 import json
 import subprocess

@@ -1,30 +1,27 @@
-"""Record the requests of real coding agents as an engine receives them, and check that they keep their prefixes.
+"""Record the requests of real coding agents as an engine receives them.
 
 Each agent holds a conversation with tool steps, two subagents and a follow-up, then a second one, and a third in a
 terminal. build/agent-recordings/AGENT.jsonl gets one `ChatParams` per line. Those prompts belong to the agents'
 makers, so they must not be committed. The scripted engine supplies the answers.
-tests/support/coding_agents.py says what this needs.
 """
 
 import json
+import tempfile
 from contextlib import closing
 from pathlib import Path
 
-import pytest
-
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.system.filesystem.files import atomic_write
-from tests.accept.agent_tasks import ENTER, FIRST_RUN_DIALOGS, READY, token
 from tests.support.coding_agents import (
+    ENTER,
+    FIRST_RUN_DIALOGS,
+    READY,
     AgentTerminal,
     create_agent_machine,
     format_unattended_arguments,
     start_scripted_node,
+    token,
 )
-
-NEEDS = ("root", "agents")
-
-pytestmark = pytest.mark.timeout(1500)
 
 RECORDED_AGENTS = ("claude", "codex", "opencode")
 RECORDINGS = Path(__file__).parents[2] / "build" / "agent-recordings"
@@ -95,11 +92,14 @@ def format_follow_up_arguments(agent):
     return *format_unattended_arguments(agent, FOLLOW_UP, ""), "--continue"
 
 
-def record_requests(root, script, agent):
+def record_requests(root, agent):
+    """Run an agent's conversations in the empty folder `root`, and save and return their requests."""
     RECORDINGS.mkdir(parents=True, exist_ok=True)
     recording = root / f"{agent}.jsonl"
+    script = root / "script.txt"
+    script.write_text("\n".join(write_script(agent, recording)) + "\n")
     with create_agent_machine(root, agent) as machine:
-        start_scripted_node(machine, script(*write_script(agent, recording)))
+        start_scripted_node(machine, script)
         launch = "launch", agent, "-m", "coder"
         first, second = (format_unattended_arguments(agent, prompt, "") for prompt in (FIRST, SECOND))
         for arguments in (first, format_follow_up_arguments(agent), second):
@@ -112,21 +112,10 @@ def record_requests(root, script, agent):
     return [ChatParams.model_validate_json(line) for line in recording.read_bytes().splitlines()]
 
 
-def find_prompt(request, prompts):
-    """Return the first of `prompts` that a request holds, which identifies its conversation."""
-    return next((prompt for message in request.messages for prompt in prompts if prompt in message.content), None)
-
-
-@pytest.mark.parametrize("agent", RECORDED_AGENTS)
-def test_each_request_extends_the_one_before(tmp_path_factory, script, record_metric, agent):
-    requests = record_requests(tmp_path_factory.mktemp(agent), script, agent)
-    prompts, latest = (FIRST, SECOND, THIRD, *SUBTASKS), {}
-    steps = [request for request in requests if request.tools and not request.json_schema]
-    record_metric(f"{agent}: steps, title requests", f"{len(steps)}, {len(requests) - len(steps)}")
-    for request in steps:
-        earlier = latest.get(prompt := find_prompt(request, prompts), request)
-        assert request.listed_tools == earlier.listed_tools
-        assert request.messages[: len(earlier.messages)] == earlier.messages
-        latest[prompt] = request
-    assert latest.keys() == set(prompts)
-    assert find_prompt(latest[FIRST], [FOLLOW_UP])
+def load_requests(agent):
+    """Return an agent's saved requests as dictionaries, after recording them if there are none."""
+    recording = RECORDINGS / f"{agent}.jsonl"
+    if not recording.exists():
+        with tempfile.TemporaryDirectory() as root:
+            record_requests(Path(root), agent)
+    return [json.loads(line) for line in recording.read_bytes().splitlines()]

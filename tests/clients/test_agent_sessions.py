@@ -1,7 +1,7 @@
 """Real coding agents finish long sessions through `exo launch`, and never send a request twice.
 
-The scripted engine supplies the answers. Sessions run side by side for about 13 minutes; EXO_TEST_SLOW_SECONDS shortens
-them. tests/support/coding_agents.py says what this needs.
+The scripted engine supplies the answers. Sessions run side by side. Those that outlast the agents' timeouts take about
+13 minutes; EXO_TEST_SLOW_SECONDS shortens them.
 """
 
 import json
@@ -10,9 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.coding_agents import create_agent_machine, start_scripted_node
-
-NEEDS = ("root", "agents")
+from tests.support.coding_agents import create_agent_machine, start_scripted_node, token
 
 SLOW_SECONDS = float(os.environ.get("EXO_TEST_SLOW_SECONDS", 660))
 N_CALLS, N_LINES, LINE = 20, 660, 'line {n} <é> \\\\ \\"quoted\\"'
@@ -31,14 +29,14 @@ IDLE_TIMEOUTS = {
     "codex": ("-c", "model_providers.exo.stream_idle_timeout_ms=300000"),
 }
 """Arguments that undo the long timeouts of `exo launch`, so that only keep-alives hold the connection."""
-SESSIONS = [(agent, case) for case in ("calls", "first_token", "long_call") for agent in AGENTS]
-SESSIONS += [(agent, "keep_alive") for agent in IDLE_TIMEOUTS]
+SESSIONS = [
+    *((agent, "calls") for agent in AGENTS),
+    *(pytest.param(agent, "first_token", marks=pytest.mark.explore) for agent in AGENTS),
+    *(pytest.param(agent, "long_call", marks=pytest.mark.explore) for agent in AGENTS),
+    *(pytest.param(agent, "keep_alive", marks=pytest.mark.explore) for agent in IDLE_TIMEOUTS),
+]
 
-pytestmark = pytest.mark.timeout(SLOW_SECONDS + 600)
-
-
-def token(text):
-    return f"token {json.dumps(text)}"
+pytestmark = [pytest.mark.slow, pytest.mark.needs("root", "agents"), pytest.mark.timeout(SLOW_SECONDS + 600)]
 
 
 def write_script(agent, case):
@@ -79,7 +77,7 @@ def sessions(request, homes_root, script):
 
 
 @pytest.mark.parametrize(("agent", "case"), SESSIONS)
-def test_agent_finishes_without_resending(sessions, record_metric, agent, case):
+def test_agent_finishes_without_resending(sessions, agent, case):
     machine, command, project = sessions[agent, case]
     result = command.wait(SLOW_SECONDS + 300).ok()
     assert ANSWER in result.out, result
@@ -87,6 +85,5 @@ def test_agent_finishes_without_resending(sessions, record_metric, agent, case):
     n_requests, n_turns = machine.record_counts()["TaskCreated"], len(write_script(agent, case))
     events = [record["event"] for record in machine.records()]
     longest = max(event.get("seconds") or 0 for event in events)
-    record_metric(f"{agent}, {case}", f"{n_requests} requests, longest {longest:.0f} s", f"{n_turns} requests")
     assert n_requests == n_turns
     assert case == "calls" or longest >= SLOW_SECONDS - 1

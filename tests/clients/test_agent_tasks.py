@@ -1,6 +1,6 @@
 """Real coding agents edit a file and run a command through `exo launch`, with the commands in docs/guides/agents.md.
 
-The scripted engine supplies the answers. tests/support/coding_agents.py says what this needs.
+The scripted engine supplies the answers.
 """
 
 import json
@@ -18,21 +18,23 @@ from exo_serve.launch.settings import Backend
 from tests.e2e.cluster import wait_until
 from tests.support.coding_agents import (
     BUGGY,
+    ENTER,
+    FIRST_RUN_DIALOGS,
     FIXED,
+    READY,
     AgentTerminal,
     create_agent_machine,
     format_unattended_arguments,
     start_scripted_node,
+    token,
 )
+from tests.support.tiers import sample
 
-NEEDS = ("root", "agents")
-
-pytestmark = pytest.mark.timeout(1500)
+pytestmark = [pytest.mark.slow, pytest.mark.needs("root", "agents"), pytest.mark.timeout(1500)]
 
 PROMPT, ANSWER = "Fix calc.py and check it.", "All done."
 COMMAND = "python3 -B -c 'import calc; print(calc.add(2, 3))' > sum.txt"
 OLD, NEW = "    return a - b", "    return a + b"
-ENTER, DOWN = "\r", "\x1b[B"
 OTHER_URL = "http://127.0.0.1:9002"
 OTHER_SERVER = """\
 import http.server
@@ -45,10 +47,6 @@ print("listening", flush=True)
 server.serve_forever()
 """
 """Prints and refuses every request."""
-
-
-def token(text):
-    return f"token {json.dumps(text)}"
 
 
 def write_script(agent, project, edit_format="whole"):
@@ -114,19 +112,6 @@ def test_unattended(machine, agent):
     result = run_unattended(machine, agent)
     for complaint in ("Model metadata", "doesn't recognize", "Unknown context window"):
         assert complaint not in result.out + result.err
-
-
-FIRST_RUN_DIALOGS = {
-    "claude": {
-        "Choose the text style": [ENTER],
-        "Press Enter to continue": [ENTER],
-        "trust this folder": [DOWN, ENTER],
-    },
-    "codex": {"Trust and continue": [ENTER]},
-    "opencode": {},
-    "aider": {"Add .aider.* to .gitignore": [ENTER], "what's new": ["n", ENTER], "anonymous analytics": ["n", ENTER]},
-}
-READY = {"claude": r"\? for shortcuts", "codex": "coder.* · ", "opencode": "Ask anything", "aider": r"(?m)^\w*>$"}
 
 
 def start_conversation(terminal, agent):
@@ -243,7 +228,7 @@ def test_saved_server(machine, agent):
         assert other.out == "listening\n"
 
 
-@pytest.mark.parametrize("agent", AGENTS)
+@pytest.mark.parametrize("agent", sample(AGENTS, "claude", "aider", rest=pytest.mark.explore))
 def test_printed_script(machine, agent):
     """The script reaches an `exo serve` that requires a key. For a model of unknown size, aider asks for diffs."""
     (keys := machine.path.parent / "keys").write_text("secret\n")
