@@ -75,13 +75,11 @@ def _install_fast_converter(parameter: Any) -> None:
 def convert_value(parameter: Any, raw: Any) -> Any:
     """Convert a raw value to the parameter's type, or return `DEFER_TO_TYPER` for typer to convert or reject it."""
     if raw is None:
-        if parameter.required:
-            return DEFER_TO_TYPER
-        return () if _is_variadic(parameter) else None
+        return DEFER_TO_TYPER if parameter.required else None
     value_type = parameter.type_descriptor.annotation
     if _is_variadic(parameter):
         has_items = bool(raw) and not isinstance(raw, str)
-        return tuple(raw) if value_type == list[str] and has_items else DEFER_TO_TYPER
+        return list(raw) if value_type == list[str] and has_items else DEFER_TO_TYPER
     if value_type is str or value_type is bool:
         return raw if isinstance(raw, value_type) else DEFER_TO_TYPER
     if value_type is int or value_type is float:

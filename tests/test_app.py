@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import typer
 
 from exo_cli import app as app_module
 from exo_cli.app import main
+from exo_cli.config.settings import _iter_parameters
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.manual import build_root_command, iter_subcommands
 from exo_cli.plugins.loader import load_bundled_plugins
@@ -20,7 +22,7 @@ from tests.support.tiers import sample_first
 
 RUNNERS = {"revision": 5, "items": []}
 # Short commands may import only these packages, and none of these standard library modules.
-ALLOWED_PACKAGES = {"exo_cli", "typer", "annotated_doc", "shellingham"}
+ALLOWED_PACKAGES = {"exo_cli", "typer", "annotated_doc", "shellingham", "typing_extensions"}
 SLOW_STDLIB_MODULES = {
     "asyncio",
     "concurrent",
@@ -340,3 +342,20 @@ def test_main_returns_exit_code_of_raised_error(monkeypatch, capsys):
 def test_missing_option_value_suggests_subcommand_help(exo, argv, command):
     outcome = exo(*argv.split())
     assert (outcome.code, outcome.err.splitlines()[1]) == (2, f"hint: exo {command} --help")
+
+
+def test_fast_conversion_gives_commands_what_typer_would():
+    """Commands must not notice which of the two converted an option, even one that is not set."""
+    n_compared = 0
+    commands = [app_module.load_builtin_command(name) for name in app_module.BUILTIN_COMMANDS]
+    for parameter in chain.from_iterable(map(_iter_parameters, commands)):
+        is_list = parameter.multiple or parameter.nargs != 1
+        examples = [("1", "2"), ["1"]] if is_list else ["1", *(parameter.type_descriptor.choices or ())]
+        for raw in (parameter.default, *examples):
+            value = app_module.convert_value(parameter, raw)
+            if value is app_module.DEFER_TO_TYPER:
+                continue
+            expected = parameter.get_runtime_param().coerce(raw, param=parameter, ctx=None)
+            assert (type(value), value) == (type(expected), expected), (parameter.name, raw)
+            n_compared += 1
+    assert n_compared > 500

@@ -206,8 +206,7 @@ def collect_typed_options(ctx: Any) -> JsonObject:
     typed: JsonObject = {}
     for name in (*REMEMBERED_TYPES, *ONE_OFF_OPTIONS):
         if name in ctx.params and ctx.get_parameter_source(name).name == "COMMANDLINE":
-            value = ctx.params[name]
-            typed[name] = list(value) if isinstance(value, tuple | list) else value
+            typed[name] = ctx.params[name]
     if "record" in typed:
         typed["record"] = str(Path(ctx.params["record"]).absolute())
     if "api_key_file" in typed:

@@ -73,13 +73,14 @@ def replay(ctx: typer.Context, **values: Any) -> None:
     the JSON from /events) are also supported.
     """
     host = Host.of(ctx)
-    is_local_log = not values["logs"]  # Without a LOG argument, the command reads the local node's log.
+    values = {name: value for name, value in values.items() if is_option_set(ctx, name)}  # The others keep defaults.
+    is_local_log = not values.get("logs")  # Without a LOG argument, the command reads the local node's log.
     for option in ("why", "explain", "node"):
-        if values[option]:
+        if values.get(option):
             # A preset is this machine's alias for a model, so it applies neither to another log nor to a node's name.
             use_presets = is_local_log and option != "node"
             values[option] = _to_logged_name(host, values[option], use_presets=use_presets)
-    values["output"] = host.resolve_format(values["output"], is_given=is_option_set(ctx, "output"))
+    values["output"] = host.resolve_format(ctx.params["output"], is_given="output" in values)
     args = ReplayArgs(host=host, implicit_options=frozenset(implicit_options(ctx)), **values)
     module, _, function = select_mode(args).handler.partition(":")  # A handler is written "module:function".
     try:
