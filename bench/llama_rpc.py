@@ -25,10 +25,10 @@ from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetada
 from exo_cli.engine.store.inventory import read_gguf
 from exo_cli.engine.system.software.llama_server import find_rpc_server
 from tests.e2e.cluster import wait_until
+from tests.e2e.llama_nodes import find_server
 from tests.e2e.namespaces import Machine, create_lan, run_ip
 from tests.e2e.rpc_splits import LOAD_SECONDS, boot, read_socket_path, run_chat, share_secret
 from tests.e2e.shaping import add_latency
-from tests.e2e.test_gpu_offload import find_server
 from tests.engine.inference.llamacpp_env import find_program, require_rpc_env
 from tests.models.model_cache import ModelCache
 

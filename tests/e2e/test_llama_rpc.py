@@ -1,9 +1,10 @@
-"""The life of a llama.cpp split on real nodes, with a fake RPC server. `accept/llama_rpc.py` uses the real one."""
+"""The life of a llama.cpp split on real nodes, with a fake RPC server. tests/faults uses the real one."""
 
 import pytest
 
 from exo_cli.engine.core.errors import ExitCode
 from tests.e2e.cluster import filter_alive, wait_until
+from tests.e2e.llama_nodes import write_ascii_model
 from tests.e2e.rpc_splits import (
     find_rpc_process,
     list_failures,
@@ -12,7 +13,6 @@ from tests.e2e.rpc_splits import (
     run_chat,
     share_secret,
 )
-from tests.e2e.test_gpu_offload import write_ascii_model
 from tests.engine.inference.llamacpp_env import require_llama_server_env
 from tests.support.fake_llama_rpc import write_build
 

@@ -1,28 +1,11 @@
-"""`exo doctor --self-test` without a running node. tests/accept/self_test.py has the clusters and the faults."""
-
-from pathlib import Path
+"""`exo doctor --self-test` without a running node. tests/faults/test_self_test.py has the clusters and the faults."""
 
 import pytest
 
+from tests.e2e.self_tests import inject_faults, list_model_files
 from tests.support.output_schemas import validate_output
 
 pytestmark = pytest.mark.long
-
-
-def inject_faults(home, *faults):
-    """Apply faults of self_test_faults/sitecustomize.py to a home, and give it an empty temporary directory."""
-    (home.path / "tmp").mkdir()
-    home.environment |= {
-        "PYTHONPATH": str(Path(__file__).with_name("self_test_faults")),
-        "SELF_TEST_FAULTS": " ".join(faults),
-        "TMPDIR": str(home.path / "tmp"),
-    }
-    return home
-
-
-def list_model_files(home):
-    files = (*home.paths.models.rglob("*"), *home.path.glob("tmp/exo-self-test-*"))
-    return sorted(file for file in files if file.is_file() or "self-test" in file.name)
 
 
 def test_one_model_passes_without_a_node_and_leaves_nothing_behind(new_home):

@@ -1,6 +1,7 @@
 """Locate the llama.cpp bindings and programs, which `make llamacpp llama-server` installs outside site-packages."""
 
 import os
+import shlex
 import shutil
 import sys
 from importlib.util import find_spec
@@ -68,6 +69,14 @@ def require_lavapipe_env():
     simple_shaders = {f"GGML_VK_DISABLE_{feature}": "1" for feature in ("COOPMAT", "FUSION", "F16")}
     cache = {"MESA_SHADER_CACHE_DIR": str(Path(__file__).parents[3] / "build" / "test-shaders")}
     return require_llama_server_env() | devices | simple_shaders | cache | {"LP_NATIVE_VECTOR_WIDTH": "128"}
+
+
+def wrap_program(folder, env, script):
+    """Return `env` with a shell script in place of llama-server, which the script can call as `real`."""
+    wrapper = folder / "llama-server"
+    wrapper.write_text(f'#!/bin/sh\nreal() {{ {shlex.quote(env["EXO_LLAMA_SERVER"])} "$@"; }}\n{script}\n')
+    wrapper.chmod(0o755)
+    return env | {"EXO_LLAMA_SERVER": str(wrapper)}
 
 
 BACKEND_ENVS = {"llamacpp": require_llamacpp_env, "llama-server": require_llama_server_env}

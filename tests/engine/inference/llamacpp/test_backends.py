@@ -24,7 +24,12 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.runner.protocol import Assign, Done, Generate, Load, Memory, Step, Stop, Warmup
 from tests.e2e.cluster import filter_alive, filter_by_argument, wait_until
 from tests.engine.inference.llamacpp.random_gguf import IMAGE_TOKENS, write_model, write_projector
-from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_lavapipe_env, require_llama_server_env
+from tests.engine.inference.llamacpp_env import (
+    BACKEND_ENVS,
+    require_lavapipe_env,
+    require_llama_server_env,
+    wrap_program,
+)
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
 
 pytestmark = pytest.mark.long
@@ -65,14 +70,6 @@ def generate(runner, text="hello", images=(), *, sampling=None, **params):
     texts = [part for step in runner.reports if isinstance(step, Step) for part in step.texts]
     logprobs = [entry for part in texts if part.task_id == task_id for entry in part.logprobs]
     return done, runner.generated_text(task_id), logprobs
-
-
-def wrap_program(folder, env, script):
-    """Return `env` with a shell script in place of llama-server, which the script can call as `real`."""
-    wrapper = folder / "llama-server"
-    wrapper.write_text(f'#!/bin/sh\nreal() {{ {shlex.quote(env["EXO_LLAMA_SERVER"])} "$@"; }}\n{script}\n')
-    wrapper.chmod(0o755)
-    return env | {"EXO_LLAMA_SERVER": str(wrapper)}
 
 
 def log_verbosely(folder, env):

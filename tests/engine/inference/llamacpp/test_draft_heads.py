@@ -15,8 +15,13 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.runner.protocol import Assign, Generate, Load, Warmup
 from exo_cli.engine.store.inventory import read_gguf
 from tests.engine.inference.llamacpp.random_gguf import write_draft_head, write_hybrid_model, write_projector
-from tests.engine.inference.llamacpp.test_backends import generate, log_verbosely, make_image, wrap_program
-from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_lavapipe_env, require_llama_server_env
+from tests.engine.inference.llamacpp.test_backends import generate, log_verbosely, make_image
+from tests.engine.inference.llamacpp_env import (
+    BACKEND_ENVS,
+    require_lavapipe_env,
+    require_llama_server_env,
+    wrap_program,
+)
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.support.builders import make_state
 from tests.support.machines import MIB, make_card_device, make_machine

@@ -6,8 +6,8 @@ import pytest
 
 from exo_cli.engine.runner.protocol import Warmup
 from tests.engine.inference.llamacpp.random_gguf import write_model
-from tests.engine.inference.llamacpp.test_backends import PLAN, generate, send_load, start, wrap_program
-from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_llama_server_env
+from tests.engine.inference.llamacpp.test_backends import PLAN, generate, send_load, start
+from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_llama_server_env, wrap_program
 from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import RunnerProcess
 

@@ -38,7 +38,7 @@ def stack():
         yield stack
 
 
-@pytest.fixture(params=["fake", pytest.param("real", marks=pytest.mark.numerics)])
+@pytest.fixture(params=["fake", pytest.param("real", marks=[pytest.mark.numerics, pytest.mark.needs("llama-rpc")])])
 def program(request, tmp_path):
     if request.param == "real":
         require_rpc_env()

@@ -10,6 +10,8 @@ from tests.support.fake_macs import tool_outputs
 from tests.support.ports import free_port
 from tests.support.tiny_architectures import write_tiny_model
 
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
 SITE_CUSTOMIZE = """
 import json, os, platform, sys
 from pathlib import Path
@@ -35,15 +37,10 @@ CHAT = ("chat", "hello", "--max-tokens", 12, "--temperature", 0)
 
 
 def rdma_check(home):
-    [item] = (
-        item
-        for item in json.loads(home.exo("doctor", "-o", "json", seconds=120).out)["items"]
-        if item["check"] == "rdma"
-    )
+    [item] = (item for item in json.loads(home.exo("doctor", "-o", "json").out)["items"] if item["check"] == "rdma")
     return item["state"], item["detail"]
 
 
-@pytest.mark.timeout(900)
 def test_place_chat_and_doctor(new_home, tmp_path):
     model, home, peer = write_tiny_model(tmp_path / "tiny", "llama"), new_home(), new_home()
     (tmp_path / "hosts.json").write_text(json.dumps([[f"127.0.0.1:{free_port()}"] for _ in range(2)]))
@@ -58,8 +55,8 @@ def test_place_chat_and_doctor(new_home, tmp_path):
     answers = []
     for options in (("--transport", "rdma", "--nodes", "a,b"), ("--nodes", "a")):
         home.exo("place", model, *options, seconds=300).ok()
-        answers.append(peer.exo(*CHAT, seconds=120).ok().out)
-        home.exo("delete", "tiny", seconds=60).ok()
+        answers.append(peer.exo(*CHAT).ok().out)
+        home.exo("delete", "tiny").ok()
     assert answers[0].strip()
     assert answers[0] == answers[1]
     first, second = (json.loads((tmp_path / name / "launch.json").read_text()) for name in "ab")
@@ -67,6 +64,6 @@ def test_place_chat_and_doctor(new_home, tmp_path):
     assert (first[0], first[2]) == ("jaccl", [[None, "rdma_en2"], ["rdma_en3", None]])
 
     (tmp_path / "b/tools.json").write_text(json.dumps(tool_outputs("b", [])))
-    wait_until(lambda: not all(node["rdma_devices"] for node in home.nodes()), "the pulled cable", 60)
+    wait_until(lambda: not all(node["rdma_devices"] for node in home.nodes()), "the pulled cable")
     home.exo("place", model, "--transport", "rdma").failed(ExitCode.INFEASIBLE, "b: no Thunderbolt cable")
     assert rdma_check(peer)[0] == "wrong"
