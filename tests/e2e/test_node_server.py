@@ -1,33 +1,12 @@
 """`exo node start --serve`: the HTTP server that a node remembers and supervises."""
 
-import json
 import socket
-import urllib.error
-import urllib.request
 
 import psutil
 import pytest
 
 from tests.e2e.cluster import is_alive, wait_until
-
-
-def wait_for_server(home, previous_pid=None):
-    def find_server():
-        server = (home.show() or {}).get("server", {})
-        return server if server.get("pid") not in (None, previous_pid) else None
-
-    return wait_until(find_server, "the HTTP server")
-
-
-def get_tags(url, key=None):
-    """Return the status and body of Ollama's model list."""
-    request = urllib.request.Request(f"{url}/api/tags", headers={"x-api-key": key} if key else {})
-    try:
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as reply:
-            return reply.status, json.load(reply)
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.code, None
+from tests.e2e.http_server import get_tags, wait_for_server
 
 
 @pytest.mark.long
