@@ -11,10 +11,11 @@ import pytest
 
 from tests.support import fork_server
 
-RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6 = [
+RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7 = [
     Path(__file__).parents[1] / "data" / "compat" / commit
-    for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d")
+    for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d", "b0655c3a")
 ]
+RELEASES_WITH_SURFACE = [release for release in RELEASES if (release / "surface").is_dir()]
 RELEASE = V0_1
 PROGRAMS = RELEASE / "programs"
 EXO = Path(sys.executable).with_name("exo")

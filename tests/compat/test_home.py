@@ -13,6 +13,7 @@ from tests.compat.fixtures import (
     EXO,
     RELEASE,
     RELEASES,
+    RELEASES_WITH_SURFACE,
     assert_superset,
     json_entries,
     plugin_environment,
@@ -138,7 +139,8 @@ def test_rpc_methods(home):
     """Call every method. This must stay the last test of the module, because the last call stops the node."""
     greeting, unknown_method = rpc_frames(home, "no_such_method", {})
     entries = set(key_paths(greeting, "greeting", 2))
-    requests = [each for release in reversed(RELEASES) for each in read_fixture("messages/rpc-requests.json", release)]
+    releases = reversed(RELEASES_WITH_SURFACE)
+    requests = [each for release in releases for each in read_fixture("messages/rpc-requests.json", release)]
     for method, params in requests:
         *_, response = rpc_frames(home, method, params)
         assert json.dumps(response) != json.dumps(unknown_method).replace("no_such_method", method), method

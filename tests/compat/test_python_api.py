@@ -11,9 +11,9 @@ import pytest
 from exo_cli import api
 from exo_cli.engine.client.async_client import AsyncClient
 from exo_cli.ui.table import Table
-from tests.compat.fixtures import RELEASES, assert_superset, read_fixture
+from tests.compat.fixtures import RELEASES_WITH_SURFACE, assert_superset, read_fixture
 
-SURFACES = {release.name: read_fixture("surface/python.json", release) for release in RELEASES}
+SURFACES = {release.name: read_fixture("surface/python.json", release) for release in RELEASES_WITH_SURFACE}
 # Types in public signatures that had no public import path.
 UNEXPORTED = {"AsyncClient": AsyncClient, "Table": Table}
 

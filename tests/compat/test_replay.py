@@ -7,6 +7,7 @@ import runpy
 import sqlite3
 import zlib
 from contextlib import closing
+from operator import itemgetter
 
 import pytest
 import zstandard
@@ -17,8 +18,10 @@ from tests.compat.fixtures import (
     RELEASE,
     RELEASES,
     V0_6,
+    V0_7,
     assert_superset,
     json_entries,
+    json_leaves,
     plugin_environment,
     read_fixture,
     run_exo,
@@ -49,19 +52,38 @@ def test_later_log_formats_keep_their_state_hash(release):
     assert {key: item[key] for key in expected} == expected
 
 
-def test_turn_keeps_its_state_hash():
-    expected = read_fixture("state-hashes.json", V0_6)["turn"]
-    item = run_exo_json("replay", V0_6 / "home", "--strict", "--at", str(expected["last_index"]))["item"]
-    assert item["state"]["yielding"]
+@pytest.mark.parametrize("name", ["peer-home", "solo-home"])
+def test_other_homes_keep_their_state_hash(name):
+    item = run_exo_json("replay", V0_7 / name, "--strict")["item"]
+    expected = read_fixture("state-hashes.json", V0_7)[name]
     assert {key: item[key] for key in expected} == expected
 
 
-def test_bug_report_keeps_its_state_hash_and_incident():
-    item = run_exo_json("replay", V0_6 / "report.json", "--strict")["item"]
-    expected = read_fixture("state-hashes.json", V0_6)["report.json"]
+@pytest.mark.parametrize(
+    ("release", "moment", "state_key"),
+    [
+        (V0_6, "turn", "yielding"),
+        (V0_7, "dropped-head", "dropped_head"),
+        (V0_7, "terminating", "is_terminating"),
+        (V0_7, "drained", "since"),
+        (V0_7, "overcommit", "overcommits"),
+    ],
+)
+def test_transient_state_keeps_its_hash(release, moment, state_key):
+    expected = read_fixture("state-hashes.json", release)[moment]
+    item = run_exo_json("replay", release / "home", "--strict", "--at", str(expected["last_index"]))["item"]
+    assert any(state_key in path.replace("[]", "").split(".") for path, _ in json_leaves(item["state"]))
     assert {key: item[key] for key in expected} == expected
-    [incident], [released] = item["incidents"], read_fixture("report.json", V0_6)["incidents"]
-    assert (incident["kind"], incident["runner_id"]) == (released["kind"], released["runner_id"])
+
+
+@pytest.mark.parametrize("release", [V0_6, V0_7], ids=lambda path: path.name)
+def test_bug_report_keeps_its_state_hash_and_incidents(release):
+    item = run_exo_json("replay", release / "report.json", "--strict")["item"]
+    expected = read_fixture("state-hashes.json", release)["report.json"]
+    assert {key: item[key] for key in expected} == expected
+    identify = itemgetter("kind", "runner_id")
+    released = read_fixture("report.json", release)["incidents"]
+    assert list(map(identify, item["incidents"])) == list(map(identify, released))
 
 
 def test_export_is_unchanged(tmp_path):

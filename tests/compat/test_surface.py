@@ -15,7 +15,7 @@ import exo_serve
 from exo_cli import api
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.schemas import list_kinds, read_schema
-from tests.compat.fixtures import RELEASES, assert_superset, read_fixture, schema_entries
+from tests.compat.fixtures import RELEASES_WITH_SURFACE, assert_superset, read_fixture, schema_entries
 
 
 def test_commands_flags_and_config_keys(tmp_path):
@@ -60,7 +60,7 @@ def identifiers():
     }
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+@pytest.mark.parametrize("release", RELEASES_WITH_SURFACE, ids=lambda path: path.name)
 def test_released_identifiers_remain(identifiers, release):
     for category, released in read_fixture("surface/literals.json", release).items():
         assert not set(released) - identifiers[category], category

@@ -1,4 +1,4 @@
-"""A node starts from a home of 0.4.0 to 0.6.0 with its remembered options, and keeps what that release stored."""
+"""A node starts from a home of 0.4.0 to 0.7.0 with its remembered options, and keeps what that release stored."""
 
 import json
 import shutil
@@ -14,6 +14,7 @@ from tests.compat.fixtures import (
     V0_4,
     V0_5,
     V0_6,
+    V0_7,
     assert_same_logprobs,
     read_fixture,
     run_chat_session,
@@ -24,7 +25,7 @@ from tests.e2e.cluster import Home, wait_until
 from tests.support.fake_chat_server import serve_chat
 
 ONLY_0_5 = pytest.mark.parametrize("release", [V0_5], ids=lambda path: path.name, indirect=True)
-ONLY_0_6 = pytest.mark.parametrize("release", [V0_6], ids=lambda path: path.name, indirect=True)
+SINCE_0_6 = pytest.mark.parametrize("release", [V0_7, V0_6], ids=lambda path: path.name, indirect=True)
 
 
 def released_events(release, event_type):
@@ -40,7 +41,7 @@ def released_shards(release, instance_id):
     return instances[instance_id]["shards"]
 
 
-@pytest.fixture(scope="module", params=[V0_6, V0_5, V0_4], ids=lambda path: path.name)
+@pytest.fixture(scope="module", params=[V0_7, V0_6, V0_5, V0_4], ids=lambda path: path.name)
 def release(request):
     return request.param
 
@@ -51,11 +52,12 @@ def adopted_server():
         yield server
 
 
-def relocate_0_6(home, server_url):
+def relocate(home, release, server_url):
     """Point a copy of the home at this run's port, key file and adopted server, and add its second model."""
     shutil.copytree(V0_5 / "home" / "models" / "org--long", home.path / "models" / "org--long")
-    key_file = shutil.copyfile(V0_6 / "keys", home.path / "keys")
-    key_file.chmod(0o600)
+    key_file = shutil.copyfile(release / "keys", home.path / "keys")
+    for file in (key_file, *home.path.glob("data/secret")):
+        file.chmod(0o600)  # Git does not store this mode.
     [server_file] = (home.path / "data" / "servers").iterdir()
     changes = {
         home.path / "data" / "options.json": {"listen": home.address, "api_key_file": str(key_file)},
@@ -72,8 +74,8 @@ def home(tmp_path_factory, release, adopted_server):
     shutil.copytree(V0_3 / "home" / "models" / "org--wide", root / "home" / "models" / "org--wide")
     with closing(Home(root / "home", root / "scratch", forks=True)) as restored:
         restored.environment |= {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
-        if release == V0_6:
-            relocate_0_6(restored, adopted_server.url)
+        if release in (V0_6, V0_7):
+            relocate(restored, release, adopted_server.url)
         # `Home.start` passes --listen, and any option would replace the remembered ones.
         restored.node = restored.spawn("node", "start", EXO_NODE_START_LISTEN=restored.address)
         wait_until(lambda: (restored.show() or {}).get("master_address"), "a master")
@@ -102,15 +104,18 @@ def test_log_ends_with_speeds_and_a_memory_limit():
 
 
 @pytest.mark.parametrize(
-    ("peer_release", "expected"),
+    ("released_home", "expected"),
     [
-        (V0_4, {"--device=Vulkan0=6MB", "--device=Vulkan1=5MB", "--trust-local-users", "--no-vote"}),
-        (V0_5, {"--serve=0", "--api-key-file=/tmp/exo-050/keys"}),
-        (V0_6, {"--max-memory=61MB", "--name=beta"}),
+        (V0_4 / "peer-home", {"--device=Vulkan0=6MB", "--device=Vulkan1=5MB", "--trust-local-users", "--no-vote"}),
+        (V0_5 / "peer-home", {"--serve=0", "--api-key-file=/tmp/exo-050/keys"}),
+        (V0_6 / "peer-home", {"--max-memory=61MB", "--name=beta"}),
+        (V0_7 / "home", {"--listen=127.0.0.1:11070", "--serve=0", "--api-key-file=/tmp/exo-070/keys"}),
+        (V0_7 / "peer-home", {"--listen=0.0.0.0:11074", "--serve=0.0.0.0:8000", "--api-key-file=/tmp/exo-070/keys"}),
+        (V0_7 / "solo-home", {"--serve=0.0.0.0:11434", "--api-key-file=/tmp/exo-070/keys", "--keep-alive=10m"}),
     ],
 )
-def test_remembered_options_of_the_peer(peer_release, expected):
-    arguments = to_arguments(read_options(find_paths({"EXO_HOME": str(peer_release / "peer-home")})))
+def test_remembered_options(released_home, expected):
+    arguments = to_arguments(read_options(find_paths({"EXO_HOME": str(released_home)})))
     assert expected <= set(arguments)
 
 
@@ -118,7 +123,7 @@ def test_remembered_options_of_the_peer(peer_release, expected):
 def test_node_starts_with_its_remembered_options(home, release):
     node = home.show()
     assert (node["node_id"], node["name"]) == (read_fixture("home.json", release)["node_id"], "alpha")
-    own_option = {V0_4: "--threads=1", V0_5: "--serve=0", V0_6: "--serve=0"}[release]
+    own_option = "--threads=1" if release == V0_4 else "--serve=0"
     assert {"--no-beacon", "--interface=lo", "--no-share", own_option} <= set(node["options"].split())
 
 
@@ -145,6 +150,7 @@ def test_finished_requests_keep_their_timings(home, release):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("release", [V0_6, V0_5, V0_4], ids=lambda path: path.name, indirect=True)
 def test_last_chat_continues(home, release, tmp_path):
     (home.path / "state" / "last-question.json").unlink(missing_ok=True)  # It would take precedence.
     shutil.copyfile(release / "home/state/last-chat.json", home.path / "state/last-chat.json")  # Chats move it.
@@ -185,28 +191,29 @@ def test_remembered_server_shows_the_tagged_preset(home):
 
 
 @pytest.mark.long
-@ONLY_0_6
-def test_saved_placements_keep_their_options(home):
+@SINCE_0_6
+def test_saved_placements_keep_their_options(home, release):
     instances = home.call("instances")
-    assert {item["model"] for item in instances["unloaded"]} == {"one", "org/long"}
+    unloaded = {V0_6: {"one", "org/long"}, V0_7: {"org/long"}}[release]
+    assert {item["model"] for item in instances["unloaded"]} == unloaded
     assert [item["model"] for item in instances["items"] if item.get("pin")] == ["org/wide"]
     plan = home.call("place", model="org/long", again=True, dry_run=True)["item"]
     assert (plan["context_tokens"], plan["keep_alive_seconds"]) == (384, 5)
 
 
 @pytest.mark.long
-@ONLY_0_6
-def test_adopted_server_gets_its_stored_key(home, adopted_server):
-    home.wait_for(read_fixture("home.json", V0_6)["adopted_id"], "ready")
+@SINCE_0_6
+def test_adopted_server_gets_its_stored_key(home, release, adopted_server):
+    home.wait_for(read_fixture("home.json", release)["adopted_id"], "ready")
     assert home.exo("chat", "-m", "pc/adopted", "Hi").ok().out == "from afar\n"
     assert adopted_server.keys["/v1/chat/completions"] == "Bearer not-a-secret-server"
 
 
 @pytest.mark.long
-@ONLY_0_6
-def test_owner_and_guest_keep_their_rights(home):
+@SINCE_0_6
+def test_owner_and_guest_keep_their_rights(home, release):
     url = wait_until(lambda: home.show()["server"].get("url"), "the HTTP server")
-    for key, statuses in read_fixture("key-statuses.json", V0_6).items():
+    for key, statuses in read_fixture("key-statuses.json", release).items():
         for path, status in statuses.items():
             with closing(HTTPConnection(url.removeprefix("http://"), timeout=60)) as connection:
                 connection.request("GET", path, headers={"x-api-key": key})
@@ -214,11 +221,11 @@ def test_owner_and_guest_keep_their_rights(home):
 
 
 @pytest.mark.long
-@ONLY_0_6
-def test_batch_recognizes_the_weights_of_its_results(home, tmp_path):
-    released = V0_6 / "batch" / "weights.jsonl"
+@SINCE_0_6
+def test_batch_recognizes_the_weights_of_its_results(home, release, tmp_path):
+    released = release / "batch" / "weights.jsonl"
     out = shutil.copyfile(released, tmp_path / released.name)
     options = "-m", "org/wide", "--max-tokens", 2, "--temperature", 0
-    result = home.exo("batch", V0_6 / "batch" / "questions.txt", *options, "--out", out).ok()
+    result = home.exo("batch", release / "batch" / "questions.txt", *options, "--out", out).ok()
     assert "4 of 4 rows are already done" in result.err
     assert out.read_bytes() == released.read_bytes()

@@ -1,0 +1,80 @@
+"""The conversations, models, presets and config of 0.7.0 keep their content. No test here starts a node."""
+
+import shutil
+
+import pytest
+
+from exo_cli.cmdutil.transcript import load_transcript
+from tests.compat.fixtures import V0_7, read_fixture, run_exo, run_exo_json
+
+CONVERSATIONS = read_fixture("conversations.json", V0_7)
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    path = shutil.copytree(V0_7 / "solo-home", tmp_path / "home")
+    monkeypatch.setenv("EXO_HOME", str(path))
+    monkeypatch.setenv("EXO_OFFLINE", "1")
+    monkeypatch.setenv("EXO_MODELS_READ_ONLY_DIRS", "")
+    return path
+
+
+def test_history_keeps_its_order(home):
+    items = run_exo_json("history", "list")["items"]
+    assert [item["id"] for item in items] == [released["id"] for released in CONVERSATIONS]
+
+
+@pytest.mark.parametrize("released", CONVERSATIONS, ids=lambda released: released["id"])
+def test_conversation_keeps_its_messages_and_settings(home, released):
+    item = run_exo_json("history", "show", str(released["id"]))["item"]
+    for key in ("model", "updated_at", "messages", "settings"):
+        assert item[key] == released[key]
+
+
+@pytest.mark.parametrize(("word", "conversation_id"), [("CRÈME", 1), ("咖啡", 1), ("zürich", 3)])
+def test_search_finds_non_ascii_text(home, word, conversation_id):
+    assert [item["id"] for item in run_exo_json("history", "search", word)["items"]] == [conversation_id]
+
+
+def test_saved_chat_keeps_its_attachments():
+    assert load_transcript(V0_7 / "chat.json", warn=pytest.fail) == CONVERSATIONS[-1]["messages"]
+
+
+def test_store_lists_its_models_and_presets(home):
+    paths = {item["model"]: item["path"] for item in run_exo_json("models", "list")["items"]}
+    assert paths == {
+        "org/tiny": f"{home}/models/org--tiny",
+        "imported-folder": f"{home}/models/imported-folder",
+        "imported-gguf": f"{home}/models/imported-gguf/tiny.gguf",
+        "converted": f"{home}/models/converted",
+        "brief": f"{home}/models/org--tiny",
+        "mine:v2": f"{home}/models/imported-gguf/tiny.gguf",
+    }
+
+
+@pytest.mark.parametrize("model", ["org/tiny", "imported-folder", "imported-gguf", "converted"])
+def test_model_is_complete(home, model):
+    assert run_exo("models", "path", model).startswith(f"{home}/models/")
+
+
+def test_download_matches_its_manifest(home):
+    run_exo("models", "verify", "org/tiny")
+
+
+@pytest.mark.parametrize("name", ["brief", "mine:v2"])
+def test_preset_keeps_its_settings(home, name):
+    item = run_exo_json("models", "show", name)["item"]
+    released = read_fixture(f"solo-home/models/.presets/{name.replace(':', '--')}.json", V0_7)
+    assert (item["model"], item["from"]) == (released.pop("name"), released.pop("model"))
+    assert {key: item[key] for key in released} == released
+
+
+def test_config_keeps_its_values(home):
+    settings = {item["key"]: item["value"] for item in run_exo_json("config", "explain")["items"]}
+    assert settings == {
+        "chat.model": "brief",
+        "chat.max-tokens": 77,
+        "place.timeout": "5m",
+        "node.start.beacon": False,
+        "serve.listen": "0.0.0.0:8080",
+    }
