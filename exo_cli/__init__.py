@@ -2,6 +2,6 @@
 
 from exo_cli.compat import install_import_hook
 
-__version__ = "0.7.0.dev0"
+__version__ = "0.8.0.dev0"
 
 install_import_hook()
