@@ -1,6 +1,6 @@
 """Checkpoints, GGUF files and the outputs of reference programs, made on first use and kept between runs.
 
-Suites that run side by side share the cache, so each entry is written under a lock and appears only when complete.
+Tests that run side by side share the cache, so each entry is written under a lock and appears only when complete.
 """
 
 import hashlib
@@ -13,12 +13,11 @@ import tempfile
 from functools import cache
 from pathlib import Path
 
-import pytest
 from gguf import GGUFReader
 from huggingface_hub import snapshot_download
 
 from exo_cli.engine.system.filesystem.files import create_once
-from tests.engine.inference.llamacpp_env import find_program
+from tests.engine.inference.llamacpp_env import require_program
 from tests.models.gguf_writer import write_f16_gguf
 from tools.cpu import describe_cpu
 
@@ -87,9 +86,7 @@ class ModelCache:
 
     def program(self, name):
         """Return a llama.cpp program that `make llama-server` installed, or else the one on PATH."""
-        if not (program := find_program(name)):
-            pytest.exit(f"{name} is not on PATH: install llama.cpp, or micromamba for make llama-server", returncode=1)
-        return program
+        return require_program(name)
 
 
 def run_reference(compute, *arguments, versions):

@@ -122,3 +122,7 @@ def peak_rss_bytes(process):
             if line.startswith("VmHWM:"):
                 return int(line.split()[1]) * 1024
     return process.memory_info().rss
+
+
+def is_linux_cpu(backends):
+    return sys.platform == "linux" and "mlx_cuda" not in backends

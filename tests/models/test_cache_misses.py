@@ -9,15 +9,16 @@ from itertools import count
 import httpx2
 import pytest
 
-from tests.e2e.cluster import wait_until
-from tests.e2e.test_request_timing import MAX_REQUEST_LOG_BYTES
+from tests.e2e.cluster import PROGRAM, wait_until
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.models.gguf_writer import write_f16_gguf
 from tests.models.nodes import Node
+from tests.support.tiers import sample
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 CONTEXT_TOKENS = 512
+MAX_REQUEST_LOG_BYTES = 2000
 # SmolLM2's format, with two habits of other templates: an option at the top, and reasoning only for the latest answer.
 TEMPLATE = """{{ mode }}{% for message in messages %}<|im_start|>{{ message.role }}
 {% if message.reasoning_content and loop.revindex <= 2 %}{{ message.reasoning_content }}{% endif %}\
@@ -108,19 +109,19 @@ def evict(client):
     client.follow(chat, ("evicted", None))
 
 
-@pytest.mark.parametrize("backend", ["mlx", *BACKEND_ENVS])
-def test_replay_names_every_injected_cause(backend, models, program, tmp_path, record_property):
+@pytest.mark.parametrize("backend", sample(["mlx", *BACKEND_ENVS], "mlx", "llamacpp", rest=pytest.mark.numerics))
+def test_replay_names_every_injected_cause(backend, models, tmp_path):
     engine, env = ("mlx", {}) if backend == "mlx" else ("llamacpp", BACKEND_ENVS[backend]())
     place = ("place", models[engine], "--engine", engine, "--context", CONTEXT_TOKENS, "--timeout", "30m")
     for name in ("desk", "lap"):
         (tmp_path / name).mkdir()
     with ExitStack() as stack:
-        desk = stack.enter_context(Node(program, tmp_path / "desk", env, options=("--threads", 1)))
+        desk = stack.enter_context(Node(PROGRAM, tmp_path / "desk", env, options=("--threads", 1)))
         desk.exo("wait", "node/desk")
         # Requests enter at desk and run on lap, which has no spare memory for prefixes.
         [shard] = desk.exo(*place, "--dry-run")["shards"]
         limit = f"{shard['memory_bytes'] // 10**6 + 2}MB"
-        lap = stack.enter_context(Node(program, tmp_path / "lap", env, desk, ("--threads", 1, "--max-memory", limit)))
+        lap = stack.enter_context(Node(PROGRAM, tmp_path / "lap", env, desk, ("--threads", 1, "--max-memory", limit)))
         desk.exo("wait", "node/lap")
         instance_id = desk.exo(*place, "--nodes", "lap")["instance_id"]
         client = Client(stack.enter_context(desk.serve()))
@@ -165,5 +166,3 @@ def test_replay_names_every_injected_cause(backend, models, program, tmp_path, r
     status_bytes = 2 * max(len(line) for line in lines if b'"RunnerStatusUpdated"' in line and b"RunnerReady" in line)
     sizes = [sum(len(line) for line in lines if f'"task_id":"{task["task_id"]}"'.encode() in line) for task in tasks]
     assert 0 < max(sizes) < MAX_REQUEST_LOG_BYTES - status_bytes
-    record_property("misses named", f"{sum(map(bool, misses))} among {len(tasks)} requests")
-    record_property("most bytes logged for a request", max(sizes) + status_bytes)

@@ -12,7 +12,7 @@ from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.models.reference import llama_cpp_tokenize
 
-pytestmark = pytest.mark.timeout(3600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 FRAGMENTS = ["<|im_end|>", "<|im_start|>", "<file_sep>", "<", "|>", "user", " the", " ", "\n", "12", '"', "é", "你好"]
 TEXTS = ["".join(random.Random(seed).choices(FRAGMENTS, k=seed % 12 + 1)) for seed in range(200)]

@@ -7,16 +7,17 @@ import ollama
 import openai
 import pytest
 
+from tests.e2e.cluster import PROGRAM
 from tests.models.embedding_reference import EMBEDDER, QUERY, RERANKER, TEXTS, load_reference
 from tests.models.nodes import Node
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
-def node(program, tmp_path_factory):
+def node(tmp_path_factory):
     home = tmp_path_factory.mktemp("node")
-    with Node(program, home, {}) as node:
+    with Node(PROGRAM, home, {}) as node:
         for model in (EMBEDDER, RERANKER):
             node.exo("place", model)
         yield node

@@ -8,12 +8,13 @@ import openai
 import pytest
 from huggingface_hub import snapshot_download
 
+from tests.e2e.cluster import PROGRAM
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.models.embedding_reference import EMBEDDER, QUERY, RERANKER, TEXTS, load_reference
 from tests.models.gguf_writer import write_bert_gguf
 from tests.models.nodes import Node, track_peak_memory
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 _N_QUERY_TOKENS = 9
 
 
@@ -30,8 +31,8 @@ def files(model_cache, tmp_path_factory):
 
 
 @pytest.fixture(scope="module", params=["llamacpp", pytest.param("llama-server", marks=pytest.mark.slow)])
-def node(request, program, tmp_path_factory):
-    with Node(program, tmp_path_factory.mktemp("node"), BACKEND_ENVS[request.param]()) as node:
+def node(request, tmp_path_factory):
+    with Node(PROGRAM, tmp_path_factory.mktemp("node"), BACKEND_ENVS[request.param]()) as node:
         yield node
 
 

@@ -7,13 +7,13 @@ import subprocess
 
 import pytest
 
-from tests.e2e.cluster import Home, wait_until
+from tests.e2e.cluster import PROGRAM, Home, wait_until
 from tests.engine.inference.smollm import QUESTION
 from tests.models.model_cache import REPOS
 from tests.support.ports import free_port
 
 SECONDS = 400
-pytestmark = pytest.mark.timeout(2 * SECONDS)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * SECONDS)]
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +24,7 @@ def root(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def nodes(root, program, model_cache):
+def nodes(root, model_cache):
     """Nodes a and b in mount namespaces. The path `disk` shows `disk-b` on node b, and other homes look empty."""
     if not shutil.which("unshare") or subprocess.run(["unshare", "-rm", "true"], check=False).returncode:
         pytest.skip("needs unprivileged mount namespaces")
@@ -40,12 +40,12 @@ def nodes(root, program, model_cache):
                 shlex.join(["mount", "--bind", str(root / source), str(target)])
                 for target, source in mounts[name].items()
             ]
-            command = shlex.join(["unshare", "-rm", "sh", "-c", " && ".join([*steps, 'exec "$0" "$@"']), str(program)])
+            command = shlex.join(["unshare", "-rm", "sh", "-c", " && ".join([*steps, 'exec "$0" "$@"']), str(PROGRAM)])
             home.program = root / f"exo-{name}"
             home.program.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
             home.program.chmod(0o755)
             home.start(name=name, peer=a if home is b else None)
-            home.program = program
+            home.program = PROGRAM
         wait_until(lambda: len(a.nodes()) == len(b.nodes()) == 2, "two nodes", SECONDS)
         yield a, b
     finally:

@@ -6,7 +6,9 @@ import shutil
 import pytest
 from transformers import AutoConfig
 
-pytestmark = [pytest.mark.timeout(3600), pytest.mark.slow]
+from tests.support.tiers import sample
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 FILLER = "Rain fell over quiet hills, and rivers ran down to meet a calm sea. "
 # transformers answers "My dog is Zanzibar." A model of this size fails many other wordings.
@@ -24,9 +26,9 @@ def resaved(model_cache, tmp_path_factory):
     shutil.rmtree(folder)
 
 
-@pytest.mark.parametrize("n_nodes", [1, 2], ids=["135m-resaved-1node", "135m-resaved-2node"])
-def test_long_recall(resaved, get_cluster, n_nodes, record_property):
-    nodes = get_cluster("135m", "mlx", n_nodes)
+@pytest.mark.parametrize("n_nodes", sample([1, 2], 2, rest=pytest.mark.numerics), ids="{}node".format)
+def test_long_recall(resaved, get_cluster, n_nodes):
+    nodes = get_cluster("mlx", n_nodes)
     exo, names = nodes[0].exo, ",".join(node.name for node in nodes)
     try:
         instance = exo(
@@ -36,7 +38,6 @@ def test_long_recall(resaved, get_cluster, n_nodes, record_property):
     finally:
         for instance_id in {runner["instance_id"] for runner in exo("runners")}:
             exo("delete", instance_id)
-    record_property("answer", f"{answer['text']!r} after {answer['usage']['prompt_tokens']} tokens")
     assert len(instance["nodes"]) == n_nodes
     assert answer["usage"]["prompt_tokens"] >= 2500
     assert "Zanzibar" in answer["text"]

@@ -4,9 +4,6 @@ The `run` fixture places each case once and records what happened. Each test che
 """
 
 import math
-import os
-import subprocess
-import sys
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -15,13 +12,15 @@ from statistics import fmean
 import mlx.core as mx
 import pytest
 
+from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf
-from exo_cli.engine.runner.blas import blas_environment
 from tests.models import reference
+from tests.models.conversion import check_perplexity, convert_model
 from tests.models.model_cache import REPOS
-from tests.models.nodes import track_peak_memory
+from tests.models.nodes import is_linux_cpu, track_peak_memory
+from tests.support.tiers import sample
 
-pytestmark = pytest.mark.timeout(3600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 SYSTEM = "Be helpful."
 QUESTION = "What is the capital of France?"
@@ -72,8 +71,22 @@ CASES = [
     *(Case("1.7b", variant, n_nodes=n) for variant in ("Q4_K_M", "published", "converted") for n in (1, 2)),
     Case("1.7b", "Q4_K_M", "llamacpp"),
 ]
-# The cases that CI runs. A Q4_K_M file mixes several tensor types.
-SAMPLE = [Case("135m", "Q4_K_M"), Case("135m", "Q4_K_M", "llamacpp"), Case("135m", "published", n_nodes=2)]
+# A Q4_K_M file mixes several tensor types.
+LONG_CASES = [Case("135m", "Q4_K_M"), Case("135m", "Q4_K_M", "llamacpp"), Case("135m", "published", n_nodes=2)]
+SLOW_CASES = [
+    Case("135m", "F16"),
+    Case("135m", "split"),
+    Case("135m", "split", "llamacpp"),
+    Case("135m", "Q4_K_M", cpu_dtype="stored"),
+    Case("135m", "Q4_K_M", n_nodes=2),
+    Case("135m", "converted"),
+]
+
+
+def mark_tier(case):
+    if case in LONG_CASES:
+        return case
+    return pytest.param(case, marks=pytest.mark.slow if case in SLOW_CASES else pytest.mark.numerics)
 
 
 @dataclass(frozen=True)
@@ -86,13 +99,18 @@ class Run:
     libraries: list[set[str]]
 
 
-def pytest_generate_tests(metafunc):
-    cases = [case for case in CASES if metafunc.config.getoption("models") in ("all", case.size)]
-    if "case" in metafunc.fixturenames:
-        params = [pytest.param(case, marks=() if case in SAMPLE else pytest.mark.slow) for case in cases]
-        metafunc.parametrize("case", params, ids=str, scope="module")
-    else:
-        metafunc.parametrize("size", sorted({case.size for case in cases}))
+@pytest.fixture(scope="module", params=list(map(mark_tier, CASES)), ids=str)
+def case(request):
+    return request.param
+
+
+@pytest.fixture
+def plain_mlx():
+    """Run a reference without the patches of earlier tests, and leave the memory that it frees to the runners."""
+    cache_limit = mx.set_cache_limit(0)
+    with patches.using_originals():
+        yield
+    mx.set_cache_limit(cache_limit)
 
 
 @cache
@@ -106,13 +124,9 @@ def prepare_gguf(model_cache, size, variant):
     return files[0]
 
 
-@cache
-def convert_model(node, repo):
-    item = node.exo("models", "convert", repo)
-    path = Path(item["path"])
-    dtypes = [tensor.dtype for file in path.glob("*.safetensors") for tensor in mx.load(str(file)).values()]
-    assert mx.uint32 in dtypes, "the converted model has no quantized weights"
-    return item["model"], path
+def get_nodes(case, get_cluster):
+    """exo downloads the small model itself, which covers its own store. It reads the large one from the cache."""
+    return get_cluster(case.engine, case.n_nodes, case.cpu_dtype, downloads=case.size == "135m")
 
 
 def prepare_model(case, model_cache, node):
@@ -126,7 +140,7 @@ def prepare_model(case, model_cache, node):
 
 @pytest.fixture(scope="module")
 def run(case, model_cache, get_cluster):
-    nodes = get_cluster(case.size, case.engine, case.n_nodes, case.cpu_dtype)
+    nodes = get_nodes(case, get_cluster)
     exo, backends = nodes[0].exo, nodes[0].backends
     model, path = prepare_model(case, model_cache, nodes[0])
     if case.variant == "converted":
@@ -152,15 +166,12 @@ def run(case, model_cache, get_cluster):
     return Run(path, backends, answer, reserved_bytes, peak_bytes, libraries)
 
 
-def is_linux_cpu(backends):
-    return sys.platform == "linux" and "mlx_cuda" not in backends
-
-
 def test_answer_is_correct(run):
     assert "Paris" in run.answer["text"]
 
 
-def test_logprobs_match_reference(case, run, model_cache, tmp_path, record_property):
+@pytest.mark.usefixtures("plain_mlx")
+def test_logprobs_match_reference(case, run, model_cache, tmp_path):
     checkpoint = model_cache.checkpoint(case.size)
     prompt = reference.tokenize_chat(checkpoint, SYSTEM, QUESTION)
     assert run.answer["usage"]["prompt_tokens"] == len(prompt)
@@ -184,18 +195,16 @@ def test_logprobs_match_reference(case, run, model_cache, tmp_path, record_prope
         for step, row in zip(steps, expected, strict=True)
         for candidate in step["top_logprobs"]
     )
-    record_property("mean logprob error", f"{error:.4f}, limit {tolerance}")
     assert error <= tolerance, run.answer["text"]
     for token, row in zip(completion, expected, strict=True):
         assert row[token] >= max(row.values()) - 2 * tolerance, "not the reference's greedy token, nor a near tie"
 
 
-def test_peak_memory_is_within_reservation(run, record_property):
+def test_peak_memory_is_within_reservation(run):
     if "mlx_cuda" in run.backends:
         pytest.skip("RSS does not measure CUDA device memory")
     usage = [(run.peak_bytes[node_id], reserved) for node_id, reserved in run.reserved_bytes.items()]
     summary = ", ".join(f"{peak // MIB} of {reserved // MIB} MiB" for peak, reserved in usage)
-    record_property("peak memory", summary)
     assert all(0 < peak <= reserved for peak, reserved in usage), summary
 
 
@@ -208,17 +217,11 @@ def test_runner_uses_tuned_cpu_path(case, run):
         assert [prefix for prefix in required if not any(name.startswith(prefix) for name in libraries)] == []
 
 
-def test_4bit_perplexity_is_within_one_percent_of_mlx_lm(size, model_cache, get_cluster, tmp_path, record_property):
-    [node] = get_cluster(size, "mlx", 1)
+@pytest.mark.parametrize("size", sample(["135m", "1.7b"], "135m", rest=pytest.mark.numerics))
+def test_4bit_perplexity_is_within_one_percent_of_mlx_lm(size, model_cache, get_cluster, tmp_path):
+    case = Case(size, "converted")
+    [node] = get_nodes(case, get_cluster)
     if not is_linux_cpu(node.backends):
         pytest.skip("the int8 kernels are for Linux nodes without a GPU")
-    _, path = prepare_model(Case(size, "converted"), model_cache, node)
-    check_perplexity(path, tmp_path, record_property)
-
-
-def check_perplexity(path, tmp_path, record_property):
-    command = [sys.executable, "-m", "tests.models.perplexity", path]
-    output = subprocess.check_output(command, env=os.environ | blas_environment(tmp_path, 1))
-    expected, actual = map(float, output.split())
-    record_property("perplexity", f"{actual:.3f}, mlx-lm {expected:.3f}")
-    assert actual == pytest.approx(expected, rel=0.01)
+    _, path = prepare_model(case, model_cache, node)
+    check_perplexity(path, tmp_path)

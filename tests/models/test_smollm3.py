@@ -7,22 +7,20 @@ import pytest
 
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
+from tests.models.conversion import check_perplexity, convert_model
 from tests.models.model_cache import REPOS
-from tests.models.test_smollm2 import check_perplexity, convert_model
-from tests.models.test_tool_calling import MESSAGES, TOOLS
+from tests.models.weather_tool import MESSAGES, TOOLS
 
-pytestmark = pytest.mark.timeout(3600)
+pytestmark = [pytest.mark.numerics, pytest.mark.timeout(3600)]
 ON_ONE_NODE = pytest.mark.parametrize("chat", [1], ids="{}node".format, indirect=True)
 """For long answers that test a parser, which only the first rank runs."""
 
 
 @pytest.fixture(scope="module", params=[1, 2], ids="{}node".format)
-def chat(request, pytestconfig, model_cache, get_cluster):
+def chat(request, model_cache, get_cluster):
     """A function that runs `exo chat` with greedy decoding and returns its item."""
-    if pytestconfig.getoption("models") not in ("all", "3b"):
-        pytest.skip("needs --models=3b")
     model_cache.checkpoint("3b")
-    first, *others = nodes = get_cluster("3b", "mlx", request.param)
+    first, *others = nodes = get_cluster("mlx", request.param)
     model, path = convert_model(first, REPOS["3b"])
     for node in others:
         node.exo("models", "import", path, model)
@@ -44,10 +42,9 @@ def test_answers_without_reasoning(chat):
 
 
 @ON_ONE_NODE
-def test_reasoning_is_separate_from_the_answer(chat, record_property):
+def test_reasoning_is_separate_from_the_answer(chat):
     """Without its default system prompt, the converted model may leave its reasoning empty."""
     answer = chat("What is 2 + 3? Give only the number.")
-    record_property("reasoning", f"{answer['usage']['tokens']} tokens")
     assert "5" in answer["text"]
     assert answer["finish_reason"] == "stop"
     assert answer["reasoning"].strip()
@@ -69,8 +66,8 @@ def test_chooses_a_valid_tool_call(chat, tmp_path):
 
 
 @pytest.mark.parametrize("bits", [4, 8])
-def test_perplexity_is_within_one_percent_of_mlx_lm(bits, pytestconfig, model_cache, tmp_path, record_property):
-    if pytestconfig.getoption("models") not in ("all", "3b") or sys.platform != "linux" or device.on_gpu():
-        pytest.skip("needs --models=3b, on Linux without a GPU")
+def test_perplexity_is_within_one_percent_of_mlx_lm(bits, model_cache, tmp_path):
+    if sys.platform != "linux" or device.on_gpu():
+        pytest.skip("needs Linux without a GPU")
     path = quantize_model(model_cache.checkpoint("3b"), model_cache.root / f"SmolLM3-3B-{bits}bit", bits)
-    check_perplexity(path, tmp_path, record_property)
+    check_perplexity(path, tmp_path)

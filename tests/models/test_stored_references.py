@@ -5,6 +5,8 @@ import pytest
 from tests.models import model_cache
 from tests.models.model_cache import run_reference
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(autouse=True)
 def empty_store(tmp_path, monkeypatch):

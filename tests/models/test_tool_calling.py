@@ -10,23 +10,17 @@ import openai
 import pytest
 
 from tests.models.model_cache import REPOS
+from tests.models.weather_tool import MESSAGES, SCHEMA, TOOLS, WEATHER
 
-pytestmark = pytest.mark.timeout(3600)
-
-MESSAGES = [{"role": "user", "content": "What is the weather in Oslo?"}]
-SCHEMA = {"type": "object", "required": ["city"], "properties": {"city": {"type": "string"}}}
-WEATHER = {"name": "get_weather", "description": "Get the current weather in a city"}
-TOOLS = [{"type": "function", "function": {**WEATHER, "parameters": SCHEMA}}]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture
-def serve(pytestconfig, model_cache, get_cluster):
+def serve(model_cache, get_cluster):
     @contextmanager
     def serve_model(size, engine):
         """Place a model, as published unless the engine needs a GGUF file. Yield the server's URL and the model ID."""
-        if pytestconfig.getoption("models") not in ("all", size):
-            pytest.skip(f"needs --models={size}")
-        [node] = get_cluster(size, engine, 1)
+        [node] = get_cluster(engine)
         model_cache.checkpoint(size)
         model = model_cache.gguf(size, "Q8_0") if engine == "llamacpp" else REPOS[size]
         node.exo("place", model, "--engine", engine, "--context", 512, "--nodes", node.name, "--timeout", "30m")
@@ -49,7 +43,11 @@ def call_with_openai(url, model, **options):
 
 @pytest.mark.parametrize(
     ("engine", "n_seeds"),
-    [("mlx", 5), *(pytest.param(engine, 20, marks=pytest.mark.slow) for engine in ("mlx", "llamacpp"))],
+    [
+        ("mlx", 5),
+        pytest.param("llamacpp", 5, marks=pytest.mark.slow),
+        *(pytest.param(engine, 20, marks=pytest.mark.explore) for engine in ("mlx", "llamacpp")),
+    ],
 )
 def test_required_call_is_always_valid(serve, engine, n_seeds):
     with serve("135m", engine) as (url, model):
@@ -60,6 +58,7 @@ def test_required_call_is_always_valid(serve, engine, n_seeds):
                 jsonschema_rs.validate(SCHEMA, arguments)
 
 
+@pytest.mark.numerics
 def test_model_chooses_to_call_through_each_sdk(serve):
     expected = [("get_weather", {"city": "Oslo"})]
     with serve("1.7b", "mlx") as (url, model):

@@ -1,13 +1,6 @@
 """Fixtures of the sweeps over models, kernels and emulated platforms."""
 
-import pytest
-
 from tests.e2e.conftest import cache, forks, new_home, pytest_runtest_makereport, script
-from tests.models.model_cache import ModelCache
+from tests.models.conftest import model_cache
 
-__all__ = ["cache", "forks", "new_home", "pytest_runtest_makereport", "script"]
-
-
-@pytest.fixture(scope="session")
-def model_cache():
-    return ModelCache()
+__all__ = ["cache", "forks", "model_cache", "new_home", "pytest_runtest_makereport", "script"]

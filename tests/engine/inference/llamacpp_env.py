@@ -36,10 +36,14 @@ def find_program(name):
     return found and Path(found)
 
 
+def require_program(name):
+    """Like `find_program`, but skip the test if the program is missing."""
+    return find_program(name) or _skip("llama-server")
+
+
 def require_llama_server_env():
     """Return environment variables that select `llama-server` and hide its GPUs, or skip the test if it is missing."""
-    if not (program := find_program("llama-server")):
-        _skip("llama-server")
+    program = require_program("llama-server")
     return {"EXO_LLAMA_SERVER": str(program), "GGML_VK_VISIBLE_DEVICES": "", "CUDA_VISIBLE_DEVICES": ""}
 
 
