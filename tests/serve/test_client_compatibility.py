@@ -215,7 +215,7 @@ def test_sampled_requests_conform_to_openapi_schema(openapi_url):
     check_case()
 
 
-@pytest.mark.slow
+@pytest.mark.explore
 @pytest.mark.timeout(1200)
 def test_full_schemathesis_run_passes(openapi_url, tmp_path):
     program = Path(sys.executable).with_name("schemathesis")
