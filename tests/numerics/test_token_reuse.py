@@ -23,15 +23,14 @@ from exo_cli.engine.inference.text.output_parser import detect_reasoning_markers
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
 from exo_cli.engine.store.gguf_reader import read_header
-from tests.accept.gguf_families import REAL_VOCABULARIES, build_tokenizer
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp_env import find_program, require_llama_source
+from tests.numerics.vocabularies import REAL_VOCABULARIES, build_tokenizer
 from tests.oracle.llama_cpp_tokenizer import write_empty_model
 from tests.support.conversations import make_conversation
 from tests.support.edited_histories import generate_turns
 
-NEEDS = ("llama-source",)
-
+pytestmark = [pytest.mark.numerics, pytest.mark.needs("llama-source")]
 LLAMACPP_ONLY = ("aquila", "baichuan", "bert-bge", "gpt-neox", "mpt")
 TAG = re.compile(r"<[^\s<>'\"{}]{1,30}>|\[/?[A-Z_]{3,}\]")
 

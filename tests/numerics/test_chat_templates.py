@@ -5,6 +5,7 @@ import re
 from collections import Counter
 from types import SimpleNamespace
 
+import pytest
 from tokenizers import Tokenizer
 from transformers import PreTrainedTokenizerFast
 from transformers.utils.chat_template_utils import render_jinja_template
@@ -24,8 +25,7 @@ from tests.engine.inference.tiny_models import write_tokenizer
 from tests.support.conversations import SHAPES, TOOL, find_lost_texts, make_conversation
 from tests.support.gguf_files import write_gguf
 
-NEEDS = ("llama-source",)
-
+pytestmark = [pytest.mark.numerics, pytest.mark.needs("llama-source")]
 TOKENS = {"bos_token": "<s>", "eos_token": "</s>"}
 ADDED_TOKENS = [*TOKENS.values(), "<think>", "</think>", "<|channel>", "<channel|>"]
 DIFFERENCES = {
@@ -88,10 +88,9 @@ def check_default_prompt(template):
     return "default prompt kept" if all(phrase in prompt for phrase in phrases) else "FAIL: lost the default prompt"
 
 
-def test_templates_render_every_conversation(record_metric):
+def test_templates_render_every_conversation():
     totals = Counter()
-    files = sorted(require_llama_source().glob("models/templates/*.jinja"))
-    for file in files:
+    for file in sorted(require_llama_source().glob("models/templates/*.jinja")):
         template, outcomes = ChatTemplate(file.read_text(), TOKENS), set()
         results = {shape: check(template, shape, (TOOL,) if "t" in shape else ()) for shape in SHAPES}
         if outcome := check_default_prompt(template):
@@ -101,7 +100,6 @@ def test_templates_render_every_conversation(record_metric):
             if outcome.startswith(("FAIL", "rejected")) and outcome not in outcomes:
                 print(file.stem, shape, outcome)
             outcomes.add(outcome)
-    record_metric(f"{len(files)} templates", str(dict(totals)))
     assert totals["equal"]
     assert not totals["FAIL"]
 
@@ -119,14 +117,14 @@ def load_on_every_path(folder, source):
     )
 
 
-def test_a_default_request_renders_the_prompt_of_transformers(tmp_path, record_metric):
+def test_a_default_request_renders_the_prompt_of_transformers(tmp_path):
     write_tokenizer(tmp_path)
     tokenizer = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
     tokenizer.add_tokens(ADDED_TOKENS)
     tokenizer.save(str(tmp_path / "tokenizer.json"))
     reference = PreTrainedTokenizerFast(tokenizer_object=tokenizer, **TOKENS)
     function = {"name": TOOL.name, "description": TOOL.description, "parameters": TOOL.parameters}
-    differences, n_equal = {}, 0
+    differences = {}
     for file in sorted(require_llama_source().glob("models/templates/*.jinja")):
         reference.chat_template = file.read_text()
         models = load_on_every_path(tmp_path, file.read_text())
@@ -144,12 +142,10 @@ def test_a_default_request_renders_the_prompt_of_transformers(tmp_path, record_m
                 continue
             [actual] = {prepare_prompt("t", params, model)[0].content for model in models}
             if actual == expected:
-                n_equal += 1
                 continue
             assert tools, (file.stem, shape)
             reason = "exo detects no call format, so it asks for its own"
             if TOOL.name not in expected:
                 reason = "the template omits the tools, so exo lists them"
             differences.setdefault(reason, set()).add(file.stem)
-    record_metric("default prompts equal to those of transformers", str(n_equal))
     assert differences == DIFFERENCES

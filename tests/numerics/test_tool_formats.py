@@ -4,6 +4,8 @@ import json
 from collections import Counter
 from types import SimpleNamespace
 
+import pytest
+
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
@@ -14,8 +16,7 @@ from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, detect_tool_format
 from tests.engine.inference.llamacpp_env import require_llama_source
 
-NEEDS = ("llama-source",)
-
+pytestmark = [pytest.mark.numerics, pytest.mark.needs("llama-source")]
 TYPES = {"path": "string", "code": "string", "line": "integer", "force": "boolean", "options": "object"}
 ARGUMENTS = {"path": "12", "code": "  if a < b: é} " * 9, "line": 3, "force": True, "options": {"k": ["v"]}}
 PROPERTIES = {name: {"type": json_type, "description": name} for name, json_type in TYPES.items()}
@@ -64,13 +65,12 @@ def check(source):
     return "generic" if tool_format.is_generic else "native"
 
 
-def test_rendered_calls_are_parsed_back(record_metric):
+def test_rendered_calls_are_parsed_back():
     totals = Counter()
     for file in sorted(require_llama_source().glob("models/templates/*.jinja")):
         outcome = check(file.read_text())
         totals[outcome.partition(":")[0]] += 1
         if outcome != "native":
             print(file.stem, outcome)
-    record_metric(f"{totals.total()} templates", str(dict(totals)))
     assert totals["native"]
     assert not totals["FAIL"]
