@@ -1,4 +1,4 @@
-"""`exo image` with a tiny Z-Image model from a fake hub. `tests/accept/images.py` covers the HTTP routes."""
+"""`exo image` with a tiny Z-Image model from a fake hub. `tests/clients/test_images.py` covers the HTTP routes."""
 
 import signal
 

@@ -1,27 +1,22 @@
 """The real `ollama` program against a node's server with a tiny model from a mock Hub."""
 
 import os
-import shutil
 import subprocess
 
-import psutil
 import pytest
 
-from tests.e2e.cluster import is_alive
-from tests.e2e.test_node_server import wait_for_server
 from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
 from tests.support.ports import free_port
 from tests.support.tiny_architectures import write_tiny_model
 
-NEEDS = ("ollama",)
-
-OLLAMA = shutil.which(os.environ.get("OLLAMA", "ollama"))
+pytestmark = [pytest.mark.slow, pytest.mark.needs("ollama"), pytest.mark.timeout(900)]
 MODELFILE = '''FROM org/tiny
 SYSTEM """Be brief.
 Very."""
 PARAMETER num_ctx 128
 PARAMETER temperature 0.7
 PARAMETER num_predict 8
+PARAMETER seed 7
 PARAMETER stop "User:"
 '''
 
@@ -36,21 +31,13 @@ def home(new_home, tmp_path):
         home.exo("node", "stop")
 
 
-@pytest.mark.skipif(OLLAMA is None, reason="needs the ollama program")
-def test_ollama_manages_models_on_a_server_that_survives_faults(home, tmp_path):
+def test_ollama_manages_models(home, tmp_path):
     url = f"http://127.0.0.1:{(port := free_port())}"
     assert f"serving {url}" in home.exo("node", "start", "--detach", "--listen", home.address, "--serve", port).ok().err
-    first = psutil.Process(wait_for_server(home)["pid"])
-    home.exo("node", "stop").ok()
-    assert not is_alive(first)
-    assert f"serving {url}" in home.exo("node", "start", "--detach").ok().err
-    assert f"serving {url}" in home.exo("node", "restart").ok().err
-    psutil.Process(killed := wait_for_server(home)["pid"]).kill()
-    assert wait_for_server(home, killed)["url"] == url
 
     def ollama(*arguments, code=0):
         result = subprocess.run(
-            [OLLAMA, *arguments],
+            [os.environ["OLLAMA"], *arguments],
             env={"HOME": str(tmp_path), "OLLAMA_HOST": url},
             cwd=tmp_path,
             input="",

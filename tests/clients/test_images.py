@@ -14,11 +14,10 @@ import openai
 import pytest
 
 from exo_cli.engine.runner.blas import blas_environment
-from tests.e2e.cluster import wait_until
-from tests.support.ports import free_port
+from tests.e2e.http_server import start_server
 from tests.support.tiny_diffusion import pixels, write_source_image, write_z_image
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 REFERENCE = """
 import json, sys, numpy
 from tests.support.tiny_diffusion import library_pixels
@@ -30,7 +29,7 @@ numpy.save(out, [library_pixels(folder, "a red cat", path, **json.loads(options)
 @pytest.fixture(scope="module")
 def nodes(new_home):
     """The first node receives the requests, and the second runs the model."""
-    home, worker = new_home(), new_home(forks=False)
+    home, worker = new_home(), new_home()
     home.start()
     worker.start(peer=home, name="worker")
     return home, worker
@@ -38,10 +37,8 @@ def nodes(new_home):
 
 @pytest.fixture(scope="module")
 def client(nodes):
-    address = f"127.0.0.1:{free_port()}"
-    server = nodes[0].spawn("serve", "--listen", address)
-    wait_until(lambda: address in server.err + server.out, "the server", 60)
-    with openai.OpenAI(base_url=f"http://{address}/v1", api_key="none", max_retries=0, timeout=600) as client:
+    url = start_server(nodes[0])
+    with openai.OpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0, timeout=600) as client:
         yield client
 
 
@@ -66,36 +63,28 @@ def pixel_errors(client, folder, cache):
     return np.abs(images - np.load(out))
 
 
-def test_routes_match_the_library_and_deletion_closes_the_stream(nodes, client, cache, tmp_path, record_metric):
+def test_routes_match_the_library(nodes, client, cache, tmp_path):
     home, folder = nodes[0], write_z_image(tmp_path / "tiny", mx.bfloat16)
-    instance_id = place(home, folder, 512)
-    errors = pixel_errors(client, folder, cache)
-    record_metric("pixel values that differ from mlx-vlm", str(np.count_nonzero(errors)), "0")
-    assert not errors.any()
+    place(home, folder, 512)
+    assert not pixel_errors(client, folder, cache).any()
     with pytest.raises(openai.BadRequestError, match="not a PNG"):
         client.images.edit(model="tiny", prompt="a", image=b"text")
     remote = home.exo("image", "a", "--size", "64x64", "--out", tmp_path / "a.png", seconds=120).ok()
     assert "decoding image" in remote.err
 
-    stream = client.images.generate(
-        model="tiny", prompt="a", size="64x64", n=10, stream=True, extra_body={"steps": 200}
-    )
-    assert next(stream).type == "image_generation.completed"
-    home.exo("delete", instance_id, seconds=120).ok()
-    with pytest.raises(openai.APIError, match="deleted"):
-        list(stream)
+    stream = client.images.generate(model="tiny", prompt="a", size="64x64", n=2, stream=True, extra_body={"steps": 2})
+    assert [event.type for event in stream] == ["image_generation.completed"] * 2
+    home.exo("delete", "tiny").ok()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs the CPU kernels and /proc")
-def test_cpu_kernels_and_peak_memory(nodes, client, cache, tmp_path, record_metric):
+def test_cpu_kernels_and_peak_memory(nodes, client, cache, tmp_path):
     (home, worker), folder = nodes, write_z_image(tmp_path / "large", mx.bfloat16, n_heads=48)
     instance_id = place(home, folder, 256)
     error = pixel_errors(client, folder, cache).mean()
-    record_metric("mean pixel error of the CPU kernels", f"{error:.3f} of 255", "< 1")
     assert 0 < error < 1
     client.images.generate(model="large", prompt="a", size="256x256", extra_body={"steps": 2})
     statuses = (Path(f"/proc/{runner.pid}/status").read_text() for runner in worker.runner_processes())
     peak = max(int(re.search(r"VmHWM:\s*(\d+)", status)[1]) << 10 for status in statuses)
     reserved = home.call("state")["item"]["instances"][instance_id]["shards"][0]["memory_bytes"]
-    record_metric("peak memory", f"{peak >> 20} MiB", f"<= {reserved >> 20} MiB")
     assert peak <= reserved

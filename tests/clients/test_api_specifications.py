@@ -13,12 +13,9 @@ import httpx
 import jsonschema_rs
 import pytest
 
-from tests.e2e.cluster import wait_until
+from tests.e2e.http_server import start_server
 
-NEEDS = ("api-specifications",)
-
-FOLDER = os.environ.get("EXO_TEST_API_SPECS")
-pytestmark = [pytest.mark.release_only, pytest.mark.skipif(not FOLDER, reason="EXO_TEST_API_SPECS is not set")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("api-specifications")]
 SCHEMA = {"type": "object", "properties": {"ok": {"type": "boolean"}}, "required": ["ok"]}
 TOOL = {"name": "check", "parameters": SCHEMA}
 PROMPT = "<think> Easy. </think> Four."
@@ -57,7 +54,8 @@ def allow_nullable(schema):
 
 @cache
 def load_validator(specification, name):
-    document = json.loads(Path(FOLDER, f"{specification}.json").read_text(), object_hook=allow_nullable)
+    file = Path(os.environ["EXO_TEST_API_SPECS"], f"{specification}.json")
+    document = json.loads(file.read_text(), object_hook=allow_nullable)
     schemas = document["components"]["schemas"]
     schemas["Event"] = {"anyOf": [schema for key, schema in schemas.items() if key.endswith("StreamingEvent")]}
     root = {"$ref": f"#/components/schemas/{name}", "components": {"schemas": schemas}}
@@ -93,10 +91,9 @@ def validate(specification, name, text):
 def test_responses_match_the_specifications(new_home, script, lines, expected):
     home = new_home()
     home.start(**({"engine": script(*lines)} if lines else {}))
-    server = home.spawn("serve", "--listen", "127.0.0.1:0", "--auto-place")
-    url = wait_until(lambda: server.err.partition("serving ")[2].partition("\n")[0], "the server address", 60)
+    url = start_server(home, "--auto-place")
     received = ""
-    with httpx.Client(base_url=url, timeout=300, trust_env=False) as client:
+    with httpx.Client(base_url=f"{url}/v1", timeout=300, trust_env=False) as client:
         for route, fields in TEXT_REQUESTS + ([] if lines else MODEL_REQUESTS):
             body = {"model": "smollm2", "temperature": 0, **fields}
             whole, stream = client.post(route, json=body), client.post(route, json=body | {"stream": True})

@@ -9,11 +9,13 @@ from random import Random
 import pytest
 
 from exo_cli.api import Console
-from tests.e2e.test_node_server import get_tags, wait_for_server
+from tests.e2e.http_server import get_tags, wait_for_server
 from tests.engine.inference.smollm import gguf_file
 from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
+from tests.support.tiers import sample
 from tests.support.tiny_architectures import write_tiny_model
 
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 WORDS = ("tiny", "Tiny", "my.model", "Coder_2", "smollm2-x", "7b", "i-x", "model", "latest", "n-1")
 
 
@@ -54,7 +56,7 @@ def collect_failures(exo, name, commands):
     return [f"exo {' '.join(argv)}: {outcome.err}" for argv in lines if (outcome := exo(*argv)).code]
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", sample(range(4), 0, rest=pytest.mark.explore))
 def test_listed_names_work_everywhere(home, exo, monkeypatch, tmp_path, seed):
     imported, owned, preset, tagged = draw_names(seed)
     (tmp_path / "loose.gguf").symlink_to(gguf_file())

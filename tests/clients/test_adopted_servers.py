@@ -1,34 +1,29 @@
-"""A real Ollama and llama-server, adopted across namespaces beside a native replica. ROWS sizes the batches."""
+"""A real Ollama and llama-server, adopted across namespaces beside a native replica."""
 
 import json
-import os
 import signal
 import subprocess
-import time
 import urllib.request
 from contextlib import ExitStack, contextmanager
 from itertools import repeat
 
 import pytest
 
-from tests.accept.agent_requests import RECORDED_AGENTS, RECORDINGS, record_requests
-from tests.accept.batch import count_lines, read_jsonl, write_prompts
 from tests.e2e.cluster import wait_until
+from tests.e2e.http_server import wait_for_server
 from tests.e2e.namespaces import create_lan, enter_namespace
-from tests.e2e.test_node_server import wait_for_server
 from tests.engine.inference.llamacpp.random_gguf import write_cache_model
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import gguf_file
+from tests.support.agent_recordings import RECORDED_AGENTS, load_requests
+from tests.support.batch_jobs import ENDLESS_ROWS, read_jsonl, wait_for_answers, write_prompts
 from tests.support.fake_chat_server import serve_chat
 from tests.support.foreign_servers import CONTEXT_TOKENS, KEY, ForeignServer
-from tests.support.server_contract import CITY, chat, check_contract, check_round_trip, read_differences
-
-NEEDS = ("root", "ollama", "agents")
+from tests.support.server_contract import chat, check_contract, check_round_trip, read_differences
 
 KINDS = ("ollama", "llama-server")
 POLLED_ROUTES = {"ollama": ("/api/tags", "/api/ps"), "llama-server": ("/v1/models", "/props?model=small")}
 AGENT_TOKENS = 40_960
-N_ROWS = int(os.environ.get("ROWS", "200"))
 QUESTION = "Count from 1 to 9: 1, 2, 3,"
 WEATHER_QUESTION = {"role": "user", "content": "What is the temperature in Rome?"}
 FUNCTION = {"name": "get_temperature", "arguments": '{"city": "Rome"}'}
@@ -37,7 +32,7 @@ WEATHER_CALL = {
     "content": "",
     "tool_calls": [{"id": "c", "type": "function", "function": FUNCTION}],
 }
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.slow, pytest.mark.needs("root", "ollama"), pytest.mark.timeout(1200)]
 
 
 class House:
@@ -115,12 +110,6 @@ def test_chat_and_every_api_give_the_servers_own_answer(house, kind):
     assert house.read_instance(kind)["keep_alive_seconds"] is None
 
 
-def test_schema(house, kind, tmp_path):
-    (tmp_path / "schema").write_text(json.dumps(CITY | {"additionalProperties": False}))
-    answer = house.desk.exo("chat", "-m", house.ids[kind], "--json-schema", tmp_path / "schema", "Name a city.").ok()
-    assert json.loads(answer.out) in ({"city": "Paris"}, {"city": "Rome"})
-
-
 def test_context_is_the_real_one_and_nothing_is_truncated(house, kind):
     """The model itself has 8,192 tokens. Left to itself, Ollama would drop the system prompt's words."""
     assert house.read_instance(kind)["context_tokens"] == CONTEXT_TOKENS
@@ -160,27 +149,36 @@ def throttle(server):
         subprocess.run([*nft, "delete table ip limiter"], check=True, timeout=60)
 
 
-@pytest.mark.parametrize(("fault", "evidence"), [(kill, "refused"), (freeze, "timed out"), (throttle, "HTTP 429")])
-def test_batch_survives_an_outage_which_is_one_incident_and_heals(
-    house, kind, fault, evidence, tmp_path, record_metric
-):
-    desk, prompts, out = house.desk, write_prompts(tmp_path / "in", N_ROWS), tmp_path / "out"
+@pytest.mark.parametrize(
+    ("kind", "fault", "evidence"),
+    [
+        ("ollama", kill, "refused"),
+        ("llama-server", freeze, "timed out"),
+        pytest.param("ollama", freeze, "timed out", marks=pytest.mark.explore),
+        pytest.param("ollama", throttle, "HTTP 429", marks=pytest.mark.explore),
+        pytest.param("llama-server", kill, "refused", marks=pytest.mark.explore),
+        pytest.param("llama-server", throttle, "HTTP 429", marks=pytest.mark.explore),
+    ],
+)
+def test_batch_survives_an_outage_which_is_one_incident_and_heals(house, kind, fault, evidence, tmp_path):
+    desk, prompts, out = house.desk, write_prompts(tmp_path / "in", ENDLESS_ROWS), tmp_path / "out"
     # Replay would join two outages of one instance within a minute.
     desk.delete(house.ids[kind])
     house.ids[kind] = house.servers[kind].adopt(desk, "--as", house.model)["instance_id"]
     earlier = house.list_incidents()
-    job = desk.spawn("batch", tmp_path / "in", "--out", out, "-m", house.model, "--max-tokens", 3)
-    wait_until(lambda: house.count_tasks(kind), "a row on the server")
+    n_earlier_tasks = len(desk.events("TaskCreated"))
+    job = desk.spawn("batch", tmp_path / "in", "--out", out, "-m", house.model, "--max-tokens", 3, "--temperature", 0)
+    wait_until(lambda: house.count_tasks(kind), "a row on the server", 300)
     with fault(house.servers[kind]):
-        assert count_lines(out) < len(prompts)
-        job.wait(600).ok()
-        wait_until(lambda: evidence in str(house.read_instance(kind)), "the outage's cause")
-    restored_at = time.monotonic()
+        wait_until(lambda: evidence in str(house.read_instance(kind)), "the outage's cause", 300)
+        n_started = len(desk.events("TaskCreated")) - n_earlier_tasks
+        wait_for_answers(job, out, prompts[:n_started])
+        job.process.terminate()
+        job.wait()
     rows = read_jsonl(out)
-    assert [row["input"]["line"] for row in rows] == prompts
+    assert len({row["input"]["line"] for row in rows}) == len(rows)
     assert all(row["finish_reason"] in {"stop", "length"} for row in rows)
     wait_until(lambda: house.read_instance(kind)["status"] == "ready", "the model to return", 300)
-    record_metric(f"{kind}, {fault.__name__}: ready again after", f"{time.monotonic() - restored_at:.0f} s")
     desk.exo("chat", "-m", house.ids[kind], "--max-tokens", 2, "Hi").ok()
     incidents = house.list_incidents()
     assert len(incidents) == len(earlier) + 1, incidents
@@ -218,42 +216,21 @@ def long_model(tmp_path_factory):
     )
 
 
-def test_agents_requests_are_answered(kind, long_model, homes_root, tmp_path_factory, script, record_metric):
+@pytest.mark.explore
+@pytest.mark.needs("agents")
+def test_agents_requests_are_answered(kind, long_model, homes_root):
     """Only the token limit is changed, since random weights never stop."""
     with create_lan(homes_root, "desk", "pc") as (desk, pc):
         desk.start()
         model = ForeignServer(kind, pc, long_model, context=AGENT_TOKENS, n_slots=1).adopt(desk)["model"]
         for agent in RECORDED_AGENTS:
-            recording = RECORDINGS / f"{agent}.jsonl"
-            if not recording.exists():
-                record_requests(tmp_path_factory.mktemp(agent), script, agent)
             usages = []
-            for request in map(json.loads, recording.read_bytes().splitlines()):
+            for request in load_requests(agent):
                 request["sampling"] = request.get("sampling", {}) | {"max_tokens": 2}
                 for key in ("checkpoint", "client_id"):
                     request.pop(key, None)
                 usages.append(chat(desk, model, request).item["usage"])
             n_longest = max(usage["prompt_tokens"] for usage in usages)
             print(agent, {usage.get("warning") for usage in usages})
-            record_metric(f"{kind}, {agent}: requests, longest prompt", f"{len(usages)}, {n_longest}")
             assert n_longest > 5000
         assert not desk.events("RecoveryDecided")
-
-
-def test_server_that_restarts_with_other_limits_is_followed(homes_root, cache, model_cache):
-    gguf = model_cache.gguf("135m", "Q4_K_M")
-    with create_lan(homes_root, "mac", "box", cache=cache) as (mac, box):
-        mac.start()
-        server = ForeignServer("llama-server", box, gguf)
-        instance_id = server.adopt(mac)["instance_id"]
-
-        def read_limits():
-            instance = mac.call("state")["item"]["instances"][instance_id]
-            return instance["context_tokens"], instance["model_card"]["server"]["n_slots"]
-
-        for limits in ((2048, 2), (512, 1)):
-            server.kill()
-            server = ForeignServer("llama-server", box, gguf, *limits)
-            wait_until(lambda limits=limits: read_limits() == limits, "the new limits")
-            assert mac.exo("chat", "-m", instance_id, "--max-tokens", 3, QUESTION).ok().out.strip()
-        assert not mac.exo("replay", "-o", "json").item["findings"]

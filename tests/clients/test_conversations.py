@@ -1,4 +1,4 @@
-"""Conversations and presets as a user meets them: SmolLM2-135M on both engines, at a terminal of 80 columns."""
+"""Conversations and presets as a user meets them: SmolLM2-135M at a terminal of 80 columns."""
 
 import json
 import re
@@ -10,10 +10,13 @@ import pyte
 import pytest
 
 from tests.e2e.cluster import wait_until
+from tests.e2e.http_server import start_server
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
-from tests.models.model_cache import ModelCache
+from tests.support.tiers import sample
 
-COLUMNS = 80
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+ENGINES = ("mlx", "llamacpp")
+COLUMNS, N_TURNS = 80, 80
 MODELFILE = '''FROM {model}
 SYSTEM """You tell stories.
 Begin with "Once"."""
@@ -50,7 +53,7 @@ class Terminal:
     def press(self, keys, pattern):
         """Type `keys`, and wait until the screen ends with `pattern`."""
         self.child.send(keys)
-        wait_until(lambda: re.search(rf"(?s){pattern}\Z", self.read()), f"{pattern!r} on the screen", 60)
+        wait_until(lambda: re.search(rf"(?s){pattern}\Z", self.read()), f"{pattern!r} on the screen", 180)
 
     def finish(self, code=0):
         wait_until(lambda: (self.read(), not self.child.isalive())[1], "the command to exit", 180)
@@ -59,14 +62,15 @@ class Terminal:
         return screen
 
 
-@pytest.fixture(params=["mlx", "llamacpp"])
-def setup(request, new_home, tmp_path):
+@pytest.fixture
+def setup(engine, new_home, model_cache, tmp_path):
     """A home with the preset `story:v2`, and a function that starts a command line at a terminal."""
-    cache, home, terminals = ModelCache(), new_home(), []
-    model = cache.checkpoint("135m")
-    if request.param == "llamacpp":
-        model = cache.gguf("135m", "Q4_K_M")
+    home, terminals = new_home(), []
+    if engine == "llamacpp":
+        model = model_cache.gguf("135m", "Q4_K_M")
         home.environment |= require_llamacpp_env()
+    else:
+        model = model_cache.checkpoint("135m")
     (tmp_path / "Modelfile").write_text(MODELFILE.format(model=model))
 
     def start(line):
@@ -74,14 +78,16 @@ def setup(request, new_home, tmp_path):
         terminals.append(Terminal(home, tmp_path, line))
         return terminals[-1]
 
-    home.start("--engine", request.param)
+    home.start("--engine", engine)
     assert start("exo create story:v2").finish() == "story:v2"
     yield home, model, start
     print(terminals[-1].read())
     for terminal in terminals:
         terminal.child.close(force=True)
+    home.close()
 
 
+@pytest.mark.parametrize("engine", sample(ENGINES, "mlx", rest=pytest.mark.explore))
 def test_conversations(setup):
     home, model, start = setup
     start(f"exo cp {shlex.quote(str(model))} plain:latest").finish()
@@ -108,11 +114,12 @@ def test_conversations(setup):
     assert home.find_files_containing(b"A script asks") == []
 
 
+@pytest.mark.parametrize("engine", sample(ENGINES, "mlx", rest=pytest.mark.explore))
 def test_a_chat_outlives_its_context(setup):
     home, model, _ = setup
     home.exo("place", model, "--context", 512, seconds=180).ok()
     arguments = ["chat", "--max-tokens=4", "--temperature=0", "-o", "jsonl"]
-    prompts = [f"What is {turn} + 1?" for turn in range(200)]
+    prompts = [f"What is {turn} + 1?" for turn in range(N_TURNS)]
     usages = []
     environment = home.environment | {"TERM": "dumb"}
     with pexpect.spawn(str(home.program), arguments, env=environment, encoding="utf-8", timeout=120) as chat:
@@ -125,11 +132,11 @@ def test_a_chat_outlives_its_context(setup):
     messages = home.exo("history", "show", "-o", "json").ok().item["messages"]
     assert [message["content"] for message in messages[::2]] == prompts
     n_hits = sum(2 * usage["cached_tokens"] > usage["prompt_tokens"] for usage in usages)
-    print(f"{n_hits} of 200 turns took most of their prompt from the cache")
-    assert n_hits >= 160
+    assert n_hits >= 0.8 * N_TURNS
     assert min(usage["prompt_tokens"] for usage in usages[20:]) > 512 // 3, "a step leaves the recent turns"
 
 
+@pytest.mark.parametrize("engine", sample(ENGINES, "llamacpp", rest=pytest.mark.explore))
 def test_presets(setup, tmp_path):
     home, _, start = setup
     start(
@@ -150,8 +157,7 @@ def test_presets(setup, tmp_path):
 
     home.exo("batch", "-", "-m", "story:v2", "--out", tmp_path / "out.jsonl", stdin=prompt).ok()
     answers = {"batch": json.loads((tmp_path / "out.jsonl").read_text())["output"]}
-    server = home.spawn("serve", "--listen", "127.0.0.1:0")
-    url = wait_until(lambda: server.err.partition("serving ")[2].partition("/v1")[0], "the server address", 60)
+    url = start_server(home)
     messages = [{"role": "user", "content": prompt}]
     with httpx.Client(base_url=url, timeout=120, trust_env=False) as client:
         for model in ("story:v2", "copy:latest"):

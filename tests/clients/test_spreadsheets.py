@@ -1,10 +1,8 @@
 """`exo batch` between two runs of LibreOffice, and with workbooks that are too large."""
 
 import json
-import shutil
 import subprocess
 import sys
-import time
 from xml.etree import ElementTree
 from zipfile import ZIP_DEFLATED, ZipFile
 
@@ -12,10 +10,8 @@ import pytest
 
 from tests.support.tables import write_table
 
-NEEDS = ("libreoffice",)
-
 OFFICE, TABLE = (f"{{urn:oasis:names:tc:opendocument:xmlns:{name}:1.0}}" for name in ("office", "table"))
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
@@ -27,8 +23,6 @@ def home(new_home, script):
 
 @pytest.fixture(scope="module")
 def convert(tmp_path_factory):
-    if not shutil.which("soffice"):
-        pytest.skip("not run: needs LibreOffice")
     profile = tmp_path_factory.mktemp("profile").as_uri()
 
     def convert(path, suffix):
@@ -51,6 +45,7 @@ def read_second_row(path):
     return cells
 
 
+@pytest.mark.needs("libreoffice")
 @pytest.mark.parametrize("suffix", ["csv", "tsv", "xlsx"])
 def test_numbers_are_numbers_and_no_formula_is_evaluated(home, convert, tmp_path, suffix):
     answer = json.dumps({"refund": -12.5, "why": "=2+2"})
@@ -64,6 +59,7 @@ def test_numbers_are_numbers_and_no_formula_is_evaluated(home, convert, tmp_path
     assert cells[index + 1] == ("string", "=2+2")
 
 
+@pytest.mark.needs("libreoffice")
 def test_workbook_from_libreoffice_keeps_its_types(home, convert, tmp_path):
     source = convert(write_table(tmp_path / "in.csv", ["abcd", ["2024-03-01", "7%", "=20+1", "é"]]), "xlsx")
     home.exo("batch", source, "--out", tmp_path / "out.xlsx", "-m", "echo", "--template", "{a} {b} {c} {d}").ok()
@@ -75,13 +71,11 @@ def test_workbook_from_libreoffice_keeps_its_types(home, convert, tmp_path):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not run: needs ulimit -v")
 @pytest.mark.parametrize("size_mib", [64, 600])
-def test_oversized_workbook_is_refused_under_a_memory_cap(home, tmp_path, record_metric, size_mib):
+def test_oversized_workbook_is_refused_under_a_memory_cap(home, tmp_path, size_mib):
     small, large = write_table(tmp_path / "small.xlsx", [["prompt"], ["a"]]), tmp_path / "large.xlsx"
     with ZipFile(small) as source, ZipFile(large, "w", ZIP_DEFLATED, compresslevel=1) as target:
         for name in source.namelist():
             before, end_of_row, after = source.read(name).rpartition(b"</row>")
             with target.open(name, "w") as part:
                 part.writelines([before, *[b"<c/>" * 2**18] * (size_mib if end_of_row else 0), end_of_row, after])
-    started_at = time.monotonic()
     home.shell(f"ulimit -v 400000; exo batch {large} -m echo --preview 1").failed(12, "is too large", "as CSV")
-    record_metric(f"refusal of {size_mib} MiB", f"{time.monotonic() - started_at:.1f} s")
