@@ -1,5 +1,7 @@
 """Helpers for real nodes that run llama-server, on the CPU or on software Vulkan devices."""
 
+import json
+import subprocess
 from pathlib import Path
 
 import numpy as np
@@ -18,6 +20,21 @@ def start_gpu_node(home, caps, **options):
     home.environment |= require_lavapipe_env()
     home.start(*(f"--device=Vulkan{index}={cap // 10**6}MB" for index, cap in enumerate(caps)), **options)
     return home
+
+
+def install_small_gpu(home, folder, advertised_bytes):
+    """Give a node a lavapipe device that advertises a size, and return the file with the bytes that it allocates."""
+    environment, library, limit_file = require_lavapipe_env(), folder / "small_gpu.so", folder / "limit"
+    source = Path(__file__).parents[1] / "support" / "small_gpu.c"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+    manifest = json.loads(Path(environment["VK_DRIVER_FILES"]).read_text())
+    environment |= {"LAVAPIPE": manifest["ICD"]["library_path"], "VK_DRIVER_FILES": str(folder / "driver.json")}
+    manifest["ICD"]["library_path"] = str(library)
+    (folder / "driver.json").write_text(json.dumps(manifest))
+    limit_file.write_text(str(advertised_bytes))
+    sizes = {"ADVERTISED_BYTES": str(advertised_bytes), "LIMIT_FILE": str(limit_file)}
+    home.environment |= environment | sizes | {"GGML_VK_VISIBLE_DEVICES": "0"}
+    return limit_file
 
 
 def place_across_devices(home, model, caps, *options):

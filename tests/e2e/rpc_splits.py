@@ -1,8 +1,11 @@
 """Helpers for real nodes that split a GGUF model through llama.cpp's RPC backend."""
 
+from contextlib import contextmanager
 from pathlib import Path
 
 from tests.e2e.cluster import filter_by_argument, wait_until
+from tests.e2e.namespaces import create_lan
+from tests.engine.inference.llamacpp_env import require_lavapipe_env, require_rpc_env
 
 LOAD_SECONDS = 1500
 
@@ -21,6 +24,28 @@ def boot(machine, *options):
     """Start the node of a machine in `create_lan`, by default with its last options."""
     machine.node = machine.spawn("node", "start", *(("--name", machine.name, *options) if options else ()))
     wait_until(machine.show, f"the node on {machine.name}")
+
+
+@contextmanager
+def start_rpc_cluster(root, *options):
+    """Yield three machines. The first ones get `options`, and the others hold no model."""
+    environment = require_rpc_env()
+    with create_lan(root, "desk", "lap", "box") as machines:
+        share_secret(machines)
+        for index, machine in enumerate(machines):
+            own = options[index] if index < len(options) else ("--client",)
+            machine.environment |= require_lavapipe_env() if "--device" in own else environment
+            boot(machine, *own)
+        wait_until(lambda: all(len(machine.nodes()) == 3 for machine in machines), "three nodes")
+        yield machines
+
+
+def place_on_llamacpp(machine, model, *options, context_tokens=512):
+    """Place a model, and return its instance."""
+    machine.exo(
+        "place", model, "--engine", "llamacpp", "--context", context_tokens, *options, seconds=LOAD_SECONDS
+    ).ok()
+    return read_instance(machine)
 
 
 def read_instance(home):

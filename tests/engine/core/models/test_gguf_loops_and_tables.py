@@ -1,4 +1,4 @@
-"""Layouts follow llama.cpp's loaders. `accept/new_models.py` compares them with a real server."""
+"""Layouts follow llama.cpp's loaders. tests/numerics/test_new_models.py compares them with a real server."""
 
 import pytest
 

@@ -17,7 +17,7 @@ from exo_cli.engine.store.inventory import read_gguf
 from tests.engine.inference.llamacpp_env import require_lavapipe_env
 from tests.support.builders import make_state
 from tests.support.machines import GIB, MIB, make_card_device, make_machine
-from tests.support.real_width_ggufs import RECIPES, write_sparse_gguf
+from tests.support.real_width_ggufs import LOOPED_RECIPES, RECIPES, write_sparse_gguf
 
 pytestmark = pytest.mark.system
 
@@ -94,6 +94,20 @@ def test_reservations_cover_the_buffers_of_a_large_batch(name, tmp_path):
     instance = plan_placement(make_state(nodes={"a": make_machine("a", 128, device)}), command).to_instance("x")
     assert instance.shards[0].offload.batch_tokens > 512
     compare_reservations(instance, path, max_ratio=1.2)
+
+
+@pytest.mark.numerics
+@pytest.mark.needs("llama-rpc")
+@pytest.mark.parametrize("card_gib", [0, 4, 24])
+@pytest.mark.parametrize("name", LOOPED_RECIPES)
+def test_reservations_cover_the_cache_of_every_pass(name, card_gib, tmp_path):
+    path = write_sparse_gguf(tmp_path, name, vocab_size=15360, n_experts=24)
+    card = with_gguf_layout(*read_gguf(path, name))
+    devices = [make_card_device(card_gib, llamacpp_name="Vulkan0")] if card_gib else []
+    batch_tokens = 64 if card_gib else 512  # Inkling's masks must fit in one of lavapipe's buffers.
+    command = PlaceInstance(model_card=card, engine="llamacpp", context_tokens=8192, batch_tokens=batch_tokens)
+    instance = plan_placement(make_state(nodes={"a": make_machine("a", 128, *devices)}), command).to_instance("x")
+    compare_reservations(instance, path, options=["--load-mode"])
 
 
 def compare_reservations(instance, path, max_ratio=1.15, options=()):

@@ -1,7 +1,6 @@
-"""A bug report from one node has the evidence of a failure on another, and no secret, name or prompt.
+"""A bug report from one node has the evidence of a real engine's failure on another, and no secret, name or prompt.
 
-Each case starts two real nodes on loopback, with SmolLM2-135M unless it says otherwise. The reports stay in
-`build/bug-reports/`, for a reader to diagnose.
+tests/e2e/test_bug_report.py has the failures of scripted runners, downloads and whole nodes.
 """
 
 import json
@@ -16,18 +15,18 @@ import pytest
 
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.system.runner_processes import RUNNER_ID_ENV
-from tests.accept.recovery import install_small_gpu
-from tests.accept.runner_faults import MODELS, write_nans
 from tests.e2e import host_faults
 from tests.e2e.cluster import Home, wait_until
+from tests.e2e.llama_nodes import install_small_gpu
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
-from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
+from tests.faults.nan_weights import corrupt_file
+from tests.models.model_cache import ModelCache
+from tests.support.fake_hub import FakeHub, serve_hub
+from tests.support.tiers import sample
 
-NEEDS = ("root",)
+pytestmark = [pytest.mark.slow, pytest.mark.model, pytest.mark.needs("root"), pytest.mark.timeout(900)]
 
-pytestmark = [pytest.mark.model, pytest.mark.timeout(900)]
-
-REPORTS = Path(__file__).parents[2] / "build" / "bug-reports"
+MODELS = ModelCache()
 WAIT_SECONDS = 300
 USERS = "ottoline", "barnabas"
 HOSTS = "wisteria", "gargoyle"
@@ -40,14 +39,13 @@ PRIVATE = (*USERS, *HOSTS, TOKEN, "marzipan", "merger", "quillfeather", *FOLDER.
 class Pair:
     """`first` makes the report, and `second` fails."""
 
-    def __init__(self, root, stack, cache, *, forks):
-        self.stack, self.hub = stack, stack.enter_context(serve_hub(FakeHub()))
-        self.first, self.second = homes = [
-            Home(root / "home" / user, root / user, cache, forks=forks) for user in USERS
-        ]
+    def __init__(self, root, stack, cache):
+        self.stack = stack
+        hub = stack.enter_context(serve_hub(FakeHub()))
+        self.first, self.second = homes = [Home(root / "home" / user, root / user, cache) for user in USERS]
         for home, user in zip(homes, USERS, strict=True):
             stack.enter_context(closing(home))
-            home.environment |= {"USER": user, "LOGNAME": user, "HF_TOKEN": TOKEN, "HF_ENDPOINT": self.hub.url}
+            home.environment |= {"USER": user, "LOGNAME": user, "HF_TOKEN": TOKEN, "HF_ENDPOINT": hub.url}
         self.folder = self.second.path / FOLDER
         self.folder.mkdir()
         stack.callback(shutil.rmtree, self.folder)
@@ -105,8 +103,7 @@ def kernel_kills_for_memory(pair):
 
 def nan_in_weights(pair):
     model = pair.copy_model("mlx")
-    weights = model / "model.safetensors"
-    write_nans(weights, [range(weights.stat().st_size)])
+    corrupt_file(model / "model.safetensors")
     pair.start()
     pair.place(model)
     return "NaN"
@@ -145,49 +142,23 @@ def segfault_in_wheel(pair):
     return "SIGSEGV"
 
 
-def gpu_lost_during_request(pair):
-    """The scripted engine stands in for a driver, and prints everything that a report must not have."""
-    script = pair.folder / "script"
-    script.write_text(
-        f"on load print {USERS[1]} on {HOSTS[1]} opens {script} with {TOKEN}\n"
-        f"print {PROMPT}\nprint what(): vk::Queue::submit: ErrorDeviceLost\nabort\n"
-    )
-    pair.start()
-    pair.second.place(MODEL, script, nodes=[HOSTS[1]])
-    pair.first.spawn("chat", "--model", MODEL, PROMPT)
-    wait_until(lambda: PROMPT in str(pair.first.records()), "the prompt in the event log")
-    return "vk::Queue::submit.*DeviceLost"
-
-
-def download_refused(pair):
-    """A hub on loopback serves the metadata, but not the weights."""
-    pair.hub.error_statuses = [403] * 100
-    for home in (pair.first, pair.second):
-        home.environment |= SKIP_MODEL_CHECK
-    pair.start()
-    pair.first.spawn("place", "org/tiny", "--nodes", HOSTS[1])
-    return "denied|gated|HTTP 403"
-
-
-def node_killed(pair):
-    pair.serve("llama-server")
-    pair.second.kill()
-    return "NodeTimedOut|heartbeats"
-
-
 FAULTS = (
-    gpu_out_of_memory, kernel_kills_for_memory, nan_in_weights, model_file_deleted, unknown_pre_tokenizer,
-    no_file_descriptors, segfault_in_wheel, gpu_lost_during_request, download_refused, node_killed,
-)  # fmt: skip
+    gpu_out_of_memory,
+    kernel_kills_for_memory,
+    nan_in_weights,
+    model_file_deleted,
+    unknown_pre_tokenizer,
+    no_file_descriptors,
+    segfault_in_wheel,
+)
 
 
-@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__)
+@pytest.mark.parametrize("fault", sample(FAULTS, segfault_in_wheel, rest=pytest.mark.explore))
 def test_report_has_the_evidence_and_nothing_private(fault, tmp_path_factory, cache):
-    root, file = tmp_path_factory.mktemp("r"), REPORTS / f"{fault.__name__}.json"
-    REPORTS.mkdir(exist_ok=True)
-    file.unlink(missing_ok=True)
+    root = tmp_path_factory.mktemp("r")
+    file = root / "report.json"
     with ExitStack() as stack:
-        pair = Pair(root, stack, cache, forks=fault is not kernel_kills_for_memory)
+        pair = Pair(root, stack, cache)
         evidence = fault(pair)
         wait_until(lambda: re.search(evidence, json.dumps(pair.first.records())), evidence, WAIT_SECONDS)
         warnings = pair.first.exo("doctor", "--report", file).ok().err
@@ -200,12 +171,8 @@ def test_report_has_the_evidence_and_nothing_private(fault, tmp_path_factory, ca
     for listed in (incidents, report["incidents"]):
         assert any(re.search(evidence, each["cause"]) and each["host"] == node["name"] for each in listed), listed
     assert node["facts"]["version"] == report["version"]
-    if fault is node_killed:
-        assert f"cannot reach {HOSTS[1]}" in warnings
-        assert f"cannot reach {node['name']}" in str(report["missing"])
-    else:
-        assert report["missing"] == []
-    if fault not in {node_killed, download_refused, model_file_deleted}:
+    assert report["missing"] == []
+    if fault is not model_file_deleted:
         assert re.search(evidence, json.dumps(node["runner_logs"]))
     if fault is gpu_out_of_memory:
         assert "llvmpipe" in node["facts"]["devices"][0]["name"]

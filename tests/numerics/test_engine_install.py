@@ -1,4 +1,4 @@
-"""`exo engine install` with real builds, packaged like llama.cpp's releases and served on loopback. Needs root."""
+"""`exo engine install` with real builds, packaged like llama.cpp's releases and served on loopback."""
 
 import json
 import re
@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import tarfile
 import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -18,9 +17,9 @@ import pytest
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, choose_build, find_rpc_server
 from tests.e2e.cluster import wait_until
+from tests.e2e.llama_nodes import find_server
 from tests.e2e.namespaces import create_lan, enter_namespace
 from tests.e2e.rpc_splits import boot, read_instance
-from tests.e2e.test_gpu_offload import find_server
 from tests.engine.inference.llamacpp_env import (
     CONDA_PREFIX,
     find_program,
@@ -34,9 +33,8 @@ from tests.support.fake_gpus import FakePc, write_program
 from tests.support.first_steps import ONE_MACHINE, TUTORIAL, TWO_MACHINES
 from tests.support.llama_releases import ReleaseMirror, name_archive, pack
 
-NEEDS = ("root", "llama-rpc")
+pytestmark = [pytest.mark.numerics, pytest.mark.needs("root", "llama-rpc"), pytest.mark.timeout(3600)]
 
-pytestmark = pytest.mark.timeout(3600)
 MODELS = ModelCache()
 SECONDS, TOP = 1200, f"llama-{PINNED_RELEASE}"
 QUESTION = "chat", "--temperature", 0, "What is the capital of France? Answer in one sentence."
@@ -94,7 +92,7 @@ def list_installed_programs(machine):
     return [path.name for path in paths if path.is_relative_to(machine.paths.llama_builds)]
 
 
-def test_script_installs_and_splits_a_gguf_model(tmp_path, record_metric):
+def test_script_installs_and_splits_a_gguf_model(tmp_path):
     """The laptop computes on lavapipe if the RPC build has Vulkan, as that of `llamacpp-native.sh --vulkan` does."""
     require_rpc_env()
     program = find_program("llama-server")
@@ -105,7 +103,6 @@ def test_script_installs_and_splits_a_gguf_model(tmp_path, record_metric):
         for name, value in require_lavapipe_env().items():
             patch.setenv(name, value)
         has_vulkan = bool(choose_build(str(program)).devices)
-        record_metric("the laptop's backend", "vulkan" if has_vulkan else "cpu")
         for machine, options in ((desk, ()), (laptop, ("--backend", "vulkan") if has_vulkan else ())):
             machine.hostname = machine.name
             with serve_on(machine) as mirror:
@@ -232,24 +229,18 @@ def install_vulkan(pc, archive):
 
 
 def test_failures_leave_the_working_engine(pc):
+    """tests/commands/test_engine.py has the failures of a download."""
     archive, command = pack(pc.build, TOP), ("engine", "install", "--backend", "vulkan")
     result = install_vulkan(pc, archive).ok()
     assert "the self-test passed on cpu, vulkan0" in result.err
     working = Path(result.out.strip())
 
     (pc.build / "LICENSE").touch()
-    pc.mirror.publish({name_archive("vulkan"): (other := pack(pc.build, TOP))})
+    pc.mirror.publish({name_archive("vulkan"): pack(pc.build, TOP)})
     interrupted = pc.spawn(*command)
     wait_until(lambda: "testing" in interrupted.err, "the self-test", SECONDS)
     interrupted.process.send_signal(signal.SIGINT)
     interrupted.wait().failed(-signal.SIGINT, "interrupted")
-    shutil.rmtree(pc.paths.cache / "llama.cpp-downloads")
-    pc.mirror.max_bytes = 0
-    pc.exo(*command, seconds=SECONDS).failed(ExitCode.UNAVAILABLE, "cannot download", "closed connection")
-    pc.mirror.max_bytes = None
-    pc.mirror.files[f"/{PINNED_RELEASE}/{name_archive('vulkan')}"] = other[:-9] + bytes(9)
-    pc.exo(*command, seconds=SECONDS).failed(ExitCode.BAD_DATA, "is damaged: its SHA-256")
-    install_vulkan(pc, pack(pc.build, TOP, tarfile.TarInfo(f"{TOP}/../escaped"))).failed(ExitCode.BAD_DATA, "escape")
 
     (pc.build / "llama-server").rename(pc.build / "real-server")
     write_program(pc.build / "llama-server", WRONG_ON_GPU)

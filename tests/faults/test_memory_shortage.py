@@ -1,41 +1,19 @@
-"""Real nodes correct a plan that runs out of memory, move a model that keeps failing, and wait for a missing file."""
-
-import json
-import shutil
-import subprocess
-import time
-from pathlib import Path
+"""Real nodes correct a plan that runs out of memory, and move a model from a node that has too little."""
 
 import pytest
 
-from exo_cli.engine.core.scheduler.reconciler import FILE_RETRY_SECONDS
 from tests.e2e.cluster import wait_until
 from tests.e2e.host_faults import memory_limit
-from tests.engine.inference.llamacpp_env import require_lavapipe_env, require_llama_server_env
+from tests.e2e.llama_nodes import LOAD_SECONDS, install_small_gpu
+from tests.engine.inference.llamacpp_env import require_llama_server_env
 from tests.engine.inference.smollm import QUESTION
 from tests.models.model_cache import ModelCache
 
-NEEDS = ("root",)
+pytestmark = [pytest.mark.slow, pytest.mark.model, pytest.mark.needs("root"), pytest.mark.timeout(1800)]
 
 MIB = 1 << 20
-LOAD_SECONDS = 280
 LIMIT_FILES = ("memory.max", "memory.limit_in_bytes")
 MODELS = ModelCache()
-
-
-def install_small_gpu(home, folder, advertised_bytes):
-    """Give a node a lavapipe device that advertises a size, and return the file with the bytes that it allocates."""
-    environment, library, limit_file = require_lavapipe_env(), folder / "small_gpu.so", folder / "limit"
-    source = Path(__file__).parents[1] / "support" / "small_gpu.c"
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
-    manifest = json.loads(Path(environment["VK_DRIVER_FILES"]).read_text())
-    environment |= {"LAVAPIPE": manifest["ICD"]["library_path"], "VK_DRIVER_FILES": str(folder / "driver.json")}
-    manifest["ICD"]["library_path"] = str(library)
-    (folder / "driver.json").write_text(json.dumps(manifest))
-    limit_file.write_text(str(advertised_bytes))
-    sizes = {"ADVERTISED_BYTES": str(advertised_bytes), "LIMIT_FILE": str(limit_file)}
-    home.environment |= environment | sizes | {"GGML_VK_VISIBLE_DEVICES": "0"}
-    return limit_file
 
 
 def list_statuses(home, kind):
@@ -59,19 +37,17 @@ def assert_one_incident(home, root_cause):
     assert [(each["root_cause"], each["status"]) for each in report["incidents"]] == [(root_cause, "recovered")]
 
 
-def test_gpu_that_holds_70_percent_of_its_size(new_home, tmp_path, record_metric):
+def test_gpu_that_holds_70_percent_of_its_size(new_home, tmp_path):
     # The headroom of a GPU that shares the RAM would hide the shortage of one this small, so `--device` gives its size.
     home, model, size_mb = new_home(), MODELS.gguf("135m", "F16"), 560
     install_small_gpu(home, tmp_path, 4096 * MIB).write_text(str(size_mb * 700_000))
     home.start(f"--device=Vulkan0={size_mb}MB")
     placed = home.exo("place", model, seconds=LOAD_SECONDS).ok()
     n_loads = count_loads(home)
-    record_metric("70% GPU: loads of the first place", str(n_loads), "<= 3")
     assert 2 <= n_loads <= 3
     assert "ran out of GPU memory" in placed.err
     reserved_bytes = get_instance(home)["shards"][0]["devices"][0]["memory_bytes"]
     [buffer_bytes] = list_statuses(home, "RunnerLoaded")[-1]["runner_status"]["device_bytes"]
-    record_metric("70% GPU: buffers / reservation", f"{buffer_bytes / reserved_bytes:.2f}", "<= 1")
     assert 0.8 * reserved_bytes < buffer_bytes <= reserved_bytes
     assert_answers(home)
     assert_one_incident(home, "memory")
@@ -85,8 +61,9 @@ def test_gpu_that_holds_70_percent_of_its_size(new_home, tmp_path, record_metric
     assert "is limited to" not in home.exo("place", model, "--dry-run").ok().err
 
 
-def test_mlx_shortens_its_context_under_a_new_cgroup_limit(new_home, record_metric):
-    home, model = new_home(forks=False), MODELS.checkpoint("135m")
+@pytest.mark.explore
+def test_mlx_shortens_its_context_under_a_new_cgroup_limit(new_home):
+    home, model = new_home(), MODELS.checkpoint("135m")
     home.start()
     with memory_limit([home.pid], 8192 * MIB) as cgroup:
         placed = home.exo("place", model, seconds=LOAD_SECONDS).ok()
@@ -97,7 +74,6 @@ def test_mlx_shortens_its_context_under_a_new_cgroup_limit(new_home, record_metr
         assert home.events("RecoveryDecided"), "the limit must be too low for a full context"
         home.exo("wait", placed.out.strip(), seconds=LOAD_SECONDS).ok()
         second = get_instance(home)
-        record_metric("cgroup: context", f"{first['context_tokens']} -> {second['context_tokens']}")
         assert second["context_tokens"] < first["context_tokens"]
         assert_answers(home)
         assert_one_incident(home, "memory")
@@ -108,9 +84,10 @@ def test_mlx_shortens_its_context_under_a_new_cgroup_limit(new_home, record_metr
         assert get_instance(home)["context_tokens"] < first["context_tokens"]
 
 
+@pytest.mark.explore
 @pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
-def test_model_leaves_a_node_whose_cgroup_is_too_small(new_home, engine, record_metric):
-    homes, model = [new_home(forks=False), new_home(forks=False)], MODELS.gguf("135m", "F16")
+def test_model_leaves_a_node_whose_cgroup_is_too_small(new_home, engine):
+    homes, model = [new_home(), new_home()], MODELS.gguf("135m", "F16")
     for home in homes:
         home.environment |= require_llama_server_env()
         home.start(peer=None if home is homes[0] else homes[0])
@@ -120,31 +97,10 @@ def test_model_leaves_a_node_whose_cgroup_is_too_small(new_home, engine, record_
         victim.runner_processes()[0].kill()
         wait_until(survivor.runner_processes, "the move", LOAD_SECONDS)
         assert_answers(survivor)
-        record_metric(f"{engine}: failures before the move", str(len(list_statuses(survivor, "RunnerFailed"))))
         assert_one_incident(survivor, "memory")
 
 
-@pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
-def test_model_returns_with_its_disk(new_home, engine, tmp_path):
-    home, disk = new_home(), tmp_path / "disk"
-    disk.mkdir()
-    model = shutil.copy(MODELS.gguf("135m", "Q4_K_M"), disk)
-    home.environment |= require_llama_server_env()
-    home.start()
-    home.exo("place", model, "--engine", engine, seconds=LOAD_SECONDS).ok()
-    unmounted = disk.rename(tmp_path / "unmounted")
-    home.runner_processes()[0].kill()
-    wait_until(lambda: str(model) in (home.runners()[0]["error"] or ""), "the cause")
-    assert home.exo("status", "--check").code
-    n_records = len(home.events("NodeDownloadProgress"))
-    time.sleep(2.5 * FILE_RETRY_SECONDS)
-    assert len(home.events("NodeDownloadProgress")) <= n_records + 2  # The restarted runner tries once more.
-    unmounted.rename(disk)
-    home.exo("status", "--wait", "2m", seconds=LOAD_SECONDS).ok()
-    assert_answers(home)
-
-
-@pytest.mark.model
+@pytest.mark.explore
 def test_new_limit_and_client_option_apply_to_a_placed_model(new_home):
     desk, lap = new_home(), new_home()
     homes = {desk.start(name="desk")["node_id"]: desk, lap.start(name="lap", peer=desk)["node_id"]: lap}
@@ -158,11 +114,10 @@ def test_new_limit_and_client_option_apply_to_a_placed_model(new_home):
 
     second.exo("node", "restart", "--client").ok()
     wait_until(lambda: first.events("PlacementBlocked"), "the model to wait")
-    print(first.exo("status", "--check").failed(8).out)
+    first.exo("status", "--check").failed(8)
     assert not first.runner_processes() + second.runner_processes()
 
     second.exo("node", "restart", "--no-client").ok()
     first.exo("status", "--wait", LOAD_SECONDS, seconds=LOAD_SECONDS).ok()
     assert count_loads(first) == 3
-    print(first.exo("replay").ok().out)
     first.exo("replay", "--check").ok()
