@@ -70,6 +70,6 @@ def test_capabilities_are_listed_and_enforced(node, client):
     assert {item["model"]: item["capabilities"] for item in node.exo("models", "list")} == expected
     assert {model.id: model.exo_capabilities for model in client.models.list()} == expected | catalog_names
     with pytest.raises(openai.BadRequestError, match="does not support text generation, only embeddings"):
-        client.completions.create(model=EMBEDDER, prompt="hi")
+        client.post("/completions", body={"model": EMBEDDER, "prompt": "hi"}, cast_to=object)
     with pytest.raises(openai.BadRequestError, match="does not support embeddings, only reranking"):
         client.embeddings.create(model=RERANKER, input="hi")
