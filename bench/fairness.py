@@ -1,7 +1,7 @@
 """A stream and a short prompt during another client's long prefill: SmolLM2-135M on both engines and on a pipeline.
 
 FAIRNESS_CASES selects among mlx, llamacpp, pipeline and (not by default) llama-server.
-Models are kept in MODEL_CACHE, as for `make test-models`.
+Models are kept in MODEL_CACHE.
 """
 
 import json

@@ -1,7 +1,7 @@
 """Predicted against measured decode rates, and `--strategy auto` against the best plan, on five two-node set-ups.
 
 The nodes run in network namespaces with one core each, so this needs Linux and root. The model is SmolLM2-1.7B at
-4 bits, kept in MODEL_CACHE as for `make test-models`.
+4 bits, kept in MODEL_CACHE.
 """
 
 import os
@@ -161,7 +161,7 @@ def compare_plans(machine: Machine, model: Path, label: str) -> Iterator[Measure
 
 
 def prepare_model() -> Path:
-    cache = ModelCache(Path(os.environ.get("MODEL_CACHE", "build/test-models")).expanduser().resolve())
+    cache = ModelCache()
     if not (model := cache.root / "SmolLM2-1.7B-Instruct-4bit").exists():
         quantize_model(cache.checkpoint("1.7b"), model, 4)
     return model

@@ -1,6 +1,6 @@
 """SmolLM2 throughput over HTTP: against llama.cpp, on two nodes against one, and with speculative decoding.
 
-The sides of each comparison take turns on the same prompts. Models are kept in MODEL_CACHE, as for `make test-models`.
+The sides of each comparison take turns on the same prompts. Models are kept in MODEL_CACHE.
 """
 
 import random

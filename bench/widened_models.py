@@ -13,7 +13,7 @@ from gguf import GGMLQuantizationType as TensorType
 
 from bench.random_models import EMBEDDING_GAIN, MAX_POSITIONS, STEP, random_blocks
 from tests.oracle import gguf_cases
-from tests.oracle.test_gguf import rewrite
+from tests.oracle.gguf_rewriter import rewrite
 
 # fmt: off
 _KEYS = {

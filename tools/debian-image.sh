@@ -1,5 +1,6 @@
 #!/bin/sh
-# Build the Debian system that tests/accept/operating_system.py boots, in build/debian (4 GB), unless it is up to date.
+# Build the Debian system that tests/numerics/test_operating_system.py boots, in build/debian (4 GB), unless it is
+# up to date.
 # It is the host's release, from the host's apt source, with exo's dependencies but without exo. This needs root.
 set -eu
 cd "$(dirname "$0")/.."

@@ -28,6 +28,7 @@ from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.store.inventory import read_gguf
 from tests.oracle import cases, derive_gguf, gguf_cases, gguf_sweep, runner
+from tests.oracle.gguf_rewriter import rewrite
 from tests.oracle.test_logits import disable_compile
 from tests.support.builders import make_instance
 from tests.support.tiers import sample, sample_first
@@ -70,27 +71,6 @@ def create_stage(model, spec):
 
 def compute_logits(file):
     return runner.compute_logits(runner.load(convert_gguf(file, file.with_suffix(""))))
-
-
-def rewrite(source, target, convert_tensor=lambda _, values: {_: (values, Type.F32)}, changes=()):
-    """Copy a float32 file. `convert_tensor` returns the tensors that replace one, and None in `changes` drops a key."""
-    reader = gguf.GGUFReader(source)
-    fields = {key: field for key, field in reader.fields.items() if not key.startswith("GGUF.")}
-    writer, changes = gguf.GGUFWriter(target, fields.pop("general.architecture").contents()), dict(changes)
-    for key, field in fields.items():
-        if (value := changes.pop(key, field.contents())) is not None:
-            writer.add_key_value(key, value, *field.types)
-    for key, value in changes.items():
-        if value is not None:
-            writer.add_key_value(key, value, gguf.GGUFValueType.get_type(value))
-    for tensor in reader.tensors:
-        for name, (data, kind) in convert_tensor(tensor.name, np.array(tensor.data)).items():
-            writer.add_tensor(name, data, raw_dtype=kind)
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
-    return target
 
 
 @pytest.mark.long

@@ -40,7 +40,7 @@ class ReferenceModels:
 
     def measure_errors(self, strategy, size):
         """Run each model that placement would allow on `size` ranks, and return its largest logit error."""
-        # tests/accept/pipelines.py cuts the variants, whose layers share state.
+        # tests/numerics/test_pipelines.py cuts the variants, whose layers share state.
         can_split = tensor_parallel_sizes if strategy == "tensor" else lambda config: config not in VARIANTS.values()
         names = [name for name in self._folders if size == 1 or can_split(ALL_CONFIGS[name])]
         folders = [self._folders[name] for name in names]

@@ -1,4 +1,4 @@
-"""Stages of MLA, hybrid and sliding-window models. tests/accept/architectures.py runs the full matrix."""
+"""Stages of MLA, hybrid and sliding-window models. tests/numerics/test_architectures.py runs the full matrix."""
 
 import json
 

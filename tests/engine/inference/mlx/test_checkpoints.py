@@ -8,6 +8,7 @@ import pytest
 
 from exo_cli.engine.core.placement.runtime_memory import CacheBudget, RuntimeMemory
 from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.strategies import tensor
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import prefixes
 from exo_cli.engine.inference.cache_files import CacheFiles
@@ -229,6 +230,23 @@ def test_pipeline_reuses_checkpoints_and_quantized_caches_of_later_ranks(tmp_pat
 
 def test_pipeline_whose_first_rank_has_only_recurrent_state(tmp_path):
     check_split_reuse(tmp_path, "qwen3_5", 2, borders=(0, 1, 6))
+
+
+@pytest.mark.numerics
+@pytest.mark.parametrize("name", CONFIGS)
+def test_pipeline_reuses_prefixes(tmp_path, name):
+    check_split_reuse(tmp_path, name, 3, borders=(0, 1, 4, 6))
+
+
+@pytest.mark.numerics
+@pytest.mark.parametrize("name", sorted(tensor.architectures.intersection(CONFIGS)))
+def test_tensor_group_reuses_prefixes(tmp_path, name):
+    check_split_reuse(tmp_path, name, 2, strategy="tensor")
+
+
+@pytest.mark.numerics
+def test_tensor_group_reuses_quantized_caches(tmp_path):
+    check_split_reuse(tmp_path, "qwen3_5", 2, kv_bits=8, strategy="tensor")
 
 
 def test_a_failure_to_save_is_reported_until_a_prefix_is_saved(tmp_path, monkeypatch):

@@ -11,6 +11,7 @@ from importlib.metadata import version
 import mlx.core as mx
 import pytest
 
+from exo_cli.engine.core.strategies import tensor
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
 from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.mlx.disk_cache import coordinator, keys
@@ -199,6 +200,24 @@ def check_split_restore(tmp_path, name, kv_bits=None, **instance):
     assert cluster.run_once("ab", LONG, **instance) == 0
     assert cluster.run_once("ab", LONG_NEXT, **instance) >= 256
     return cluster
+
+
+@pytest.mark.numerics
+@pytest.mark.parametrize("name", CONFIGS)
+def test_pipeline_restores_saved_prefixes(tmp_path, name):
+    check_split_restore(tmp_path, name, borders=(0, 1, 6))
+
+
+@pytest.mark.numerics
+@pytest.mark.parametrize("name", sorted(tensor.architectures.intersection(CONFIGS)))
+def test_tensor_group_restores_saved_prefixes(tmp_path, name):
+    check_split_restore(tmp_path, name, strategy="tensor")
+
+
+@pytest.mark.numerics
+@pytest.mark.parametrize("strategy", ["pipeline", "tensor"])
+def test_split_restores_a_quantized_cache(tmp_path, strategy):
+    check_split_restore(tmp_path, "qwen3_5", kv_bits=8, strategy=strategy)
 
 
 @pytest.mark.long

@@ -14,6 +14,7 @@ from tests.engine.inference import tiny_models
 from tests.support import tiny_architectures
 from tests.support.builders import make_place_command
 from tests.support.published_configs import PUBLISHED_CONFIGS
+from tests.support.tiers import sample
 
 TINY_CONFIGS = (
     tiny_models.CONFIGS | tiny_architectures.CONFIGS | tiny_architectures.VARIANTS | tiny_architectures.OTHER_CONFIGS
@@ -72,12 +73,10 @@ def test_cache_size_of_every_architecture(name):
         assert predict_cache(card, tokens) == pytest.approx(measure_cache(model, tokens), rel=0.03)
 
 
-@pytest.mark.parametrize("name", ["zai-org/GLM-4.7-Flash", "google/gemma-4-26B-A4B"])
+@pytest.mark.parametrize(
+    "name", sample(PUBLISHED_CONFIGS, "zai-org/GLM-4.7-Flash", "google/gemma-4-26B-A4B", rest=pytest.mark.numerics)
+)
 def test_cache_and_layer_sizes_of_published_models(name):
-    check_published_model(name)
-
-
-def check_published_model(name):
     model, card = build(PUBLISHED_CONFIGS[name])
     for tokens in (1530, 4090):
         assert predict_cache(card, tokens) == pytest.approx(measure_cache(model, tokens), rel=0.01)

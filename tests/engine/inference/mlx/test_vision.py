@@ -11,6 +11,7 @@ import pytest
 from PIL import Image
 
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_BYTES
+from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.vision import MAX_PATCHES, VISION_FAMILIES
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, PartialResponse
 from exo_cli.engine.inference import EngineConfig, EngineError, GenerationResult, TextDelta, mlx_vlm_imports
@@ -114,6 +115,18 @@ def assert_split_matches(folder, strategy, size):
 @pytest.mark.long
 def test_positions_and_deepstack_reach_the_next_rank(models):
     assert_split_matches(models("qwen3_vl"), "pipeline", 2)
+
+
+@pytest.mark.numerics
+@pytest.mark.parametrize("name", VISION_FAMILIES)
+def test_pipeline_matches_mlx_vlm(models, name):
+    assert_split_matches(models(name), "pipeline", 3)
+
+
+@pytest.mark.numerics
+@pytest.mark.parametrize("name", [name for name in VISION_FAMILIES if ARCHITECTURES[name].supports_tensor_parallel])
+def test_tensor_parallelism_matches_mlx_vlm(models, name):
+    assert_split_matches(models(name), "tensor", 2)
 
 
 @pytest.mark.long

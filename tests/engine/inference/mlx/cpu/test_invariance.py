@@ -5,9 +5,7 @@ import pytest
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import INSTRUCTION_SETS
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import host_features
-from exo_cli.engine.runner.blas import blas_environment
-from tests.engine.inference import invariance_worker
-from tests.engine.inference.rank_groups import compute_sharded_logits
+from tests.engine.inference.invariance import assert_invariant
 from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 
 pytestmark = pytest.mark.timeout(1800)
@@ -21,7 +19,6 @@ KINDS = {
     "hybrid": ("qwen3_5", {}),
     "latent": ("glm4_moe_lite", {"num_key_value_heads": 8, "kv_lora_rank": 128, "qk_nope_head_dim": 128}),
 }
-CONDITIONS = {"pipeline", "threads", "chunk", "memory", "disk", "batch", "draft"}
 
 
 def list_hidden_features():
@@ -39,15 +36,6 @@ def write_model(root, kind, bits, kv_bits=None):
     suffix, head = (f"-kv{kv_bits}", {"head_dim": 32}) if kv_bits else ("", {})
     options = {"quantized": bits < 16, "bits": bits, "group_size": 64, "dtype": "bfloat16"}
     return write_tiny_model(root / f"{kind}-{bits}{suffix}", name, **options, **WIDE | head | sizes)
-
-
-def assert_invariant(folders, cache, *, seed=0, ranks=2, trials=2, length=300, hidden=""):
-    settings = {"SEED": str(seed), "TRIALS": str(trials), "LENGTH": str(length), "HIDDEN_FEATURES": hidden}
-    environment = blas_environment(cache, 1) | settings
-    results = compute_sharded_logits(ranks, folders, module=invariance_worker.__name__, seconds=1700, env=environment)
-    assert list(results) == [folder.name for folder in folders]
-    assert {name: differences for name, (_, differences) in results.items() if differences} == {}
-    assert {condition for met, _ in results.values() for condition in met} >= CONDITIONS
 
 
 @pytest.mark.long

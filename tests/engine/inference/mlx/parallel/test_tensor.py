@@ -72,7 +72,7 @@ def test_ranks_negotiate_common_precision(tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize(("split", "names"), [("three-ranks", ["qwen3_5_moe"]), ("3-to-1", ["deepseek_v3"])])
 def test_uneven_split_matches_single_rank(tmp_path, split, names):
-    """tests/accept/tensor.py runs every architecture."""
+    """tests/numerics/test_tensor.py runs every architecture."""
     assert find_mismatches(measure_split_errors(tmp_path, names, SPLITS[split], quantized=True)) == {}
 
 

@@ -1,6 +1,6 @@
 """An ordinary user follows the manual on Debian under qemu, with real systemd, logind, polkit and cgroup v2.
 
-The tests are the steps of one story on one guest, so run them together. Every `guest.run` is an SSH login and a logout.
+Each check starts from the state that the one before it leaves. Every `guest.run` is an SSH login and a logout.
 """
 
 import json
@@ -15,9 +15,8 @@ import pytest
 from tests.e2e.virtual_machine import PROGRAMS, USER, VirtualMachine, create_disks
 from tests.engine.inference import smollm
 
-NEEDS = ("root", "qemu")
+pytestmark = [pytest.mark.numerics, pytest.mark.needs("root", "qemu"), pytest.mark.timeout(3 * 3600)]
 
-pytestmark = [pytest.mark.ordered, pytest.mark.timeout(3600)]
 CGROUP = "/sys/fs/cgroup/user.slice/user-1000.slice/user@1000.service/app.slice/exo.service"
 MEMORY_HOG = f"""
 import mmap, os
@@ -71,7 +70,7 @@ def read_node_pid(guest):
     return int(guest.run(f"cat /home/{USER}/.local/share/exo-cli/lock", "root"))
 
 
-def test_detached_node_serves_after_logout(guest):
+def check_detached_node_serves_after_logout(guest):
     output = guest.run("exo node start --detach --serve 8000")
     assert "warning: cannot prevent idle sleep" in output
     place(guest, "first")
@@ -81,13 +80,13 @@ def test_detached_node_serves_after_logout(guest):
     assert "cannot prevent idle sleep" in guest.run("exo node logs")
 
 
-def test_service_whose_node_cannot_start_is_not_installed(guest):
+def check_service_whose_node_cannot_start_is_not_installed(guest):
     output = guest.run("exo node stop; exo node service install --listen 10.0.2.15:7101", code=1)
     assert "without a cluster secret" in output
     assert guest.run("find .config/systemd -name exo.service") == ""
 
 
-def test_service_serves_and_stays_awake_after_logout(guest):
+def check_service_serves_and_stays_awake_after_logout(guest):
     output = guest.run("exo node service install")
     guest.run(re.search(r"hint: (.*polkit.*)", output)[1])
     pid = read_node_pid(guest)
@@ -97,7 +96,7 @@ def test_service_serves_and_stays_awake_after_logout(guest):
     assert list_locks(guest) == ["idle", "sleep"]
 
 
-def test_service_without_lingering_stops_at_logout_and_returns_at_login(guest):
+def check_service_without_lingering_stops_at_logout_and_returns_at_login(guest):
     guest.run("loginctl disable-linger")
     guest.wait_for("test ! -e /run/user/1000")
     assert list_locks(guest) == []
@@ -106,14 +105,14 @@ def test_service_without_lingering_stops_at_logout_and_returns_at_login(guest):
     assert "a logout" in list_causes(guest, "node_restarted")[-1]
 
 
-def test_reboot(guest):
+def check_reboot(guest):
     guest.reboot()
     guest.wait_for(build_request("first"))
     assert list_locks(guest) == ["idle", "sleep"]
     assert "rebooted after a clean shutdown" in list_causes(guest, "node_restarted")[-1]
 
 
-def test_power_cut_loses_nothing_that_was_just_written(guest):
+def check_power_cut_loses_nothing_that_was_just_written(guest):
     # An emulated guest is so slow that the kernel's periodic writeback would hide a missing fsync.
     guest.run("sysctl vm.dirty_writeback_centisecs=0", "root")
     guest.run("exo node service uninstall; rm -r .cache/exo-cli/blas; exo node service install")
@@ -130,13 +129,13 @@ def test_power_cut_loses_nothing_that_was_just_written(guest):
     assert "as in a power cut" in list_causes(guest, "node_restarted")[-1]
 
 
-def test_node_heeds_the_memory_limit_of_its_unit(guest):
+def check_node_heeds_the_memory_limit_of_its_unit(guest):
     """The limit was set before the power cut, which saves a restart."""
     (node,) = json.loads(guest.run("exo node list -o json 2>/dev/null"))["items"]
     assert node["memory_bytes"] == 2 << 30
 
 
-def test_memory_kill_of_one_runner_spares_the_node_and_the_other_model(guest):
+def check_memory_kill_of_one_runner_spares_the_node_and_the_other_model(guest):
     node_pid = read_node_pid(guest)
     list_runners = f"pgrep -P {node_pid} -f exo_cli.engine.runner"
     runners = set(guest.run(list_runners, "root").split())
@@ -153,19 +152,19 @@ def test_memory_kill_of_one_runner_spares_the_node_and_the_other_model(guest):
     guest.run("systemctl --user set-property exo MemoryMax=infinity")
 
 
-def test_real_model_answers(guest):
+def check_real_model_answers(guest):
     guest.run("sleep 15")  # The node reads its memory limit every 10 seconds.
     guest.run("exo place ./real.gguf --engine llamacpp --context 256")
     assert "Paris" in guest.run(f"exo chat -m ./real.gguf --temperature 0 --max-tokens 8 '{smollm.QUESTION}'")
 
 
-def test_machine_may_sleep_without_models(guest):
+def check_machine_may_sleep_without_models(guest):
     guest.run("exo delete --all --yes")
     guest.wait_for("! systemd-inhibit --list | grep ^exo")
     assert guest.run("systemctl --user is-active exo") == "active"
 
 
-def test_service_waits_for_an_address_that_appears_late(guest):
+def check_service_waits_for_an_address_that_appears_late(guest):
     guest.run("ip address add 10.0.2.99/32 dev lo", "root")
     assert "outside its service" in guest.run("exo node stop; exo cluster init")
     guest.run("exo node stop; exo node service install --listen 10.0.2.99:7101")
@@ -177,6 +176,21 @@ def test_service_waits_for_an_address_that_appears_late(guest):
     guest.wait_for(f"sed -n '/cannot listen/,$p' {log} | grep 'listening on 10.0.2.99'")
 
 
-def test_uninstall_leaves_nothing_running(guest):
+def check_uninstall_leaves_nothing_running(guest):
     guest.run("exo node service uninstall")
     assert guest.run(f"pgrep -u {USER} python", "root", code=1) == ""
+
+
+def test_user_follows_the_manual(guest):
+    check_detached_node_serves_after_logout(guest)
+    check_service_whose_node_cannot_start_is_not_installed(guest)
+    check_service_serves_and_stays_awake_after_logout(guest)
+    check_service_without_lingering_stops_at_logout_and_returns_at_login(guest)
+    check_reboot(guest)
+    check_power_cut_loses_nothing_that_was_just_written(guest)
+    check_node_heeds_the_memory_limit_of_its_unit(guest)
+    check_memory_kill_of_one_runner_spares_the_node_and_the_other_model(guest)
+    check_real_model_answers(guest)
+    check_machine_may_sleep_without_models(guest)
+    check_service_waits_for_an_address_that_appears_late(guest)
+    check_uninstall_leaves_nothing_running(guest)

@@ -12,7 +12,7 @@ from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from tests.engine.inference.precision_worker import compute_logits, measure_errors
 from tests.engine.inference.reference_logits import INT8_TOLERANCE
 
-pytestmark = pytest.mark.release_only
+pytestmark = pytest.mark.numerics
 
 MODELS, LAYERS = Path(os.environ.get("BENCH_MODELS", "build/bench-models")).absolute(), 4
 ROUTING_TOLERANCE = 0.1
@@ -26,16 +26,14 @@ def float32_logits(tmp_path_factory):
 
 @pytest.mark.parametrize(("strategy", "size"), [("pipeline", 1), ("pipeline", 2), ("tensor", 2)])
 @pytest.mark.parametrize("name", RECIPES)
-def test_logits_stay_within_the_int8_tolerance(tmp_path, float32_logits, record_metric, name, strategy, size):
+def test_logits_stay_within_the_int8_tolerance(tmp_path, float32_logits, name, strategy, size):
     folder = RandomModel(MODELS, name, LAYERS).folder
     architecture = ARCHITECTURES[json.loads((folder / "config.json").read_text())["model_type"]]
     if strategy == "tensor" and not architecture.supports_tensor_parallel:
         pytest.skip("the architecture has no tensor parallelism")
     expected, _ = float32_logits(folder)[folder.name]
     alone, batched = measure_errors(compute_logits(tmp_path, [folder], "auto", strategy, size)[folder.name], expected)
-    errors = f"{alone.max():.1e}, {batched.max():.1e}"
     limit = ROUTING_TOLERANCE if "num_experts_per_tok" in RECIPES[name].config else INT8_TOLERANCE
-    record_metric(f"logit error alone and batched, {name}, {strategy} of {size}", errors, f"< {limit:.0e}")
     for position_errors in (alone, batched):
         *others, largest = sorted(position_errors.flat)
         assert all(error < INT8_TOLERANCE for error in others)

@@ -8,21 +8,19 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.strategies import tensor
 from exo_cli.engine.system.home.cluster_files import write_secret
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.reference_logits import TOLERANCE, TOLERANCE_EXCEPTIONS, find_mismatches
+from tests.engine.inference.reference_logits import find_mismatches
 from tests.engine.inference.tensor_splits import SPLITS, measure_split_errors
+
+pytestmark = pytest.mark.numerics
 
 
 @pytest.mark.parametrize("quantized", [False, True], ids=["float", "4bit"])
 @pytest.mark.parametrize("split", SPLITS)
-def test_every_architecture_matches_its_unsplit_logits(tmp_path, split, quantized, record_metric, request):
+def test_every_architecture_matches_its_unsplit_logits(tmp_path, split, quantized):
     errors = measure_split_errors(tmp_path, sorted(tensor.architectures), SPLITS[split], quantized=quantized)
-    label = f"logit error, {request.node.callspec.id}, {len(errors)} models"
-    worst = max(errors, key=errors.get)
-    record_metric(label, f"{errors[worst]:.1e}", f"< {TOLERANCE_EXCEPTIONS.get(worst, TOLERANCE):.0e}")
     assert find_mismatches(errors) == {}
 
 
-@pytest.mark.release_only
 def test_smollm2_answers_on_three_nodes(model_cache, new_home):
     """Its 32 heads do not divide by three."""
     model = model_cache.checkpoint("1.7b")

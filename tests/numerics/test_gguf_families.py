@@ -14,39 +14,18 @@ import pytest
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.models.gguf_names import DERIVED_ARCHITECTURES
 from exo_cli.engine.core.models.gguf_vocabulary import PRE_TOKENIZERS
-from exo_cli.engine.inference.mlx.gguf_import.tokenizer import VOCABULARY_KEYS, Vocabulary
-from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.store.inventory import read_gguf
-from tests.engine.inference.llamacpp_env import find_program, require_llama_source, require_llamacpp_env
+from tests.engine.inference.llamacpp_env import require_llama_source, require_llamacpp_env, require_program
 from tests.models.nodes import Node, track_peak_memory
+from tests.numerics.vocabularies import REAL_VOCABULARIES, build_tokenizer
 from tests.oracle import gguf_cases, llama_cpp_tokenizer
-from tests.oracle.test_gguf import rewrite
+from tests.oracle.gguf_rewriter import rewrite
 
-NEEDS = ("llama-source",)
+pytestmark = pytest.mark.numerics
 
 CHAT = ("chat", "--no-start", "--no-place", "--temperature", 0)
 STOP_TOKEN_IDS = (0, 3)  # <|endoftext|> and <|observation|>
 SEPARATOR = "\n__ggml_vocab_test__\n"
-MIB = 1 << 20
-REAL_VOCABULARIES = (
-    "command-r",
-    "deepseek-coder",
-    "deepseek-llm",
-    "falcon",
-    "gemma-4",
-    "gpt-2",
-    "llama-bpe",
-    "llama-spm",
-    "phi-3",
-    "qwen2",
-    "qwen35",
-    "refact",
-    "starcoder",
-)
-
-
-def build_tokenizer(file):
-    return Vocabulary(read_header(file, VOCABULARY_KEYS).metadata).build_tokenizer()
 
 
 @contextmanager
@@ -124,9 +103,10 @@ def test_suppressed_token_is_never_sampled(tmp_path, home):
     assert [step["token_id"] for step in steps] == [second]
 
 
+@pytest.mark.needs("llama-source")
 def test_phi3_absorbs_whitespace_after_control_tokens_like_llama_cpp():
     file, text = require_llama_source() / "models" / "ggml-vocab-phi-3.gguf", "<|user|>\n Hi<|end|>\n<s> a"
-    command = [find_program("llama-tokenize"), "--model", file, "--prompt", text, "--ids", "--log-disable"]
+    command = [require_program("llama-tokenize"), "--model", file, "--prompt", text, "--ids", "--log-disable"]
     assert build_tokenizer(file).encode(text).ids == json.loads(subprocess.check_output(command))
 
 
@@ -145,6 +125,7 @@ def test_pre_tokenizer_matches_llama_cpp(tmp_path, monkeypatch, name):
     assert tokenizer.encode(text).ids == llama_cpp_tokenizer.tokenize(vocabulary, text, add_special=True)
 
 
+@pytest.mark.needs("llama-source")
 @pytest.mark.parametrize("name", REAL_VOCABULARIES)
 def test_real_vocabulary_passes_the_tests_of_llama_cpp(name):
     file = require_llama_source() / "models" / f"ggml-vocab-{name}.gguf"
@@ -155,7 +136,7 @@ def test_real_vocabulary_passes_the_tests_of_llama_cpp(name):
     assert [tokenizer.decode(tokens, skip_special_tokens=False) for tokens in expected] == texts
 
 
-def test_smollm3_answers_on_two_nodes(model_cache, tmp_path_factory, record_metric):
+def test_smollm3_answers_on_two_nodes(model_cache, tmp_path_factory):
     file = model_cache.gguf("3b", "Q4_K_M")
     stored, headers = read_gguf(file, "m")
     place = ("place", file, "--min-nodes", 2, "--context", 512)
@@ -166,12 +147,8 @@ def test_smollm3_answers_on_two_nodes(model_cache, tmp_path_factory, record_metr
             exo(*place, "--timeout", "60m")
             answer = exo(*CHAT, "--system", "/no_think", "--max-tokens", 40, "What is the capital of France? Be brief.")
         converted_bytes = sum(part.stat().st_size for node in nodes for part in node.cache_dir.rglob("*.safetensors"))
-    record_metric("answer", answer["text"].strip())
-    record_metric("copied to the caches", f"{converted_bytes / stored.storage_bytes:.3f}x", "<= 0.01x")
-    for node_id, peak in peaks.items():
-        record_metric("peak memory", f"{peak // MIB} MiB", f"<= {reserved[node_id] // MIB} MiB")
     assert "Paris" in answer["text"]
     assert answer["finish_reason"] == "stop"
     assert sum(converted_card(stored, headers).native_bytes) <= 1.05 * stored.storage_bytes
     assert converted_bytes <= 0.01 * stored.storage_bytes
-    assert all(peaks[node_id] <= reserved[node_id] for node_id in peaks)
+    assert all(peaks[node_id] <= reserved[node_id] for node_id in peaks), (peaks, reserved)

@@ -1,7 +1,7 @@
 """What `--kv-bits` loses on SmolLM2-135M, against llama.cpp's q4_0 and q8_0 caches.
 
-Each engine is compared with its own unquantized cache, on the same tokens and positions. Needs the downloads of
-`make test-models`.
+Each engine is compared with its own unquantized cache, on the same tokens and positions. The model is kept in
+MODEL_CACHE.
 """
 
 import json
@@ -11,26 +11,25 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import mlx.core as mx
 import numpy as np
-import pytest
 
+from bench.measure import Measurement
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
 from tests.engine.inference import kv_divergence_worker
 from tests.models import gguf_writer
-from tests.models.model_cache import read_llama_cpp_version, run_reference
+from tests.models.model_cache import ModelCache, read_llama_cpp_version, run_reference
 from tests.models.perplexity import TEXT
-
-pytestmark = pytest.mark.release_only
 
 CONTEXT_TOKENS, MAX_RATIO = 256, 1.25
 OUTLYING_BIASES = (150.0, -120.0)
 
 
-def write_model(source, folder, *, has_outliers, dtype):
+def write_model(source: Path, folder: Path, *, has_outliers: bool, dtype: str) -> Path:
     """Copy the checkpoint. Outliers are key biases on the slowest RoPE pair of two layers, as Qwen2.5 has."""
     shutil.copytree(source, folder, ignore=shutil.ignore_patterns("*.safetensors"))
     config, weights = json.loads((source / "config.json").read_text()), mx.load(str(source / "model.safetensors"))
@@ -48,7 +47,9 @@ def write_model(source, folder, *, has_outliers, dtype):
     return folder
 
 
-def measure_llama_cpp(program, checkpoint, text_file, has_outliers):
+def measure_llama_cpp(
+    program: Path, checkpoint: Path, text_file: Path, has_outliers: bool
+) -> tuple[np.ndarray, dict[int, float]]:
     """Return the tokens [chunks, CONTEXT_TOKENS] and the mean KL divergence by bits."""
     with tempfile.TemporaryDirectory() as name:
         root = Path(name)
@@ -68,23 +69,31 @@ def measure_llama_cpp(program, checkpoint, text_file, has_outliers):
     return tokens, divergences
 
 
-@pytest.mark.parametrize("path", ["cpu", "gpu"])
-@pytest.mark.parametrize("has_outliers", [False, True], ids=["published", "outliers"])
-def test_divergence_is_close_to_llama_cpp(tmp_path, model_cache, record_metric, has_outliers, path):
-    program, checkpoint = model_cache.program("llama-perplexity"), model_cache.checkpoint("135m")
-    versions = read_llama_cpp_version(program), Path(gguf_writer.__file__)
-    tokens, expected = run_reference(measure_llama_cpp, program, checkpoint, TEXT, has_outliers, versions=versions)
+def measure_exo(checkpoint: Path, tokens: np.ndarray, has_outliers: bool, code_path: str) -> dict[int, float]:
+    """Return the mean KL divergence by bits, on the "cpu" or "gpu" code path."""
     # MLX's 16-bit matmul would take hours on a CPU. The CPU kernels get float16, as llama.cpp does: with bfloat16, some
     # CPUs round the activations, differently in the two runs, which adds as much divergence as an 8-bit cache.
-    dtype = "float32" if path == "gpu" else "float16"
-    folder = write_model(checkpoint, tmp_path / "m", has_outliers=has_outliers, dtype=dtype)
-    environment = os.environ | blas_environment(tmp_path, 1) | {EMULATE_GPU_ENV: str(int(path == "gpu"))}
-    command = [sys.executable, "-m", kv_divergence_worker.__name__, folder]
-    output = subprocess.check_output(command, input=json.dumps(tokens.tolist()), env=environment, text=True)
-    shutil.rmtree(folder)
-    actual = {int(bits): divergence for bits, divergence in json.loads(output).items()}
-    for bits, reference in expected.items():
-        label = f"KL, {bits} bits, {path} path, {'outlying keys' if has_outliers else 'as published'}"
-        ratio = f"{actual[bits]:.5f} = {actual[bits] / reference:.2f} x llama.cpp's {reference:.5f}"
-        record_metric(label, ratio, f"<= {MAX_RATIO} x")
-    assert all(0 < actual[bits] <= MAX_RATIO * reference for bits, reference in expected.items())
+    dtype = "float32" if code_path == "gpu" else "float16"
+    with tempfile.TemporaryDirectory() as name:
+        root = Path(name)
+        folder = write_model(checkpoint, root / "m", has_outliers=has_outliers, dtype=dtype)
+        environment = os.environ | blas_environment(root, 1) | {EMULATE_GPU_ENV: str(int(code_path == "gpu"))}
+        command = [sys.executable, "-m", kv_divergence_worker.__name__, folder]
+        output = subprocess.check_output(command, input=json.dumps(tokens.tolist()), env=environment, text=True)
+    return {int(bits): divergence for bits, divergence in json.loads(output).items()}
+
+
+def run() -> Iterator[Measurement]:
+    cache = ModelCache()
+    program, checkpoint = cache.program("llama-perplexity"), cache.checkpoint("135m")
+    versions = read_llama_cpp_version(program), Path(gguf_writer.__file__)
+    for model, has_outliers in (("published", False), ("outliers", True)):
+        tokens, theirs = run_reference(measure_llama_cpp, program, checkpoint, TEXT, has_outliers, versions=versions)
+        for bits, divergence in theirs.items():
+            yield Measurement(f"{model}, {bits} bits, llama.cpp", 1000 * divergence, unit="mnat")
+        for code_path in ("cpu", "gpu"):
+            ours = measure_exo(checkpoint, tokens, has_outliers, code_path)
+            for bits in theirs:
+                label = f"{model}, {bits} bits, {code_path} path"
+                yield Measurement(label, 1000 * ours[bits], unit="mnat")
+                yield Measurement(f"{label} / llama.cpp", ours[bits] / theirs[bits], MAX_RATIO, at_least=False)

@@ -12,7 +12,7 @@ from tests.support import fork_server
 from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = [
-    pytest.mark.release_only,
+    pytest.mark.numerics,
     pytest.mark.model,
     pytest.mark.skipif("EMULATED_CPU" not in os.environ, reason="run by make test-arm"),
 ]
@@ -34,7 +34,7 @@ def test_the_kernels_use_the_emulated_instructions():
 
 
 def test_logits_are_invariant(tmp_path):
-    from tests.engine.inference.mlx.cpu.test_invariance import assert_invariant
+    from tests.engine.inference.invariance import assert_invariant
 
     folder = write_tiny_model(tmp_path / "m", "gpt_oss", quantized=True, hidden_size=128, sliding_window=40)
     assert_invariant([folder], tmp_path, length=150)

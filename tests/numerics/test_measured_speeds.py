@@ -1,12 +1,13 @@
-"""Real nodes and weights on one core: the predicted speed of a chat, the speed probe, and a slow integrated GPU."""
+"""Nodes that time real weights: they leave an emulated GPU unused because it is slow, and try options when tuning."""
+
+import signal
 
 import pytest
 
-from bench import observed
 from tests.e2e.cluster import wait_until
-from tests.engine.inference.llamacpp_env import require_lavapipe_env
+from tests.engine.inference.llamacpp_env import require_lavapipe_env, require_llamacpp_env
 
-NEEDS = ("root",)
+pytestmark = pytest.mark.numerics
 
 
 @pytest.fixture(scope="module")
@@ -17,13 +18,6 @@ def forks():
 @pytest.fixture
 def model(model_cache):
     return model_cache.gguf("135m", "Q4_K_M")
-
-
-@pytest.mark.parametrize("engine", ["llamacpp", "mlx"])
-def test_predictions_follow_chats(engine, assert_thresholds):
-    if not (rows := list(observed.run((engine,)))):
-        pytest.skip("needs a cgroup with a CPU quota")
-    assert_thresholds(rows)
 
 
 def test_gpu_that_proves_slower_than_the_cpu_gets_no_layers(new_home, model):
@@ -57,3 +51,19 @@ def test_probe_finds_a_slow_gpu_before_any_request(new_home, model):
     assert "is slower (measured)" in item["gpu_warnings"][0]["message"]
     home.stop()
     home.exo("replay", "--check").ok()
+
+
+def test_interrupted_tuning_restores_the_options(new_home, model):
+    def list_threads():
+        return [instance.get("threads") for instance in home.call("instances")["items"]]
+
+    home = new_home()
+    home.environment |= require_llamacpp_env()
+    home.start()
+    home.exo("place", model, "--engine", "llamacpp", "--context", 1024).ok()
+    command = home.spawn("bench", "--tune", "--prompt-tokens", 64, "--output-tokens", 8)
+    wait_until(lambda: any(list_threads()), "the first trial")
+    command.process.send_signal(signal.SIGINT)
+    assert command.wait().code != 0
+    wait_until(lambda: list_threads() == [None], "the original options")
+    home.exo("chat", "--max-tokens", 2, "hi").ok()

@@ -11,6 +11,8 @@ from exo_cli.engine.inference.mlx_lm_imports import build_model
 from tests.engine.inference.local_pipeline import assert_splits_match, check_card
 from tests.support.split_architectures import list_mlx_lm_types, quantize_model, write_split_case
 
+pytestmark = pytest.mark.numerics
+
 VLM_ARCHITECTURES = ("deepseek_v4", "glm5_next", "qwen4", "qwen4_moe")
 UNLOADABLE = {"olmo"}
 REFUSED = {"iquestloopcoder": "each of its layers once", "bitnet": "its forward pass fails", "muse_spark": "fails"}
@@ -24,14 +26,11 @@ def _without_compiler():
     mx.disable_compile()
 
 
-@pytest.mark.release_only
-def test_coverage(record_metric):
-    record_metric("mlx-lm types in the sweep", f"{len(SPLITTABLE)} of {len(list_mlx_lm_types())}", ">= 120")
+def test_sweep_covers_most_of_mlx_lm():
     assert len(SPLITTABLE) >= 120
 
 
 @pytest.mark.parametrize("model_type", [*SPLITTABLE, *VLM_ARCHITECTURES])
-@pytest.mark.release_only
 def test_pipelines_match_the_unsplit_model(tmp_path, model_type):
     card = check_card(path := write_split_case(tmp_path / "model", model_type))
     assert card.split_refusal is None
@@ -39,14 +38,12 @@ def test_pipelines_match_the_unsplit_model(tmp_path, model_type):
 
 
 @pytest.mark.parametrize("model_type", FLAGSHIPS)
-@pytest.mark.release_only
 def test_quantized_pipelines_match_the_unsplit_model(tmp_path, model_type):
     card = check_card(path := quantize_model(write_split_case(tmp_path / "model", model_type)))
     assert_splits_match(path, card, 3)
 
 
 @pytest.mark.parametrize("model_type", REFUSED)
-@pytest.mark.release_only
 def test_others_are_refused_without_their_weights(tmp_path, model_type):
     card = check_card(write_split_case(tmp_path / "model", model_type))
     assert card.splittable is False
@@ -87,7 +84,6 @@ def test_two_nodes_answer_like_one(pair, tmp_path, model_type):
     assert split[0] == split[2] != ""
 
 
-@pytest.mark.release_only
 def test_real_gpt2_on_two_nodes(pair, tmp_path, model_cache):
     patterns = ["*.json", "*.txt", "model.safetensors"]
     snapshot = snapshot_download("openai-community/gpt2", cache_dir=model_cache.hub, allow_patterns=patterns)

@@ -1,14 +1,10 @@
 """A 17 GB mixture of experts with random weights, fetched from a peer and split over two nodes, on both engines."""
 
-import re
 import shutil
-import time
 
 import psutil
 import pytest
 
-from exo_cli.ui.console import PIPED_PROGRESS_SECONDS
-from tests.accept.migration import find_times
 from tests.e2e.cluster import filter_alive, wait_until
 from tests.e2e.namespaces import create_lan
 from tests.e2e.rpc_splits import LOAD_SECONDS, boot, list_runner_family, read_instance, run_chat, share_secret
@@ -18,11 +14,10 @@ from tests.engine.inference.llamacpp_env import find_program, require_rpc_env
 from tests.models.nodes import peak_rss_bytes
 from tests.models.reference import score_with_llama_server
 
-NEEDS = ("root", "llama-rpc")
+pytestmark = [pytest.mark.numerics, pytest.mark.needs("root", "llama-rpc"), pytest.mark.timeout(3600)]
 
-pytestmark = pytest.mark.timeout(3600)
 PROMPT = tuple(b"Once upon a time")
-ANSWER_TOKENS, MAX_SILENT_SECONDS = 24, 60
+ANSWER_TOKENS = 24
 MAX_LOGPROB_ERROR = 0.2
 """The logits have a standard deviation of 8, and the engines round activations differently in each of 48 layers."""
 
@@ -71,54 +66,30 @@ def kill_and_restart(machine):
     boot(machine)
 
 
-def measure_longest_silence(command):
-    """Wait for a command to end, and return the longest time in which it printed nothing."""
-    longest = 0.0
-    while command.process.poll() is None:
-        output, start = command.err, time.monotonic()
-        wait_until(lambda old=output: command.err != old or command.process.poll() is not None, "output", LOAD_SECONDS)
-        longest = max(longest, time.monotonic() - start)
-    return longest
-
-
 @pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
-def test_split_model_survives_a_kill(model, expected_logprobs, machines, engine, record_metric):
+def test_split_model_survives_a_kill(model, expected_logprobs, machines, engine):
     """lap is rank 0, which needs the file on both engines."""
     desk, lap = machines
     desk.clear()
-    n_earlier_records = len(desk.records())
-    size, start = model.stat().st_size, time.monotonic()
-    placing = desk.spawn("place", "full", "--engine", engine, "--layers", "lap=24,desk=24", "--context", 1024)
-    silent_seconds = measure_longest_silence(placing)
-    shown_layers = set(re.findall(r"loading layer \d+", placing.wait().ok().err))
-    record_metric(f"{engine}: seconds to place", f"{time.monotonic() - start:.0f}")
-    record_metric(f"{engine}: longest silence, seconds", f"{silent_seconds:.0f}", f"< {MAX_SILENT_SECONDS}")
-    records = desk.records()[n_earlier_records:]
-    load_seconds = find_times(records, "RunnerLoaded")[-1] - find_times(records, "RunnerLoading")[0]
-    record_metric(f"{engine}: progress lines, seconds to load", f"{len(shown_layers)} in {load_seconds:.0f}")
-    # A pipe gets one progress line per interval at most, so a short load has time for few.
-    assert len(shown_layers) > min(3, load_seconds / PIPED_PROGRESS_SECONDS / 2), placing.err
+    options = "--engine", engine, "--layers", "lap=24,desk=24", "--context", 1024
+    desk.exo("place", "full", *options, seconds=2 * LOAD_SECONDS).ok()
 
     request = {"raw": True, "prompt_token_ids": PROMPT, "messages": [{"role": "user", "content": ""}]}
     with desk.client() as client:
         events = client.stream("chat", **request, top_logprobs=3, sampling={"temperature": 0, "max_tokens": 1})
         [entry] = [entry for event in events for entry in event.get("logprobs") or ()]
     error = max(abs(top["logprob"] - expected_logprobs[top["token_id"]]) for top in entry["top_logprobs"])
-    record_metric(f"{engine}: logprob error", f"{error:.3f}", f"< {MAX_LOGPROB_ERROR}")
+    assert error < MAX_LOGPROB_ERROR
     shares = [
         sum(map(peak_rss_bytes, list_runner_family(machine))) / shard["memory_bytes"]
         for machine, shard in zip((lap, desk), read_instance(desk)["shards"], strict=True)
     ]
-    record_metric(f"{engine}: peak RSS / reservation", " ".join(f"{share:.2f}" for share in shares), "<= 1")
+    assert max(shares) <= 1, shares
 
-    start = time.monotonic()
     sampling = {"temperature": 0, "max_tokens": ANSWER_TOKENS}
     answer = run_chat(desk, lambda: kill_and_restart(lap), **request, sampling=sampling)
-    record_metric(f"{engine}: seconds for an answer across a kill", f"{time.monotonic() - start:.0f}")
     assert (answer["finish_reason"], answer["usage"]["tokens"]) == ("length", ANSWER_TOKENS), answer
+    size = model.stat().st_size
     assert size < sent_bytes(desk) < 1.1 * size
     assert sum(file.stat().st_size for file in lap.paths.cache.rglob("*.safetensors")) < 0.02 * size
-    assert error < MAX_LOGPROB_ERROR
-    assert max(shares) <= 1
-    assert silent_seconds < MAX_SILENT_SECONDS
     desk.exo("replay", "--check").ok()

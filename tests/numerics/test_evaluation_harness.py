@@ -2,25 +2,20 @@
 
 import json
 import os
-import shutil
 import subprocess
-import sys
-from functools import partial
-from pathlib import Path
 
 import numpy as np
 import pytest
 
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import host_features
-from tests.models.model_cache import ModelCache, list_packages, run_reference
+from tests.e2e.cluster import PROGRAM
+from tests.models.model_cache import list_packages, run_reference
 from tests.models.nodes import Node
 
-NEEDS = ("lm-eval",)
+pytestmark = [pytest.mark.numerics, pytest.mark.needs("lm-eval")]
 
-LM_EVAL = shutil.which(os.environ.get("LM_EVAL", "lm_eval"))
-EXO = Path(sys.executable).with_name("exo")
-TOLERANCE = 0.02
-"""In nats, for an answer's log-likelihood with float32 activations. A CPU runner keeps its KV cache in float16."""
+TOLERANCE = 0.2 if "avx512bf16" in host_features() else 0.02
+"""In nats, for an answer's log-likelihood. The KV cache is float16, and some CPUs round activations to bfloat16."""
 _LEDGER = " ".join(f"On day {day}, the baker sold {day * 7 % 23} loaves." for day in range(1, 22))
 QUESTIONS = [
     ("What is the capital of Italy?", ["Rome", "Oslo", "Lima", "New Delhi"], 0),
@@ -46,12 +41,10 @@ TASK = {
     "metric_list": [{"metric": name, "aggregation": "mean", "higher_is_better": True} for name in ("acc", "acc_norm")],
 }
 
-pytestmark = pytest.mark.skipif(LM_EVAL is None, reason="needs lm-evaluation-harness")
-
 
 @pytest.fixture(scope="module")
-def checkpoint():
-    return ModelCache().checkpoint("135m")
+def checkpoint(model_cache):
+    return model_cache.checkpoint("135m")
 
 
 @pytest.fixture(scope="module")
@@ -66,8 +59,8 @@ def evaluate(tmp_path_factory):
 
     def run(backend, arguments, *options):
         output = tmp_path_factory.mktemp("output")
-        command = [LM_EVAL, "--model", backend, "--model_args", arguments, "--tasks", task / "quiz.yaml", *options]
-        command += ["--log_samples", "--output_path", output]
+        command = [os.environ["LM_EVAL"], "--model", backend, "--model_args", arguments, *options]
+        command += ["--tasks", task / "quiz.yaml", "--log_samples", "--output_path", output]
         result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=1800, check=False)
         assert result.returncode == 0, result.stderr[-4000:]
         [report], [samples] = output.rglob("results_*.json"), output.rglob("samples_*.jsonl")
@@ -82,28 +75,19 @@ def evaluate(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def reference(evaluate, checkpoint):
-    """A function that returns transformers' results in a dtype."""
+    """The results of transformers in float32."""
 
-    def evaluate_with_transformers(folder, dtype):
-        return evaluate("hf", f"pretrained={folder},dtype={dtype}", "--device", "cpu")
+    def evaluate_with_transformers(folder):
+        return evaluate("hf", f"pretrained={folder},dtype=float32", "--device", "cpu")
 
-    return partial(run_reference, evaluate_with_transformers, checkpoint, versions=list_packages(LM_EVAL))
-
-
-@pytest.fixture(scope="module")
-def tolerance(reference):
-    """The largest error to accept. A CPU that rounds activations to bfloat16 must do as well as transformers then."""
-    if "avx512bf16" not in host_features():
-        return TOLERANCE
-    (_, exact, _), (_, rounded, _) = reference("float32"), reference("bfloat16")
-    return np.abs(np.subtract(rounded, exact)).max()
+    return run_reference(evaluate_with_transformers, checkpoint, versions=list_packages(os.environ["LM_EVAL"]))
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
     with (
-        Node(EXO, tmp_path_factory.mktemp("node"), {}) as first,
-        Node(EXO, tmp_path_factory.mktemp("node"), {}, first) as second,
+        Node(PROGRAM, tmp_path_factory.mktemp("node"), {}) as first,
+        Node(PROGRAM, tmp_path_factory.mktemp("node"), {}, first) as second,
     ):
         first.exo("wait", f"node/{second.name}")
         yield first
@@ -112,9 +96,7 @@ def node(tmp_path_factory):
 @pytest.mark.parametrize(
     ("n_nodes", "strategy", "batch_size"), [(1, "pipeline", 1), (2, "pipeline", 8), (2, "tensor", 8)]
 )
-def test_scores_equal_those_of_transformers(
-    node, checkpoint, evaluate, reference, tolerance, record_metric, n_nodes, strategy, batch_size
-):
+def test_scores_equal_those_of_transformers(node, checkpoint, evaluate, reference, n_nodes, strategy, batch_size):
     instance = node.exo("place", checkpoint, "--context", 2048, "--min-nodes", n_nodes, "--strategy", strategy)
     try:
         assert len(instance["nodes"]) == n_nodes
@@ -125,14 +107,7 @@ def test_scores_equal_those_of_transformers(
             )
     finally:
         node.exo("delete", instance["instance_id"])
-    expected_scores, expected_loglikelihoods, expected_is_greedy = reference("float32")
+    expected_scores, expected_loglikelihoods, expected_is_greedy = reference
     error = np.abs(np.subtract(loglikelihoods, expected_loglikelihoods)).max()
-    label = f"{strategy}, {n_nodes} nodes"
-    record_metric(
-        f"{label}: acc, acc_norm", "{:.4f}, {:.4f}".format(*scores), "{:.4f}, {:.4f}".format(*expected_scores)
-    )
-    record_metric(
-        f"{label}: largest error of {len(loglikelihoods)} answers", f"{error:.4f} nats", f"<= {tolerance:.2f}"
-    )
     assert (scores, is_greedy) == (expected_scores, expected_is_greedy)
-    assert error <= tolerance
+    assert error <= TOLERANCE

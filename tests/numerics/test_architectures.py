@@ -7,17 +7,11 @@ from exo_cli.engine.runner.blas import blas_environment
 from tests.engine.inference import leak_worker
 from tests.engine.inference.rank_groups import compute_sharded_logits
 from tests.engine.inference.reference_kernels import find_reference_kernels
-from tests.engine.inference.reference_logits import (
-    TOLERANCE,
-    TOLERANCE_EXCEPTIONS,
-    WEIGHT_FORMATS,
-    ReferenceModels,
-    find_mismatches,
-)
+from tests.engine.inference.reference_logits import WEIGHT_FORMATS, ReferenceModels, find_mismatches
 from tests.engine.inference.tiny_models import CONFIGS
 from tests.support.tiny_architectures import ALL_CONFIGS, write_tiny_model
 
-pytestmark = pytest.mark.release_only
+pytestmark = pytest.mark.numerics
 
 STEPS = 1_000
 MAX_GROWTH_BYTES = 8 << 10
@@ -30,12 +24,8 @@ def models(request, tmp_path_factory):
 
 
 @pytest.mark.parametrize(("strategy", "size"), [("pipeline", 1), ("pipeline", 2), ("pipeline", 3), ("tensor", 2)])
-def test_logits_match_mlx_lm(models, strategy, size, record_metric, request):
-    errors = models.measure_errors(strategy, size)
-    label = f"logit error, {request.node.callspec.id}, {len(errors)} models"
-    largest = max(error for name, error in errors.items() if name not in TOLERANCE_EXCEPTIONS)
-    record_metric(label, f"{largest:.1e}", f"< {TOLERANCE:.0e}, apart from exceptions")
-    assert find_mismatches(errors) == {}
+def test_logits_match_mlx_lm(models, strategy, size):
+    assert find_mismatches(models.measure_errors(strategy, size)) == {}
 
 
 @pytest.mark.parametrize(
@@ -51,13 +41,11 @@ def test_no_heavy_work_reaches_reference_kernels(tmp_path, names, kv_bits):
 
 
 @pytest.mark.parametrize("name", ["nemotron_h", "step3p5", "deepseek_v32"])
-def test_memory_and_graph_stay_flat_in_a_batched_pipeline(tmp_path, name, record_metric):
+def test_memory_and_graph_stay_flat_in_a_batched_pipeline(tmp_path, name):
     environment = {**blas_environment(tmp_path / "cache", 1), "STEPS_PER_ROUND": str(STEPS // leak_worker.ROUNDS)}
     folder = write_tiny_model(tmp_path / name, name)
     samples = compute_sharded_logits(2, [folder], module=leak_worker.__name__, seconds=3600, env=environment)[name]
     edges, held_bytes = np.moveaxis(samples, -1, 0)
     growth = (held_bytes - held_bytes[0]).max()
-    record_metric(f"{name}: pending graph edges in {STEPS:,} steps", str(edges.max()), "0")
-    record_metric(f"{name}: growth outside the KV cache", f"{growth} B", f"< {MAX_GROWTH_BYTES}")
     assert edges.max() == 0
     assert growth < MAX_GROWTH_BYTES

@@ -1,7 +1,7 @@
 """Seeded answers of a real 4-bit model are identical cold, cached, among eight streams, split, and migrated.
 
 SmolLM2-135M gives most answers. The 1.7B model gives one batch, since only its matrices are all K-quants.
-The environment variables ANSWERS and TOKENS make the suite smaller or larger.
+The environment variables ANSWERS and TOKENS make the test smaller or larger.
 """
 
 import os
@@ -14,7 +14,7 @@ import pytest
 
 from tests.e2e.cluster import wait_until
 
-pytestmark = pytest.mark.release_only
+pytestmark = pytest.mark.numerics
 
 STREAMS, TIMEOUT_SECONDS = 8, 1800
 WORKLOADS = {"135m": (STREAMS + 2, 120), "1.7b": (STREAMS, 50)}
@@ -112,15 +112,13 @@ class Cluster:
 
 @pytest.mark.model
 @pytest.mark.parametrize("size", WORKLOADS)
-def test_seeded_answers_are_identical(model_cache, new_home, record_metric, size):
+def test_seeded_answers_are_identical(model_cache, new_home, size):
     n_answers, n_tokens = WORKLOADS[size]
     n_answers, n_tokens = int(os.environ.get("ANSWERS", n_answers)), int(os.environ.get("TOKENS", n_tokens))
     cluster, differing = Cluster(new_home, model_cache.gguf(size, "Q4_K_M"), n_tokens), {}
 
     def compare(condition, answers):
         differing[condition] = [number for number, answer in enumerate(answers) if answer != cold[number]]
-        n_identical = len(answers) - len(differing[condition])
-        record_metric(f"{size}: identical {condition}", f"{n_identical} of {n_answers}", "all")
 
     with closing(cluster):
         cluster.place("a")
