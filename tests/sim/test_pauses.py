@@ -100,6 +100,14 @@ def test_pause_ends_and_frees_the_memory(ending):
     assert bool(chat.waiting_for) == (ending == "memory")
 
 
+def test_model_loads_again_after_an_absence_that_outlasts_the_pause():
+    cluster, instance = start_split()
+    cut(cluster)
+    cluster.run(PAUSE_SECONDS + 20)
+    [restored] = cluster.settle()
+    assert (restored.placement_id, count_loads(cluster)) == (instance.placement_id, [2, 2])
+
+
 @pytest.mark.parametrize("host", [0, 1])
 def test_instance_that_served_through_a_partition_is_kept(host):
     cluster = Cluster(2)

@@ -3,9 +3,10 @@
 import pytest
 
 from exo_cli.engine.core.events import By
-from exo_cli.engine.core.protocol.commands import CordonNode, PromoteNode, ReportNodeLost, Submission
+from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, PromoteNode, ReportNodeLost, Submission
 from tests.sim.invariants import check_logs_converged
 from tests.sim.test_impairments import logged_types, start
+from tests.sim.test_placements import Cluster
 
 pytestmark = pytest.mark.long
 
@@ -97,6 +98,20 @@ def test_recovery_prevails_over_a_majority_that_returns():
     check_logs_converged(cluster.world)
     state = desk.replica.state
     assert (state.is_strict, len(state.voters), [*state.cordons], len(state.instances)) == (True, 3, ["n2"], 1)
+
+
+def test_recovered_side_takes_over_only_the_deletions_of_the_other():
+    cluster = Cluster(3, is_strict=True)
+    deleted = cluster.place()
+    cluster.isolate("n2")
+    cluster.submit(DeleteInstance(instance_id=deleted))
+    cluster.place("other")
+    cluster.submit(PromoteNode(node_id="n2", force=True), via=2)
+    kept = cluster.place(via=2, context_tokens=256)
+    cluster.world.partitions.clear()
+    cluster.run(35)
+    check_logs_converged(cluster.world)
+    assert [instance.placement_id for instance in cluster.nodes[0].replica.state.instances.values()] == [kept]
 
 
 def test_recovery_names_a_survivor_with_a_later_log():

@@ -234,6 +234,17 @@ def test_eviction_ends_a_placement():
     assert placement_status(master.state, evicted.instance_id).ended == "evicted"
 
 
+def test_rescheduling_evicts_nothing():
+    master = Master("ab")
+    idle = master.place(LARGE, nodes=["b"], keep_alive_seconds=10 * DOWNLOAD_GRACE_SECONDS)
+    master.report("Ready", [0])
+    master.place(LARGE, new=True, evict=True)
+    master.lose("a")
+    master.tick(DOWNLOAD_GRACE_SECONDS)
+    assert master.instance.instance_id == idle.instance_id
+    assert [item["pending_reason"] for item in instance_items(master.state)] == [None, "insufficient_memory"]
+
+
 def test_node_loss_during_a_drain_adds_no_instance_and_unpins_the_drained_node():
     master = Master()
     master.place(nodes=["a"])
