@@ -77,6 +77,12 @@ def test_restart_of_a_stopped_node_changes_or_resets_options(spawn_arguments):
     assert merge_options({"client": True}, {"max_memory": "1GB"}) == {"max_memory": "1GB"}
 
 
+def test_trust_in_remote_code_is_remembered_until_a_reset(paths, spawn_arguments):
+    write_options(paths, {"trust_remote_code": True})
+    assert "--trust-remote-code" in spawn_arguments("node", "restart", "--name", "desk")
+    assert "--trust-remote-code" not in spawn_arguments("node", "restart", "--reset")
+
+
 def test_joining_does_not_extend_trust_to_the_new_peers(paths, spawn_arguments, tmp_path):
     write_options(paths, LAPTOP | {"trust_remote_code": True})
     write_secret(file := tmp_path / "secret", generate_secret())

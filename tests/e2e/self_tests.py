@@ -1,5 +1,6 @@
 """Helpers that run `exo doctor --self-test` on nodes with injected faults."""
 
+import hashlib
 from pathlib import Path
 
 from exo_cli.engine.core.protocol.secret import Secret
@@ -43,7 +44,9 @@ class SelfTestCluster:
         inject_faults(home, *faults)
         home.environment |= environment or {}
         if has_secret:
-            write_secret(home.paths.secret, Secret(bytes(range(32))))
+            # The nodes of concurrent tests would find each other with a fixed secret.
+            key = hashlib.sha256(bytes((peer or home).path)).digest()
+            write_secret(home.paths.secret, Secret(key))
         home.label = home.start(*options, peer=peer, name=f"private{len(self._homes)}")["node_id"][:8]
         self._homes.append(home)
         wait_until(lambda: len(self._homes[0].nodes()) == len(self._homes), "all nodes")

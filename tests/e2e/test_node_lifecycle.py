@@ -48,6 +48,7 @@ def test_place_chat_delete_and_replay(home):
     assert node["master"] is True
     assert node["voter"] is True
     assert node["listen"] == home.address
+    assert home.paths.control_socket.parent.stat().st_mode & 0o777 == 0o700
     assert node["log_dir"] == str(home.paths.log)
     assert {"node_id", "state", "addresses", "memory_bytes", "endpoint", "term", "index", "state_hash"} <= node.keys()
 

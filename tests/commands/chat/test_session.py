@@ -200,6 +200,7 @@ def test_history_survives_failed_and_interrupted_commands(start_session, node, t
         chat.expect(expected)
         chat.expect("> ")
     assert json.loads(saved_file.read_text()) == [{"role": "user", "content": "half ?"}]
+    assert saved_file.stat().st_mode & 0o777 == 0o600
     chat.type(f"/load {tmp_path / 'slow'}\n")
     writer = wait_until(lambda: try_open_fifo_writer(tmp_path / "slow"), "a reader on the FIFO")
     chat.interrupt()

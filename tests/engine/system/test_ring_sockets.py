@@ -1,6 +1,7 @@
 """What a rank says when it gets no authenticated connection."""
 
 import socket
+import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -39,6 +40,21 @@ def test_other_handshake_errors_are_quoted(listener):
         plain.sendall(b"GET / HTTP/1.1\r\n\r\n")
         with pytest.raises(TimeoutError, match=r"failed its handshake: .*SSL"):
             ring_sockets.accept_peer(listener, "rank 0", KEY, allow_attempts(2))
+
+
+def test_handshake_below_tls_1_3_is_refused(listener):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    has_dialed = threading.Event()
+    with ThreadPoolExecutor(1) as pool, socket.create_connection(listener.getsockname(), 30) as plain:
+        pool.submit(ring_sockets.accept_peer, listener, "rank 0", KEY, has_dialed.is_set)
+        try:
+            with pytest.raises(ssl.SSLError, match="protocol version"):
+                context.wrap_socket(plain)
+        finally:
+            has_dialed.set()
 
 
 def test_silence_suggests_a_firewall(listener):

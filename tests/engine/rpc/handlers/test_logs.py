@@ -65,6 +65,7 @@ def test_foreground_node_also_logs_to_file(tmp_path):
         ["WARNING", "exo:"]
     ] * 2
     assert output.path.read_text().endswith("x2\n")
+    assert {file.stat().st_mode & 0o777 for file in (output.path, rotated_path(output.path))} == {0o600}
 
 
 def test_stderr_is_redirected_to_new_file_after_rotation(tmp_path):

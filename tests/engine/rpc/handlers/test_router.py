@@ -11,6 +11,7 @@ from exo_cli.engine.core.errors import ExoError, Rejection
 from exo_cli.engine.core.events import DeleteReason, InstanceDeleted, TaskCreated
 from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.protocol.messages import CommandResult
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, ImageParams
@@ -250,3 +251,14 @@ async def test_logged_digests_cannot_be_reproduced_on_a_node_without_a_secret():
     router, guesser = RequestRouter(node), RequestRouter(node)
     first, second, guess = [await each.route(None, make_chat("hi"), None) for each in (router, router, guesser)]
     assert first.routing.prefixes == second.routing.prefixes != guess.routing.prefixes
+
+
+async def test_logged_digests_are_keyed_with_the_cluster_secret():
+    async def digest(key):
+        node = FakeNode()
+        node.secret = Secret(key)
+        node.state = make_state(nodes="a", instances=[make_instance("i")], runners={"i-0": "Ready"})
+        route = await RequestRouter(node).route(None, make_chat("hi"), None)
+        return route.routing.prefixes
+
+    assert await digest(b"a" * 32) == await digest(b"a" * 32) != await digest(b"b" * 32)
