@@ -102,9 +102,9 @@ def separate(first: Machine, second: Machine) -> Iterator[None]:
 
 
 @contextmanager
-def lose_packets(machine: Machine, percent: int = 25, direction: Direction = "both") -> Iterator[None]:
-    """Drop a random share of the machine's packets. With 100 and one direction, the link is one-way for all packets."""
-    with _drop_in_switch(machine, direction, f"numgen random mod 100 < {percent}" if percent < 100 else ""):
+def lose_packets(machine: Machine, period: int = 4) -> Iterator[None]:
+    """Drop one of every `period` packets that the machine sends or receives."""
+    with _drop_in_switch(machine, "both", f"numgen inc mod {period} == 0"):
         yield
 
 

@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.e2e.cluster import Home
@@ -69,6 +70,14 @@ class Machine(Home):
         run_ip(
             "-n", self.switch, "link", "set", "dev", self.name, *(("master", "br0") if is_connected else ("nomaster",))
         )
+
+    def list_processes(self) -> list[psutil.Process]:
+        """Return every process on the machine, including a detached node and its runners."""
+        processes = []
+        for pid in run_ip("netns", "pids", self.namespace).split():
+            with suppress(psutil.NoSuchProcess):
+                processes.append(psutil.Process(int(pid)))
+        return processes
 
     def signal_all(self, signum: int) -> None:
         """Signal every process on the machine."""

@@ -1,4 +1,4 @@
-"""`exo cluster topology` between two nodes on loopback. The cable cases are in tests/accept/topology.py."""
+"""`exo cluster topology` between two nodes on loopback. Cables are in tests/faults/test_link_selection.py."""
 
 import pytest
 
