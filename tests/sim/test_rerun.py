@@ -59,6 +59,15 @@ def test_rerun_reproduces_recorded_effects(recordings):
         assert result["item"]["inputs"] == len(read_steps(file))
 
 
+@pytest.mark.explore
+@pytest.mark.parametrize("seed", range(100, 130))
+def test_rerun_reproduces_further_seeds(tmp_path, seed):
+    run(seed, tmp_path)
+    for file in tmp_path.iterdir():
+        result = rerun_recording(str(file))
+        assert result["exit_code"] == ExitCode.OK, result["item"]["difference"]
+
+
 @pytest.mark.parametrize("hash_seed", sample(["1", "2"], "1", rest=pytest.mark.explore))
 def test_rerun_is_independent_of_hash_seed(recordings, hash_seed):
     script = "import sys; from exo_cli.engine.replay.debug_modes import rerun_recording\n"

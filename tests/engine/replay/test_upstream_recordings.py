@@ -16,7 +16,8 @@ import msgpack
 import pytest
 import zstandard
 
-from exo_cli.engine.core.errors import BadDataError
+from bench.synthetic_logs import generate_events, write_segments
+from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.protocol.log_format import append_crc
 from exo_cli.engine.core.replay.upstream import COUNTED_EVENT_TYPES, TRANSLATORS, UnknownKindError, UpstreamTranslator
 from exo_cli.engine.replay import replay
@@ -369,6 +370,31 @@ def test_random_corruption_raises_only_bad_data_error(tmp_path, seed):
     path.write_bytes(raw)
     with suppress(BadDataError):
         replay(str(path), check=True)
+
+
+@pytest.mark.explore
+def test_fuzzed_logs_of_every_format_are_rejected_in_one_line(tmp_path):
+    [segment] = write_segments(tmp_path / "native", generate_events(300)).iterdir()
+    corpus = [
+        segment.read_bytes(),
+        zstandard.compress(segment.read_bytes()),
+        encode_frames(load_events("late-status.bin")),
+        json.dumps(load_events("clean.bin")).encode(),
+        (RECORDINGS / "node-lost.bin.zst").read_bytes(),
+    ]
+    path, messages = tmp_path / "log", []
+    for seed in range(3000):
+        rng = random.Random(seed)
+        raw = bytearray(rng.choice(corpus))
+        for _ in range(rng.randint(1, 6)):
+            start, size = rng.randrange(len(raw)), rng.randrange(60)
+            raw[start : start + rng.choice([0, size])] = rng.randbytes(rng.choice([0, 1, size]))
+        path.write_bytes(raw)
+        try:
+            replay(str(path), check=True, skip_bad=bool(seed % 2))
+        except (BadDataError, NotFoundError) as error:
+            messages.append(error.message)
+    assert [message for message in messages if "\n" in message] == []
 
 
 @pytest.mark.long

@@ -11,15 +11,18 @@ from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.home.known_peers import peers_file, read_peers
 from tests.e2e.cluster import wait_until
+from tests.support.tiers import sample
 
-pytestmark = pytest.mark.release_only
+pytestmark = pytest.mark.slow
 RELEASE_COMMIT = "01cbafce"
 
 
 @pytest.fixture
 def start_cluster(new_home, script):
+    """Return a function that starts three voters, of which the first is the master and the last runs a model."""
+    homes, secret = [new_home() for _ in range(3)], generate_secret()
+
     def start(*options, **environment):
-        homes, secret = [new_home() for _ in range(3)], generate_secret()
         for name, home in zip(("desk", "lap", "mini"), homes, strict=True):
             write_secret(home.paths.secret, secret)
             home.environment |= environment
@@ -30,7 +33,9 @@ def start_cluster(new_home, script):
         homes[2].exo("place", "kept", "--nodes", "mini").ok()
         return homes
 
-    return start
+    yield start
+    for home in homes:
+        home.close()
 
 
 def count_voters(home):
@@ -77,6 +82,7 @@ def test_strict_cluster_survives_any_one_machine_and_recovers_from_losing_two(st
     wait_until(lambda: count_voters(mini) == 1, "the voter's retirement")
 
 
+@pytest.mark.explore
 @pytest.mark.parametrize("is_master", [True, False])
 def test_leaving_while_a_voter_is_away_keeps_the_quorum(start_cluster, is_master):
     desk, lap, mini = start_cluster("--strict")
@@ -98,6 +104,7 @@ def test_command_that_loses_its_quorum_midway_is_not_called_refused(start_cluste
         desk.call("delete", instance_id=instance["instance_id"], deadline_seconds=30)
 
 
+@pytest.mark.explore
 def test_only_voter_does_not_leave_until_another_machine_may_vote(start_cluster):
     desk, lap, mini = start_cluster("--strict")
     for home in (lap, mini):
@@ -124,6 +131,7 @@ def test_voter_without_its_log_rejoins_instead_of_founding_a_cluster(start_clust
     wait_until(lambda: len(lap.nodes()) == 3 and list_ready(lap) == {"kept"}, "the laptop to rejoin")
 
 
+@pytest.mark.explore
 def test_majority_without_logs_waits_for_the_recovery_of_the_last_voter(start_cluster):
     desk, lap, mini = homes = start_cluster("--strict")
     wait_until(lambda: all(len(read_peers(peers_file(each.paths)).addresses) == 2 for each in homes), "saved peers")
@@ -149,7 +157,7 @@ def release(tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize("mode", ["default", "strict", "shrunken"])
+@pytest.mark.parametrize("mode", sample(["default", "strict", "shrunken"], "default", rest=pytest.mark.explore))
 def test_upgrade_keeps_placements(start_cluster, release, mode, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     desk, lap, mini = homes = start_cluster(*(() if mode == "default" else ("--strict",)), PYTHONPATH=str(release))

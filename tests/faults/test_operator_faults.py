@@ -11,10 +11,10 @@ import pytest
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from tests.e2e.cluster import wait_until
-from tests.e2e.test_model_sharing import get_model_file, get_partial_file
 from tests.support.fake_hub import REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS_FILE, FakeHub, make_safetensors, serve_hub
+from tests.support.tiers import sample
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.release_only]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -62,6 +62,11 @@ def wait_for_absence(home, *names):
     poll(lambda: read_status(home)["absent_hosts"] == list(names), f"the absence of {names}")
 
 
+def wait_for_loss(home):
+    """Wait until a node has logged the loss of its only peer."""
+    poll(lambda: len(home.nodes()) == 1, "the loss of the peer")
+
+
 def read_incidents(home):
     print(home.exo("replay").ok().out)
     return home.exo("replay", "-o", "json").ok().item["incidents"]
@@ -90,16 +95,18 @@ def leave_and_rejoin(home, member):
     wait_for_absence(member)
 
 
-@pytest.mark.parametrize("names", [("desk", "lap"), ("lap", "desk")], ids=["follower", "master"])
-def test_locked_out_node_says_so(form_cluster, names):
-    homes = dict(zip(names, form_cluster(*names), strict=True))
-    desk, lap = homes["desk"], homes["lap"]
+@pytest.mark.parametrize("role", sample(["follower", "master"], "follower", rest=pytest.mark.explore))
+def test_locked_out_node_says_so(form_cluster, role):
+    if role == "master":
+        lap, desk = form_cluster("lap", "desk")
+    else:
+        desk, lap = form_cluster("desk", "lap")
     with frozen(lap):
-        time.sleep(13)
+        wait_for_loss(desk)
         desk.exo("cluster", "rotate", "--yes").ok()
     wait_for_fault(lap, "lap is locked out if it missed")
     assert "restart" not in lap.exo("status", "--check").failed(7, "exo cluster leave", "exo cluster join").err
-    time.sleep(12)  # A master logs the loss of its peer meanwhile.
+    wait_for_loss(lap)
     assert summarize(lap) == [("secret_mismatch", "desk")]
     desk.exo("status", "--wait", "1m").ok()
     leave_and_rejoin(lap, desk)
@@ -145,7 +152,9 @@ def test_peer_in_another_cluster_stays_forgotten_after_a_power_cut(form_cluster)
     assert read_status(desk)["absent_hosts"] == []
 
 
-@pytest.mark.parametrize("options", [(), ("--strict",)], ids=["default", "strict"])
+@pytest.mark.parametrize(
+    "options", [(), pytest.param(("--strict",), marks=pytest.mark.explore)], ids=["default", "strict"]
+)
 def test_missing_secret_is_named_on_both_sides(form_cluster, options):
     desk, lap = form_cluster("desk", "lap", options=options)
     desk.stop()
@@ -260,6 +269,7 @@ def test_history_survives_the_restore_of_an_old_home(form_cluster, tmp_path):
     assert "runner crashed: lap" in desk.exo("replay", desk.path, lap.path).out
 
 
+@pytest.mark.explore
 def test_model_is_not_down_when_the_target_of_its_drain_dies(form_cluster):
     lap, mini = form_cluster("lap", "mini", lines=["on load sleep 5"])
     lap.exo("place", "tiny", "--nodes", "lap").ok()
@@ -273,32 +283,36 @@ def test_model_is_not_down_when_the_target_of_its_drain_dies(form_cluster):
 
 
 def test_dead_source_of_a_download_is_named(form_cluster):
-    with serve_hub(FakeHub(files={**REQUIRED_FILES, WEIGHTS_FILE: make_safetensors(96 << 20)})) as hub:
+    """The source is still downloading from a hub that stalls, so the transfer cannot end before the kill."""
+    files = {**REQUIRED_FILES, WEIGHTS_FILE: make_safetensors(8 << 20)}
+    with serve_hub(FakeHub(files=files, stall_at=4 << 20)) as hub:
         form_cluster("desk", HF_HUB_OFFLINE="1", **SKIP_MODEL_CHECK)
         desk, lap = form_cluster("lap", HF_ENDPOINT=hub.url, **SKIP_MODEL_CHECK)
-        lap.exo("models", "pull", "org/tiny").ok()
-        desk.call("place", model="org/tiny", engine="mlx", nodes=["desk"])
-        wait_until(get_partial_file(desk).exists, "the transfer")
+        for name, home in (("lap", lap), ("desk", desk)):
+            lap.call("place", model="org/tiny", engine="mlx", nodes=[name], new=True)
+            wait_until((home.paths.models / "org--tiny" / f".{WEIGHTS_FILE}.partial").exists, f"a download on {name}")
         lap.kill()
-    wait_for_fault(desk, "its source lap is not responding")
-    wait_for_absence(desk, "lap")
-    assert summarize(desk) == [("node_lost", "lap")]
-    lap.boot()
-    poll(get_model_file(desk).exists, "the rest of the transfer")
+        wait_for_fault(desk, "its source lap is not responding")
+        wait_for_absence(desk, "lap")
+        assert summarize(desk) == [("node_lost", "lap")]
+        lap.boot()
+        poll((desk.paths.models / "org--tiny" / WEIGHTS_FILE).exists, "the rest of the transfer")
 
 
+@pytest.mark.explore
 def test_faults_in_quick_succession_are_separate_incidents(form_cluster):
     desk, lap, mini = form_cluster("desk", "lap", "mini")
     lap.kill()
     lap.boot(peer=desk)
     with frozen(mini):
-        time.sleep(20)
+        wait_for_absence(desk, "mini")
     poll(lambda: len(desk.nodes()) == len(read_status(lap)["voters"]) == 3, "three voters")
     desk.kill()
     wait_for_absence(lap, "desk")
     assert [host for _, host in summarize(lap)] == ["lap", "mini", "desk"]
 
 
+@pytest.mark.explore
 def test_replay_names_the_voters_that_a_strict_cluster_lacks(form_cluster):
     desk, lap, mini = form_cluster("desk", "lap", "mini", options=["--strict"])
     poll(lambda: len(read_status(mini)["voters"]) == 3, "three voters")
