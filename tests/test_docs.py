@@ -1,5 +1,6 @@
 """The links and commands in the Markdown pages."""
 
+import os
 import re
 import tomllib
 from pathlib import Path
@@ -32,7 +33,7 @@ def test_links_lead_to_files_and_headings():
     broken = []
     for page in PAGES:
         for path, anchor in LINK.findall(page.read_text()):
-            target = page.parent / path if path else page
+            target = Path(os.path.normpath(page.parent / path)) if path else page  # The source may be a symlink.
             if not target.exists() or (anchor and anchor not in list_anchors(target)):
                 broken.append(f"{page.relative_to(ROOT)}: {path}#{anchor}")
     assert broken == []

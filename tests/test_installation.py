@@ -1,66 +1,131 @@
-"""Installed wheels: man pages, completion scripts and the example plugin."""
+"""exo as the README installs it, with the newest dependencies that it allows, and the example plugins."""
 
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
-import sysconfig
+from contextlib import closing
+from functools import cache
 from pathlib import Path
 
+import psutil
 import pytest
 
+from exo_cli.engine.core.errors import UnavailableError
+from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
+from tests.e2e.cluster import Home, wait_until
 from tests.support.fake_rpc_server import reply_with
+from tests.support.packages import CHECKOUT, UV, install_example
 from tests.support.system_requirements import require_programs
 
-CHECKOUT = Path(__file__).parents[1]
 EXAMPLE = CHECKOUT / "examples" / "exo-where"
 PLUGIN_DOCS = (CHECKOUT / "docs/guides/plugins.md").read_text()
-
-
-def install(project, directory, *install_args):
-    """Build a project's wheel and install it without dependencies."""
-    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", directory]
-    subprocess.run(build, cwd=project, check=True, capture_output=True)
-    command = ["sh", CHECKOUT / "tools/uv.sh", "pip", "install", "--quiet", "--no-cache", "--no-deps", *install_args]
-    subprocess.run([*command, *directory.glob("*.whl")], check=True)
+LOAD_SECONDS = 900
 
 
 @pytest.fixture(scope="module")
-def environment(tmp_path_factory):
-    """A virtual environment that contains only the exo-cli wheel."""
+def install_exo(tmp_path_factory):
+    """A function that installs exo from the checkout or from its git URL, and returns the environment's folder."""
+    variables = dict(os.environ)  # with the real home, which has uv's cache
+
+    @cache
+    def install(source="checkout"):
+        [command] = re.findall(r"^uv (tool install .*)", (CHECKOUT / "README.md").read_text(), re.MULTILINE)
+        if source == "git":
+            command = command.replace(".[all]", f"exo-cli[all] @ git+{CHECKOUT.as_uri()}")
+        folder = tmp_path_factory.mktemp("installed")
+        folders = {"UV_TOOL_DIR": str(folder), "UV_TOOL_BIN_DIR": str(folder / "bin"), "UV_PYTHON": sys.executable}
+        subprocess.run([*UV, "--quiet", *shlex.split(command)], cwd=CHECKOUT, env=variables | folders, check=True)
+        return folder / "exo-cli"
+
+    return install
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    """A new user's home outside the checkout, with no settings, models or compiled kernels."""
+    with closing(Home(tmp_path / "exo", tmp_path / "user")) as home:
+        for name in ("EXO_MODELS_READ_ONLY_DIRS", "EXO_SKIP_SPEED_PROBE", KERNEL_CACHE_VARIABLE):
+            del home.environment[name]
+        monkeypatch.chdir(tmp_path)
+        yield home
+
+
+def read_table(text):
+    header, *rows = (re.split(r" {2,}", line) for line in text.splitlines())
+    return [dict(zip(header, row, strict=True)) for row in rows]
+
+
+@pytest.mark.timeout(2 * LOAD_SECONDS)
+@pytest.mark.parametrize(
+    "source", [pytest.param("checkout", marks=pytest.mark.long), pytest.param("git", marks=pytest.mark.slow)]
+)
+def test_main_commands_print_what_happened(install_exo, home, source):
+    home.program = install_exo(source) / "bin/exo"
+    home.start(name="desk")
+    [node] = read_table(home.exo("node", "list").ok().out)
+    assert (node["NAME"], node["STATE"], node["MASTER"]) == ("desk", "alive", "yes")
+
+    placed = home.exo("place", "smollm2", seconds=LOAD_SECONDS)
+    if placed.code == UnavailableError.exit_code and not os.environ.get("EXO_TEST_NEED_ALL"):
+        pytest.skip("not run: needs the Hub")
+    instance_id = placed.ok().out.strip()
+    assert placed.err.endswith("smollm2: ready\n")
+    [runner] = read_table(home.exo("runners").ok().out)
+    assert (runner["RUNNER"], runner["STATUS"], runner["NODE"]) == (f"{instance_id}-0", "RunnerReady", "desk")
+    assert runner["MODEL"] == "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+    chat = ("chat", "-m", "smollm2", "--temperature", 0, "What is the capital of France? Answer in one sentence.")
+    assert home.exo(*chat).ok().out == "The capital of France is Paris.\n"
+    assert home.exo("replay").ok().out.startswith("no incidents in ")
+
+    pid = home.runners()[0]["pid"]
+    psutil.Process(pid).kill()
+    wait_until(lambda: home.runners()[0].get("pid") not in (None, pid), "a new runner process")
+    home.wait_for(instance_id, "ready")
+    assert home.exo("delete", "smollm2").ok().out == f"deleted {instance_id}\n"
+    assert read_table(home.exo("runners").ok().out) == []
+
+    home.stop().ok()
+    incidents = home.exo("replay").ok().out
+    assert incidents.startswith("1 incident, none ongoing\n")
+    assert re.search(r"runner crashed: desk \(smollm2\) +\[recovered after .*\]\n +killed by signal 9", incidents)
+
+
+@pytest.mark.system
+def test_man_finds_every_installed_page(install_exo):
     require_programs("man")
-    directory = tmp_path_factory.mktemp("installed")
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory / "venv"], check=True)
-    install(CHECKOUT, directory, "--python", directory / "venv/bin/python")
-    return directory / "venv"
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("page", ["exo", "exo-replay", "exo-exit-codes"])
-def test_man_finds_installed_pages(environment, page):
+    environment = install_exo()
+    pages = sorted(page.relative_to(CHECKOUT) for page in CHECKOUT.glob("man/man?/*"))
     variables = {"PATH": f"{environment}/bin:/usr/bin:/bin", "MANWIDTH": "120", "LC_ALL": "C.UTF-8"}
-    location = subprocess.run(["man", "-w", page], env=variables, capture_output=True, text=True, check=True).stdout
-    assert location.startswith(f"{environment}/share/man/")
-    rendered = subprocess.run(["man", page], env=variables, capture_output=True, text=True, check=True).stdout
-    assert f"{page} - " in rendered
+    locations = subprocess.check_output(["man", "-w", *(page.name for page in pages)], env=variables, text=True)
+    assert locations.split() == [str(environment / "share" / page) for page in pages]
+    assert "exo-replay - " in subprocess.check_output(["man", "exo-replay"], env=variables, text=True)
 
 
-@pytest.mark.system
-def test_wheel_includes_completion_scripts(environment):
-    """Dependencies come from the development site-packages, which holds no copy of exo_cli."""
-    libraries = {"PYTHONPATH": sysconfig.get_path("purelib")}
-    command = [environment / "bin/python", "-P", "-m", "exo_cli", "completion", "fish"]
-    process = subprocess.run(command, env=libraries, cwd=environment, capture_output=True, text=True, check=True)
-    assert process.stdout == (CHECKOUT / "completions/exo.fish").read_text()
+@pytest.mark.long
+def test_wheel_has_the_completions_and_the_replay_page(install_exo, home):
+    environment = install_exo()
+    home.program = environment / "bin/exo-cli"
+    for folder, name, script in (
+        ("bash-completion/completions", "exo", "exo.bash"),
+        ("zsh/site-functions", "_exo", "_exo"),
+        ("fish/vendor_completions.d", "exo.fish", "exo.fish"),
+    ):
+        assert (environment / "share" / folder / name).read_text() == (CHECKOUT / "completions" / script).read_text()
+    assert home.exo("completion", "fish").ok().out == (CHECKOUT / "completions/exo.fish").read_text()
+    assert "exit-codes" in home.exo("__complete", "bash", "exo help exit").ok().out
+    home.exo("replay", CHECKOUT / "tests/data/recordings/clean.bin", "--html", "page.html").ok()
+    assert "<script" in Path("page.html").read_text()
 
 
 @pytest.mark.long
 def test_installed_example_plugin_adds_command(program, node, tmp_path):
-    install(EXAMPLE, tmp_path, "--python", sys.executable, "--target", tmp_path / "site")
+    site = {"PYTHONPATH": str(install_example("exo-where", tmp_path))}
     items = [{"node_id": "n-a", "model": "org/Qwen3-4B-4bit"}, {"node_id": "n-b\x1b", "model": None}]
     node(runners=reply_with({"revision": 1, "items": items}))
-    site = {"PYTHONPATH": str(tmp_path / "site")}
     assert program("where", "qwen3-4b", **site).out == "NODE  MODEL\nn-a   org/Qwen3-4B-4bit\n"
     document = json.loads(program("where", "qwen3-4b", "-o", "json", **site).out)
     assert document == {"kind": "LocationList", "schema": 1, "revision": 1, "items": items[:1]}

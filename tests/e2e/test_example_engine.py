@@ -1,19 +1,16 @@
 """The example engine, installed as its guide says, on a real node."""
 
-import sys
-
 import pytest
 
 from tests.support.fake_hub import write_stub_model
-from tests.test_installation import CHECKOUT, install
+from tests.support.packages import install_example
 
 pytestmark = pytest.mark.long
 
 
 def test_example_engine_repeats_the_message(new_home, tmp_path):
-    install(CHECKOUT / "examples" / "exo-echo", tmp_path, "--python", sys.executable, "--target", tmp_path / "site")
     home = new_home(forks=False)
-    home.environment["PYTHONPATH"] = str(tmp_path / "site")
+    home.environment["PYTHONPATH"] = str(install_example("exo-echo", tmp_path))
     home.start()
     home.exo("place", write_stub_model(tmp_path / "model"), "--engine", "echo").ok()
     assert home.exo("chat", "Is anyone there?").ok().out == "Is anyone there?\n"

@@ -78,7 +78,8 @@ class StandInNode:
 
     def __init__(self, state, *, stored_ids=(), has_secret=True):
         self.state, self.node_id, self.records = state, state.master, []
-        self.store, self.options = CatalogStore(stored_ids), NodeOptions()
+        self.store = CatalogStore(stored_ids)
+        self.options = NodeOptions(llama_server="wheel")  # The default would add a notice about this machine's CPU.
         self.secret = object() if has_secret else None
         facts = state.nodes[self.node_id].facts
         self.name, self.address = facts.name, facts.addresses[0]

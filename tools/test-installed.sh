@@ -1,0 +1,39 @@
+#!/bin/sh
+# Run "make test" against exo as the README installs it: from a wheel, with the newest dependencies that it allows.
+# The tests run in a copy of the checkout that has no source of its own.
+set -eu
+cd "$(dirname "$0")/.."
+
+root=$PWD
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+trap 'exit 130' INT TERM HUP
+copy=$scratch/checkout
+venv=$scratch/tools/exo-cli
+
+uv() {
+    sh "$root/tools/uv.sh" "$@"
+}
+
+UV_TOOL_DIR=$scratch/tools UV_TOOL_BIN_DIR=$scratch/bin PATH=$scratch/bin:$PATH \
+    uv tool install --quiet --python .venv/bin/python '.[all]'
+
+# Add the test tools at their locked versions, without changing what users get.
+uv pip freeze --quiet --python "$venv" | grep == >"$scratch/versions"
+awk -F == 'NR == FNR { is_installed[$1]; next } NF > 1 && !($1 in is_installed) { sub(/ *\\$/, ""); print }' \
+    "$scratch/versions" requirements/lock.txt >"$scratch/tool-versions"
+uv pip install --quiet --python "$venv" --constraints "$scratch/versions" --constraints "$scratch/tool-versions" --group dev
+echo "newer than the lock file: $(cut -d ' ' -f 1 requirements/*.txt | grep -Fxvi -f - "$scratch/versions" | xargs)"
+
+git clone --quiet --shared --no-checkout . "$copy"
+git -C "$copy" read-tree HEAD
+git ls-files -z --cached --others --exclude-standard -- . ':!exo_cli' ':!exo_serve' |
+    tar -c --null --ignore-failed-read -T - | tar -x -C "$copy"
+site=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+echo "$copy" >"$site/exo_tests.pth"
+mkdir -p build
+ln -s "$site/exo_cli" "$site/exo_serve" "$root/build" "$copy"
+ln -s "$venv" "$copy/.venv"
+[ ! -e .uv ] || ln -s "$root/.uv" "$copy"
+
+${MAKE:-make} --no-print-directory -C "$copy" --old-file ready test
