@@ -5,12 +5,6 @@ on:
     branches: [main]
   pull_request:
   workflow_dispatch:
-    inputs:
-      models:
-        description: Models for make test-models
-        type: choice
-        options: [135m, 1.7b, all]
-        default: 135m
 
 permissions:
   contents: read
@@ -46,13 +40,11 @@ jobs:
         run: make test
       - name: Long tests
         if: matrix.suite == 'tests' && !cancelled()
-        run: .venv/bin/pytest -q -n 4 --dist loadfile -m "long and not system and not accept"
+        run: .venv/bin/pytest -q -n 4 --dist loadfile -m "long and not system and not slow and not numerics and not explore"
 
       - name: Real models
         if: matrix.suite == 'models'
-        env:
-          MODELS: ${{ inputs.models || '135m' }}
-        run: make test-models MODELS="$MODELS"
+        run: make test-slow TESTS=tests/models
 
   # A new user's first steps: the README's installation, with no test harness, settings or EXO_* variables.
   first-run:
