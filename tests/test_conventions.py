@@ -2,7 +2,11 @@
 
 import importlib.util
 import re
+import tomllib
+from itertools import chain
 from pathlib import Path
+
+from packaging.requirements import Requirement
 
 from exo_cli.commands import COMMANDS
 from exo_cli.engine.core.placement.engines import ENGINES
@@ -33,6 +37,26 @@ def test_source_has_no_todo_markers():
         if TODO_PATTERN.search(line)
     ]
     assert not violations
+
+
+def test_pytest_finds_every_test():
+    definition = re.compile(r"^(async )?def test_", re.MULTILINE)
+    others = [path for path in FILES if not path.match("test_*.py") or not path.is_relative_to(ROOT / "tests")]
+    others = [path for path in others if not path.is_relative_to(ROOT / "tests/data")]
+    assert [relative_path(path) for path in others if definition.search(path.read_text())] == []
+
+
+def test_every_zero_version_dependency_is_bounded_at_the_locked_release():
+    """Users get the newest version that the bounds allow, and a 0.x package may break in any minor release."""
+    locks = "".join(file.read_text() for file in ROOT.glob("requirements/*.txt"))
+    minor_by_name = dict(re.findall(r"^([\w-]+)==0\.(\d+)", locks, re.MULTILINE))
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    requirements = map(Requirement, chain(project["dependencies"], *project["optional-dependencies"].values()))
+    bounded = [requirement for requirement in requirements if requirement.name in minor_by_name]
+    assert "typer" in {requirement.name for requirement in bounded}
+    for requirement in bounded:
+        next_minor = int(minor_by_name[requirement.name]) + 1
+        assert f"0.{next_minor}" not in requirement.specifier, requirement
 
 
 def test_only_the_console_prints():

@@ -13,6 +13,7 @@ from exo_cli.completion.table import load_command_table
 ROOT = Path(__file__).parents[1]
 PAGES = [
     *ROOT.glob("*.md"),
+    ROOT / "tests/README.md",
     *(page for folder in ("docs", "bench", "exo_cli", "exo_serve") for page in ROOT.glob(f"{folder}/**/*.md")),
 ]
 MANUAL = sorted(ROOT.glob("docs/**/*.md"))

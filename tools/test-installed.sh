@@ -27,8 +27,9 @@ echo "newer than the lock file: $(cut -d ' ' -f 1 requirements/*.txt | grep -Fxv
 
 git clone --quiet --shared --no-checkout . "$copy"
 git -C "$copy" read-tree HEAD
-git ls-files -z --cached --others --exclude-standard -- . ':!exo_cli' ':!exo_serve' |
-    tar -c --null --ignore-failed-read -T - | tar -x -C "$copy"
+git --git-dir "$copy/.git" --work-tree . add --all # with uncommitted changes
+git -C "$copy" checkout-index --all
+rm -rf "$copy/exo_cli" "$copy/exo_serve"
 site=$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 echo "$copy" >"$site/exo_tests.pth"
 mkdir -p build

@@ -1,4 +1,4 @@
-"""A short run of `make soak`: inject faults into real nodes under chat load."""
+"""A short run of `python -m tests.soak`: inject faults into real nodes under chat load."""
 
 import pytest
 

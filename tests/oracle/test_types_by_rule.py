@@ -38,7 +38,7 @@ def disable_compile():
 
 
 def mark_types(names, *, long):
-    """Run the types in `long` in CI, and the others in `make accept`."""
+    """Run the types in `long` in CI, and the others in `make test-numerics`."""
     params = []
     for name in names:
         marks = [pytest.mark.long if name in long else pytest.mark.numerics]

@@ -1,4 +1,4 @@
-"""Path probes and TCP counters on loopback. `tests/accept` has the faults, which need network namespaces."""
+"""Path probes and TCP counters on loopback. `tests/faults` has the faults, which need network namespaces."""
 
 import socket
 import sys

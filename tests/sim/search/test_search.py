@@ -1,4 +1,4 @@
-"""A sample of the fault search, and the bugs that it must find. `make search` runs all of it."""
+"""A sample of the fault search, and the bugs that it must find. `python -m tests.sim.search` runs all of it."""
 
 from collections import deque
 

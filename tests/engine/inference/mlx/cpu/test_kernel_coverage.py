@@ -1,4 +1,4 @@
-"""No supported architecture leaves heavy work to MLX's reference CPU kernels. tests/accept has the full sweep."""
+"""No supported architecture leaves heavy work to MLX's reference CPU kernels. tests/numerics has the full sweep."""
 
 import mlx.core as mx
 import pytest
