@@ -16,7 +16,12 @@ from hypothesis.internal.conjecture import providers
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
 
-pytest_plugins = ["tests.support.hint_audit", "tests.support.cli_fixtures", "tests.support.prerequisites"]
+pytest_plugins = [
+    "tests.support.hint_audit",
+    "tests.support.cli_fixtures",
+    "tests.support.prerequisites",
+    "tests.support.seeding",
+]
 
 _HOME_IDS = itertools.count()
 _TMP_PATH_IDS = itertools.count()

@@ -13,6 +13,7 @@ import io
 import json
 import os
 import pkgutil
+import random
 import runpy
 import select
 import signal
@@ -34,6 +35,7 @@ from exo_cli.engine.system.software.build import running_package
 from tests.support import process_identity, runner_preload
 from tests.support.fast_clock import FastForwardClock
 from tests.support.hint_log import record_hints
+from tests.support.random_state import repeat_sampling_seeds, seed_generators
 
 PROGRAM = Path(sys.executable).with_name("exo")
 _NOT_PRELOADED = {"__main__", "child", "hub", "inference"}
@@ -60,6 +62,7 @@ class _Request(NamedTuple):
     environment: dict[str, str]
     directory: str
     start_new_session: bool
+    seed: int
     namespace_pid: int | None = None
 
 
@@ -122,7 +125,7 @@ def _build_request(argv, environment, start_new_session):
             command = argv, module, [directory], [module, *arguments]
         case _:
             return None
-    return _extend_import_path(_Request(*command, environment, directory, start_new_session))
+    return _extend_import_path(_Request(*command, environment, directory, start_new_session, random.getrandbits(64)))
 
 
 def _extend_import_path(request):
@@ -378,6 +381,7 @@ def main():
     runner_preload.import_engines()
     running_package()
     record_hints()
+    repeat_sampling_seeds()
     listener = socket.socket(fileno=int(sys.argv[1]))
     _preloaded_modules.update(name.partition(".")[0] for name in sys.modules)
     listener.sendall(" ".join(_preloaded_modules).encode() + b"\n")
@@ -388,7 +392,7 @@ def main():
     request = _accept_request(listener)
     sys.path[:1] = request.import_path
     sys.argv[:] = request.arguments
-    runner_preload.reseed()
+    seed_generators(request.seed)
     os.environ.clear()
     os.environ.update(request.environment)
     if library := _find_preloaded_blas(request.environment):

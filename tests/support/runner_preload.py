@@ -4,7 +4,6 @@ This applies only to the CPU build of MLX on Linux, because Metal and CUDA do no
 """
 
 import os
-import secrets
 import socket
 import struct
 import sys
@@ -37,14 +36,6 @@ def import_engines():
     assert len(list(Path("/proc/self/task").iterdir())) == 1, "an import has started a thread"
     _clear_caches()
     _make_ranks_sleep()
-
-
-def reseed():
-    """Give a forked process its own random state, as Python does only for `random`."""
-    if mx := sys.modules.get("mlx.core"):
-        mx.random.seed(secrets.randbits(64))
-    if numpy_random := sys.modules.get("numpy.random"):
-        numpy_random.seed()
 
 
 def _clear_caches():

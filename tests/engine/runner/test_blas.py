@@ -80,6 +80,7 @@ from exo_cli.engine.inference.mlx import blas_symbols, device
 from exo_cli.engine.inference.mlx.cpu.layers.encoder_ops import install_encoder_kernels
 if not {has_wheel}:
     blas_symbols.find_wheel_library = lambda: None
+mx.random.seed(0)
 model, x = mlx.nn.Sequential(mlx.nn.Linear(64, 64)), mx.random.normal((1, 40, 64))
 expected = model(x)
 install_encoder_kernels(model)
