@@ -41,8 +41,11 @@ def test_source_has_no_todo_markers():
 
 def test_pytest_finds_every_test():
     definition = re.compile(r"^(async )?def test_", re.MULTILINE)
-    others = [path for path in FILES if not path.match("test_*.py") or not path.is_relative_to(ROOT / "tests")]
-    others = [path for path in others if not path.is_relative_to(ROOT / "tests/data")]
+    others = [
+        path
+        for path in ROOT.glob("tests/**/*.py")
+        if not path.name.startswith("test_") and not path.is_relative_to(ROOT / "tests/data")
+    ]
     assert [relative_path(path) for path in others if definition.search(path.read_text())] == []
 
 
