@@ -8,6 +8,7 @@ from tests.e2e.llama_nodes import LOAD_SECONDS, install_small_gpu
 from tests.engine.inference.llamacpp_env import require_llama_server_env
 from tests.engine.inference.smollm import QUESTION
 from tests.models.model_cache import ModelCache
+from tests.support.tiers import sample
 
 pytestmark = [pytest.mark.slow, pytest.mark.model, pytest.mark.needs("root"), pytest.mark.timeout(1800)]
 
@@ -84,8 +85,7 @@ def test_mlx_shortens_its_context_under_a_new_cgroup_limit(new_home):
         assert get_instance(home)["context_tokens"] < first["context_tokens"]
 
 
-@pytest.mark.explore
-@pytest.mark.parametrize("engine", ["mlx", "llamacpp"])
+@pytest.mark.parametrize("engine", sample(["mlx", "llamacpp"], "llamacpp", rest=pytest.mark.explore))
 def test_model_leaves_a_node_whose_cgroup_is_too_small(new_home, engine):
     homes, model = [new_home(), new_home()], MODELS.gguf("135m", "F16")
     for home in homes:

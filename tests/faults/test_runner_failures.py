@@ -147,7 +147,8 @@ def assert_heals(desk: Desk) -> None:
     if "Paris" not in (answer := desk.ask()):
         assert answer.startswith("error: the model produced NaN")  # After some nonsense, which cannot be resumed.
         assert "Paris" in desk.ask()
-    assert list_faults(desk) == []
+    # The new runner can answer before its node has cleared the old one's stall.
+    wait_until(lambda: not list_faults(desk), "the faults to end", DIAGNOSIS_SECONDS)
 
 
 def assert_names_fault(desk: Desk, diagnosis: str) -> None:

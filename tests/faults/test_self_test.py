@@ -58,7 +58,6 @@ def test_wrong_results_name_their_nodes(start):
     assert desk.exo("node", "show", kernel.label, "-o", "json").ok().item["name"] == "private1"
 
 
-@pytest.mark.explore
 def test_unfit_nodes_are_explained(start):
     desk = start("one-model", "short")
     small = start("one-model", "short", options=("--max-memory", "100MB"))
@@ -100,7 +99,6 @@ class CorruptingProxy(socketserver.BaseRequestHandler):
             sink.shutdown(socket.SHUT_RDWR)
 
 
-@pytest.mark.explore
 def test_corrupting_link_names_its_node(start, tmp_path):
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), CorruptingProxy) as proxy:
         proxy.daemon_threads, proxy.target = True, tmp_path / "target"
