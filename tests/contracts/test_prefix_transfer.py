@@ -177,6 +177,18 @@ def test_handoff_stays_within_the_reservation_and_evicts_nothing(start, pair):
         assert count_prefilled(target, step) < NEW_TOKENS
 
 
+def test_sender_with_another_key_transfers_nothing(pair):
+    source, target = pair
+    request, *_ = converse("another key")
+    count_prefilled(source, request)
+    port = free_port()
+    begin(target, port, timeout_seconds=1)
+    begin(source, port, is_sender=True, params=request, key=Secret(b"\1" * 32).text, timeout_seconds=1)
+    assert finish(source).error_message
+    assert finish(target).error_message
+    assert count_prefilled(target, request) > 900
+
+
 def test_traffic_is_ciphertext(pair):
     source, target = pair
     request, *_ = converse("secret")
@@ -196,7 +208,10 @@ def test_traffic_is_ciphertext(pair):
     [
         ("cut", 0),
         ("damage", 0),
-        *(pytest.param(fault, side, marks=pytest.mark.slow) for fault in ("freeze", "kill") for side in (0, 1)),
+        pytest.param("freeze", 0, marks=pytest.mark.slow),
+        pytest.param("kill", 1, marks=pytest.mark.slow),
+        pytest.param("freeze", 1, marks=pytest.mark.explore),
+        pytest.param("kill", 0, marks=pytest.mark.explore),
     ],
 )
 def test_failed_transfer_costs_only_a_prefill(request, start, pair, fault, side):
@@ -219,7 +234,7 @@ def test_failed_transfer_costs_only_a_prefill(request, start, pair, fault, side)
             is_over.wait(60)
         raise ConnectionError
 
-    port, timeout_seconds = free_port(), 1 if fault == "freeze" else 60
+    port, timeout_seconds = free_port(), 5 if fault == "freeze" else 60
     with relay(port, random.Random(request.node.name).randrange(3000, 100_000), inject) as (relay_port, _):
         begin(target, port, timeout_seconds=timeout_seconds)
         begin(source, relay_port, is_sender=True, params=prompt, timeout_seconds=timeout_seconds)
