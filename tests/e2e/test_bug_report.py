@@ -13,6 +13,7 @@ from tests.e2e.namespaces import create_isolated_machine, create_lan, enter_name
 from tests.support.fake_chat_server import serve_chat
 from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
 from tests.support.private_values import PrivateValues
+from tests.support.tiers import sample
 
 pytestmark = pytest.mark.long
 ERROR = "the flux capacitor is cold"
@@ -65,7 +66,7 @@ def test_report_without_a_local_node_has_what_happened_since(new_home, script, t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", sample(range(2), 0, rest=pytest.mark.explore))
 def test_values_planted_in_options_and_errors_stay_out(seed, homes_root, cache, tmp_path):
     """The node is alone in a network namespace, and dials only loopback."""
     values = PrivateValues(Random(seed))
@@ -120,7 +121,7 @@ def test_values_planted_in_options_and_errors_stay_out(seed, homes_root, cache, 
         home.spawn(
             "node", "start", "--name", name, "--peer", "[::1]:7101", "--interface", interface, "--prefer-link", link
         )
-        wait_until(lambda: (home.show() or {}).get("peer_errors"), "an unreachable peer", 15)
+        wait_until(lambda: (home.show() or {}).get("peer_errors"), "an unreachable peer")
         later, _ = make_report(home, tmp_path / "later.json")
     text = json.dumps([report, later], ensure_ascii=False)
     assert values.find_leaks(text) == []
@@ -130,7 +131,7 @@ def test_values_planted_in_options_and_errors_stay_out(seed, homes_root, cache, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", sample(range(2), 0, rest=pytest.mark.explore))
 def test_values_planted_by_a_hub_and_an_adopted_server_stay_out(seed, homes_root, tmp_path):
     """Both servers listen on the loopback of the node's namespace. Generated addresses are only error text."""
     values = PrivateValues(Random(seed))
@@ -162,7 +163,7 @@ def test_values_planted_by_a_hub_and_an_adopted_server_stay_out(seed, homes_root
             assert prompt in home.exo("chat", "--model", alias, prompt).err
         server.statuses, server.error = repeat(500), f"{ERROR} {model} {key} {values.message()}"
         home.spawn("chat", "--model", alias, prompt)
-        wait_until(lambda: "HTTP 500" in str(home.records()), "a failed health check", 10)
+        wait_until(lambda: "HTTP 500" in str(home.records()), "a failed health check")
         home.clear()
         report, _ = make_report(home, tmp_path / "report.json")
         assert home.find_files_containing(prompt.encode()) == []

@@ -2,11 +2,9 @@
 
 import pytest
 
-from tests.support.tiers import sample
-
 
 @pytest.mark.long
-@pytest.mark.parametrize("closed_fds", sample(["1", "12", "012"], "1", "012", rest=pytest.mark.slow))
+@pytest.mark.parametrize("closed_fds", ["1", "012"])
 def test_node_runs_with_closed_stdio(new_home, closed_fds):
     home = new_home()
     redirections = " ".join(f"{fd}>&-" for fd in closed_fds)

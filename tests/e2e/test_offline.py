@@ -30,7 +30,7 @@ def test_offline_node_with_empty_cache_fails_only_on_missing_model(new_home):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("env_var", sample(["EXO_OFFLINE", "HF_HUB_OFFLINE"], "EXO_OFFLINE", rest=pytest.mark.slow))
+@pytest.mark.parametrize("env_var", sample(["EXO_OFFLINE", "HF_HUB_OFFLINE"], "EXO_OFFLINE", rest=pytest.mark.explore))
 def test_offline_mode_makes_no_external_connections(new_home, env_var):
     if shutil.which("strace") is None or subprocess.run([*STRACE, "true"], capture_output=True, check=False).returncode:
         pytest.skip("not run: needs strace and ptrace permission")

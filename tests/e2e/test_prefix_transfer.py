@@ -11,9 +11,11 @@ from tests.e2e.rpc_splits import share_secret
 from tests.engine.inference.llamacpp.random_gguf import write_model
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.support.agent_traffic import invent_text
+from tests.support.tiers import sample
 
 pytestmark = pytest.mark.slow
 CONTEXT = 16384
+ENGINES = ("mlx", "llamacpp")
 ONLY_Z = [[ord("z"), 100]]
 
 
@@ -34,7 +36,7 @@ def model(tmp_path_factory):
     return write_model(tmp_path_factory.mktemp("model") / "m.gguf", hidden=128, intermediate=8192, context=CONTEXT)
 
 
-@pytest.fixture(params=["mlx", "llamacpp"])
+@pytest.fixture
 def engine(request, homes):
     yield request.param
     homes[0].exo("node", "uncordon", "laptop").ok()
@@ -97,6 +99,7 @@ def throttle(home):
         thread.join()
 
 
+@pytest.mark.parametrize("engine", sample(ENGINES, "mlx", rest=pytest.mark.explore), indirect=True)
 def test_drain_hands_over_every_conversation(homes, place):
     desk, laptop = homes
     place("laptop")
@@ -109,6 +112,7 @@ def test_drain_hands_over_every_conversation(homes, place):
     assert not [file for home in homes for file in home.find_files_containing(invent_text("first", 1000)[:40].encode())]
 
 
+@pytest.mark.parametrize("engine", sample(ENGINES, "llamacpp", rest=pytest.mark.explore), indirect=True)
 def test_rollout_keeps_the_conversation(homes, model, engine):
     desk, _ = homes
     messages, turns = [], []
@@ -120,6 +124,7 @@ def test_rollout_keeps_the_conversation(homes, model, engine):
     assert is_warm(turns[1])
 
 
+@pytest.mark.explore  # The router decides by the speeds that it has measured.
 @pytest.mark.parametrize("engine", ["mlx"], indirect=True)
 def test_remote_prefill_then_a_move_from_a_lost_source(homes, place):
     desk, laptop = homes

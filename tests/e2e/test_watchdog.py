@@ -72,7 +72,7 @@ def test_queue_time_does_not_count_as_stall(new_watchdog_home, script):
 @pytest.mark.parametrize(
     ("rank", "pattern"),
     [
-        pytest.param(0, "-0: stalled: its process is stopped by a signal", marks=pytest.mark.slow),
+        pytest.param(0, "-0: stalled: its process is stopped by a signal", marks=pytest.mark.explore),
         # Once rank 1 is killed, both ranks fail. The log may hold only the first failure, which must name rank 1.
         (1, r"-1: stalled: its process is stopped by a signal|-0: .*lost its connection to rank 1"),
     ],
