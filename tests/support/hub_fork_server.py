@@ -11,6 +11,9 @@ import os
 import runpy
 import sys
 
+# macOS's system frameworks crash in a process that forked without exec.
+START_METHOD = "fork" if sys.platform == "linux" else "spawn"
+
 
 def run_hub() -> None:
     read_end, _write_end = os.pipe()  # it exits when stdin closes
@@ -30,7 +33,7 @@ if __name__ == "__main__":
         importlib.import_module(module)
     for command in sys.stdin:
         if command == "start\n":
-            child = multiprocessing.get_context("fork").Process(target=run_hub, daemon=True)
+            child = multiprocessing.get_context(START_METHOD).Process(target=run_hub, daemon=True)
             child.start()
         elif command == "kill\n":
             child.kill()
