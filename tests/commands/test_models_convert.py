@@ -44,7 +44,7 @@ def test_interrupted_conversion_leaves_no_files(models, start_program):
     process = start_program("models", "convert", "org/tiny")
     wait_until(lambda: list(models.glob(".*.draft-*")), "a temporary directory")
     process.send_signal(signal.SIGINT)
-    _, err = process.communicate(timeout=20)
+    _, err = process.communicate(timeout=60)
     assert (process.returncode, err.decode().splitlines()[-1]) == (
         -signal.SIGINT, "interrupted; org/tiny was not converted",
     )  # fmt: skip

@@ -20,7 +20,7 @@ def test_interrupted_pull_resumes(home, program, start_program, monkeypatch):
         process = start_program("models", "pull", "org/tiny")
         wait_until(lambda: partial.exists() and partial.stat().st_size == 300_000, "300 kB")
         process.send_signal(signal.SIGINT)
-        out, err = process.communicate(timeout=10)
+        out, err = process.communicate(timeout=60)
         assert (process.returncode, out) == (-signal.SIGINT, b"")
         assert err.decode().splitlines()[-1].endswith("exo models pull org/tiny")
         outcome = program("models", "pull", "org/tiny")
@@ -38,7 +38,7 @@ def test_pinned_revision_gets_its_own_directory(home, program):
 
 def test_model_that_cannot_be_loaded_is_not_downloaded(home, program):
     with serve_hub(FakeHub()) as hub:
-        outcome = program("models", "pull", "org/tiny", HF_ENDPOINT=hub.url, timeout=100)
+        outcome = program("models", "pull", "org/tiny", HF_ENDPOINT=hub.url, timeout=600)
     assert (outcome.code, outcome.out) == (12, "")
     assert "error: org/tiny cannot be loaded: " in outcome.err
     assert not (home / "models/org--tiny").exists()

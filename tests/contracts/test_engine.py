@@ -506,7 +506,7 @@ def test_runner_exits_when_node_disconnects(start_runner, engine):
         child.submit("t", temperature=0, max_tokens=400)
         child.wait_for_tokens(3)
         child.close_stdin()
-        assert child.wait(10) == 0
+        assert child.wait() == 0
 
 
 # Resuming from a checkpoint

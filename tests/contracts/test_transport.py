@@ -497,7 +497,7 @@ async def test_malformed_traffic_is_counted_without_disrupting_peers(
         port = int(node.address.rpartition(":")[2])
         connections = []
         for data, offset in itertools.product(garbage, range(3)):
-            connection = socket.create_connection(("127.0.0.1", port + offset), timeout=5)
+            connection = socket.create_connection(("127.0.0.1", port + offset), timeout=60)
             connection.sendall(data)
             connections.append(connection)
         assert await client.request(node.address, b"a", timeout_seconds=60) == b"a"

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from tests.e2e.cluster import wait_until
+from tests.e2e.cluster import UNLIMITED_TOKENS, wait_until
 from tests.support.placement_files import check_cluster_equals, edit_models, format_models
 
 MANIFEST = '[models.one]\nkeep-alive = "10m"\n[models."org/two"]\nreplicas = 2\ncontext = 512\n'
@@ -67,8 +67,8 @@ def test_unwanted_model_is_deleted_although_it_is_unloaded(home, text, options):
 
 @pytest.mark.long
 def test_drain_shows_in_ps_and_its_running_answer_counts_as_progress(home, script):
-    instance_id = home.place("m", script("rate 10", 'repeat 1000 token "w{n} "'))
-    chat = home.spawn("chat", "-m", "m", "--max-tokens", 1000, "hi")
+    instance_id = home.place("m", script("rate 10", 'repeat forever token "w{n} "'))
+    chat = home.spawn("chat", "-m", "m", "hi", *UNLIMITED_TOKENS)
     chat.wait_for_output("w0 ")
     wait_until(lambda: any(each["task"]["instance_id"] == instance_id for each in home.events("TaskCreated")), "a task")
     home.call("delete", instance_id=instance_id, drain=True)
@@ -76,11 +76,11 @@ def test_drain_shows_in_ps_and_its_running_answer_counts_as_progress(home, scrip
 
     def wait_until_deleted():
         with home.client() as client:
-            list(client.stream("wait", instance_id=instance_id, idle_seconds=0.5, **{"for": "deleted"}))
+            list(client.stream("wait", instance_id=instance_id, idle_seconds=3, **{"for": "deleted"}))
 
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(wait_until_deleted)
-        chat.wait_for_output(f"w{len(chat.out.split()) + 20} ")
+        chat.wait_for_output(f"w{len(chat.out.split()) + 50} ")
         assert not waiting.done()
         home.delete(instance_id)
 
@@ -105,7 +105,7 @@ def test_concurrent_runs_from_two_nodes_converge(new_home, script):
         homes[0].exo("diff", "-f", "-", stdin=manifest).ok()
 
 
-@pytest.mark.slow
+@pytest.mark.explore
 def test_edits_converge_among_drains_and_losses_and_end_no_answer(new_home, script):
     engine, desk, lap = script("seats 8", "rate 10", 'repeat 100 token "w{n} "'), new_home(), new_home()
     desk.start(engine=engine, name="desk")

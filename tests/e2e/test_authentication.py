@@ -106,10 +106,10 @@ def test_oversized_and_deeply_nested_messages_are_rejected_and_counted(pair, cou
 
 def test_plaintext_client_is_rejected(pair, count_dropped):
     before = count_dropped("wrong_secret")
-    with socket.create_connection(split_address(pair[0].address), timeout=5) as connection:
+    with socket.create_connection(split_address(pair[0].address), timeout=60) as connection:
         connection.sendall(b"GET / HTTP/1.1\r\n\r\n")
         assert b"SP" not in connection.recv(100)  # nng handshake header
-    wait_until(lambda: count_dropped("wrong_secret") > before, "the drop counter to increase", 5)
+    wait_until(lambda: count_dropped("wrong_secret") > before, "the drop counter to increase")
 
 
 def test_idle_connections_do_not_exhaust_file_descriptors(new_home, secret):
@@ -120,7 +120,7 @@ def test_idle_connections_do_not_exhaust_file_descriptors(new_home, secret):
     with ExitStack() as stack:
         stack.callback(home.exo, "node", "stop")
         for _ in range(300):
-            stack.enter_context(socket.create_connection(split_address(home.address), timeout=5))
+            stack.enter_context(socket.create_connection(split_address(home.address), timeout=60))
         assert home.exo("status", "--endpoint", home.address).ok().out
         assert home.exo("node", "show").ok().out
 

@@ -19,7 +19,7 @@ def extract_download_progress(records):
 
 @pytest.mark.long
 def test_download_resumes_after_cancellation_and_node_crash(new_home):
-    with serve_hub(FakeHub(chunk_delay_seconds=0.25)) as hub:
+    with serve_hub(FakeHub(chunk_delay_seconds=0.25, stall_at=400_000, fault_count=2)) as hub:
         home = new_home()
         home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url, "HF_TOKEN": "hf_secret"}
         home.start()
@@ -41,8 +41,8 @@ def test_download_resumes_after_cancellation_and_node_crash(new_home):
         instance_id = place()
         wait_for_bytes(100_000)
         home.delete(instance_id)
-        wait_until(lambda: not find_downloaders(), "the downloader to exit", 5)
-        resume_offset = partial.stat().st_size
+        wait_until(lambda: not find_downloaders(), "the downloader to exit")
+        resume_offset, hub.stall_at = partial.stat().st_size, 800_000
 
         place()
         wait_for_bytes(resume_offset + 100_000)
@@ -50,7 +50,7 @@ def test_download_resumes_after_cancellation_and_node_crash(new_home):
         [downloader] = find_downloaders()
         assert "hf_secret" not in " ".join(downloader.cmdline())
         home.kill()
-        wait_until(lambda: not find_downloaders(), "the downloader to exit with its node", 5)
+        wait_until(lambda: not find_downloaders(), "the downloader to exit with its node")
 
         resume_offset, record_count = partial.stat().st_size, len(home.records())
         home.start()
@@ -69,7 +69,7 @@ def test_download_resumes_after_cancellation_and_node_crash(new_home):
 
 @pytest.mark.long
 def test_active_download_is_listed_with_progress(new_home):
-    with serve_hub(FakeHub(chunk_delay_seconds=0.25)) as hub:
+    with serve_hub(FakeHub(chunk_delay_seconds=0.25, stall_at=800_000)) as hub:
         home = new_home()
         home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
         home.start()
@@ -140,7 +140,7 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
         percentages = [int(match) for match in re.findall(r"downloading (\d+) %", placement.err)]
         assert percentages, placement.err
         assert not re.search(r"\bn-[a-z0-9]{12}|(\w+ing), \1", placement.err), "host names, and no repeated words"
-        assert first.exo("chat", "--max-tokens", 3, "hello").ok().out
+        assert first.exo("chat", "--max-tokens", 3, "--temperature", 0, "hello").ok().out
         for home in (first, second):
             path = Path(home.exo("models", "path", "org/tiny").ok().out.strip())
             assert path == home.paths.models / "org--tiny"
@@ -168,7 +168,7 @@ def test_sharded_model_is_downloaded_to_both_nodes_and_serves_chats(new_home, tm
 
 @pytest.mark.long
 def test_interrupted_pull_stops_download_and_next_pull_resumes(new_home):
-    with serve_hub(FakeHub(chunk_delay_seconds=0.1)) as hub:
+    with serve_hub(FakeHub(stall_at=300_000)) as hub:
         home = new_home()
         home.environment |= SKIP_MODEL_CHECK | {"HF_ENDPOINT": hub.url}
         home.start()
@@ -176,9 +176,9 @@ def test_interrupted_pull_stops_download_and_next_pull_resumes(new_home):
         pull = home.spawn("models", "pull", "org/tiny")
         wait_until(lambda: partial.exists() and partial.stat().st_size > 100_000, "some bytes")
         pull.process.send_signal(signal.SIGINT)
-        assert pull.wait(5).code == -signal.SIGINT
+        assert pull.wait().code == -signal.SIGINT
         wait_until(
-            lambda: not filter_by_argument(home.children(), "exo_cli.engine.store.hub"), "the downloader to exit", 5
+            lambda: not filter_by_argument(home.children(), "exo_cli.engine.store.hub"), "the downloader to exit"
         )
         resume_offset = partial.stat().st_size
         assert home.exo("models", "pull", "org/tiny").ok().out == f"{partial.parent}\n"

@@ -47,7 +47,7 @@ def test_llamacpp_reservation_matches_rss(home):
     place = ("place", "smollm2", "--engine", "llamacpp", "--new", "--context", 1024, "-o", "json")
     instance_id = home.exo(*place).ok().item["instance_id"]
     [process] = home.runner_processes()[-1:]
-    home.exo("chat", "-m", instance_id, "--max-tokens", 8, "--", "word " * 300).ok()
+    home.exo("chat", "-m", instance_id, "--max-tokens", 8, "--seed", 0, "--", "word " * 300).ok()
     plan = home.exo(*place, "--dry-run")
     reserved_bytes = plan.ok().item["needed_bytes"] - HOST_MARGIN_BYTES
     logits_bytes = FULL_CPU_BATCH_TOKENS * 4 * 49152  # llama.cpp allocates them, but touches only one row.

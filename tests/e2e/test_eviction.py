@@ -41,10 +41,12 @@ def replay_states(home):
         yield record, state
 
 
-@pytest.mark.parametrize("n_chats", [4, pytest.param(30, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("n_chats", [4, pytest.param(30, marks=pytest.mark.explore)])
 def test_models_that_do_not_fit_together_evict_each_other(home, models, n_chats):
     for number in range(n_chats):
-        result = home.exo("chat", "-m", models[number % 3], "--max-tokens", 2, f"number {number}", "-o", "json")
+        result = home.exo(
+            "chat", "-m", models[number % 3], "--max-tokens", 2, "--seed", 0, f"number {number}", "-o", "json"
+        )
         assert result.ok().item["model"] == models[number % 3].name
     loads = 0
     for record, state in replay_states(home):
@@ -64,7 +66,7 @@ def test_busy_instance_is_not_evicted(home, models):
     assert chat.process.poll() is None
     n_ended = home.record_counts()["TaskDeleted"]
     chat.process.terminate()
-    chat.wait(10)
+    chat.wait()
     runner.resume()
     wait_until(lambda: home.record_counts()["TaskDeleted"] > n_ended, "the end of the task")
     placement = home.exo("place", green, "--evict").ok()
@@ -87,10 +89,10 @@ def start_suspended_chat(home, model):
 def test_chat_queues_until_busy_instance_can_be_evicted(home, models):
     red, green, _ = models
     blocking_chat, runner = start_suspended_chat(home, red)
-    home.exo("chat", "-m", green, "hello", "--timeout", 2).failed(
-        6, "could not place ", "within 2 s: memory is in use by i-"
+    home.exo("chat", "-m", green, "hello", "--timeout", 6).failed(
+        6, "could not place ", "within 6 s: memory is in use by i-"
     )
-    chat = home.spawn("chat", "-m", green, "hello", "--max-tokens", 2)
+    chat = home.spawn("chat", "-m", green, "hello", "--max-tokens", 2, "--seed", 0)
     wait_until(lambda: "waiting to place " in chat.err and "in use by i-" in chat.err, "the queue message")
     runner.resume()
     blocking_chat.process.terminate()
@@ -102,11 +104,11 @@ def test_idle_instance_is_unloaded_after_keep_alive(new_home):
     home = new_home()
     home.start()
     home.exo("place", "smollm2", "--keep-alive", "3s", "--no-wait").ok()
-    home.exo("chat", "hello", "--max-tokens", 2).ok()
-    wait_until(lambda: not home.call("instances")["items"], "the instance to expire", 20)
+    home.exo("chat", "hello", "--max-tokens", 2, "--seed", 0).ok()
+    wait_until(lambda: not home.call("instances")["items"], "the instance to expire")
     [deleted] = home.events("InstanceDeleted")
     assert deleted["reason"] == "idle"
-    assert home.exo("chat", "hello", "--max-tokens", 2).ok().out, "the next chat reloads the model"
+    assert home.exo("chat", "hello", "--max-tokens", 2, "--seed", 0).ok().out, "the next chat reloads the model"
     assert [item["keep_alive_seconds"] for item in home.call("instances")["items"]] == [3], "keep-alive is preserved"
     home.clear()
 
@@ -124,7 +126,7 @@ def test_waiting_chat_places_model_elsewhere_when_node_dies(new_home, script):
     with first.fast_forward():
         wait_until(lambda: len(first.nodes()) == 1, "the node to time out")
     assert chat.wait().ok().out == "here\n"
-    no_place_chat.wait(10).failed(3, "m is not placed")
+    no_place_chat.wait().failed(3, "m is not placed")
     [placement] = first.call("instances")["items"]
     assert (placement["nodes"], placement["keep_alive_seconds"]) == ([first.show()["node_id"]], 3600)
 
@@ -139,7 +141,7 @@ def test_chat_on_follower_extends_keep_alive(new_home, script):
     assert placement["keep_alive_seconds"] == 1
     result = first.exo("chat", "-m", "m", "--no-place", "count").ok()
     assert result.out.split()[-1] == "w59"
-    wait_until(lambda: not first.call("instances")["items"], "the instance to expire", 10)
+    wait_until(lambda: not first.call("instances")["items"], "the instance to expire")
     pinned = second.exo("place", "m", "--nodes", "second", "--keep-alive", "forever", "-o", "json").ok().item
     assert pinned["keep_alive_seconds"] is None
     changed = first.exo("place", "m", "--keep-alive", "1h", "-o", "json").ok().item

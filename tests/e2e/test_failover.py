@@ -7,7 +7,6 @@ import pytest
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
 
 pytestmark = pytest.mark.long
-FAILOVER_TIMEOUT_SECONDS = 15.0
 
 
 @pytest.fixture
@@ -53,7 +52,7 @@ def test_master_election_does_not_interrupt_chat(start_cluster):
     chat = homes[2].spawn("chat", "hello", *UNLIMITED_TOKENS)
     chat.wait_for_output("w3 ")
     homes[0].kill()
-    master = wait_until(lambda: find_agreed_master(homes[1:]), "another master", 10)
+    master = wait_until(lambda: find_agreed_master(homes[1:]), "another master")
     instance = master.exo("place", "other", "--new", "-o", "json").ok().item
     assert instance["status"] == "ready", "placement avoids the dead node"
     token_count = len(read_tokens(chat))
@@ -74,7 +73,7 @@ def test_survivor_of_two_nodes_becomes_master(start_cluster):
     first.kill()
     assert second.exo("chat", "hello", "--max-tokens", 2).ok().out == "w0 w1 \n", "chats need no master"
     with second.fast_forward():
-        wait_until(lambda: find_agreed_master([second]), "failover", FAILOVER_TIMEOUT_SECONDS)
+        wait_until(lambda: find_agreed_master([second]), "failover")
     assert second.exo("place", "other").ok().out.startswith("i-")
     first.start(name="n0")
     assert wait_until(lambda: find_agreed_master([first, second]), "agreement on the master") is second
@@ -87,7 +86,7 @@ def test_minority_takes_over_and_state_converges_when_majority_resumes(start_clu
     try:
         survivor = homes[2]
         with survivor.fast_forward():
-            wait_until(lambda: find_agreed_master([survivor]), "failover", FAILOVER_TIMEOUT_SECONDS)
+            wait_until(lambda: find_agreed_master([survivor]), "failover")
         placement_id = survivor.exo("place", "alone").ok().out.strip()
     finally:
         for home in homes[:2]:

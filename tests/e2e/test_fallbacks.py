@@ -37,7 +37,7 @@ def test_kernels_run_under_any_path_and_clamping_is_reported_when_it_happens(new
     [runner] = home.runners()
     assert ("fallbacks" in runner, "CPU kernels" in runner["memory"]["note"]) == (False, True)
 
-    home.exo("chat", "-m", model, "--max-tokens", 2, "~").ok()
+    home.exo("chat", "-m", model, "--max-tokens", 2, "--seed", 0, "~").ok()
     assert wait_until(lambda: list_fallbacks(home), "a fallback") == ["kv_range"]
     for command in (("runners",), ("place", model)):
         text = home.exo(*command).ok().err
@@ -46,7 +46,7 @@ def test_kernels_run_under_any_path_and_clamping_is_reported_when_it_happens(new
 
     home.exo("node", "restart", "--cpu-dtype", "stored", seconds=200).ok()
     assert "warning" not in home.exo("place", model, seconds=200).ok().err
-    home.exo("chat", "-m", model, "--max-tokens", 2, "~").ok()
+    home.exo("chat", "-m", model, "--max-tokens", 2, "--seed", 0, "~").ok()
     assert list_fallbacks(home) == []
 
 
@@ -78,4 +78,4 @@ def test_runner_that_the_gpu_watchdog_aborts_returns_with_smaller_chunks(new_hom
     assert wait_until(lambda: list_fallbacks(home), "a fallback") == ["prefill_chunks"]
     assert [event["cause"] for event in home.events("RecoveryDecided")] == ["stall"]
     assert "a chunk now has 64 tokens" in home.exo("runners").ok().err
-    home.exo("chat", "-m", model, "--max-tokens", 2, "one " * 50).ok()
+    home.exo("chat", "-m", model, "--max-tokens", 2, "--seed", 0, "one " * 50).ok()

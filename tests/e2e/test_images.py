@@ -20,7 +20,7 @@ class RawConnection:
 
     def __init__(self, home):
         self._socket = socket.socket(socket.AF_UNIX)
-        self._socket.settimeout(10)
+        self._socket.settimeout(60)
         self._socket.connect(str(home.paths.control_socket))
         self._lines = self._socket.makefile("rb")
         self.frames = []
@@ -121,7 +121,7 @@ def test_killed_runner_fails_image_request_and_restarts(home, connection, script
     error = connection.wait_for_final_frame(1)["error"]
     assert error["code"] == "runner_failed"
     assert "signal 9 (SIGKILL)" in error["message"]
-    wait_until(lambda: "signal 9" in (home.runners()[0]["last_error"] or ""), "the reason in the state", 5)
+    wait_until(lambda: "signal 9" in (home.runners()[0]["last_error"] or ""), "the reason in the state")
     # The next request waits for the restarted runner.
     connection.send_request(2, "image", **IMAGE | {"n": 1})
     assert connection.wait_for_final_frame(2)["result"]["item"]["finish_reason"] == "stop"

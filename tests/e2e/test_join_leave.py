@@ -55,7 +55,8 @@ def test_node_joins_with_code_serves_chats_and_leaves(pair, script):
     archived_log = second.exo("cluster", "leave", "--yes").ok().out.strip()
     assert not second.paths.secret.exists()
     assert second.exo("replay", archived_log, "--check").ok()
-    wait_until(lambda: len(first.nodes()) == 1, "one node", 2)
+    wait_until(lambda: len(first.nodes()) == 1, "one node")
+    assert [event["reason"] for event in first.events("NodeTimedOut")] == ["left"]
     assert [(row["model"], row["node_id"]) for row in first.runners()] == [("wide", None)], "only a pending placement"
     assert first.exo("cluster", "rotate", "-o", "json").ok().item["outside"] == [], "a departed node is not locked out"
     assert second.exo("cluster", "leave", "--yes").ok().out == ""
@@ -69,7 +70,8 @@ def test_strict_cluster_keeps_quorum_after_master_leaves(pair, script):
     engine = f"scripted:{script('echo')}"
     second.exo("cluster", "join", f"{code}@{address}", "--listen", second.address, EXO_ENGINE=engine).ok()
     assert "could not notify any peer" not in first.exo("cluster", "leave", "--yes").ok().err
-    wait_until(lambda: len(second.nodes()) == 1, "one node", 2)
+    wait_until(lambda: len(second.nodes()) == 1, "one node")
+    assert [event["reason"] for event in second.events("NodeTimedOut")] == ["left"]
     assert second.exo("place", "m").ok()
 
 

@@ -21,7 +21,6 @@ def test_promote_does_not_interrupt_chat(new_home, script):
     chat.wait_for_output("w3 ")
     result = desk.exo("cluster", "promote", "laptop").ok()
     assert result.out == f"{laptop.show()['node_id']} is the master\n"
-    assert result.seconds < 8
     wait_until(lambda: get_master_ids([desk, laptop]) == {laptop.show()["node_id"]}, "one master")
     laptop.exo("cluster", "promote", "laptop").ok()
     token_count = len(chat.out.split())

@@ -17,5 +17,5 @@ def test_remote_node_and_runner_logs_are_readable(new_home, script):
     first.exo("runners", "logs", remote_runner["runner_id"]).ok()
     second.stop()
     with first.fast_forward():
-        first.exo("node", "logs", "second", seconds=15).failed(5, "cannot reach node")
+        first.exo("node", "logs", "second").failed(5, "cannot reach node")
     assert "--chaos delay=1ms is enabled" in second.exo("node", "logs").ok().out

@@ -51,7 +51,11 @@ def test_peak_rss_matches_memory_estimate(home, tmp_path, architecture):
     plan = home.exo("place", model, "--dry-run", "-o", "json").ok().item
     home.exo("place", model, seconds=200).ok()
     prompt = "x" * (plan["context_tokens"] - 40)
-    response = home.exo("chat", "-o", "json", "--max-tokens", 8, "--no-stdin", "--", prompt, seconds=400).ok().item
+    response = (
+        home.exo("chat", "-o", "json", "--max-tokens", 8, "--seed", 0, "--no-stdin", "--", prompt, seconds=400)
+        .ok()
+        .item
+    )
     assert response["usage"]["prompt_tokens"] > plan["context_tokens"] - 40
     [runner] = home.runner_processes()
     status = Path(f"/proc/{runner.pid}/status").read_text()

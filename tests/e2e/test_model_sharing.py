@@ -92,7 +92,7 @@ def test_three_nodes_download_from_hub_once(start_nodes, hub):
 
 @pytest.mark.parametrize("signum", [pytest.param(signal.SIGKILL, marks=pytest.mark.slow), signal.SIGSTOP])
 def test_peer_resumes_hub_download_when_downloader_fails(start_nodes, hub, signum):
-    hub.chunk_delay_seconds = 0.03
+    hub.stall_at = 8 << 20
     homes = start_nodes(3)
     place_on_each(homes)
     first = find_hub_downloader(homes)

@@ -29,7 +29,7 @@ def clone_home(master, new_home):
 def test_clone_joining_original_exits_and_both_report_conflict(master, new_home):
     clone = clone_home(master, new_home)
     node = clone.spawn("node", "start", "--listen", clone.address, "--peer", master.address)
-    node.wait(20).failed(11, f"is in use at {master.address}", "hint: EXO_HOME=")
+    node.wait().failed(11, f"is in use at {master.address}", "hint: EXO_HOME=")
     wait_until(lambda: f"rejected the node at {clone.address}" in master.node.err, "the rejection warning")
     assert [item["state"] for item in master.nodes()] == ["alive"]
 
@@ -39,7 +39,7 @@ def test_clone_of_two_node_master_exits(master, new_home):
     second.start(peer=master)
     clone = clone_home(master, new_home)
     # Without --peer, the clone finds the second node in its log.
-    clone.spawn("node", "start", "--listen", clone.address).wait(20).failed(11, f"is in use at {master.address}")
+    clone.spawn("node", "start", "--listen", clone.address).wait().failed(11, f"is in use at {master.address}")
     assert master.show()["phase"] == "master"
     second.stop()
 
@@ -56,7 +56,7 @@ def test_clone_replaces_suspended_original(master, new_home, script):
         clone.start(peer=master)
     finally:
         os.kill(original.pid, signal.SIGCONT)
-    original.node.wait(20).failed(11, f"is in use at {clone.address}", "hint: EXO_HOME=")
+    original.node.wait().failed(11, f"is in use at {clone.address}", "hint: EXO_HOME=")
     assert filter_alive([runner]) == []
     assert {item["state"] for item in master.nodes()} == {"alive"}
     clone.stop()
@@ -70,7 +70,7 @@ def test_unreachable_peer_is_reported_and_retried(new_home):
     assert (item["phase"], list(item["tried"])) == ("seeking", [f"127.0.0.1:{port}"])
     assert [entry["state"] for entry in home.nodes()] == ["seeking"]
     home.exo("chat", "hello").failed(5, "not found a master", f"127.0.0.1:{port}", "hint: exo node show")
-    home.exo("place", "smollm2", seconds=20).failed(5, "not found a master", f"127.0.0.1:{port}")
+    home.exo("place", "smollm2").failed(5, "not found a master", f"127.0.0.1:{port}")
     # The peer starts late.
     late_peer = new_home()
     late_peer.port = port
@@ -114,7 +114,7 @@ def test_interrupted_detached_start_leaves_no_process(new_home):
     home = new_home()
     launcher = home.spawn("node", "start", "--detach", "--listen", home.address)
     log = home.paths.state / "node.log"
-    wait_until(log.exists, "the node to start", 5)
+    wait_until(log.exists, "the node to start")
     launcher.process.send_signal(signal.SIGINT)
-    assert launcher.wait(10).code == -signal.SIGINT
+    assert launcher.wait().code == -signal.SIGINT
     wait_until(lambda: not find_home_processes(home), "all processes to exit")

@@ -35,7 +35,7 @@ def test_standalone_chat_answers_correctly(new_home):
     response = home.exo("chat", *GREEDY, "--no-stdin", "--", QUESTION).ok()
     assert "Paris" in response.out
     assert "loading" in response.err
-    wait_until(lambda: not find_home_processes(home), "no process left", 5)
+    wait_until(lambda: not find_home_processes(home), "no process left")
 
 
 @pytest.mark.long

@@ -59,4 +59,4 @@ def test_replay_follow_streams_new_records(new_home, script):
     rows = [json.loads(line) for line in tail.out.splitlines()]
     assert any(instance_id in row["what"] for row in rows)
     tail.process.send_signal(signal.SIGINT)
-    tail.wait(5).failed(-signal.SIGINT)
+    tail.wait().failed(-signal.SIGINT)

@@ -9,19 +9,17 @@ from contextlib import closing, suppress
 import psutil
 import pytest
 
-from tests.e2e.cluster import filter_by_argument, find_home_processes, wait_until
+from tests.e2e.cluster import UNLIMITED_TOKENS, filter_by_argument, find_home_processes, wait_until
 from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.long
-
-EXIT_TIMEOUT_SECONDS = 5.0
 
 
 @pytest.fixture
 def home(new_home, script):
     """A home with no running node and a scripted default engine."""
     home = new_home()
-    file = script("rate 100", 'repeat 60 token "w{n} "')
+    file = script("seats 2", "rate 100", 'repeat forever token "w{n} "')
     home.environment["EXO_ENGINE"] = f"scripted:{file}"
     yield home
     for process in find_home_processes(home):
@@ -30,7 +28,7 @@ def home(new_home, script):
 
 
 def wait_for_cleanup(home):
-    wait_until(lambda: not find_home_processes(home), f"processes in {home.path} to exit", EXIT_TIMEOUT_SECONDS)
+    wait_until(lambda: not find_home_processes(home), f"processes in {home.path} to exit")
     assert not home.paths.control_socket.exists()
 
 
@@ -47,31 +45,30 @@ def test_chat_starts_and_stops_temporary_node(home):
 def test_later_chat_runs_on_a_runner_that_started_with_its_node_and_exits_with_it(home):
     home.exo("chat", "hello", "--max-tokens", 1).ok()
     wait_for_cleanup(home)
-    chat = home.spawn("chat", "hello")
+    chat = home.spawn("chat", "hello", *UNLIMITED_TOKENS)
     wait_until(lambda: filter_by_argument(find_home_processes(home), "--preload=scripted"), "the standby runner")
     [standby] = filter_by_argument(find_home_processes(home), "--preload=scripted")
     chat.wait_for_output("w1 ")
     assert standby.is_running()
     assert len(find_home_processes(home)) == 3
     standby.parent().kill()
-    chat.wait(5).failed(5)
-    wait_until(lambda: not find_home_processes(home), "all processes to exit", EXIT_TIMEOUT_SECONDS)
+    chat.wait().failed(5)
+    wait_until(lambda: not find_home_processes(home), "all processes to exit")
 
 
 def test_concurrent_chats_share_temporary_node(home):
-    first = home.spawn("chat", "hello")
-    second = home.spawn("chat", "hello")
-    first.wait_for_output("w1 ")
-    second.wait_for_output("w1 ")
+    endless = home.spawn("chat", "hello", *UNLIMITED_TOKENS)
+    short = home.spawn("chat", "hello", "--max-tokens", 60)
+    assert short.wait().ok().out == "".join(f"w{n} " for n in range(60)) + "\n"
+    endless.wait_for_output(f"w{len(endless.out.split()) + 50} ")
     assert len(filter_by_argument(find_home_processes(home), "--solo")) == 1
-    text = "".join(f"w{n} " for n in range(60)) + "\n"
-    assert first.wait().ok().out == text
-    assert second.wait().ok().out == text
+    endless.process.send_signal(signal.SIGINT)
+    endless.wait().failed(-signal.SIGINT)
     wait_for_cleanup(home)
 
 
 def test_killed_chat_leaves_no_processes(home):
-    chat = home.spawn("chat", "hello")
+    chat = home.spawn("chat", "hello", *UNLIMITED_TOKENS)
     chat.wait_for_output("w1 ")
     assert len(find_home_processes(home)) == 3
     chat.process.kill()
@@ -80,12 +77,12 @@ def test_killed_chat_leaves_no_processes(home):
 
 
 def test_runner_exits_when_temporary_node_is_killed(home):
-    chat = home.spawn("chat", "hello")
+    chat = home.spawn("chat", "hello", *UNLIMITED_TOKENS)
     chat.wait_for_output("w1 ")
     [node] = filter_by_argument(find_home_processes(home), "--solo")
     node.kill()
-    chat.wait(5).failed(5)
-    wait_until(lambda: not find_home_processes(home), "all processes to exit", EXIT_TIMEOUT_SECONDS)
+    chat.wait().failed(5)
+    wait_until(lambda: not find_home_processes(home), "all processes to exit")
 
 
 def test_cluster_join_is_rejected_during_standalone_chat(home, script):

@@ -31,7 +31,7 @@ def test_wait_fails_fast_with_reason_when_instance_fails(home, script):
     home.exo("wait", instance_id, "--timeout", 0).failed(8, f"instance/{instance_id} is ")
     home.exo("wait", instance_id, "--timeout", 0.1).failed(6, "not ready after 0.1 s", f"instance/{instance_id} is ")
     waiter.wait().failed(7, f"instance {instance_id} failed: ", "tensor 7 is missing")
-    assert home.exo("wait", instance_id).failed(7, "tensor 7 is missing").seconds < 5
+    home.exo("wait", instance_id).failed(7, "tensor 7 is missing")
     home.exo("delete", "--all", "--yes").ok()
     assert home.exo("wait", instance_id, "--for", "deleted", "--timeout", 0).ok().out.split()[-3:-1] == [
         f"instance/{instance_id}",

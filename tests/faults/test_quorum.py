@@ -82,6 +82,21 @@ def test_strict_cluster_survives_any_one_machine_and_recovers_from_losing_two(st
     wait_until(lambda: count_voters(mini) == 1, "the voter's retirement")
 
 
+def test_rotation_after_a_recovery_keeps_the_old_majority_out(start_cluster):
+    desk, lap, mini = start_cluster("--strict")
+    desk.kill()
+    lap.kill()
+    wait_until(lambda: mini.exo("cluster", "recover", "--yes").code == 0, "the recovery")
+    wait_until(lambda: len(mini.nodes()) == 1, "the old voters to be lost")
+    mini.exo("cluster", "rotate", "--yes").ok()
+
+    restart(desk)
+    restart(lap)
+    wait_until(lambda: "secret" in desk.exo("status", "--check").err, "the rejected secret")
+    assert [node["name"] for node in mini.nodes()] == ["mini"]
+    assert list_ready(mini) == {"kept"}
+
+
 @pytest.mark.explore
 @pytest.mark.parametrize("is_master", [True, False])
 def test_leaving_while_a_voter_is_away_keeps_the_quorum(start_cluster, is_master):

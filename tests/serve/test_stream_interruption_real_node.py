@@ -128,7 +128,7 @@ async def open_clients(home, api, phases=PHASES):
 
 async def assert_interrupted(clients, code, status):
     """Assert that each unfinished request gets exactly one error and the finished response is intact."""
-    with trio.fail_after(10):
+    with trio.fail_after(60):
         responses = {phase: await client.read_response() for phase, client in clients.items()}
     complete = responses.pop("after the last token, unread").events
     assert join_deltas(complete) == "a"
@@ -248,7 +248,7 @@ async def test_instance_deletion_interrupts_image_stream(home, homes_root, api, 
             await client.request("POST", path, {**fields, "stream": True})
         await client.read_until("partial_image")
         await call_node(home, "delete", instance_id=instance_id)
-        with trio.fail_after(10):
+        with trio.fail_after(60):
             [last] = [event for event in (await client.read_response()).events if event != ": keep-alive"]
     assert last["error"]["code"] == "instance_deleted"
 
@@ -267,6 +267,6 @@ async def test_node_shutdown_interrupts_every_phase(home, homes_root, api):
     async with open_clients(home, api) as clients:
         os.kill(home.pid, signal.SIGTERM)
         await assert_interrupted(clients, "node_stopping", 503)
-    assert home.node.wait(10).code == 0
+    assert home.node.wait().code == 0
     response = await api.chat(model="silent")
     assert (response.status, response.error["code"]) == (503, "unavailable")

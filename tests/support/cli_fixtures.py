@@ -71,7 +71,7 @@ def exo(
 def program() -> Callable[..., CommandResult]:
     """Run the CLI as a subprocess. `stdin` is piped and defaults to /dev/null."""
 
-    def run(*argv: str, stdin: str | bytes | None = None, timeout: float = 30, **environment: str) -> CommandResult:
+    def run(*argv: str, stdin: str | bytes | None = None, timeout: float = 100, **environment: str) -> CommandResult:
         data = stdin.encode() if isinstance(stdin, str) else stdin
         process = fork_server.run([PROGRAM, *argv], input=data, env={**os.environ, **environment}, timeout=timeout)
         return CommandResult(process.returncode, process.stdout.decode(), process.stderr.decode())

@@ -70,7 +70,7 @@ class Shell:
             # Python warns about forking while threads run (a fake node's). This child execs immediately.
             warnings.simplefilter("ignore", DeprecationWarning)
             self.terminal = pexpect.spawn(
-                path, argv, env=environment, cwd=str(directory), encoding="utf-8", timeout=20, dimensions=(40, 200)
+                path, argv, env=environment, cwd=str(directory), encoding="utf-8", timeout=60, dimensions=(40, 200)
             )
         self.terminal.delaybeforesend = None
         for line in setup_lines:
@@ -90,7 +90,7 @@ class Shell:
         """Type `line`, press TAB and Enter, and return the arguments that `exo` receives."""
         self._argv_file.unlink(missing_ok=True)
         self.type(f"{line}\t\r")
-        deadline = time.monotonic() + 10
+        deadline = time.monotonic() + 60
         while not self._argv_file.exists():
             assert time.monotonic() < deadline, f"{self.name} ran nothing: {self.terminal.before!r}"
             time.sleep(0.01)

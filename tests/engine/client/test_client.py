@@ -1,7 +1,6 @@
 """The blocking client reports one clear error for an absent, hung, incompatible or disconnected node."""
 
 import socket
-import time
 from pathlib import Path
 
 import pytest
@@ -69,7 +68,7 @@ def test_error_preserves_code_and_hints(path: Path, code: ExitCode) -> None:
 def test_no_master_error_is_preserved_when_deadline_is_set(path: Path) -> None:
     methods = {"wait": fail_with(UnavailableError("no master"))}
     with FakeNode(path, methods), _connect(path) as client, pytest.raises(UnavailableError) as caught:
-        next(client.stream("wait", deadline_seconds=5))
+        next(client.stream("wait", deadline_seconds=60))
     assert (caught.value.message, caught.value.details) == ("no master", {})
 
 
@@ -100,7 +99,7 @@ def test_overlong_socket_path_raises_unavailable_error(tmp_path: Path) -> None:
         _connect(tmp_path / ("x" * 200))
 
 
-def test_handshake_timeout_is_reported_as_hung(path: Path) -> None:
+def test_handshake_timeout_is_reported_as_hung(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with FakeNode(path, {}, hello=None), pytest.raises(UnavailableError) as caught:
         Client(Endpoint(f"unix:{path}"), handshake_seconds=0.1)
     assert _get_reason(caught) == "hung"
@@ -124,10 +123,9 @@ def test_liveness_probe_ends_at_the_deadline_of_the_call(path, monkeypatch):
     monkeypatch.setattr(engine_client, "IDLE_PROBE_SECONDS", 0.02)
     with FakeNode(path, {"status": reply_with_events(outcome=None)}) as node, _connect(path) as client:
         node.hello = None
-        start = time.monotonic()
+        monkeypatch.setattr(engine_client, "RESPONSE_TIMEOUT_SECONDS", 3600)  # beyond the test's own limit
         with pytest.raises(UnavailableError, match="not responding"):
             client.call("status", deadline_seconds=0.1)
-        assert time.monotonic() - start < engine_client.RESPONSE_TIMEOUT_SECONDS
 
 
 def test_suspended_node_is_not_waited_for(path, monkeypatch):
@@ -157,12 +155,11 @@ def test_protocol_mismatch_names_outdated_side(path: Path, version: int, message
         _connect(path)
 
 
-def test_response_timeout_is_reported_as_hung(path: Path) -> None:
+def test_response_timeout_is_reported_as_hung(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with FakeNode(path, {"status": reply_with_events(outcome=None)}), _connect(path) as client:
-        start = time.monotonic()
+        monkeypatch.setattr(engine_client, "RESPONSE_TIMEOUT_SECONDS", 3600)  # beyond the test's own limit
         with pytest.raises(UnavailableError) as caught:
             client.call("status", deadline_seconds=0.1)
-        assert time.monotonic() - start < engine_client.RESPONSE_TIMEOUT_SECONDS
     assert _get_reason(caught) == "hung"
 
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import struct
-import time
 
 import pytest
 from hypothesis import given, settings
@@ -176,12 +175,11 @@ def test_random_corruption_raises_only_value_error(data):
 
 @pytest.mark.long
 def test_worst_case_header_parses_in_bounded_time():
+    """With two million strings, a quadratic parser would exceed the time limit of every test."""
     empty = bytes(8 * (1 << 21))
     file = make_gguf([pack_metadata_entry("a", ARRAY, struct.pack("<IQ", STRING, 1 << 21) + empty)])
-    start = time.thread_time()
     with pytest.raises(ValueError, match="architecture"):
         card_from_gguf("tiny", file, len(file))
-    assert time.thread_time() - start < 5
 
 
 def test_only_requested_arrays_are_fully_parsed():

@@ -45,7 +45,7 @@ def remote(peer, nursery):
 
 
 async def read_texts(stream, after=-1):
-    with trio.fail_after(1):
+    with trio.fail_after(60):
         return [frame.text for frame in await stream.read(after)]
 
 

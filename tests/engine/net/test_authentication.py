@@ -69,7 +69,7 @@ async def run_node(secret: Secret | None, **options: TransportLimits) -> AsyncIt
 
 async def wait_until(condition: Callable[[], bool]) -> None:
     """Poll `condition` for long enough to outlast nng's 10 s handshake timeout."""
-    with trio.fail_after(20):
+    with trio.fail_after(60):
         while not condition():  # noqa: ASYNC110 - nng counters have no event
             await trio.sleep(0.02)
 
@@ -90,8 +90,8 @@ async def test_nodes_with_different_secrets_cannot_communicate(
         outsider.subscribe(node.address, "events")
         for data in (False, True):
             with pytest.raises(trio.BrokenResourceError, match=message):
-                await outsider.request(node.address, b"x", timeout_seconds=0.5, data=data)
-            assert await member.request(node.address, b"x", timeout_seconds=1, data=data) == b"x"
+                await outsider.request(node.address, b"x", timeout_seconds=2, data=data)
+            assert await member.request(node.address, b"x", timeout_seconds=60, data=data) == b"x"
         for _ in range(20):
             node.publish("events", b"members only")
             with trio.move_on_after(0.01):
@@ -140,13 +140,13 @@ def tls_listener(tmp_path: Path) -> Iterator[socket.socket]:
 
 
 async def test_certificate_cannot_replace_secret(tls_listener: socket.socket) -> None:
-    tls_listener.settimeout(5)
+    tls_listener.settimeout(60)
 
     def accept() -> None:
         connection, _ = tls_listener.accept()
         with connection:
             assert isinstance(connection, ssl.SSLSocket)
-            connection.settimeout(5)
+            connection.settimeout(60)
             with pytest.raises(ssl.SSLError):
                 connection.do_handshake()
 
@@ -158,7 +158,7 @@ async def test_certificate_cannot_replace_secret(tls_listener: socket.socket) ->
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
 
         def connect() -> None:
-            connection = socket.create_connection(split_address(node.address), timeout=5)
+            connection = socket.create_connection(split_address(node.address), timeout=60)
             with connection, pytest.raises(ssl.SSLError):
                 context.wrap_socket(connection)
 
@@ -169,31 +169,32 @@ async def test_certificate_cannot_replace_secret(tls_listener: socket.socket) ->
 @pytest.mark.long
 @pytest.mark.parametrize("secret", [None, SECRET])
 async def test_idle_connections_do_not_block_requests(secret: Secret | None) -> None:
+    """A blocked request would wait for nng's handshake timeout of 10 s."""
     async with run_node(secret) as node, run_node(secret) as member, run_node(secret) as new_member:
-        assert await member.request(node.address, b"x", timeout_seconds=5) == b"x"
+        assert await member.request(node.address, b"x", timeout_seconds=60) == b"x"
         host, port = split_address(node.address)
         before = count_open_files()
         with ExitStack() as idle_connections:
             for number in range(300):
-                idle_connections.enter_context(socket.create_connection((host, port + number % 3), timeout=5))
+                idle_connections.enter_context(socket.create_connection((host, port + number % 3), timeout=60))
             for client in (member, new_member):
                 for _ in range(50):
-                    assert await client.request(node.address, b"x", timeout_seconds=1) == b"x"
+                    assert await client.request(node.address, b"x", timeout_seconds=8) == b"x"
             # Only the 300 client-side sockets remain open.
             await wait_until(lambda: count_open_files() < before + 350)
             assert node.rejection_counts["silent"] > 0
-            assert await new_member.request(node.address, b"x", timeout_seconds=1) == b"x"
+            assert await new_member.request(node.address, b"x", timeout_seconds=8) == b"x"
 
 
 @pytest.mark.parametrize("secret", [None, SECRET])
 async def test_oversized_request_is_rejected_and_counted(secret: Secret | None) -> None:
     async with run_node(secret, limits=TransportLimits(message_bytes=1000)) as node, run_node(secret) as client:
         with pytest.raises(trio.BrokenResourceError):
-            await client.request(node.address, bytes(1001), timeout_seconds=5)
+            await client.request(node.address, bytes(1001), timeout_seconds=60)
         assert node.rejection_counts == {"too_large": 1}
         with pytest.raises(trio.BrokenResourceError):  # Dropped without being read.
-            await client.request(node.address, bytes(2_000_000), timeout_seconds=5)
-        assert await client.request(node.address, bytes(1000), timeout_seconds=5) == bytes(1000)
+            await client.request(node.address, bytes(2_000_000), timeout_seconds=60)
+        assert await client.request(node.address, bytes(1000), timeout_seconds=60) == bytes(1000)
 
 
 async def test_wildcard_bind_advertises_single_address() -> None:
@@ -226,7 +227,7 @@ async def test_cipher_suite_provides_forward_secrecy(nursery: trio.Nursery) -> N
     node = await NngTransport.listen("127.0.0.1", port, secret=SECRET)
     await nursery.start(node.serve, echo, echo)
     await nursery.start(trio.serve_tcp, proxy, proxy_port)
-    assert await node.request(f"127.0.0.1:{proxy_port}", b"x", timeout_seconds=5) == b"x"
+    assert await node.request(f"127.0.0.1:{proxy_port}", b"x", timeout_seconds=60) == b"x"
     hello = b"".join(server_chunks)[
         9:
     ]  # Skip the record and handshake headers; version, nonce, session and suite follow.

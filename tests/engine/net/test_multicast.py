@@ -21,7 +21,7 @@ def test_all_listeners_receive_beacon():
         def make_callback(index):
             return lambda datagram: received[index].set() if datagram == b"hello" else None
 
-        with trio.fail_after(10):
+        with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 for index, beacon in enumerate(beacons):
                     nursery.start_soon(beacon.listen, make_callback(index))

@@ -53,7 +53,7 @@ async def assert_rejected(server, code, message):
 def exchange_lines(server, *lines):
     """Send each line and collect its response until the server closes the connection."""
     responses = []
-    with closing(socket.create_connection((HOST, server.port), 5)) as connection, suppress(ConnectionError):
+    with closing(socket.create_connection((HOST, server.port), 60)) as connection, suppress(ConnectionError):
         for line in lines:
             connection.sendall(line)
             if not (response := connection.recv(4096)):
@@ -108,7 +108,7 @@ async def test_disconnect_after_key_exchange_counts_as_attempt(server):
         exchange_lines, server, encode_pairing_request(KeyExchange(WRONG_CODE, is_server=False))
     )
     assert list(response) == ["half"]
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         while server.rejection_count == 0:  # noqa: ASYNC110 - a counter has no event
             await trio.sleep(0.005)
     assert server.invitation.attempts_left == 2
@@ -123,7 +123,7 @@ async def test_replayed_exchange_is_rejected(server, nursery):
     transcript = [encode_pairing_request(exchange)]
 
     def join():
-        with closing(socket.create_connection((HOST, server.port), 5)) as connection:
+        with closing(socket.create_connection((HOST, server.port), 60)) as connection:
             connection.sendall(transcript[0])
             key = exchange.finish(json.loads(connection.recv(4096))["half"])
             transcript.append(KeyConfirmation(proof=key.proof).model_dump_json().encode() + b"\n")
@@ -147,7 +147,7 @@ async def test_idle_connections_do_not_block_pairing(server, rejections):
     finally:
         for stream in idle_streams:
             await stream.aclose()
-    with trio.fail_after(5):
+    with trio.fail_after(60):
         while rejections["nonsense at the door"] < len(idle_streams):  # noqa: ASYNC110 - a counter has no event
             await trio.sleep(0.005)
 

@@ -320,7 +320,7 @@ async def test_fetch_waits_for_locked_model_directory(cluster, hub):
     cluster.join_with_files("a")
     folder = cluster.join("b")
     folder.mkdir(parents=True)
-    with trio.fail_after(20):
+    with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             with lock_model_folder(folder):
                 nursery.start_soon(cluster.fetch, "b")

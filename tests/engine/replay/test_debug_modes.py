@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -143,7 +142,7 @@ def test_deadlock_supports_bisect_edit_and_shrink(deadlocked_log):
 
 
 @pytest.mark.long
-def test_long_log_shrinks_quickly():
+def test_shrinking_checks_few_events_of_a_long_log(monkeypatch):
     indexed_events = [IndexedEvent(0, NodeJoined(node_id="a", facts=make_node_facts("a"), incarnation=1), wall_time(0))]
 
     def add(event):
@@ -159,9 +158,15 @@ def test_long_log_shrinks_quickly():
     log = InMemoryLog(placed=indexed_events)
     [finding] = log.check_invariants(indexed_events).sorted_by_index()
     assert (finding.kind, finding.id) == ("stale_runner", "i1500-0")
-    start = time.monotonic()
+    check_invariants, sizes = InMemoryLog.check_invariants, []
+
+    def count_and_check(self, events):
+        sizes.append(len(events))
+        return check_invariants(self, events)
+
+    monkeypatch.setattr(InMemoryLog, "check_invariants", count_and_check)
     assert len(minimize_events(log, finding)) <= 6
-    assert time.monotonic() - start < 20
+    assert sum(sizes) < len(indexed_events) / 10
     assert indexed_events[0].at == EPOCH
 
 

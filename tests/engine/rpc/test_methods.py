@@ -94,7 +94,7 @@ class RunnerLog:
         await LogFileHandlers(self._node).runner_logs({"runner_id": "i-a-0", **params}, self.emit)
 
     async def wait_for_lines(self, *lines):
-        with trio.fail_after(5):
+        with trio.fail_after(60):
             while self.lines != list(lines):  # noqa: ASYNC110 - a list has no event
                 await trio.sleep(0.01)
 

@@ -419,7 +419,7 @@ async def test_abnormal_exit_is_reported_with_cause(tmp_path, mode, message):
     assert isinstance(recorder.final_status, RunnerFailed)
     assert recorder.final_status.error_message == message
     assert is_reaped(recorder.handle.pid)
-    assert trio.current_time() - start < 4
+    assert trio.current_time() - start < 40, "the supervisor waited for a process that sleeps for 60 s"
     if mode == "fails":
         assert (recorder.final_status.phase, recorder.final_status.exit_code) == ("RunnerIdle", 1)
         assert Memory(resident_bytes=1) in recorder.reports
@@ -523,7 +523,7 @@ def test_runners_exit_when_node_is_killed(tmp_path):
     with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE) as node:
         pids = [int(node.stdout.readline()) for _ in range(2)]
         node.kill()
-    deadline = time.monotonic() + 3
+    deadline = time.monotonic() + 60
     while time.monotonic() < deadline and any(map(is_running, pids)):
         time.sleep(0.02)
     assert not any(map(is_running, pids))

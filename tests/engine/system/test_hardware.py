@@ -106,7 +106,7 @@ def test_corrupt_probe_cache_is_ignored(monkeypatch, tmp_path, text):
         ("print('no json')", "mlx probe failed"),
         ("print('[]')", "[]"),
         ("raise SystemExit(3)", "mlx probe exited with code 3"),
-        ("import time; time.sleep(9)", "mlx probe timed out after 1 s"),
+        ("import time; time.sleep(600)", "mlx probe timed out after 1 s"),
     ],
 )
 def test_failed_probe_reports_reason_and_is_not_cached(monkeypatch, tmp_path, code, message):

@@ -82,7 +82,7 @@ def test_strict_sdks_assemble_calls_between_keep_alives(node, context, monkeypat
     monkeypatch.setattr(streaming, "KEEP_ALIVE_SECONDS", 0.01)
     monkeypatch.setattr(streaming, "EMPTY_EVENT_SECONDS", 0.0)
     node(chat=chat, instances=reply_with(MODELS))
-    options = {"api_key": "any", "max_retries": 0, "timeout": 10, "_strict_response_validation": True}
+    options = {"api_key": "any", "max_retries": 0, "timeout": 60, "_strict_response_validation": True}
     with serve_in_thread(context) as url:
         with openai.OpenAI(base_url=url, **options) as client:
             with client.chat.completions.stream(model="m", messages=MESSAGES) as stream:

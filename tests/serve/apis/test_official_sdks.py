@@ -25,7 +25,7 @@ from tests.support.fake_rpc_server import (
 
 pytestmark = pytest.mark.long
 DELETED = BadStateError("instance deleted", code="instance_deleted")
-STRICT = {"api_key": "any", "max_retries": 0, "timeout": 10, "_strict_response_validation": True}
+STRICT = {"api_key": "any", "max_retries": 0, "timeout": 60, "_strict_response_validation": True}
 TRUNCATED = {"item": {**CHAT_RESULT, "finish_reason": "length"}}
 
 
@@ -56,7 +56,7 @@ def openai_client(url):
 def ollama_client(url):
     import ollama
 
-    with ollama.Client(host=url, timeout=10) as client:
+    with ollama.Client(host=url, timeout=60) as client:
         yield client
 
 

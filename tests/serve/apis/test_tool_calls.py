@@ -101,7 +101,7 @@ def test_tool_call_round_trips_through_openai_sdk(node, url):
     import openai
 
     fake = node(chat=TOOL_CALL_SCRIPT)
-    with openai.OpenAI(base_url=f"{url}/v1", api_key="any", max_retries=0, timeout=10) as client:
+    with openai.OpenAI(base_url=f"{url}/v1", api_key="any", max_retries=0, timeout=60) as client:
         with client.chat.completions.stream(model="m", messages=MESSAGES, tools=[FUNCTION]) as stream:
             response = stream.get_final_completion().choices[0].message
         assert json.loads(response.tool_calls[0].function.arguments) == {"city": "Rome"}
@@ -118,7 +118,7 @@ def test_tool_call_round_trips_through_responses_api(node, url):
 
     fake = node(chat=TOOL_CALL_SCRIPT)
     tools = [{"type": "function", "strict": True, **TOOL}]
-    with openai.OpenAI(base_url=f"{url}/v1", api_key="any", max_retries=0, timeout=10) as client:
+    with openai.OpenAI(base_url=f"{url}/v1", api_key="any", max_retries=0, timeout=60) as client:
         response = client.responses.create(model="m", input=MESSAGES, tools=tools, tool_choice="required")
         assert [item.type for item in response.output] == ["reasoning", "message", "function_call"]
         assert (response.output_text, response.output[2].arguments) == ("Let me see", '{"city": "Rome"}')
@@ -144,7 +144,7 @@ def test_tool_call_round_trips_through_anthropic_sdk(node, url):
     tools = [{"name": "weather", "description": "Get the weather", "input_schema": SCHEMA}]
     thinking = {"type": "enabled", "budget_tokens": 1024}
     request = {"model": "m", "max_tokens": 2048, "tools": tools, "thinking": thinking}
-    with anthropic.Anthropic(base_url=url, api_key="any", max_retries=0, timeout=10) as client:
+    with anthropic.Anthropic(base_url=url, api_key="any", max_retries=0, timeout=60) as client:
         response = client.messages.create(messages=MESSAGES, tool_choice={"type": "tool", "name": "weather"}, **request)
         assert [block.type for block in response.content] == ["thinking", "text", "tool_use"]
         assert (response.content[2].input, response.stop_reason) == ({"city": "Rome"}, "tool_use")
@@ -167,7 +167,7 @@ def test_tool_call_round_trips_through_ollama_sdk(node, url):
     import ollama
 
     fake = node(chat=TOOL_CALL_SCRIPT)
-    with ollama.Client(host=url, timeout=10) as client:
+    with ollama.Client(host=url, timeout=60) as client:
         response = client.chat("m", MESSAGES, tools=[FUNCTION], think=True).message
         assert (response.content, response.thinking) == ("Let me see", "so")
         assert response.tool_calls[0].function.arguments == {"city": "Rome"}

@@ -160,8 +160,8 @@ def test_each_prefill_chunk_reports_progress(child):
 
 
 def test_request_can_be_cancelled_during_prefill(child):
-    child.submit("t", "word " * 40, temperature=0)
-    child.send(Cancel(task_id="t"))
+    request = Generate(task_id="t", params=make_chat_params("word " * 40, temperature=0))
+    child.send(request, Cancel(task_id="t"))  # In one write, so that the answer cannot end first.
     assert child.wait_for_done("t").reason == "cancelled"
 
 

@@ -532,7 +532,6 @@ def test_full_disk_fails_without_retry(hub, fetch, size, message):
 def fork_server(hub, fetch):
     """A function that starts, polls or kills the download subprocess and returns its exit code."""
     command = [sys.executable, "-P", hub_fork_server.__file__, "files", "org/tiny", "all", fetch.folder]
-    # Looking up macOS's proxy settings is not fork-safe.
     environment = os.environ | {"HF_ENDPOINT": hub.url, "no_proxy": "*"}
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, text=True) as server:
 
@@ -580,7 +579,7 @@ def test_download_subprocess_exits_with_parent(hub, fetch):
             assert process.poll() is None
             time.sleep(0.01)
         process.stdin.close()
-        assert process.wait(5) == 1
+        assert process.wait(20) == 1  # The hub stalls for 30 s.
 
 
 def test_hub_subprocess_avoids_heavy_imports():

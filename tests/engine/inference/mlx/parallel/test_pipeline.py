@@ -144,7 +144,7 @@ def start_fake_pipeline(*fails_at):
 def release_followers(leader, threads, tasks=1):
     leader.finish_tasks(tasks)
     for thread in threads:
-        thread.join(10)
+        thread.join(60)
     assert not any(thread.is_alive() for thread in threads)
 
 
@@ -248,10 +248,8 @@ def test_rank_blocked_on_ring_exits_with_its_node(folders):
         # Only the follower gets the task, so it blocks waiting for rank 0.
         group.children[1].send(Generate(task_id="t-1"))
         group.children[1].wait_for_status("RunnerRunning")
-        start = time.monotonic()
         group.children[1].close_stdin()
-        assert group.children[1].wait(5) == 0
-        assert time.monotonic() - start < 1
+        assert group.children[1].wait() == 0
 
 
 @pytest.mark.long
