@@ -1,4 +1,4 @@
-"""Helpers for real nodes in network namespaces that serve SmolLM2-135M with default settings."""
+"""Helpers for real nodes in network namespaces that serve SmolLM2-135M."""
 
 import shlex
 import signal
@@ -33,9 +33,9 @@ def form_cluster(first: Machine, *others: Machine) -> None:
 def place_split(machine: Machine, *options: object, context_tokens: int = CONTEXT_TOKENS) -> None:
     """Replace all placements with the model, split over two nodes."""
     machine.clear()
-    machine.exo(
-        "place", "smollm2", "--min-nodes", 2, "--context", context_tokens, *options, seconds=RECOVERY_SECONDS
-    ).ok()
+    # A story soon repeats itself, and prompt lookup would then fill the context within seconds.
+    defaults = ("--min-nodes", 2, "--context", context_tokens, "--draft", "none")
+    machine.exo("place", "smollm2", *defaults, *options, seconds=RECOVERY_SECONDS).ok()
 
 
 def wait_for_members(*machines: Machine) -> None:

@@ -1,6 +1,6 @@
 """A busy cluster is a healthy one: no condition in 10 minutes of saturated CPUs, long prefills and downloads.
 
-Real nodes in network namespaces serve SmolLM2-135M with default settings. The downloads fill a 100 Mbit/s link that
+Real nodes in network namespaces serve SmolLM2-135M. The downloads fill a 100 Mbit/s link that
 the model's ring shares. EXO_TEST_MINUTES sets another duration.
 
 The runners and the busy loops compete as equals in one cgroup. On an idle machine it fills every core, and beside other

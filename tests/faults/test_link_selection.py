@@ -3,10 +3,12 @@
 import shlex
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 
 import pytest
 
+from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.topology import RING_PORTS
 from exo_cli.engine.system.home.cluster_files import read_secret
@@ -104,7 +106,7 @@ def count_sent_bytes(machine: Machine, device: str, action: Callable[[], object]
     return sent_bytes(machine, device) - before
 
 
-@pytest.mark.parametrize("fault", sample(["pulled", "dropping"], "pulled", rest=pytest.mark.explore))
+@pytest.mark.parametrize("fault", ["pulled", "dropping"])
 def test_model_and_ring_take_the_cable_while_it_works(network, fault):
     desk, lap, cable = network
     validate_output(desk.exo("cluster", "topology", "--measure", "-o", "json").ok().out)
@@ -121,8 +123,8 @@ def test_model_and_ring_take_the_cable_while_it_works(network, fault):
     stories = [lan.start_story(machine) for machine in (desk, lap)]
     set_working = cable.set_plugged if fault == "pulled" else cable.set_forwarding
     set_working(False)
-    wait_for_ring(desk, lap, desk.ip, lap.ip)
     lan.assert_stories_continue(desk, *stories)
+    wait_for_ring(desk, lap, desk.ip, lap.ip)
     if fault == "dropping":
         assert f"cannot reach lap at {cable.ips[1]}" in desk.exo("status").ok().out
     set_working(True)
@@ -155,6 +157,7 @@ def test_router_outage_leaves_a_ring_on_the_cable_alone(network, lease):
     story = lan.start_story(lap)
     switch_router(False)
     lan.assert_stories_continue(desk, story)
+    time.sleep(LOST_SECONDS + 2)
     wait_until(has_noticed_outage, "the outage in the topology", RECOVERY_SECONDS)
     switch_router(True)
     wait_for_both_links(desk)

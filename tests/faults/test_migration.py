@@ -14,9 +14,16 @@ from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.faults import lan
 from tests.faults.diagnosis import RECOVERY_SECONDS, list_incidents
-from tests.support.tiers import sample
 
 pytestmark = [pytest.mark.slow, pytest.mark.model, pytest.mark.timeout(900)]
+
+
+@pytest.fixture
+def homes(new_home):
+    homes = {name: new_home() for name in ("desk", "lap", "mini")}
+    yield homes
+    for home in homes.values():
+        home.close()
 
 
 def start_server(home: Home) -> openai.OpenAI:
@@ -46,11 +53,10 @@ def list_migrations(home: Home) -> list[dict]:
     return [task["migration"] for task in tasks if task.get("migration")]
 
 
-@pytest.mark.parametrize("rank", sample([0, 1], 0, rest=pytest.mark.explore))
-def test_model_and_its_answers_move_off_a_killed_node(new_home, rank):
+@pytest.mark.parametrize("rank", [0, 1])
+def test_model_and_its_answers_move_off_a_killed_node(homes, rank):
     nodes = {}
-    for name in ("desk", "lap", "mini"):
-        home = new_home()
+    for name, home in homes.items():
         node = home.start(name=name, peer=next(iter(nodes.values()), None))
         nodes[node["node_id"]] = home
     wait_until(lambda: len(home.call("status")["item"]["voters"]) == 3, "three voters")

@@ -70,8 +70,8 @@ def test_request_continues_when_the_machine_that_accepted_it_wakes(pair):
     lap.set_connected(True)
     lap.signal_all(signal.SIGCONT)
 
-    lan.wait_until_healthy(desk, lap)
     lan.assert_stories_continue(desk, story)
+    lan.wait_until_healthy(desk, lap)
 
 
 @each_split
