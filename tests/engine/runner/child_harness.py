@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+from functools import partial
 from itertools import pairwise
 
 from exo_cli.engine.core.cards import ModelCard
@@ -198,3 +199,6 @@ class RunnerProcess:
     def _read_errors(self):
         for line in self._process.stderr:
             self.errors += line
+
+
+GatedRunner = partial(RunnerProcess, module="tests.support.gated_runner")

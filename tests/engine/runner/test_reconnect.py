@@ -7,7 +7,7 @@ import pytest
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.runner.protocol import Assign, Connect, Disconnect, Generate, Load, Warmup
 from tests.engine.inference.tiny_models import LAYERS
-from tests.engine.runner.child_harness import RunnerProcess, make_instance
+from tests.engine.runner.child_harness import GatedRunner, make_instance
 from tests.support.ports import free_port
 from tests.support.tiers import sample
 from tests.support.tiny_architectures import write_tiny_model
@@ -38,7 +38,7 @@ def test_survivor_answers_alike_after_its_neighbor_dies_in_mid_answer(case, tmp_
     with ExitStack() as stack:
 
         def start(rank):
-            runner = stack.enter_context(RunnerProcess(cache=tmp_path / "cache"))
+            runner = stack.enter_context(GatedRunner(cache=tmp_path / "cache"))
             runner.send(Assign(instance=INSTANCE, runner_id=f"i-1-{rank}", threads=1))
             return runner
 

@@ -4,7 +4,7 @@ import queue
 import signal
 import threading
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import mlx.core as mx
 import numpy as np
@@ -23,7 +23,7 @@ from tests.engine.inference.fake_ring import FakeRing, FakeStage
 from tests.engine.inference.rank_groups import RunnerGroup, compute_sharded_logits, generate_single_rank
 from tests.engine.inference.rank_worker import CHUNK_TOKENS, PROMPT, compute_single_rank_logits, load_stage
 from tests.engine.inference.tiny_models import CONTEXT
-from tests.engine.runner.child_harness import RunnerProcess, make_instance
+from tests.engine.runner.child_harness import GatedRunner, RunnerProcess, make_instance
 from tests.support.tiny_architectures import write_tiny_model
 
 QUANTIZED = ("llama", "qwen3_moe")
@@ -85,7 +85,7 @@ def test_pipeline_runners_match_single_runner(folders):
     greedy = generate_single_rank(folder, long_prompt, temperature=0, max_tokens=12)
     sampled = generate_single_rank(folder, "short", temperature=1, max_tokens=12, seed=5)
     with ExitStack() as stack:
-        group = RunnerGroup(stack, folder, 2)
+        group = RunnerGroup(stack, folder, 2, child=GatedRunner)
         group.submit("t-1", long_prompt, temperature=0, max_tokens=12)
         group.done("t-1")
         assert group.text("t-1") == greedy
@@ -257,11 +257,13 @@ def test_killed_rank_terminates_whole_group(folders, monkeypatch):
     """The failure propagates around the ring as each exiting rank closes its connections."""
     monkeypatch.setenv("EXO_RING_SECONDS", "10")
     with ExitStack() as stack:
-        group = RunnerGroup(stack, folders[0], 3)
+        group = RunnerGroup(stack, folders[0], 3, child=GatedRunner)
         leader, victim, last = group.children
         group.submit("t-1", **LONG_OUTPUT_SAMPLING)
         leader.wait_for_tokens(3)
-        victim.signal(signal.SIGKILL)
+        victim.close()
+        with suppress(ProcessLookupError):
+            leader.signal(signal.SIGUSR1)  # Open the gate.
         for child in (leader, last):
             assert child.wait() == 1
             outcomes = [(report.reason, report.code) for report in child.read_to_eof() if isinstance(report, Done)]

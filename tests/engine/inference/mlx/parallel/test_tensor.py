@@ -28,7 +28,7 @@ from tests.engine.inference.rank_groups import (
 from tests.engine.inference.reference_logits import TOLERANCE, compare_logits, compute_reference_logits, find_mismatches
 from tests.engine.inference.tensor_splits import SPLITS, measure_split_errors
 from tests.engine.inference.tiny_models import CONFIGS, LAYERS
-from tests.engine.runner.child_harness import RunnerProcess, make_instance
+from tests.engine.runner.child_harness import GatedRunner, RunnerProcess, make_instance
 from tests.support.tiny_architectures import write_tiny_model
 
 DIMENSIONS = {"hidden_size": 64, "head_dim": 16, "intermediate_size": 128}
@@ -42,7 +42,7 @@ def test_tensor_parallel_runners_match_single_runner(tmp_path):
     sampling = {"t-1": {"temperature": 0}, "t-2": {"temperature": 1, "seed": 5}, "t-3": {"temperature": 0}}
     expected = [generate_single_rank(folder, prompts[name], max_tokens=12, **sampling[name]) for name in prompts]
     with ExitStack() as stack:
-        group = RunnerGroup(stack, folder, 2, strategy="tensor")
+        group = RunnerGroup(stack, folder, 2, child=GatedRunner, strategy="tensor")
         group.submit("t-0", "endless", temperature=1, seed=1)
         for task_id, text in prompts.items():
             group.submit(task_id, text, max_tokens=12, **sampling[task_id])
