@@ -64,7 +64,8 @@ def test_measures_a_draft_model_and_skips_a_test_that_exceeds_the_context(home, 
     assert decode["warnings"] == ["the edit test does not fit in the context of 256"]
     assert [(item["test"], item["draft"]) for item in (plain, drafted)] == [("prose", "none"), ("prose", "small")]
     assert plain["draft_tokens"] == 0
-    assert drafted["accepted_draft_tokens"] == drafted["draft_tokens"] > 0
+    # Prompt lookup, which can be wrong, also drafts if the measured costs favor it.
+    assert 0 < drafted["accepted_draft_tokens"] <= drafted["draft_tokens"]
 
 
 @pytest.mark.parametrize(("architecture", "strategy"), [("llama", "pipeline"), ("qwen3_moe", "tensor")])

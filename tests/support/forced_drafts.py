@@ -1,7 +1,8 @@
 """A runner whose drafts are the first response to the same prompt, with random errors.
 
-Its environment sets ACCEPTANCE, the probability that a draft token is right. With FIXED_COSTS it drafts whatever it
-measures. With FATAL_WINDOW=N, a rank other than 0 is killed as it starts to verify its Nth draft.
+Its environment sets ACCEPTANCE, the probability that a draft token is right; without it, drafts come from the real
+prompt lookup. With FIXED_COSTS it drafts whatever it measures. With FATAL_WINDOW=N, a rank other than 0 is killed as it
+starts to verify its Nth draft.
 """
 
 import itertools
@@ -18,7 +19,7 @@ from exo_cli.engine.inference.mlx.spec_decode import speculation
 from exo_cli.engine.inference.mlx.spec_decode.draft_costs import MAX_DRAFT_TOKENS, WindowCost
 from tests.engine.inference.fake_ring import FixedCosts, UnlimitedBudget
 
-ACCEPTANCE = float(os.environ["ACCEPTANCE"])
+ACCEPTANCE = float(os.environ.get("ACCEPTANCE", "0"))
 rng, sequences, windows = random.Random(0), [], itertools.count(1)
 finish_request, receive_frame = Request.finish, FollowerRank._receive_frame
 
@@ -60,11 +61,9 @@ def receive_or_die(follower):
 
 
 if __name__ == "__main__":
-    speculation.PromptLookup, Request.finish, FollowerRank._receive_frame = (
-        ScriptedLookup,
-        record_response,
-        receive_or_die,
-    )
+    Request.finish, FollowerRank._receive_frame = record_response, receive_or_die
+    if "ACCEPTANCE" in os.environ:
+        speculation.PromptLookup = ScriptedLookup
     if "FIXED_COSTS" in os.environ:
         costs = PipelineCosts(dict.fromkeys((1, 3, MAX_DRAFT_TOKENS), 1.1))
         shard_loader.SpeculationConfig = partial(speculation.SpeculationConfig, costs, budget=UnlimitedBudget())

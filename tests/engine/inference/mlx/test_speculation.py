@@ -206,11 +206,12 @@ def test_lookup_backs_off_on_unpredictable_text_and_recovers(llama):
 @pytest.mark.parametrize("strategy", ["pipeline", "tensor"])
 def test_split_model_trims_rejected_drafts_on_every_rank(llama, strategy):
     server = Server(llama)
-    # One token repeats until the penalty outweighs its bias. That ends a long draft, which is tried at any cost.
+    # One token repeats until the penalty outweighs its bias. That ends a draft.
     [token] = server.scheduler._tokenizer.encode("a")
-    params = chat(max_tokens=40, temperature=0, frequency_penalty=2).model_copy(update={"logit_bias": ((token, 52.0),)})
+    params = chat(max_tokens=40, temperature=0, frequency_penalty=2).model_copy(update={"logit_bias": ((token, 48.0),)})
     plain, card = server.run(params), card_from_folder(llama, "m", "folder")
-    child = partial(RunnerProcess, env=blas_environment(llama.parent, 1))
+    environment = blas_environment(llama.parent, 1) | {"FIXED_COSTS": "1"}
+    child = partial(RunnerProcess, module="tests.support.forced_drafts", env=environment)
     fields = {"strategy": strategy, "model_card": card, "draft": "lookup"}
     with ExitStack() as stack:
         group = RunnerGroup(stack, llama, 2, child=child, precisions=["stored"] * 2, **fields, **ENCRYPTED)
