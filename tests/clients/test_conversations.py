@@ -104,7 +104,7 @@ def test_conversations(setup):
         session.child.sendintr()
         session.read()
     session.press("/set parameter num_predict 3\r", "set to 3\n>")
-    session.press("Say hello\r", r"stopped at 3 tokens.*\n>")
+    session.press("Write another story\r", r"stopped at 3 tokens.*\n>")
     session.press("/set parameter top_k 1\r", "set to 1\n>")
     session.press("/save pirate\r", "/load pirate\n>")
     session.child.sendeof()

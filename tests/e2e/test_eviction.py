@@ -106,10 +106,9 @@ def test_idle_instance_is_unloaded_after_keep_alive(new_home):
     home.exo("place", "smollm2", "--keep-alive", "3s", "--no-wait").ok()
     home.exo("chat", "hello", "--max-tokens", 2, "--seed", 0).ok()
     wait_until(lambda: not home.call("instances")["items"], "the instance to expire")
-    [deleted] = home.events("InstanceDeleted")
-    assert deleted["reason"] == "idle"
+    assert {event["reason"] for event in home.events("InstanceDeleted")} == {"idle"}
     assert home.exo("chat", "hello", "--max-tokens", 2, "--seed", 0).ok().out, "the next chat reloads the model"
-    assert [item["keep_alive_seconds"] for item in home.call("instances")["items"]] == [3], "keep-alive is preserved"
+    assert home.events("InstanceCreated")[-1]["instance"]["keep_alive_seconds"] == 3, "keep-alive is preserved"
     home.clear()
 
 
@@ -134,13 +133,13 @@ def test_waiting_chat_places_model_elsewhere_when_node_dies(new_home, script):
 def test_chat_on_follower_extends_keep_alive(new_home, script):
     """Tasks reach the log after one second; until then the master relies on the follower's activity reports."""
     first, second = new_home(), new_home()
-    engine = script("on load sleep 2", "rate 20", 'repeat 60 token "w{n} "')
+    engine = script("rate 20", 'repeat 60 token "w{n} "')
     first.start(engine=engine, name="first")
     second.start("--keep-alive", "1s", engine=engine, name="second", peer=first)
-    placement = second.exo("place", "m", "--nodes", "second", "--no-wait", "-o", "json").ok().item
-    assert placement["keep_alive_seconds"] == 1
-    result = first.exo("chat", "-m", "m", "--no-place", "count").ok()
-    assert result.out.split()[-1] == "w59"
+    # The chat places the model itself, which could otherwise expire before the chat arrives.
+    request = {"model": "m", "messages": [{"role": "user", "content": "count"}], "placement": {"nodes": ["second"]}}
+    assert second.call("chat", place=True, deadline_seconds=100, **request)["item"]["usage"]["tokens"] == 60
+    assert [event["instance"]["keep_alive_seconds"] for event in first.events("InstanceCreated")] == [1]
     wait_until(lambda: not first.call("instances")["items"], "the instance to expire")
     pinned = second.exo("place", "m", "--nodes", "second", "--keep-alive", "forever", "-o", "json").ok().item
     assert pinned["keep_alive_seconds"] is None

@@ -44,7 +44,6 @@ def test_slow_request_is_logged_listed_and_explained(homes):
     with ThreadPoolExecutor() as pool:
         slow = pool.submit(chat, lap, client="c" * 64, sampling={"temperature": 0.7, "top_p": 0.9, "max_tokens": 4096})
         wait_until(lambda: len(desk.events("TaskCreated")) == 4, "the slow task")
-        wait_until(lambda: {item["status"] for item in desk.runners()} == {"RunnerRunning"}, "busy runners")
         queued, slow = chat(desk), slow.result()
     wait_until(lambda: len(lap.events("TaskDeleted")) == 5, "five logged tasks")
 

@@ -114,9 +114,12 @@ def test_disallowed_origin_raises_permission_denied(client, openai):
 
 def test_client_timeout_cancels_request(node, client, openai):
     fake = node(chat=reply_with_events(STARTED, outcome=None))
-    with pytest.raises(openai.APITimeoutError):
-        client.with_options(timeout=1).chat.completions.create(model="m", messages=MESSAGES)
-    assert fake.connections == 1
+    for timeout in (0.5, 2, 8, 32):  # On a slow machine, a short one expires before the request reaches the node.
+        with pytest.raises(openai.APITimeoutError):
+            client.with_options(timeout=timeout).chat.completions.create(model="m", messages=MESSAGES)
+        if fake.requests:
+            break
+    assert fake.requests
     fake.wait_for_disconnect()
 
 
