@@ -272,7 +272,7 @@ def _resolve_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_Resolved
     resolved_specs = []
     for spec in specs:
         require_option_support(client, spec.params)  # Outside the `try`: an old node is not an error in the file.
-        forced_params = spec.params | {"force": True}  # Deletions may free the memory that the model needs.
+        forced_params: JsonObject = spec.params | {"force": True}  # Deletions may free the memory that it needs.
         try:
             plan = call_place(client, rpc.place(**forced_params, dry_run=True))["item"]
         except UsageError as error:

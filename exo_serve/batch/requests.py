@@ -383,8 +383,9 @@ class RequestBuilder:
         if url not in _ENDPOINTS:
             raise row_error(row.file, row.line, f"url: expected one of {', '.join(_ENDPOINTS)}")
         match body:
-            case {"images": [{"image_url": str(image_url)}], **others} if image_url.startswith("data:"):
-                body = others | {"image": image_url.partition(",")[2]}
+            case {"images": [{"image_url": str(image_url)}]} if image_url.startswith("data:"):
+                body = {key: value for key, value in body.items() if key != "images"}
+                body["image"] = image_url.partition(",")[2]
         return url, body, row.fields["custom_id"]
 
     def _build_system_override(self, url: str, body: JsonObject) -> JsonObject:

@@ -341,6 +341,6 @@ def create_engine(setting: EngineConfig) -> Engine:
         factory = plugin.load()
     else:
         raise EngineError(f"unknown engine {name!a} (available: {', '.join(available_engines())})", "no_engine")
-    engine = factory(setting, argument)
+    engine: Engine = factory(setting, argument)
     adapt(engine, Engine)  # An older plugin may use old method names. This adds the current names, in place.
     return engine

@@ -288,7 +288,8 @@ class Plan:
             )
             for rank, shard in enumerate(self.shards)
         )
-        options = option_values(self.problem.command, InstanceOptions) | {"threads": self._select_threads(predecessor)}
+        options = option_values(self.problem.command, InstanceOptions)
+        options["threads"] = self._select_threads(predecessor)
         return Instance(
             instance_id=instance_id,
             model_card=card,

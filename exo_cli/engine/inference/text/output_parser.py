@@ -1060,7 +1060,7 @@ def create_output_parser(
     if params.json_schema is not None:  # A schema turns reasoning off, so the parser needs no reasoning markers.
         reasoning_markers = None
     has_reasoned = _ends_after_reasoning(prompt_end + prompt_suffix, reasoning_markers) if reasoning_markers else False
-    options = _get_parser_options(params) | {"has_reasoned": has_reasoned, "prefill": prefill}
+    options: dict[str, Any] = _get_parser_options(params) | {"has_reasoned": has_reasoned, "prefill": prefill}
     parser = OutputParser(params.stop, reasoning_markers, tool_parser, initial_state=initial_state, **options)
     return prompt_suffix, parser
 

@@ -137,7 +137,8 @@ class PromptImages:
         features[:, mx.array(image_offsets)] = mx.concatenate(tile_features, axis=1)
         inputs.embeddings = features[:1]
         inputs.deepstack = features[1:] if n_vectors > 1 else None
-        inputs.is_image = mx.array(np.isin(np.arange(end - start), image_offsets))[None, :, None]  # [1, L, 1]
+        is_image = np.isin(np.arange(end - start), image_offsets)
+        inputs.is_image = mx.array(is_image.tolist())[None, :, None]  # [1, L, 1]
         if self._encoder.is_bidirectional:
             inputs.is_bidirectional = mx.ones((1, 1, 1))  # This means True. Only arrays can be sent to other ranks.
         if self._encoder.family.mrope:

@@ -191,8 +191,8 @@ def _heads_forward(self: Any, inner: patches.Method, x: mx.array, transpose: boo
     n_heads = self.cpu_matmul.matrix.experts
     heads = mx.broadcast_to(mx.arange(n_heads, dtype=mx.uint32), (batch_size, length, n_heads))
     inputs = mx.expand_dims(x.swapaxes(1, 2), -2)  # [B, L, H or 1, 1, I]
-    out = self.cpu_matmul.gather_matmul(inputs, heads)  # [B, L, H, 1, O]
-    return out.squeeze(-2).swapaxes(1, 2)
+    products: mx.array = self.cpu_matmul.gather_matmul(inputs, heads)  # [B, L, H, 1, O]
+    return products.squeeze(-2).swapaxes(1, 2)
 
 
 def _embedding_forward(self: Any, _inner: patches.Method, indices: mx.array) -> mx.array:
