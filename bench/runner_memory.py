@@ -1,15 +1,20 @@
-"""Measure whether an MLX runner's memory stays flat over many distinct prompts, every fifth of them cancelled."""
+"""Measure an MLX runner's memory: its growth over many prompts, some cancelled, and the error of its estimate."""
 
 import tempfile
+from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import psutil
 
 from bench.measure import Measurement
+from exo_cli.engine.core.placement.memory import RUNNER_MARGIN_BYTES
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Cancel, Done
+from tests.e2e.cluster import Home
 from tests.engine.inference.tiny_models import CONTEXT, LAYERS
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens
+from tests.support.peak_memory import MODELS, measure_peak, start_cold_node
 from tests.support.tiny_architectures import write_tiny_model
 
 CHATS, CANCEL_EVERY, WARMUP_CHATS = 500, 5, 100
@@ -35,9 +40,23 @@ def sample_rss_bytes(folder: Path) -> list[int]:
     return sizes
 
 
+def measure_estimates(folder: Path) -> Iterator[Measurement]:
+    """Compare each estimate, without its margin, with the peak. It may be off by 10% or 40 MiB."""
+    with closing(Home(folder / "home", folder / "scratch")) as home:
+        start_cold_node(home)
+        for architecture in MODELS:
+            reserved_bytes, peak_bytes = measure_peak(home, folder, architecture)
+            error_mib = abs(reserved_bytes - RUNNER_MARGIN_BYTES - peak_bytes) / 2**20
+            limit_mib = max(40, round(0.1 * peak_bytes / 2**20))
+            yield Measurement(
+                f"error of the estimate, {architecture}", error_mib, limit_mib, at_least=False, unit="MiB"
+            )
+
+
 def run() -> list[Measurement]:
-    """Compare the peak of the last chats with that of the first."""
+    """Compare the peak of the last chats with that of the first, and each estimate with its peak."""
     with tempfile.TemporaryDirectory() as folder:
         sizes = sample_rss_bytes(Path(folder))
+        estimates = list(measure_estimates(Path(folder)))
     growth = max(sizes[-WARMUP_CHATS:]) / max(sizes[:WARMUP_CHATS])
-    return [Measurement(f"memory after {CHATS} chats / after {WARMUP_CHATS}", growth, 1.05, at_least=False)]
+    return [Measurement(f"memory after {CHATS} chats / after {WARMUP_CHATS}", growth, 1.05, at_least=False), *estimates]

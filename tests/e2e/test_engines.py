@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS, HOST_MARGIN_BYTES
+from exo_cli.engine.core.placement.offload import HOST_MARGIN_BYTES
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.inference.smollm import QUESTION
 
@@ -42,13 +42,11 @@ def test_gguf_defaults_to_the_faster_engine_unless_it_is_placed(home):
     assert list_runner_engines(home) == ["llamacpp", "mlx"]
 
 
-def test_llamacpp_reservation_matches_rss(home):
-    """The reservation also covers the empty prompt cache, unused logits and a second embedding for some CPUs."""
+def test_llamacpp_stays_within_its_reservation(home):
     place = ("place", "smollm2", "--engine", "llamacpp", "--new", "--context", 1024, "-o", "json")
     instance_id = home.exo(*place).ok().item["instance_id"]
     [process] = home.runner_processes()[-1:]
     home.exo("chat", "-m", instance_id, "--max-tokens", 8, "--seed", 0, "--", "word " * 300).ok()
     plan = home.exo(*place, "--dry-run")
     reserved_bytes = plan.ok().item["needed_bytes"] - HOST_MARGIN_BYTES
-    logits_bytes = FULL_CPU_BATCH_TOKENS * 4 * 49152  # llama.cpp allocates them, but touches only one row.
-    assert 0.75 * (reserved_bytes - logits_bytes) < process.memory_info().rss <= reserved_bytes
+    assert process.memory_info().rss <= reserved_bytes
