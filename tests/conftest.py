@@ -70,9 +70,9 @@ def pytest_collection_finish():
 
 def pytest_ignore_collect(collection_path, config):
     """Do not import a module whose `pytestmark` deselects all its tests. Some import large SDKs."""
-    excluded = re.findall(r"(?:^| and )not (\w+)", config.option.markexpr)
-    has_alternatives = " or " in re.sub(r"\([^()]*\)", "", config.option.markexpr)
-    if not excluded or has_alternatives or not collection_path.match("test_*.py"):
+    top_level = re.sub(r"\([^()]*\)", "*", config.option.markexpr)
+    excluded = re.findall(r"(?:^| and )not (\w+)", top_level)
+    if not excluded or " or " in top_level or "(" in top_level or not collection_path.match("test_*.py"):
         return None
     marks = _MODULE_MARKS.search(collection_path.read_text())
     if marks and re.search(rf"(?<![=\w])pytest\.mark\.({'|'.join(excluded)})\b", marks[1]):

@@ -31,7 +31,6 @@ SIMULATED_TESTS_PER_JOB = 50
 SOAK_MINUTES = 2
 CLEANUP_SECONDS = 60
 FAILURE_LINE = re.compile(r"^(?:FAILED|ERROR) .*", re.MULTILINE)
-PROPERTY_TEST = re.compile(r"^ *@given\(", re.MULTILINE)
 
 
 def collect_tests(*arguments):
@@ -61,8 +60,9 @@ def draw_seeded_jobs(rng, *command):
 
 
 def draw_property_jobs(rng):
-    modules = [file for file in ROOT.glob("tests/**/test_*.py") if PROPERTY_TEST.search(file.read_text())]
-    options = ("-m", "hypothesis and not numerics", "--hypothesis-profile=explore")
+    """Yield commands that each run a module with property tests on new inputs."""
+    modules = [file for file in ROOT.glob("tests/**/test_*.py") if "@given(" in file.read_text()]
+    options = ("-m", "not slow and not numerics", "--hypothesis-profile=explore")
     for module in cycle(rng.sample(modules, len(modules))):
         yield (*PYTEST, *options, str(module.relative_to(ROOT)), f"--hypothesis-seed={rng.randrange(10**9)}")
 

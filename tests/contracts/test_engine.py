@@ -2,12 +2,10 @@
 
 import json
 from bisect import bisect_left
-from copy import deepcopy
 
 import psutil
 import pytest
 
-from exo_cli.engine.core.chunks import CallChunk, PromptChunk, TokenChunk
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, TokenizerQuery
 from exo_cli.engine.core.tools import Tool
@@ -18,6 +16,7 @@ from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.engine.inference.smollm import gguf_file
 from tests.engine.inference.tiny_models import GGUF_VOCAB, TOOL_RESPONSE_TOKENS, write_gguf_model
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens, make_chat_params
+from tests.support.resumption import assert_resumes_anywhere, deliver, run_attempt, summarize
 from tests.support.tiers import sample
 
 LAYERS, CONTEXT = 2, 512
@@ -510,53 +509,6 @@ def test_runner_exits_when_node_disconnects(start_runner, engine):
 
 
 # Resuming from a checkpoint
-
-
-def run_attempt(child, tracker):
-    """Run a request's next attempt, and return its chunks and Done report."""
-    child.reports.clear()
-    task_id = f"after-{tracker.n_tokens}"
-    child.send(Generate(task_id=task_id, params=tracker.start_attempt("mlx")))
-    done, chunks, header = child.wait_for_done(task_id), [], {"task_id": task_id, "sequence": 0}
-    for text in (text for report in child.reports if isinstance(report, Step) for text in report.texts):
-        chunks += [PromptChunk(**header, usage=text.prompt_usage)] if text.prompt_usage else []
-        chunks.append(
-            TokenChunk(**header, text=text.text, kind=text.kind, logprobs=text.logprobs, generated=text.generated)
-        )
-        chunks += [CallChunk(**header, call=text.call)] if text.call else []
-    return chunks, done
-
-
-def deliver(tracker, chunks):
-    return [delivered for chunk in chunks if (delivered := tracker.add_chunk(chunk, 0))]
-
-
-def summarize(chunks, done):
-    texts = [chunk for chunk in chunks if isinstance(chunk, TokenChunk)]
-    return (
-        ["".join(chunk.text for chunk in texts if chunk.kind == kind) for kind in ("reasoning", "text")],
-        "".join(chunk.text for chunk in texts if chunk.kind == "arguments"),
-        [entry.token for chunk in texts for entry in chunk.logprobs],
-        [chunk.call for chunk in chunks if isinstance(chunk, CallChunk)],
-        (done.error, done.reason, done.stopped_by, done.seed, done.usage.prompt_tokens, done.usage.tokens),
-    )
-
-
-def assert_resumes_anywhere(child, params, stride=1):
-    """Cut the stream after each chunk, cut the next attempt too, and compare with the undisturbed response."""
-    initial = ResponseTracker(params, 0)
-    chunks, done = run_attempt(child, initial)
-    assert done.error is None
-    expected = summarize(deliver(deepcopy(initial), chunks), done)
-    for cut in range(len(chunks), 0, -stride):
-        tracker = deepcopy(initial)
-        delivered = deliver(tracker, chunks[:cut])
-        if cut % 4 == 0:
-            delivered += deliver(tracker, run_attempt(child, tracker)[0][:4])
-        rest, done = run_attempt(child, tracker)
-        assert summarize(delivered + deliver(tracker, rest), done) == expected, cut
-    return expected
-
 
 STRICT_TOOL = Tool(name="go", parameters={"properties": {"n": {"const": 7}}, "required": ["n"]}, strict=True)
 RESUME_CASES = {

@@ -3,6 +3,7 @@
 import socket
 from contextlib import ExitStack
 
+import psutil
 import pytest
 
 from exo_cli.engine.core.protocol.secret import Secret
@@ -130,4 +131,6 @@ def test_secret_appears_only_in_secret_file(pair, secret):
     for home in pair:
         for needle in (secret.key, secret.key.hex().encode(), secret.text.partition("1-")[2].encode()):
             assert {file.name for file in home.find_files_containing(needle)} <= {home.paths.secret.name}
-        assert secret.text not in " ".join(map(str, home.node.argv)) + home.node.out + home.node.err
+        command_lines = [" ".join(process.cmdline()) for process in (psutil.Process(home.pid), *home.children())]
+        for text in (secret.text, secret.key.hex()):
+            assert text not in "".join([*command_lines, home.node.out, home.node.err])

@@ -7,13 +7,13 @@ import pytest
 
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.runner.blas import blas_environment
-from tests.contracts.test_engine import assert_resumes_anywhere
 from tests.e2e.cluster import Home, wait_until
 from tests.engine.inference import smollm
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.faults import lan
 from tests.faults.diagnosis import RECOVERY_SECONDS, list_incidents
+from tests.support.resumption import assert_resumes_anywhere
 
 pytestmark = [pytest.mark.slow, pytest.mark.model, pytest.mark.timeout(900)]
 

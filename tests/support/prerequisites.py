@@ -20,7 +20,7 @@ NPM_AGENTS = ("@anthropic-ai/claude-code@2.1.358", "@openai/codex@0.177.3", "ope
 AIDER, LM_EVAL, TORCH = "aider-chat==0.86.2", "lm-eval[api,hf]==0.4.13", "torch==2.13.0"
 INSTALL_SECONDS = 2 * 3600
 _VARIABLES = pytest.StashKey[dict[str, dict[str, str]]]()
-_ERRORS = pytest.StashKey[dict[str, str]]()
+_ERRORS = pytest.StashKey[dict[str, Exception]]()
 
 
 class UnavailableError(Exception):
@@ -28,10 +28,10 @@ class UnavailableError(Exception):
 
 
 def run(*command):
-    """Return the output of an installation step."""
+    """Return the output of an installation step. Raises UnavailableError if its program is missing."""
     try:
         output = subprocess.check_output(command, cwd=ROOT, stdin=subprocess.DEVNULL, timeout=INSTALL_SECONDS)
-    except (OSError, subprocess.SubprocessError) as error:
+    except FileNotFoundError as error:
         raise UnavailableError(str(error)) from error
     return output.decode().strip()
 
@@ -166,8 +166,8 @@ def pytest_collection_finish(session):
     for name in sorted({name for item in session.items for name in list_needs(item)}):
         try:
             variables[name] = install(name)
-        except UnavailableError as error:
-            errors[name] = f"not run: needs {name}: {error}"
+        except (UnavailableError, subprocess.SubprocessError) as error:
+            errors[name] = error
 
 
 @pytest.hookimpl(wrapper=True)
@@ -181,6 +181,8 @@ def pytest_runtest_protocol(item):
 
 @pytest.hookimpl(tryfirst=True)  # before any fixture
 def pytest_runtest_setup(item):
+    """Skip a test whose prerequisite this machine cannot have, but fail it if the installation went wrong."""
     for name in list_needs(item):
         if error := item.config.stash[_ERRORS].get(name):
-            (pytest.fail if os.environ.get("EXO_TEST_NEED_ALL") else pytest.skip)(error)
+            may_skip = isinstance(error, UnavailableError) and not os.environ.get("EXO_TEST_NEED_ALL")
+            (pytest.skip if may_skip else pytest.fail)(f"not run: needs {name}: {error}")
