@@ -19,7 +19,7 @@ UV_TOOL_DIR=$scratch/tools UV_TOOL_BIN_DIR=$scratch/bin PATH=$scratch/bin:$PATH 
     uv tool install --quiet --python .venv/bin/python '.[all]'
 
 # Add the test tools at their locked versions, without changing what users get.
-uv pip freeze --quiet --python "$venv" | grep == >"$scratch/versions"
+uv pip freeze --quiet --python "$venv" | grep '==' >"$scratch/versions"
 awk -F == 'NR == FNR { is_installed[$1]; next } NF > 1 && !($1 in is_installed) { sub(/ *\\$/, ""); print }' \
     "$scratch/versions" requirements/lock.txt >"$scratch/tool-versions"
 uv pip install --quiet --python "$venv" --constraints "$scratch/versions" --constraints "$scratch/tool-versions" --group dev
