@@ -349,7 +349,7 @@ def test_fast_conversion_gives_commands_what_typer_would():
     n_compared = 0
     commands = [app_module.load_builtin_command(name) for name in app_module.BUILTIN_COMMANDS]
     for parameter in chain.from_iterable(map(_iter_parameters, commands)):
-        is_list = parameter.multiple or parameter.nargs != 1
+        is_list = app_module._is_variadic(parameter)
         examples = [("1", "2"), ["1"]] if is_list else ["1", *(parameter.type_descriptor.choices or ())]
         for raw in (parameter.default, *examples):
             value = app_module.convert_value(parameter, raw)

@@ -16,14 +16,15 @@ import pytest
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 from tests.e2e.cluster import Home, wait_until
+from tests.engine.inference.smollm import QUESTION
 from tests.support.fake_rpc_server import reply_with
 from tests.support.packages import CHECKOUT, UV, install_example
-from tests.support.system_requirements import require_programs
+from tests.support.system_requirements import require_programs, skip_for_lack_of
 
 EXAMPLE = CHECKOUT / "examples" / "exo-where"
 PLUGIN_DOCS = (CHECKOUT / "docs/guides/plugins.md").read_text()
 LOAD_SECONDS = 900
-CHAT = ("chat", "-m", "smollm2", "--temperature", 0, "What is the capital of France? Answer in one sentence.")
+CHAT = ("chat", "-m", "smollm2", "--temperature", 0, QUESTION)
 
 
 @pytest.fixture(scope="module")
@@ -72,8 +73,8 @@ def test_main_commands_print_what_happened(install_exo, home, source):
     assert (node["NAME"], node["STATE"], node["MASTER"]) == ("desk", "alive", "yes")
 
     placed = home.exo("place", "smollm2", seconds=LOAD_SECONDS)
-    if placed.code == UnavailableError.exit_code and not os.environ.get("EXO_TEST_NEED_ALL"):
-        pytest.skip("not run: needs the Hub")
+    if placed.code == UnavailableError.exit_code:
+        skip_for_lack_of(f"the Hub: {placed.err}")
     instance_id = placed.ok().out.strip()
     assert placed.err.endswith("smollm2: ready\n")
     [runner] = read_table(home.exo("runners").ok().out)

@@ -3,10 +3,8 @@
 import base64
 import json
 import os
-import re
 import subprocess
 import sys
-from pathlib import Path
 
 import mlx.core as mx
 import numpy as np
@@ -15,6 +13,7 @@ import pytest
 
 from exo_cli.engine.runner.blas import blas_environment
 from tests.e2e.http_server import start_server
+from tests.models.nodes import peak_rss_bytes
 from tests.support.tiny_diffusion import pixels, write_source_image, write_z_image
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -84,7 +83,6 @@ def test_cpu_kernels_and_peak_memory(nodes, client, cache, tmp_path):
     error = pixel_errors(client, folder, cache).mean()
     assert 0 < error < 1
     client.images.generate(model="large", prompt="a", size="256x256", extra_body={"steps": 2})
-    statuses = (Path(f"/proc/{runner.pid}/status").read_text() for runner in worker.runner_processes())
-    peak = max(int(re.search(r"VmHWM:\s*(\d+)", status)[1]) << 10 for status in statuses)
+    peak = max(map(peak_rss_bytes, worker.runner_processes()))
     reserved = home.call("state")["item"]["instances"][instance_id]["shards"][0]["memory_bytes"]
     assert peak <= reserved

@@ -83,3 +83,7 @@ def watch_cleanup(home):
 def write_ascii_model(path, **shape):
     """The server reports one logprob per character, so make the bytes of longer characters improbable."""
     return write_model(path, is_ascii=True, dtype=np.float16, **shape)
+
+
+def write_moe_model(folder):
+    return write_ascii_model(folder / "moe.gguf", layers=12, hidden=128, intermediate=256, experts=24)

@@ -1,7 +1,5 @@
 """`exo replay --html` pages for upstream exo recordings, rendered in a real browser."""
 
-import os
-import shutil
 import subprocess
 import sys
 from html.parser import HTMLParser
@@ -13,6 +11,7 @@ from bench.synthetic_logs import write_segments
 from exo_cli.ui import replay_timeline
 from tests.commands.replay.test_incidents import FAILOVER
 from tests.e2e.browser import CTRL, HEADLESS_FLAGS, PROGRAM, SHIFT, Browser
+from tests.support.system_requirements import require_programs
 
 RECORDINGS = Path(__file__).parents[1] / "data" / "recordings"
 STALE_RUNNER = "runner-795e8229451abd81"
@@ -56,8 +55,7 @@ class RenderedTimeline(HTMLParser):
 @pytest.fixture
 def profile_dir(tmp_path):
     """Browser profile directory. Skips without Chromium, or fails if EXO_TEST_NEED_ALL is set."""
-    if shutil.which(PROGRAM) is None:
-        (pytest.fail if os.environ.get("EXO_TEST_NEED_ALL") else pytest.skip)(f"needs {PROGRAM}")
+    require_programs(PROGRAM)
     return tmp_path / "browser"
 
 

@@ -1,7 +1,7 @@
 """A real node that serves SmolLM2-135M on a chosen engine, and the simplest faults of its runner and its files."""
 
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 
@@ -22,6 +22,23 @@ ONE_THREAD = "--threads", 1
 """Threads that wait for each other by spinning are many times slower on a busy machine."""
 LLAMACPP = tuple(BACKEND_ENVS)
 ENGINES = ("mlx", *LLAMACPP)
+
+
+def ask(
+    home: Home, model: str, turns: Sequence[str], max_tokens: int, on_text: Callable[[int], object] = lambda _: None
+) -> str:
+    """Return the greedy answer to a conversation, or the error. `on_text` receives the number of pieces so far."""
+    messages = [{"role": ("user", "assistant")[turn % 2], "content": text} for turn, text in enumerate(turns)]
+    sampling, texts = {"temperature": 0, "max_tokens": max_tokens}, []
+    try:
+        with home.client() as client:
+            for event in client.stream("chat", model=model, messages=messages, sampling=sampling):
+                if event["type"] != "waiting" and event.get("text"):
+                    texts.append(event["text"])
+                    on_text(len(texts))
+    except ExoError as error:
+        return f"error: {error.message}"
+    return "".join(texts)
 
 
 class Desk(Home):
@@ -53,14 +70,7 @@ class Desk(Home):
         assert "Paris" in self.ask()
 
     def ask(self) -> str:
-        """Return the answer to a question, or the error."""
-        messages, sampling = [{"role": "user", "content": QUESTION}], {"temperature": 0, "max_tokens": 7}
-        try:
-            with self.client() as client:
-                events = client.stream("chat", model=self.model, messages=messages, sampling=sampling)
-                return "".join(event.get("text", "") for event in events if event["type"] != "waiting")
-        except ExoError as error:
-            return f"error: {error.message}"
+        return ask(self, self.model, [QUESTION], max_tokens=7)
 
     def runner_processes(self) -> list[psutil.Process]:
         """Return the runners without the node's probes, which are the same program."""

@@ -12,14 +12,13 @@ from pathlib import Path
 
 import psutil
 
-from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.software.llama_server import find_rpc_server
 from tests.e2e import disk_faults
 from tests.e2e.cluster import Home
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.engine.inference.smollm import QUESTION
-from tests.faults.desk import HOST, MODELS, ONE_THREAD, Desk
+from tests.faults.desk import HOST, MODELS, ONE_THREAD, Desk, ask
 from tests.faults.diagnosis import RECOVERY_SECONDS
 
 REPOSITORY = Path(__file__).parents[2]
@@ -159,19 +158,11 @@ class Household:
         return name
 
     def ask(self, *history: str, max_tokens: int = 0, on_text: Callable[[int], object] | None = None) -> str:
-        """Return the answer that `lap` gets, or the error. `on_text` receives the number of pieces so far."""
+        """Return the answer that `lap` gets, or the error."""
         turns = history or (self.question,)
-        messages = [{"role": ("user", "assistant")[turn % 2], "content": text} for turn, text in enumerate(turns)]
-        sampling, texts = {"temperature": 0, "max_tokens": max_tokens or self.max_tokens}, []
-        try:
-            with self.lap.client() as client:
-                for event in client.stream("chat", model=self.model, messages=messages, sampling=sampling):
-                    if event["type"] != "waiting" and event.get("text"):
-                        texts.append(event["text"])
-                        (on_text or self.on_text)(len(texts))
-        except ExoError as error:
-            return f"error: {error.message}"
-        return "".join(texts)
+        # A fault may replace `self.on_text` in the middle of an answer.
+        on_text = on_text or (lambda n_texts: self.on_text(n_texts))
+        return ask(self.lap, self.model, turns, max_tokens or self.max_tokens, on_text)
 
     def list_faults(self) -> list[str]:
         return [fault["what"] for fault in self.lap.call("status")["item"]["faults"]]

@@ -11,7 +11,7 @@ from tests.e2e.llama_nodes import (
     place_across_devices,
     start_gpu_node,
     watch_cleanup,
-    write_ascii_model,
+    write_moe_model,
 )
 from tests.engine.inference.llamacpp.random_gguf import write_hybrid_model, write_projector
 from tests.engine.inference.llamacpp_env import require_lavapipe_env, wrap_program
@@ -31,9 +31,9 @@ def place(home, model, script=None):
     return home.exo("place", model, seconds=LOAD_SECONDS).ok()
 
 
-def chat(home, n_tokens=24):
-    """Return a greedy response and its usage."""
-    request = {"messages": [{"role": "user", "content": PROMPT}], "logit_bias": [[257, -100]]}
+def chat(home, n_tokens=24, prompt=PROMPT, on_start=lambda: None):
+    """Return a greedy response and its usage, and call `on_start` after its first tokens."""
+    request = {"messages": [{"role": "user", "content": prompt}], "logit_bias": [[257, -100]]}
     texts = []
     with home.client() as client:
         stream = client.stream("chat", **request, sampling={"temperature": 0, "max_tokens": n_tokens})
@@ -44,6 +44,8 @@ def chat(home, n_tokens=24):
                 return "".join(texts), end.value["item"]["usage"]
             if event["type"] == "chunk" and event["text"]:
                 texts.append(event["text"])
+                if len(texts) == 3:
+                    on_start()
 
 
 def assert_dropped(home, model, reason):
@@ -103,21 +105,12 @@ def test_build_without_mtp_serves_and_says_so(new_home, tmp_path):
 
 @pytest.fixture(scope="module")
 def moe(tmp_path_factory):
-    path = tmp_path_factory.mktemp("moe") / "moe.gguf"
-    return write_ascii_model(path, layers=12, hidden=128, intermediate=256, experts=24)
+    return write_moe_model(tmp_path_factory.mktemp("moe"))
 
 
 def stream_story(home, on_start=lambda: None):
-    """Return a greedy response, and call `on_start` after its first tokens."""
-    request = {"messages": [{"role": "user", "content": "Go."}], "logit_bias": [[257, -100]]}
-    texts = []
-    with home.client() as client:
-        for event in client.stream("chat", **request, sampling={"temperature": 0, "max_tokens": STORY_TOKENS}):
-            if event["type"] == "chunk" and event["text"]:
-                texts.append(event["text"])
-                if len(texts) == 3:
-                    on_start()
-    return "".join(texts)
+    text, _ = chat(home, STORY_TOKENS, "Go.", on_start)
+    return text
 
 
 def count_migrations(home):

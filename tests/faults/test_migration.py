@@ -8,6 +8,7 @@ import pytest
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.runner.blas import blas_environment
 from tests.e2e.cluster import Home, wait_until
+from tests.e2e.http_server import start_server
 from tests.engine.inference import smollm
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 from tests.engine.runner.child_harness import RunnerProcess
@@ -26,9 +27,8 @@ def homes(new_home):
         home.close()
 
 
-def start_server(home: Home) -> openai.OpenAI:
-    server = home.spawn("serve", "--listen", "127.0.0.1:0")
-    url = wait_until(lambda: server.err.partition("serving ")[2].partition("\n")[0], "the URL")
+def connect_sdk(home: Home) -> openai.OpenAI:
+    url = f"{start_server(home)}/v1"
     return openai.OpenAI(base_url=url, api_key="any", max_retries=0, timeout=RECOVERY_SECONDS)
 
 
@@ -66,7 +66,7 @@ def test_model_and_its_answers_move_off_a_killed_node(homes, rank):
     spare, victim = nodes[spare_id], nodes[before["nodes"][rank]]
     victim_name = victim.show()["name"]
 
-    with start_server(spare) as client, stream_story(client) as stream:
+    with connect_sdk(spare) as client, stream_story(client) as stream:
         chat = lan.start_story(spare)
         http_text = read_chunks(stream, 4)
         victim.kill()

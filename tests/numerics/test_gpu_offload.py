@@ -15,7 +15,7 @@ from tests.e2e.llama_nodes import (
     place_across_devices,
     start_gpu_node,
     watch_cleanup,
-    write_ascii_model,
+    write_moe_model,
 )
 from tests.engine.inference.llamacpp_env import find_program
 from tests.engine.inference.smollm import QUESTION
@@ -32,8 +32,7 @@ TOOL = {
 
 @pytest.fixture(scope="module")
 def moe(tmp_path_factory):
-    path = tmp_path_factory.mktemp("moe") / "moe.gguf"
-    return write_ascii_model(path, layers=12, hidden=128, intermediate=256, experts=24)
+    return write_moe_model(tmp_path_factory.mktemp("moe"))
 
 
 def test_real_dense_model(new_home, model_cache):

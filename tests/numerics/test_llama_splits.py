@@ -4,7 +4,13 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.inference.llamacpp.client import ServerClient
-from tests.e2e.llama_nodes import MAX_LOGPROB_ERROR, find_server, measure_logprob_error, write_ascii_model
+from tests.e2e.llama_nodes import (
+    MAX_LOGPROB_ERROR,
+    find_server,
+    measure_logprob_error,
+    write_ascii_model,
+    write_moe_model,
+)
 from tests.e2e.rpc_splits import (
     find_rpc_process,
     list_runner_family,
@@ -62,7 +68,7 @@ def test_split_matches_one_machine(name, n_nodes, tmp_path):
 
 def test_gpus_on_both_ranks(tmp_path):
     """Rank 0 has the head on its GPU and experts in RAM. The other rank serves its CPU and its GPU."""
-    model = write_ascii_model(tmp_path / "moe.gguf", layers=12, hidden=128, intermediate=256, experts=24)
+    model = write_moe_model(tmp_path)
     with start_rpc_cluster(tmp_path, *[("--device", "Vulkan0=20MB")] * 2) as (desk, lap, _):
         first, _ = place_on_llamacpp(desk, model, "--layers", "desk=6,lap=6")["shards"]
         assert first["offload"]["cpu_expert_layers"]

@@ -1,8 +1,6 @@
 """Lookup tables on disk, layers in a loop and unknown architectures, on real builds of llama.cpp."""
 
 import os
-import re
-from pathlib import Path
 
 import pytest
 
@@ -12,14 +10,11 @@ from tests.e2e.host_faults import memory_limit
 from tests.e2e.llama_nodes import LOAD_SECONDS, MAX_LOGPROB_ERROR, measure_logprob_error
 from tests.engine.inference.llamacpp.random_gguf import write_model, write_table_model
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS, CONDA_PREFIX, require_rpc_env
+from tests.models.nodes import peak_rss_bytes
 from tests.support.fake_hub import FakeHub, serve_hub
 from tests.support.machines import GIB, MIB
 
 pytestmark = [pytest.mark.numerics, pytest.mark.needs("llama-rpc")]
-
-
-def read_peak_bytes(process):
-    return int(re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{process.pid}/status").read_text())[1]) << 10
 
 
 @pytest.mark.needs("root")
@@ -37,7 +32,7 @@ def test_table_larger_than_the_cgroup_stays_on_disk(new_home, tmp_path, backend)
         [shard] = wait_until(lambda: home.events("InstanceCreated"), "the log")[-1]["instance"]["shards"]
         error = measure_logprob_error(home, model, prompt, 8)
         [runner] = home.runner_processes()
-        peak_bytes = sum(map(read_peak_bytes, [runner, *runner.children(recursive=True)]))
+        peak_bytes = sum(map(peak_rss_bytes, [runner, *runner.children(recursive=True)]))
         assert error < MAX_LOGPROB_ERROR
         assert peak_bytes < shard["memory_bytes"] < 2 * GIB < model.stat().st_size / 2
 

@@ -1,9 +1,9 @@
 """Compare what a plan reserves for a runner with its peak RSS at full context. Only Linux reports that peak."""
 
 import os
-from pathlib import Path
 
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
+from tests.models.nodes import peak_rss_bytes
 from tests.support.tiny_architectures import write_tiny_model
 
 CONTEXT = 512
@@ -41,6 +41,6 @@ def measure_peak(home, folder, architecture):
     chat = home.exo("chat", "-o", "json", "--max-tokens", 8, "--seed", 0, "--no-stdin", "--", prompt, seconds=400)
     assert chat.ok().item["usage"]["prompt_tokens"] > plan["context_tokens"] - 40
     [runner] = home.runner_processes()
-    status = Path(f"/proc/{runner.pid}/status").read_text()
+    peak_bytes = peak_rss_bytes(runner)
     home.clear()
-    return plan["needed_bytes"], 1024 * int(status.partition("VmHWM:")[2].split()[0])
+    return plan["needed_bytes"], peak_bytes

@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 from filelock import FileLock
 
+from tests.support.system_requirements import skip_for_lack_of
+
 ROOT = Path(__file__).parents[2]
 BUILD_DIR = ROOT / "build"
 NPM_AGENTS = ("@anthropic-ai/claude-code@2.1.358", "@openai/codex@0.177.3", "opencode-ai@1.19.5")
@@ -184,5 +186,6 @@ def pytest_runtest_setup(item):
     """Skip a test whose prerequisite this machine cannot have, but fail it if the installation went wrong."""
     for name in list_needs(item):
         if error := item.config.stash[_ERRORS].get(name):
-            may_skip = isinstance(error, UnavailableError) and not os.environ.get("EXO_TEST_NEED_ALL")
-            (pytest.skip if may_skip else pytest.fail)(f"not run: needs {name}: {error}")
+            if isinstance(error, UnavailableError):
+                skip_for_lack_of(f"{name}: {error}")
+            pytest.fail(f"not run: needs {name}: {error}")

@@ -6,8 +6,12 @@ import shutil
 import pytest
 
 
+def skip_for_lack_of(requirement: str) -> None:
+    """Skip the test, or fail it if EXO_TEST_NEED_ALL is set."""
+    (pytest.fail if os.environ.get("EXO_TEST_NEED_ALL") else pytest.skip)(f"not run: needs {requirement}")
+
+
 def require_programs(*programs: str) -> None:
-    """Skip the test if a program is missing, or fail it if EXO_TEST_NEED_ALL is set."""
     for program in programs:
         if shutil.which(program) is None:
-            (pytest.fail if os.environ.get("EXO_TEST_NEED_ALL") else pytest.skip)(f"not run: needs {program}")
+            skip_for_lack_of(program)

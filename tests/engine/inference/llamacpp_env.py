@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.system.software.llama_server import find_rpc_server
+from tests.support.system_requirements import skip_for_lack_of
 
 LLAMACPP_DIR = Path(__file__).parents[3] / ".venv" / "llamacpp"
 CONDA_PREFIX = Path(__file__).parents[3] / "build" / "llama.cpp"
@@ -19,14 +20,10 @@ def _get_programs_prefix():
     return Path(os.environ.get("LLAMACPP_PREFIX") or CONDA_PREFIX)
 
 
-def _skip(target):
-    (pytest.fail if os.environ.get("EXO_TEST_NEED_ALL") else pytest.skip)(f"not run: needs make {target}")
-
-
 def require_llamacpp_env():
     """Return environment variables that select the bindings, or skip the test if they are missing."""
     if not LLAMACPP_DIR.is_dir() and not find_spec("xllamacpp"):
-        _skip("llamacpp")
+        skip_for_lack_of("make llamacpp")
     return {"PYTHONPATH": str(LLAMACPP_DIR), "EXO_LLAMA_SERVER": "wheel"}
 
 
@@ -38,7 +35,7 @@ def find_program(name):
 
 def require_program(name):
     """Like `find_program`, but skip the test if the program is missing."""
-    return find_program(name) or _skip("llama-server")
+    return find_program(name) or skip_for_lack_of("make llama-server")
 
 
 def require_llama_server_env():
@@ -67,7 +64,7 @@ def require_lavapipe_env():
         pytest.skip("not run: lavapipe needs Linux")
     folders = (prefix / "share/vulkan/icd.d" for prefix in (_get_programs_prefix(), CONDA_PREFIX, Path("/usr")))
     if not (driver := next((file for folder in folders for file in folder.glob("lvp_icd*.json")), None)):
-        _skip("llama-server")
+        skip_for_lack_of("make llama-server")
     devices = {"VK_DRIVER_FILES": str(driver), "GGML_VK_VISIBLE_DEVICES": "0,0"}
     # Compiling the default shaders takes minutes.
     simple_shaders = {f"GGML_VK_DISABLE_{feature}": "1" for feature in ("COOPMAT", "FUSION", "F16")}
