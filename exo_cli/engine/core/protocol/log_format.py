@@ -17,7 +17,7 @@ from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.events import By, Event, Record
 from exo_cli.engine.core.lib.frozen import FrozenModel
 
-LOG_FORMAT_VERSION = 8
+LOG_FORMAT_VERSION = 9
 MAX_LOG_LINE_BYTES = 64 << 20
 
 
