@@ -423,7 +423,8 @@ def remove_model(locations: Sequence[ModelLocation], name: str) -> list[Path]:
     Raises:
         ConflictError: the model is being downloaded.
     """
-    folders = [folder for folder in writable_folders(locations, name) if os.path.lexists(folder)]
+    models = {model.folder if model.folder.is_dir() else model.folder.parent for model in scan_models(locations)}
+    folders = [folder for folder in writable_folders(locations, name) if folder in models or folder.is_symlink()]
     with ExitStack() as locks:
         try:
             for folder in {folder.resolve() for folder in folders if not folder.is_symlink()}:
