@@ -249,7 +249,9 @@ class Recommender:
         """Yield the candidates that fit, in order. For an agent, which prefills a lot, those on a CPU come last."""
         deferred = list[rpc.Recommendation]()
         for name, options in PURPOSES[purpose].candidates:
-            entry = load_catalog()[name]
+            entry = load_catalog().get(name)
+            if entry is None:
+                continue
             plan = self._plan(entry, PURPOSES[purpose], options)
             if plan is None:
                 continue

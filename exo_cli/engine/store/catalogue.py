@@ -99,13 +99,23 @@ def load_builtin_catalog() -> Mapping[str, CatalogEntry]:
 
 @lru_cache(maxsize=1)
 def load_catalog() -> Mapping[str, CatalogEntry]:
-    """Return the built-in entries and the user's, which win. Most commands need this, so a bad file only warns."""
+    """Return the built-in entries and the user's, which win.
+
+    Most commands need this, so a bad file only warns. A built-in name that it mentions is then left out, because the
+    user meant other weights by it.
+    """
     file = find_paths().config / "catalog.json"
+    builtin = load_builtin_catalog()
+    content = b""
     try:
-        return {**load_builtin_catalog(), **_read_user_entries(file)} if file.is_file() else load_builtin_catalog()
+        if not file.is_file():
+            return builtin
+        content = file.read_bytes()
+        return {**builtin, **_parse_user_entries(content, file)}
     except (OSError, ValueError) as error:
-        sys.stderr.write(f"warning: ignoring your catalog: {error}\n")
-        return load_builtin_catalog()
+        sys.stderr.write(f"warning: the names in your catalog are unavailable: {error}\n")
+        text = content.decode(json.detect_encoding(content), errors="replace")
+        return {name: entry for name, entry in builtin.items() if f'"{name}"' not in text}
 
 
 def _read_fields(row: Mapping[str, Any]) -> dict[str, Any]:
@@ -114,13 +124,13 @@ def _read_fields(row: Mapping[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def _read_user_entries(file: Path) -> dict[str, CatalogEntry]:
-    """Read a JSON object of rows by short name. Raises OSError and ValueError."""
+def _parse_user_entries(content: bytes, file: Path) -> dict[str, CatalogEntry]:
+    """Parse a JSON object of rows by short name. Raises ValueError."""
     from exo_cli.engine.core.ids import validate_model_name
     from exo_cli.engine.system.filesystem.files import parse_json_object
 
     entries = dict[str, CatalogEntry]()
-    for name, row in parse_json_object(file.read_bytes(), str(file)).items():
+    for name, row in parse_json_object(content, str(file)).items():
         try:
             if not isinstance(row, dict) or not row.keys() >= {"repository", "bytes", "config"}:
                 raise ValueError("expected an object with repository, bytes and config")

@@ -146,6 +146,13 @@ def test_invalid_user_catalog_is_ignored_with_a_warning(user_catalog, change, ca
     assert "catalog.json: 'coder': " in line
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_name_in_a_broken_user_catalog_does_not_mean_the_builtin_model(user_catalog, encoding):
+    user_catalog.write_text(json.dumps({"qwen3-4b": USER_ROW}) + ",", encoding=encoding)
+    assert resolve_short_name("qwen3-4b") == "qwen3-4b"
+    assert len(load_catalog()) == len(ROWS) - 1
+
+
 def test_gguf_estimate_leaves_the_lookup_table_on_disk():
     card = load_catalog()["qwen3.8-flash-next"].gguf_card
     published_resident_bytes = 111.3e9 - 28.8e9
