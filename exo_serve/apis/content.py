@@ -45,13 +45,14 @@ _INLINE_IMAGE = re.compile(r"(?:data:[^,]{0,256};base64,)?([A-Za-z0-9+/=\s]++)")
 def choose_fallbacks(roles: Sequence[str]) -> list[Fallback]:
     """Choose how each message's unsupported parts are handled, given the roles of a conversation.
 
-    Only the latest user message can fail the request. Clients resend the history, so rejecting an earlier message would
-    block every later turn. Other user messages and tool results get a placeholder; other roles drop the part.
+    Only the instructions and the latest user message can fail the request. Clients resend the history, so rejecting an
+    earlier turn would block every later one. Other user messages and tool results get a placeholder, and the
+    assistant's messages drop the part.
     """
     latest_user_index = max((index for index, role in enumerate(roles) if role == "user"), default=None)
     fallbacks = list[Fallback]()
     for index, role in enumerate(roles):
-        if index == latest_user_index:
+        if index == latest_user_index or role in {"system", "developer"}:
             fallbacks.append("reject")
         elif role in {"user", "tool", "function"}:
             fallbacks.append("placeholder")

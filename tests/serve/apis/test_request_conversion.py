@@ -164,6 +164,12 @@ def test_only_the_latest_image_is_required(api):
     assert (earlier["images"], latest["images"]) == ([IMAGE], [IMAGE | {"optional": False}])
 
 
+@pytest.mark.parametrize("api", ["chat", "responses"])
+def test_image_of_a_system_message_is_not_dropped(api):
+    system, *_ = convert_history(api, {"role": "system", **IMAGES[api]}, *MESSAGES)
+    assert system["images"] == [IMAGE | {"optional": False}]
+
+
 @pytest.mark.parametrize("api", ["chat", "responses", "messages"])
 def test_image_keeps_its_place_between_texts(api):
     text = {"type": "text", "text": "é"}
