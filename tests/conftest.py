@@ -15,6 +15,7 @@ from hypothesis.internal.conjecture import providers
 
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV
+from exo_cli.engine.system.software.engine_plugins import SCRIPTED_ENGINE_ENV
 
 pytest_plugins = [
     "tests.support.hint_audit",
@@ -49,6 +50,7 @@ def pytest_configure(config):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # Kernels are keyed by their source and the compiler, so all processes and all runs can share them.
     os.environ.setdefault(KERNEL_CACHE_VARIABLE, str(config.rootpath / "build" / "test-kernels"))
+    os.environ[SCRIPTED_ENGINE_ENV] = "1"
     # CUDA would multiply float32 matrices with 10 bits of precision.
     os.environ.setdefault("MLX_ENABLE_TF32", "0")
     # Parallel tests oversubscribe the cores, where even llama.cpp's shortened spinning doubles its CPU time.
@@ -158,7 +160,11 @@ def isolated_home(homes_root, monkeypatch):
     """Point HOME and EXO_HOME at a per-test directory, without creating it."""
     home = homes_root / str(next(_HOME_IDS))
     for name in [name for name in os.environ if name.startswith(("EXO_", "XDG_"))]:
-        if not name.startswith("EXO_TEST_") and name not in {EMULATE_GPU_ENV, KERNEL_CACHE_VARIABLE}:
+        if not name.startswith("EXO_TEST_") and name not in {
+            EMULATE_GPU_ENV,
+            KERNEL_CACHE_VARIABLE,
+            SCRIPTED_ENGINE_ENV,
+        }:
             monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setenv("OLLAMA_MODELS", str(home / ".ollama/models"))

@@ -63,6 +63,7 @@ def create_agent_machine(root, agent):
             "HOME": str(home),
             "PATH": f"{agents_dir}:/usr/bin:/bin:/usr/sbin:/sbin",
             "EXO_HOME": str(machine.path),
+            "EXO_SCRIPTED_ENGINE": "1",
             **shared_kernel_cache(),
         }
         (project / "calc.py").write_text(BUGGY)

@@ -28,7 +28,7 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
-from exo_cli.engine.system.software.engine_plugins import discover_engine_plugins
+from exo_cli.engine.system.software.engine_plugins import discover_engine_plugins, is_disabled
 from exo_cli.engine.system.software.llama_server import locate_program
 
 Cancelled = Callable[[], bool]
@@ -304,7 +304,7 @@ _OPTIONAL_DEPENDENCIES = {"mlx-diffusion": "mlx_vlm", "mlx-embedding": "mlx_vlm"
 
 def available_engines() -> list[str]:
     """List the engines installed on this machine, built-in ones before plugins."""
-    builtin = [name for name in ENGINES if _is_installed(name)]
+    builtin = [name for name in ENGINES if _is_installed(name) and not is_disabled(name)]
     plugins = [name for name in discover_engine_plugins() if name not in ENGINES]
     return builtin + plugins
 
@@ -334,10 +334,10 @@ def create_engine(setting: EngineConfig) -> Engine:
     """
     name, _, argument = setting.instance.engine.partition(":")
     factory: Factory
-    if name in ENGINES:
+    if name in ENGINES and not is_disabled(name):
         module, attribute = ENGINES[name]
         factory = getattr(import_module(module), attribute)
-    elif (plugin := discover_engine_plugins().get(name)) is not None:
+    elif name not in ENGINES and (plugin := discover_engine_plugins().get(name)) is not None:
         factory = plugin.load()
     else:
         raise EngineError(f"unknown engine {name!a} (available: {', '.join(available_engines())})", "no_engine")

@@ -1,5 +1,7 @@
 """A test engine that follows a script, selected with `scripted:FILE`. It needs neither a model nor MLX.
 
+It exists only in a node whose own environment has `EXO_SCRIPTED_ENGINE=1`.
+
 Stop strings, token limits and image counts apply as with a real model. Cancellation is checked at every step except
 in `block hard`. A script has one directive per line; blank lines and lines starting with `#` are ignored:
 

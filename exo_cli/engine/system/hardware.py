@@ -40,7 +40,11 @@ from exo_cli.engine.system.machine.resources import memory_bytes, read_text, usa
 from exo_cli.engine.system.machine.thunderbolt import detect_rdma
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV, NodeOptions, emulates_gpu
 from exo_cli.engine.system.process_activity import run_probe
-from exo_cli.engine.system.software.engine_plugins import discover_engine_plugins, discover_plugin_capabilities
+from exo_cli.engine.system.software.engine_plugins import (
+    discover_engine_plugins,
+    discover_plugin_capabilities,
+    is_disabled,
+)
 from exo_cli.engine.system.software.llama_rpc import read_build
 from exo_cli.engine.system.software.llama_server import file_stamp, locate_program
 from exo_cli.engine.system.software.model_libraries import find_implementation, list_model_types
@@ -285,6 +289,8 @@ def install_fingerprint() -> str:
         parts.append(f"cuda={hashlib.sha256(visible.encode()).hexdigest()[:8]}")
     if emulates_gpu():
         parts.append("gpu=emulated")
+    if not is_disabled("scripted"):
+        parts.append("scripted")
     if (limit := wired_limit_mb()) is not None:
         parts.append(f"iogpu.wired_limit_mb={limit}")
     if os_version := platform.mac_ver()[0]:

@@ -67,6 +67,7 @@ from exo_cli.engine.store.ollama_files import check_gguf_format
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.hardware import supports_architecture
 from exo_cli.engine.system.remote_server import RemoteServer
+from exo_cli.engine.system.software.engine_plugins import is_disabled
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -543,6 +544,8 @@ class PlacementResolver:
 
         A card without a revision is a model of this node, which therefore becomes its `origin` (supplier).
         """
+        if is_disabled(engine_name(engine)):
+            raise UsageError(f"unknown engine {engine_name(engine)!a}", "exo place --help")
         stand_in = engine_profile(engine).stand_in_card
         if stand_in is not None:
             if error := validate_model_name(name):

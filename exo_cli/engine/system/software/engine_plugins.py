@@ -4,6 +4,7 @@ Each entry point names a factory, as defined in `exo_cli.engine.inference`. Plug
 one fails only the runner that uses it. Plugins cannot override built-in engines.
 """
 
+import os
 import re
 from collections.abc import Collection
 from importlib.metadata import EntryPoint, entry_points
@@ -11,7 +12,16 @@ from importlib.metadata import EntryPoint, entry_points
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 
 ENGINE_ENTRY_POINT_GROUP = "exo.engines.v1"
+SCRIPTED_ENGINE_ENV = "EXO_SCRIPTED_ENGINE"
 _ENGINE_NAME_PATTERN = re.compile(r"[a-z][a-z0-9_-]{0,31}")
+
+
+def is_disabled(name: str) -> bool:
+    """Return whether an engine must not exist in this process.
+
+    A script of the test engine reads and writes any file, so only the node's own environment can enable that engine.
+    """
+    return name == "scripted" and os.environ.get(SCRIPTED_ENGINE_ENV) != "1"
 
 
 def discover_engine_plugins() -> dict[str, EntryPoint]:
@@ -45,7 +55,7 @@ def validate_engine(engine: str) -> str | None:
     from exo_cli.engine.core.placement.engines import AUTO, ENGINES
 
     name, _, argument = engine.partition(":")
-    is_test_engine = name == "scripted" and argument != ""
+    is_test_engine = name == "scripted" and argument != "" and not is_disabled(name)
     if is_test_engine or engine in (AUTO, "llamacpp", "mlx"):
         return None
     # `ENGINES` also has internal engines, such as mlx-embedding. A plugin cannot take the name of any of them.
