@@ -116,7 +116,20 @@ def test_damaged_file_is_an_error_until_it_is_reset(exo, paths, spawn_arguments,
 
 def test_hint_for_a_stale_option_keeps_the_others(exo, paths):
     write_options(paths, LAPTOP | {"engine": "gone"})
-    assert "hint: exo node restart --engine auto\n" in exo("node", "start").err
+    assert "hint: exo node start --engine auto\nhint: exo node start --reset" in exo("node", "start").err
+
+
+def test_start_and_service_add_to_the_remembered_options(exo, paths, monkeypatch):
+    def run_node(options, on_ready, *_):
+        assert (options.serve, options.api_key_file) == ("8000", "/keys")
+        on_ready({})
+
+    monkeypatch.setattr("exo_cli.engine.runner.launch.start_standby_runner", lambda *_: None)
+    monkeypatch.setattr("exo_cli.engine.node.node.run_node", run_node)
+    write_options(paths, {"api_key_file": "/keys", "client": True})
+    assert "--api-key-file=/keys" in exo("node", "service", "install", "--print", "--serve", "8000").out
+    assert exo("node", "start", "--serve", "8000", "--max-memory", "1GB").code == 0
+    assert read_options(paths) == {"api_key_file": "/keys", "serve": "8000", "max_memory": "1GB"}
 
 
 def test_thread_count_is_checked_and_remembered(exo, paths, spawn_arguments):

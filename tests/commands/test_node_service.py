@@ -30,7 +30,10 @@ def test_install_print_shows_unit_without_writing(exo, unit_dir):
         "node", "service", "install", "--print", "--listen", "10.0.0.1:7101", "--no-vote", "--peer", "b:7101"
     )
     assert completed.code == 0, completed
-    assert "exo_cli node start --no-vote --listen=10.0.0.1:7101 --llama-server=wheel --peer=b:7101\n" in completed.out
+    assert (
+        "exo_cli node start --reset --no-vote --listen=10.0.0.1:7101 --llama-server=wheel --peer=b:7101\n"
+        in completed.out
+    )
     assert not unit_dir.exists()
 
 
@@ -96,8 +99,8 @@ def test_service_takes_the_remembered_options_and_then_owns_them(exo, unit_dir, 
     write_options(find_paths(), {"name": "lap", "vote": False})
     assert "--name" not in exo("node", "service", "install", "--print", "--reset").out
     assert exo("node", "service", "install").code == 0
-    assert "node start --no-vote --name=lap" in next(unit_dir.iterdir()).read_text()
+    assert "node start --reset --no-vote --name=lap" in next(unit_dir.iterdir()).read_text()
     manager.stop_node()
     assert "started the service" in exo("node", "restart").err
     refusal = exo("node", "restart", "--max-memory", "2GB")
-    assert refusal.err.endswith("hint: exo node service install --max-memory=2GB --name=lap --no-vote\n")
+    assert refusal.err.endswith("hint: exo node service install --max-memory=2GB\n")

@@ -221,7 +221,7 @@ class Home:
         On Linux, `core` pins the node to one CPU so that runner threads do not stall each other on a busy machine.
         """
         assert self.node is None or self.node.process.poll() is not None, "the node is already running"
-        options = ["--listen", self.address]
+        options = ["--reset", "--listen", self.address]
         options += [] if engine is None else ["--engine", f"scripted:{engine}"]
         options += [] if peer is None else ["--peer", peer.address]
         options += ["--name", name] if name else []

@@ -12,7 +12,7 @@ from tests.e2e.cluster import filter_alive, wait_until
 pytestmark = pytest.mark.long
 
 
-def test_options_are_remembered_replaced_and_reset(new_home):
+def test_options_are_remembered_and_reset(new_home):
     home = new_home()
     home.start("--max-memory", "2GB", "--no-vote", "--chaos", "drop=1%", name="lap")
     home.stop()

@@ -31,7 +31,7 @@ class Node:
     def __enter__(self):
         join = ["--peer", self._peer.address] if self._peer else []
         options = ["--no-beacon", "--listen", self.address, "--name", self.name, *join, *self._options]
-        item = self.exo("node", "start", "-d", *options)
+        item = self.exo("node", "start", "-d", "--reset", *options)
         self.id, self.process = item["node_id"], psutil.Process(item["pid"])
         return self
 

@@ -23,6 +23,7 @@ from exo_cli.engine.system.home.remembered_options import (
     ONE_OFF_OPTIONS,
     REMEMBERED_TYPES,
     format_options,
+    merge_options,
     read_options,
     without_one_offs,
 )
@@ -220,38 +221,36 @@ def collect_typed_options(ctx: Any) -> JsonObject:
 
 
 def recall_options(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
-    """Return the options remembered from the last start, and print which are used or dropped. Raises ExoError.
+    """Return the remembered options updated with `typed`, and print which are used or dropped. Raises ExoError.
 
-    `typed` holds the options given on the command line. They replace all remembered options, so the result is {} if
-    there are any, or with --reset. Options that apply to a single start, such as --peer, do not count.
+    `typed` holds the options given on the command line. The result omits those that apply to a single start.
     """
-    has_new_persistent_options = bool(without_one_offs(typed))
-    if reset or has_new_persistent_options:
+    typed = without_one_offs(typed)
+    if reset:
         with suppress(ExoError):  # A damaged file is no error here, because it is about to be replaced.
             dropped = {name: value for name, value in read_options(host.paths).items() if name not in typed}
             if dropped:
                 host.console.info(f"not using remembered options: {sanitize(format_options(dropped))}")
-        return {}
-    remembered = read_options(host.paths)
-    if remembered:
-        host.console.info(f"using remembered options: {sanitize(format_options(remembered))}")
-    return remembered
+        return typed
+    options = merge_options(read_options(host.paths), typed)
+    if kept := {name: value for name, value in options.items() if name not in typed}:
+        host.console.info(f"using remembered options: {sanitize(format_options(kept))}")
+    return options
 
 
 @contextmanager
-def suggest_restart(*, has_other_options: bool) -> Iterator[None]:
-    """In the hints of an error from the block, replace `exo node start --OPTION` with `exo node restart --OPTION`.
+def adjust_hints(command: str, *, has_remembered: bool) -> Iterator[None]:
+    """In the hints of an error from the block, replace `exo node start --OPTION` with `COMMAND --OPTION`.
 
-    A start would discard the node's options other than OPTION, while a restart keeps them. `has_other_options` says
-    whether there are any. If so, an error with any `exo node start` hint also gets a hint on how to discard them.
+    The cause may be a remembered option, so with `has_remembered`, add a hint on how to forget those.
     """
     try:
         yield
     except ExoError as error:
-        if has_other_options and any(hint.startswith("exo node start") for hint in error.hints):
-            start_with_option = r"^exo node start --(?!help|reset)"  # any option but --help and --reset
-            hints = (re.sub(start_with_option, "exo node restart --", hint) for hint in error.hints)
-            error.hints = (*hints, Hint("exo node restart --reset", "to forget the remembered options"))
+        if any(hint.startswith("exo node start") for hint in error.hints):
+            error.hints = tuple(re.sub(r"^exo node start(?= --)", command, hint) for hint in error.hints)
+            if has_remembered:
+                error.hints += (Hint(f"{command} --reset", "to forget the remembered options"),)
         raise
 
 

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import typer
 
 from exo_cli.api import Client, ConflictError, EndpointOption, Host, NotFoundError, UsageError
-from exo_cli.commands.node.options import collect_typed_options, parse_node_options, suggest_restart
+from exo_cli.commands.node.options import adjust_hints, collect_typed_options, parse_node_options
 from exo_cli.commands.node.server import check_typed_server, report_server
 from exo_cli.commands.node.start import start_detached
 from exo_cli.config.settings import get_settings
@@ -89,7 +89,7 @@ def restart(
 def _check_options(ctx: typer.Context, node_selector: str | None, cli_options: JsonObject, *, reset: bool) -> None:
     """Raise ExoError if the options are invalid, or cannot be applied to the selected node."""
     host = Host.of(ctx)
-    with suggest_restart(has_other_options=bool(cli_options)):
+    with adjust_hints("exo node restart", has_remembered=False):
         parse_node_options(ctx.params)  # raises if one is invalid
     for name in ctx.params.keys() & {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS}:
         if source := get_settings(ctx).sources.get(name):
@@ -172,13 +172,12 @@ def _check_no_service_is_installed(host: Host, cli_options: JsonObject, *, reset
     service = find_service(host.paths)
     if service is None:
         return
-    options = without_one_offs(_merge_with_remembered(host, cli_options, reset=reset))
     command = ["exo", "node", "service", "install"]
     if isinstance(service, LaunchDaemonService):
         command.append("--system")
     if reset:
         command.append("--reset")
-    hint = shlex.join([*command, *to_arguments(options)])
+    hint = shlex.join([*command, *to_arguments(without_one_offs(cli_options))])
     raise ConflictError(f"the node's options are set by its service, in {service.file}", hint)
 
 
@@ -186,7 +185,7 @@ def _check_http_server_options(host: Host, cli_options: JsonObject, *, reset: bo
     """Raise ExoError if a new --serve or --api-key-file cannot work together with the remembered options."""
     merged = _merge_with_remembered(host, cli_options, reset=reset)
     options = NodeOptions(serve=merged.get("serve"), api_key_file=merged.get("api_key_file"))
-    with suggest_restart(has_other_options=True):
+    with adjust_hints("exo node restart", has_remembered=True):
         check_typed_server(host, options, cli_options)
 
 

@@ -55,8 +55,8 @@ def build_service_app(start: Callable[..., None]) -> typer.Typer:
 def _install_service(ctx: typer.Context, show: PrintOption = False, system: SystemOption = False) -> None:
     """Install a service that starts the node now and whenever the machine starts.
 
-    Accepts the options of exo node start; without any, it uses the remembered ones. Run it again to change them. Does
-    not require root. On Linux, it enables lingering, so that your services run without a login.
+    Accepts the options of exo node start, and adds them to the remembered ones. Run it again to change them. Does not
+    require root. On Linux, it enables lingering, so that your services run without a login.
 
     On macOS, the default is a launchd agent, which needs a GUI login and Local Network access. With --system, the node
     needs neither, and still runs as you.
@@ -69,8 +69,8 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
         options = replace(options, record=options.record.absolute())
     check_devices(options)
 
-    reset_flag = ["--reset"] if reset else []  # A node that gets no options would otherwise use the remembered ones.
-    node_argv = [*reset_flag, *_with_llama_server_path(options).argv]
+    # The service has exactly these options, whatever a manual start makes the node remember later.
+    node_argv = ["--reset", *_with_llama_server_path(options).argv]
     spec = build_service_spec(host.paths, node_argv, os.environ)
     service = create_service(sys.platform, spec, os.environ, system=system)
     if system and os.getuid() == 0 and os.environ.get("SUDO_USER"):

@@ -42,11 +42,11 @@ from exo_cli.commands.node.options import (
     TrustLocalUsersOption,
     TrustOption,
     VoteOption,
+    adjust_hints,
     check_devices,
     collect_typed_options,
     parse_node_options,
     recall_options,
-    suggest_restart,
 )
 from exo_cli.commands.node.server import check_typed_server, report_server
 from exo_cli.engine.client import Client
@@ -62,7 +62,6 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.home.remembered_options import (
     to_arguments,
-    without_one_offs,
     write_options,
 )
 from exo_cli.engine.system.imports import pause_gc_for_imports
@@ -113,8 +112,8 @@ def start(
 
     The node runs in the foreground until Ctrl-C or exo node stop, or in the background with --detach.
 
-    The node remembers its options, except --peer, --strict, --record and --chaos. A start without other options uses
-    them again, and one with options replaces them all. To change just one, use exo node restart.
+    The node remembers its options, except --peer, --strict, --record and --chaos. Later starts use them again,
+    together with any that you give. To forget them, pass --reset.
 
     With a cluster secret (exo cluster init), other machines can connect and node-to-node traffic is encrypted.
     So are activations by default, except those of a tensor split on GPUs. Without a secret,
@@ -124,7 +123,7 @@ def start(
     cli_options = collect_typed_options(ctx)
     # --solo starts a temporary node for one command, which neither uses nor changes the remembered options.
     remembered = {} if solo else recall_options(host, cli_options, reset=reset)
-    with suggest_restart(has_other_options=bool(remembered)):  # This only adjusts the hints of errors.
+    with adjust_hints("exo node start", has_remembered=not remembered.keys() <= cli_options.keys()):
         options = parse_node_options(ctx.params | remembered)  # `ctx.params` includes the defaults and the config.
         if detach:  # The background process loads the remembered options itself, so pass it only `cli_options`.
             check_no_node_running()
@@ -141,15 +140,14 @@ def start(
         if check:  # Only validate the options, for a running node that is about to restart with them.
             check_devices(options)
             return
-        options_to_remember = remembered | without_one_offs(cli_options)
 
         def on_ready(info: rpc.Node) -> None:
             if not solo:
-                _remember_options(host, options_to_remember)
+                _remember_options(host, remembered)
             _print_ready(host, info, with_log_dir=True)
 
         host.interrupt_message = "stopped"
-        run_node(options, on_ready, options_to_remember, standby)
+        run_node(options, on_ready, remembered, standby)
 
 
 def _remember_options(host: Host, options: JsonObject) -> None:
