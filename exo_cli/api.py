@@ -44,7 +44,8 @@ from exo_cli.engine.core.limits import REASONING_CUT_WARNING as REASONING_CUT_WA
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.request import EventT, ResultT
 from exo_cli.engine.system.filesystem.files import lock_target, open_atomic, write_error
-from exo_cli.engine.system.home.paths import Paths, ensure_dir, find_paths
+from exo_cli.engine.system.home.paths import Paths, find_paths
+from exo_cli.engine.system.home.paths import ensure_dir as ensure_dir
 from exo_cli.engine.system.software.installation import install_command
 from exo_cli.engine.system.software.pins import check_pinned_version as check_pinned_version
 from exo_cli.ui import views

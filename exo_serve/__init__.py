@@ -8,7 +8,16 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import EndpointOption, FailedError, Host, UsageError, check_pinned_version, install_command
+from exo_cli.api import (
+    EndpointOption,
+    FailedError,
+    Hint,
+    Host,
+    UsageError,
+    check_pinned_version,
+    install_command,
+    quote,
+)
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 DEFAULT_LISTEN = "127.0.0.1:8000"
@@ -50,21 +59,29 @@ def serve(
 
     Clients can use any placed model. With --auto-place, stored models are listed too and placed on first request, and
     Ollama clients can pull, create, copy, stop and delete models. Listening on a non-loopback address requires API
-    keys. A key that its file lists as guest:KEY can only run stored models. Ctrl-C stops the server and ends running
-    requests with an error.
+    keys. A key that its file lists as guest:KEY can only run stored models. Without keys, so can this machine's other
+    users. Ctrl-C stops the server and ends running requests with an error.
 
     To keep a server running in the background, use exo node start --serve.
     """
     host = Host.of(ctx)
     host.interrupt_message = "stopped"
     require_server_packages("--serve" if supervised else "exo serve")
-    from exo_serve.auth import AccessPolicy, read_keys
+    from exo_serve.auth import AccessPolicy, load_or_create_secret, read_keys
     from exo_serve.context import ServerContext
+    from exo_serve.peer import can_identify_peers
     from exo_serve.server import run_server, run_supervised_server
 
     keys = read_keys(api_key_file) if api_key_file is not None else ()
     aliases = dict(_parse_alias(entry) for entry in alias or ())
-    policy = AccessPolicy(keys, frozenset(allow_origin or ()))
+    directory = host.paths.data / "server"
+    owner_key, hints = None, list[str]()
+    if not keys and not can_identify_peers():
+        api_key_file = directory / "owner-key"
+        owner_key = load_or_create_secret(api_key_file)
+        reason = "the server cannot tell this machine's users apart, so a client without this API key is a guest"
+        hints.append(Hint(f"cat {quote(api_key_file)}", reason))
+    policy = AccessPolicy(keys, frozenset(allow_origin or ()), owner_key, load_or_create_secret(directory / "salt"))
     if start is None:  # A service may start before its node, whose place a temporary one would take.
         start = host.is_interactive
     has_temporary_node = False
@@ -77,9 +94,9 @@ def serve(
         auto_place = supervised or ((host.is_interactive or has_temporary_node) and not admits_others)
     context = ServerContext(host.async_client(), policy, aliases, auto_place, back_up_preset=host.back_up_preset)
     if supervised:
-        run_supervised_server(host, listen, context, api_key_file)
+        run_supervised_server(host, listen, context, hints, api_key_file)
     else:
-        run_server(host, listen, context)
+        run_server(host, listen, context, hints)
 
 
 def require_server_packages(command: str) -> None:

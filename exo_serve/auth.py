@@ -1,18 +1,22 @@
-"""API key authentication and browser origin checks.
+"""Decide who sent a request, with what rights and in which account, and check browser origins.
 
-Without keys, any local program may connect. Web pages can also reach a loopback server, so the `Origin` header must be
-on the allowlist, and the `Host` header must be a loopback name to prevent DNS rebinding.
+Without keys, any local program may connect, and its Unix user decides. Web pages can also reach a loopback server, so
+the `Origin` header must be on the allowlist, and the `Host` header must be a loopback name to prevent DNS rebinding.
 """
 
 import hmac
 import ipaddress
+import os
 import re
+import secrets
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from exo_cli.api import AuthError, BadDataError, UsageError, decode_text_file, quote
+from exo_cli.api import AuthError, BadDataError, UsageError, decode_text_file, ensure_dir, open_atomic, quote
 from exo_serve.http import Caller, Headers
+from exo_serve.peer import Peer
 
 MAX_KEY_FILE_BYTES = 4 << 20
 GUEST_PREFIX = re.compile(r"^guest:\s*", re.IGNORECASE)
@@ -20,10 +24,22 @@ GUEST_PREFIX = re.compile(r"^guest:\s*", re.IGNORECASE)
 
 @dataclass(frozen=True, slots=True)
 class AccessPolicy:
-    """The lines of the key file, and the CORS origins. With no keys, all local clients have full rights."""
+    """Who may use a server.
+
+    Attributes:
+        keys: The lines of the key file. With none, this Unix user and root are the owner, and other users are guests.
+        origins: The CORS origins.
+        owner_key: A generated key that identifies the owner.
+        salt: Keeps whoever sees a digest from testing guesses of a key or a name.
+    """
 
     keys: Sequence[str] = ()
     origins: frozenset[str] = frozenset()
+    owner_key: str | None = None
+    salt: str = field(default_factory=secrets.token_hex)
+
+    def digest(self, *identity: object) -> str:
+        return hmac.digest(self.salt.encode(), ascii(identity).encode(), "sha256")[:8].hex()
 
     def check_origin(self, headers: Headers) -> Headers:
         """Validate the Host and Origin headers and return the CORS response headers.
@@ -48,16 +64,27 @@ class AccessPolicy:
             "vary": "origin",
         }
 
-    def check_key(self, headers: Headers) -> Caller:
-        """Return whose API key a request has. Raises AuthError with code `no_key` or `wrong_key`."""
-        if not self.keys:
-            return Caller()
+    async def authenticate(self, headers: Headers, peer: Peer) -> Caller:
+        """Return who sent a request. Raises AuthError with code `no_key` or `wrong_key`."""
         client_key = read_client_key(headers)
+        if self.owner_key and hmac.compare_digest(client_key, self.owner_key.encode()):
+            return Caller()
+        if self.keys:
+            return self._check_key(client_key)
+        uid = await peer.find_uid()
+        if uid in (os.geteuid(), 0):
+            return Caller()
+        if uid is None:
+            return Caller("an unidentified user", self.digest("connection", peer.nonce), is_guest=True)
+        return Caller(f"user {uid}", self.digest("user", uid), is_guest=True)
+
+    def _check_key(self, client_key: bytes) -> Caller:
         if not client_key:
             raise AuthError("an API key is required", code="no_key")
+        account_id = self.digest("key", client_key)
         # Compare every key, so that timing does not reveal which one matched.
         matches = [
-            Caller(f"key {number}", is_guest=bool(GUEST_PREFIX.match(line)))
+            Caller(f"key {number}", account_id, is_guest=bool(GUEST_PREFIX.match(line)))
             for number, line in enumerate(self.keys, start=1)
             if hmac.compare_digest(client_key, GUEST_PREFIX.sub("", line).encode())
         ]
@@ -82,6 +109,15 @@ def is_loopback(address: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host.lower() == "localhost"
+
+
+def load_or_create_secret(path: Path) -> str:
+    """Return the random value in an owner-only file, which is written on first use. Raises ExoError."""
+    if not path.exists():
+        ensure_dir(path.parent)
+        with suppress(UsageError), open_atomic(path) as file:  # Another server may have just created it.
+            file.write(f"{secrets.token_hex()}\n".encode())
+    return read_keys(path)[0]
 
 
 def read_keys(path: Path) -> tuple[str, ...]:

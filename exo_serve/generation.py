@@ -41,6 +41,10 @@ class NodeRequest:
         """Whether the request runs a model, as opposed to a download or an event stream."""
         return self.method in (rpc.chat, rpc.embed, rpc.image)
 
+    @property
+    def account_id(self) -> object:
+        return self.choices[0].get("account_id") if self.choices else None
+
     def with_params(self, params: Mapping[str, object]) -> "NodeRequest":
         """Return a copy in which every choice also has `params`."""
         return NodeRequest(self.method, [{**choice, **params} for choice in self.choices])

@@ -32,9 +32,10 @@ class ClientDisconnectedError(Exception):
 
 
 class Caller(NamedTuple):
-    """Who sent a request. A guest may only run stored models."""
+    """Who sent a request. A guest may only run stored models. `account_id` is None for the owner."""
 
     name: str = "a local client"
+    account_id: str | None = None
     is_guest: bool = False
 
 

@@ -4,7 +4,6 @@ Clients see placed (loaded) models, and with `--auto-place` also the models that
 """
 
 import logging
-import shlex
 from contextlib import suppress
 
 from exo_cli.api import (
@@ -16,7 +15,6 @@ from exo_cli.api import (
     UsageError,
     catalog_name,
     describe_ollama_model,
-    quote,
     rpc,
 )
 from exo_serve.apis import ollama, ollama_models, openai
@@ -26,7 +24,7 @@ from exo_serve.http import Exchange
 from exo_serve.placement import find_instances, open_inference, unload_model
 from exo_serve.presets import find_preset, remove_preset
 from exo_serve.streaming import collect_deltas, stream_generation
-from exo_serve.validation import chat_params
+from exo_serve.validation import chat_params, format_command
 
 _LOG = logging.getLogger(__name__)
 
@@ -151,7 +149,7 @@ async def load_or_unload(
     unloads = ollama_models.parse_keep_alive(body.keep_alive) == 0
     if unloads:
         if exchange.caller.is_guest:
-            raise AuthError("a guest key cannot unload a model", code="guest_key")
+            raise AuthError("a guest cannot unload a model", code="guest_key")
         if not context.may_place(body.model):
             raise _read_only_error(context, "unload", body.model, "exo delete")
         await unload_model(context, body.model, exchange.author)
@@ -169,7 +167,7 @@ async def load_or_unload(
 
 
 def _read_only_error(context: ServerContext, action: str, name: str, command: str) -> UsageError:
-    hint = f"{command} {quote(context.aliases.get(name, name))}"
+    hint = format_command(command, context.aliases.get(name, name))
     return UsageError(f"cannot {action} {name}: {context.refusal_reason}", hint)
 
 
@@ -184,9 +182,9 @@ async def find_model(context: ServerContext, name: str) -> rpc.Instance | None:
     if context.may_place(name):
         await context.node.call(rpc.model_info(model=target, brief=True))  # Raises if the model is unknown.
         return None
-    hint = f"exo place {quote(target or 'MODEL')}"
+    hint = format_command("exo place", target or "MODEL")
     if ":" in target and "/" not in target:  # An Ollama tag, which may mean nothing to exo.
-        hint = f"exo models search {shlex.join(target.split(':'))}"
+        hint = format_command("exo models search", *target.split(":"))
     raise NotFoundError(f"model {name!a} is not placed", hint, code="no_instance")
 
 

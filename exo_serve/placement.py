@@ -10,7 +10,7 @@ from typing import Any
 
 from exo_cli.api import ConflictError, ExoError, JsonObject, NotFoundError, UsageError, quote, rpc
 from exo_serve.apis.ollama_models import parse_keep_alive
-from exo_serve.client_identity import identify_client
+from exo_serve.auth import read_client_key
 from exo_serve.context import ServerContext
 from exo_serve.generation import CLIENT_NAME, Generation
 from exo_serve.http import Exchange
@@ -47,7 +47,7 @@ async def open_inference(
     smaller, the node places a new one, and the old ones are retired after the block if the new one is ready.
     A pinned model keeps its context.
     """
-    request = context.build_node_request(body).with_params(identify_client(exchange.request, body))
+    request = context.build_node_request(body).with_params(_identify_client(context, exchange, body))
     is_ollama = "keep_alive" in type(body).model_fields
     settings = drop_none(keep_alive=parse_keep_alive(body.keep_alive), num_ctx=body.num_ctx) if is_ollama else {}
     if exchange.caller.is_guest:
@@ -82,6 +82,20 @@ async def open_inference(
                 await _set_keep_alive(context, await find_instances(context, body.model), rpc.UNLOAD_WHEN_IDLE_SECONDS)
             elif needs_replacement:
                 await _retire_replaced_instances(context, body.model, min_context_tokens)
+
+
+def _identify_client(context: ServerContext, exchange: Exchange, body: object) -> rpc.RoutingParams:
+    """Return a request's account, and a digest of the user by which the node divides that account's share.
+
+    The user is the name in the body, or else IP and User-Agent. A key that the server does not check also counts.
+    """
+    request = exchange.request
+    metadata = getattr(body, "metadata", None)  # Where it is an unknown field, it can have any type.
+    anthropic_name = metadata.get("user_id") if isinstance(metadata, dict) else None
+    name = getattr(body, "user", None) or getattr(body, "safety_identifier", None) or anthropic_name
+    program = (request.client.host if request.client else "", request.headers.get("user-agent"))
+    user_id = context.access_policy.digest(read_client_key(request.headers), name or program)
+    return {"account_id": exchange.caller.account_id, "user_id": user_id}
 
 
 async def _clamp_context(context: ServerContext, name: str, instances: list[rpc.Instance], context_tokens: int) -> int:

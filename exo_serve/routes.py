@@ -165,8 +165,9 @@ def _tokenizer_route(path: str, summary: str, body_type: type[tokenize.Tokenizer
 async def create_response(context: ServerContext, exchange: Exchange) -> None:
     """Handle a Responses API request, which may continue a stored response."""
     body = await exchange.parse_body(ResponseRequest)
-    body = body.resolve_references(context.responses, exchange.reserve)
-    await _generate(context, exchange, body, partial(ResponsesApiSerializer, store=context.responses), "resp_")
+    store = context.responses.for_account(exchange.caller.account_id)
+    body = body.resolve_references(store, exchange.reserve)
+    await _generate(context, exchange, body, partial(ResponsesApiSerializer, store=store), "resp_")
 
 
 async def count_tokens(context: ServerContext, exchange: Exchange) -> None:
@@ -177,12 +178,11 @@ async def count_tokens(context: ServerContext, exchange: Exchange) -> None:
 
 
 async def cancel_generation(context: ServerContext, exchange: Exchange) -> None:
-    """Abort a running generation by ID. Its client receives a `cancelled` error."""
+    """Abort a running generation of the caller's account by ID. Its client receives a `cancelled` error."""
     generation_id = exchange.request.path_params["id"]
     generation = context.running.get(generation_id)
     error = BadStateError("the request was cancelled", code="cancelled")
-    was_running = generation is not None and generation.abort(error)
-    if not was_running:
+    if generation is None or generation.request.account_id != exchange.caller.account_id or not generation.abort(error):
         raise NotFoundError(f"no running request with ID {generation_id!a}")
     await exchange.reply(200, {"id": generation_id, "status": "cancelled"})
 
@@ -275,7 +275,7 @@ def create_app(context: ServerContext) -> routing.Router:
 
 
 async def _handle_request(context: ServerContext, routes: Mapping[str, Route], exchange: Exchange) -> None:
-    """Check the origin and API key, call the handler for the method, and send any error in the API's format.
+    """Check the origin and the caller, call the handler for the method, and send any error in the API's format.
 
     `routes` has the route of each method of the request's path, if that is known. Raises ClientDisconnectedError.
     """
@@ -287,12 +287,12 @@ async def _handle_request(context: ServerContext, routes: Mapping[str, Route], e
             exchange.start_response(204)
             await exchange.end()
             return
-        exchange.caller = context.access_policy.check_key(request.headers)
+        exchange.caller = await context.access_policy.authenticate(request.headers, request.state.peer)
         route = routes.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
             raise _no_route_error(exchange, routes)
         if exchange.caller.is_guest and route not in GUEST_ROUTES:
-            raise AuthError(f"a guest key can only run stored models, and cannot use {route.path}", code="guest_key")
+            raise AuthError(f"a guest can only run stored models, and cannot use {route.path}", code="guest_key")
         await route.handler(context, exchange)
     except ExoError as error:
         await send_error(exchange, error, format_error)

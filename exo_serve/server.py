@@ -16,6 +16,7 @@ from exo_cli.api import ConflictError, ExoError, Hint, Host, UsageError, quote, 
 from exo_serve.auth import is_loopback
 from exo_serve.context import ServerContext
 from exo_serve.routes import create_app
+from exo_serve.validation import drop_none
 from exo_serve.worker import serve_app
 
 SHUTDOWN_GRACE_SECONDS = 2.0
@@ -37,8 +38,8 @@ class _TerminalLog(logging.Handler):
                 self._console.note(line)
 
 
-def run_server(host: Host, listen: str, context: ServerContext) -> None:
-    """Serve until a signal arrives. A second signal exits immediately.
+def run_server(host: Host, listen: str, context: ServerContext, hints: list[str]) -> None:
+    """Serve until a signal arrives. A second signal exits immediately. `hints` tell clients how to connect.
 
     Raises:
         UsageError: the address is invalid, or is not loopback and there are no API keys.
@@ -46,18 +47,20 @@ def run_server(host: Host, listen: str, context: ServerContext) -> None:
     """
     if host.console.can_redraw:
         logging.getLogger("exo_serve").addHandler(_TerminalLog(host))
-    _run(host, listen, context, partial(_report_startup, host, context))
+    _run(host, listen, context, partial(_report_startup, host, context, hints))
 
 
-def run_supervised_server(host: Host, listen: str, context: ServerContext, api_key_file: Path | None) -> None:
+def run_supervised_server(
+    host: Host, listen: str, context: ServerContext, hints: list[str], api_key_file: Path | None
+) -> None:
     """Serve as a child process of a node: print the URL as JSON, and stop when the node closes stdin.
 
     Raises the errors of `run_server`, with hints for `exo node start --serve` instead of `exo serve`.
     """
-    key_file_field = {"api_key_file": str(api_key_file.absolute())} if api_key_file else {}
+    key_file = str(api_key_file.absolute()) if api_key_file else None
 
     async def announce_and_await_eof(urls: list[str], stopping: trio.Event) -> None:
-        host.console.data(json.dumps({"url": urls[0], **key_file_field}))
+        host.console.data(json.dumps({"url": urls[0], **drop_none(api_key_file=key_file, hints=hints or None)}))
         await trio.to_thread.run_sync(os.read, 0, 1, abandon_on_cancel=True)  # Blocks until stdin closes.
         stopping.set()
 
@@ -148,9 +151,13 @@ def _format_url(listener: trio.SocketListener) -> str:
     return f"http://{url_host}:{port}"
 
 
-async def _report_startup(host: Host, context: ServerContext, urls: list[str], _stopping: trio.Event) -> None:
+async def _report_startup(
+    host: Host, context: ServerContext, hints: list[str], urls: list[str], _stopping: trio.Event
+) -> None:
     for url in urls:
         host.console.info(f"serving {url}/v1")
+    for hint in hints:
+        host.console.hint(hint)
     try:
         reply = await context.node.call(rpc.instances(), deadline_seconds=NODE_CHECK_TIMEOUT_SECONDS)
     except ExoError as error:

@@ -23,7 +23,7 @@ from pydantic import (
 from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import ErrorDetails, core_schema
 
-from exo_cli.api import JsonObject, UsageError, rpc
+from exo_cli.api import JsonObject, UsageError, quote, rpc
 from exo_serve.multipart import parse_multipart_form
 
 Body = TypeVar("Body", bound="RequestModel")
@@ -83,6 +83,12 @@ def warn_ignored(kind: str, name: str) -> None:
 def field_error(param: str, reason: str) -> UsageError:
     """Build the error for an invalid or unsupported field."""
     return UsageError(f"{param or 'request body'}: {reason}", details={"param": param or None})
+
+
+def format_command(command: str, *names: str) -> str:
+    """Build a hint that ends in names from a request, which may look like options."""
+    separator = ["--"] if any(name.startswith("-") for name in names) else []
+    return " ".join([command, *separator, *map(quote, names)])
 
 
 def _allow_null(schema: dict[str, Any]) -> None:

@@ -30,6 +30,7 @@ from hypercorn.typing import ConnectionState
 from starlette.types import ASGIApp
 
 from exo_serve.http import ClientDisconnectedError
+from exo_serve.peer import Peer
 
 if TYPE_CHECKING:
     from hypercorn.protocol import ProtocolWrapper
@@ -59,7 +60,7 @@ async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener], stopping
         max_connections = min(max_connections, (max_descriptors - _SPARE_DESCRIPTORS) // 2)
 
     async def serve_connection(stream: trio.SocketStream) -> None:
-        connection = _Connection(wrapper, config, context, {}, stream)
+        connection = _Connection(wrapper, config, context, {"peer": Peer(stream.socket)}, stream)
         scope = connections[connection] = trio.CancelScope()
         if len(connections) > max_connections:  # If all the others are being answered, this closes the new one.
             idle = [each for each in connections if not each.has_request and each is not connection]

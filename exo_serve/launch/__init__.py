@@ -1,5 +1,6 @@
 """`exo launch`: run an installed coding agent against a model on the cluster."""
 
+import secrets
 import shlex
 import shutil
 from contextlib import suppress
@@ -20,6 +21,7 @@ from exo_cli.api import (
     UsageError,
     find_context_length,
     normalize_model_name,
+    quote,
     rpc,
 )
 from exo_serve import DEFAULT_LISTEN, require_server_packages
@@ -65,8 +67,8 @@ def launch(
     """Run a coding agent with a model on the cluster.
 
     Starts a node if none is running, places the model unless an instance has enough context, and serves it on a
-    private loopback port until the agent exits. The agent must be installed. Variables, arguments and temporary files
-    override its saved server and model; its config files do not change. Exits with the agent's exit code.
+    loopback port with a random key until the agent exits. The agent must be installed. Variables, arguments and
+    temporary files override its saved server and model; its config files do not change. Exits with its exit code.
     """
     host = Host.of(ctx)
     if agent not in AGENTS:
@@ -74,7 +76,7 @@ def launch(
     if kv_bits not in (None, 4, 8):
         raise UsageError(f"--kv-bits: expected 8 or 4, got {kv_bits}", "exo launch --help")
     if api_key_file is not None and not print_only:
-        raise UsageError("--api-key-file requires --print, since the private server needs no key", "exo launch --help")
+        raise UsageError("--api-key-file requires --print, since a launch generates its own key", "exo launch --help")
     AGENTS[agent].check_managed_settings()
     request = ModelRequest(
         agent=AGENTS[agent],
@@ -109,6 +111,7 @@ def _run_session(host: Host, request: ModelRequest) -> int:
     # A dry run with a dummy backend reports invalid settings before a model is downloaded and loaded.
     agent.configure(Backend(url="", model=request.model, context_tokens=request.wanted_tokens), arguments, Path())
     require_server_packages("exo launch")
+    from exo_serve.auth import AccessPolicy
     from exo_serve.launch.session import SessionContext, run_agent
 
     # A node that is started here exits when this connection closes.
@@ -123,10 +126,12 @@ def _run_session(host: Host, request: ModelRequest) -> int:
         backend = _describe_backend(host, alias, context_tokens, _fetch_model_info(client, model, instance))
         # The server places the model again with these options if it is evicted during the session.
         placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": get_kv_bits(instance)}
-        server_state = SessionContext(host.async_client(), aliases={alias: model}, model=alias, placement=placement)
+        key = secrets.token_hex()
+        policy = AccessPolicy(keys=[key], owner_key=key)
+        server_state = SessionContext(host.async_client(), policy, {alias: model}, model=alias, placement=placement)
 
         def configure(url: str, directory: Path) -> AgentSettings:
-            return agent.configure(replace(backend, url=url), arguments, directory)
+            return agent.configure(replace(backend, url=url, api_key=key), arguments, directory)
 
         exit_code = run_agent(host, server_state, program, configure)
         _mention_saved_prefixes(host, client)  # Only now, because an agent may clear the screen when it starts.
@@ -203,11 +208,12 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
     """
     report = _query_node(host, request)
     request = replace(request, model=report.model)  # Without --model, this fills in the placed model.
+    api_key = _read_first_key(api_key_file) if api_key_file else None
     if report.server is None:
         url = f"http://{DEFAULT_LISTEN}"
     else:
         url = _get_local_url(report.server)
-        api_key_file = api_key_file or _get_key_file(host, report.server)
+        api_key = api_key or _read_full_key(host, report.server)
 
     setup_commands = list[str]()
     if report.instance is None:
@@ -221,8 +227,8 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
         setup_commands.append(shlex.join(["exo", "serve", *key_option]))
 
     backend = _describe_backend(host, request.model, context_tokens, report.model_info)
-    api_key = backend.api_key if api_key_file is None else _read_first_key(api_key_file)
-    lines = format_script(request.agent, replace(backend, url=url, api_key=api_key), request.arguments)
+    backend = replace(backend, url=url, api_key=api_key or backend.api_key)
+    lines = format_script(request.agent, backend, request.arguments)
     if setup_commands:
         host.console.info(f"these settings need: {' && '.join(setup_commands)}")
     for line in lines:
@@ -254,11 +260,18 @@ def _get_local_url(server: rpc.Server) -> str:
     return server["url"].replace("//0.0.0.0:", f"//{LOOPBACK}:").replace("//[::]:", "//[::1]:")
 
 
-def _get_key_file(host: Host, server: rpc.Server) -> Path | None:
+def _read_full_key(host: Host, server: rpc.Server) -> str | None:
+    """Return the server's first key that is no guest's, since a guest would share the agent's prefix cache."""
     if "api_key_file" not in server:
         return None
-    host.console.info(f"these settings contain the first API key in {server['api_key_file']}")
-    return Path(server["api_key_file"])
+    from exo_serve.auth import GUEST_PREFIX, read_keys
+
+    path = Path(server["api_key_file"])
+    for key in read_keys(path):
+        if not GUEST_PREFIX.match(key):
+            host.console.info(f"these settings contain the first full API key in {path}")
+            return key
+    raise UsageError(f"{path} has only guest keys", f"openssl rand -hex 24 >> {quote(path)} && exo node restart")
 
 
 def _connect(host: Host, request: ModelRequest, *, start: bool) -> Client:

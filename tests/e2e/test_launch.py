@@ -6,12 +6,20 @@ import sys
 import pytest
 
 AGENT = """\
-import json, os, subprocess, sys, time, urllib.request
+import json, os, subprocess, sys, time, urllib.error, urllib.request
 assert json.load(open(sys.argv[2]))["env"]["ANTHROPIC_BASE_URL"] == os.environ["ANTHROPIC_BASE_URL"]
 if "--delete" in sys.argv:
     subprocess.run([sys.argv[-1], "delete", "coder"], check=True, capture_output=True)
 body = {"model": os.environ["ANTHROPIC_MODEL"], "messages": [{"role": "user", "content": "hi"}]}
-with urllib.request.urlopen(os.environ["ANTHROPIC_BASE_URL"] + "/v1/messages", json.dumps(body).encode()) as reply:
+request = urllib.request.Request(os.environ["ANTHROPIC_BASE_URL"] + "/v1/messages", json.dumps(body).encode())
+try:
+    request.add_header("x-api-key", "exo")
+    sys.exit(f"a guessed key got status {urllib.request.urlopen(request).status}")
+except urllib.error.HTTPError as error:
+    assert error.code == 401
+request.add_header("x-api-key", os.environ["ANTHROPIC_AUTH_TOKEN"])
+assert os.stat(os.path.dirname(sys.argv[2])).st_mode & 0o077 == 0
+with urllib.request.urlopen(request) as reply:
     text = json.load(reply)["content"][0]["text"]
 context = os.environ["CLAUDE_CODE_MAX_CONTEXT_TOKENS"]
 print(text, context, repr(os.environ["ANTHROPIC_API_KEY"]), sys.argv[3:], flush=True)

@@ -37,7 +37,7 @@ class _AnyDigest:
         return isinstance(other, str) and len(bytes.fromhex(other)) == 8
 
 
-SERVER_IDENTITY = {"client": "exo serve", "account_id": _AnyDigest(), "user_id": _AnyDigest()}
+SERVER_IDENTITY = {"client": "exo serve", "account_id": None, "user_id": _AnyDigest()}
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ import trio
 from exo_cli.engine.client.async_client import AsyncClient
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.runner.worker import MAX_WAITING_TASKS
+from exo_serve.auth import AccessPolicy
 from tests.e2e.cluster import Home, wait_until
 from tests.serve.client import CHAT_PATH, MESSAGES
 from tests.support.fake_rpc_server import reply_with_chat
@@ -38,11 +39,21 @@ def identify(node, api):
     return send
 
 
-async def test_key_names_the_same_account_in_every_api(identify):
+async def test_key_names_the_same_account_in_every_api(identify, context):
+    context.access_policy = AccessPolicy(("secret-1", "secret-2", "secret-3"), owner_key="secret-3")
     clients = {await identify(path, authorization="Bearer secret-1") for path in BODIES}
     assert clients == {await identify("/v1/messages", x_api_key="secret-1")}
-    others = [await identify(CHAT_PATH, authorization="Bearer secret-2"), await identify(CHAT_PATH)]
+    others = [
+        await identify(CHAT_PATH, authorization="Bearer secret-2"),
+        await identify(CHAT_PATH, x_api_key="secret-3"),
+    ]
     assert len({account for account, _ in (*clients, *others)}) == 3
+    assert others[1][0] is None
+
+
+async def test_invented_key_selects_a_user_but_no_account(identify):
+    accounts, users = zip(*[await identify(CHAT_PATH, x_api_key=key) for key in ("secret-1", "secret-2")], strict=True)
+    assert (accounts, len(set(users))) == ((None, None), 2)
 
 
 async def test_user_divides_an_account_in_every_api(identify):
@@ -66,7 +77,7 @@ async def test_address_tells_anonymous_clients_apart(identify, monkeypatch):
         second = await identify("/api/chat")
     except OSError:
         pytest.skip("127.0.0.2 is not a local address")
-    assert first[0] != second[0]
+    assert first[1] != second[1]
 
 
 @pytest.mark.long

@@ -57,6 +57,6 @@ def report_server(host: Host, client: Client) -> rpc.Server:
         host.console.info(f"serving {server['url']}")
     elif server["state"] != "off":
         host.console.info(f"warning: the HTTP server is down, and will be retried: {server.get('error', 'timed out')}")
-        for hint in server.get("hints", ()):
-            host.console.hint(hint)
+    for hint in server.get("hints", ()):
+        host.console.hint(hint)
     return server

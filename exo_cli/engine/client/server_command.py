@@ -1,7 +1,7 @@
 """The `exo serve` command that a node with `--serve` runs, and a check that it would start.
 
-With `--supervised`, the server prints its `url` and any `api_key_file` as a line of JSON once it listens, and exits at
-the end of its input. An error is a line of JSON on stderr.
+With `--supervised`, the server prints its `url` and any `api_key_file` and `hints` as a line of JSON once it listens,
+and exits at the end of its input. An error is a line of JSON on stderr.
 """
 
 import json

@@ -86,7 +86,7 @@ class Device(TypedDict):
 class Server(TypedDict):
     """The HTTP server of a node with `--serve`, which is `starting`, `running`, `restarting` or `failed`.
 
-    One that runs has a `url`, a `pid` and any `api_key_file`. One that is down has an `error` and `hints`.
+    One that runs has a `url`, a `pid` and any `api_key_file`. One that is down has an `error`. Both may have `hints`.
     """
 
     state: str
