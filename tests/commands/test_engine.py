@@ -351,5 +351,5 @@ def test_shipped_digests_are_those_of_the_pinned_release():
 @pytest.mark.long
 @pytest.mark.parametrize("is_hidden", [True, False])
 def test_installation_says_if_a_split_needs_trust(install, monkeypatch, is_hidden):
-    monkeypatch.setattr("exo_cli.engine.system.private_network.has_private_networks", lambda: is_hidden)
+    monkeypatch.setattr("exo_cli.engine.system.private_ports.has_private_ports", lambda: is_hidden)
     assert ("--trust-local-users" in install().err) != is_hidden

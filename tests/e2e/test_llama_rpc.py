@@ -1,5 +1,7 @@
 """The life of a llama.cpp split on real nodes, with a fake RPC server. tests/faults uses the real one."""
 
+import sys
+
 import pytest
 
 from exo_cli.engine.core.errors import ExitCode
@@ -18,6 +20,7 @@ from tests.support.fake_llama_rpc import write_build
 
 pytestmark = pytest.mark.long
 TOKENS = 1500
+TRUST = () if sys.platform == "linux" else ("--trust-local-users",)
 
 
 def test_lifecycle(new_home, tmp_path):
@@ -27,7 +30,11 @@ def test_lifecycle(new_home, tmp_path):
     for home, name in zip(homes, ("desk", "lap"), strict=True):
         program = write_build(tmp_path / name, environment["EXO_LLAMA_SERVER"], f"version: {len(name)}000 (abc)")
         home.environment |= environment | {"EXO_LLAMA_SERVER": str(program)}
-        home.start("--trust-local-users", name=name, peer=None if home is desk else desk)
+        home.start(
+            *TRUST,
+            name=name,
+            peer=None if home is desk else desk,
+        )
     model = write_ascii_model(tmp_path / "m.gguf", layers=4, context=4096)
     place = "place", model, "--engine", "llamacpp", "--layers", "desk=1,lap=3"
     desk.exo(*place).failed(ExitCode.INFEASIBLE, "upgrade it on lap, which has build b3000")

@@ -1,18 +1,18 @@
 """GGUF models split over three network namespaces by real llama.cpp: their failures, and who can reach their ports."""
 
-import socket
-import struct
+import json
+import subprocess
+import sys
 import time
 from collections import Counter
-from contextlib import suppress
-from pathlib import Path
+from contextlib import contextmanager
 
 import pytest
 
 from exo_cli.engine.system.software.llama_server import find_rpc_server
 from tests.e2e.cluster import filter_alive, wait_until
 from tests.e2e.llama_nodes import MAX_LOGPROB_ERROR, find_server, measure_logprob_error, write_ascii_model
-from tests.e2e.namespaces import enter_namespace, run_ip
+from tests.e2e.namespaces import Machine, enter_namespace
 from tests.e2e.rpc_splits import (
     boot,
     find_rpc_process,
@@ -22,7 +22,7 @@ from tests.e2e.rpc_splits import (
     start_rpc_cluster,
 )
 from tests.engine.inference.llamacpp_env import find_program
-from tests.faults import lan
+from tests.faults import lan, rpc_stranger
 from tests.faults.diagnosis import RECOVERY_SECONDS
 from tests.models.model_cache import ModelCache
 from tests.models.nodes import peak_rss_bytes
@@ -31,8 +31,7 @@ from tests.support.tiers import sample
 pytestmark = [pytest.mark.slow, pytest.mark.needs("root", "llama-rpc"), pytest.mark.timeout(1800)]
 
 DROPOUT_SECONDS = 15
-HELLO = struct.pack("<BQ24x", 14, 24)
-"""The first message of llama.cpp's RPC protocol."""
+QUESTION = "chat", "--temperature", 0, "--max-tokens", 16, "What is the capital of France? Answer in one sentence."
 
 
 @pytest.fixture
@@ -124,25 +123,35 @@ def test_answer_survives(split, fault):
     assert count_incidents(desk) - earlier_incidents == {"lap": 1}, desk.exo("replay").ok().out
 
 
-def answers_hello(address):
-    with suppress(OSError), socket.create_connection(address, 3) as connection:
-        connection.sendall(HELLO)
-        return connection.recv(8) == struct.pack("<Q", 28)
-    return False
+@contextmanager
+def run_stranger(machine):
+    """Yield a dictionary that gets the stranger's report once the block ends."""
+    argv, report = ["ip", "netns", "exec", machine.namespace, sys.executable, "-I", "-S", rpc_stranger.__file__], {}
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as stranger:
+        yield report
+        report |= json.loads(stranger.communicate()[0])
 
 
 @pytest.mark.model
-def test_no_port_accepts_a_handshake(split):
-    """Try every listening port of both ranks from the third machine, and from their own loopback."""
-    desk, lap, box = split
-    for machine in (desk, lap):
-        listing = run_ip("netns", "exec", machine.namespace, "ss", "-Hltn")
-        ports = [int(line.split()[3].rpartition(":")[2]) for line in listing.splitlines()]
-        assert ports
-        for origin, host in ((box, machine.ip), (machine, "127.0.0.1")):
-            with enter_namespace(origin.namespace):
-                assert [port for port in ports if answers_hello((host, port))] == []
-    arguments = (server := find_rpc_process(lap)).cmdline()
-    assert Path(f"/proc/{server.pid}/ns/net").readlink() != Path(f"/proc/{lap.pid}/ns/net").readlink()
-    with enter_namespace(lap.namespace):
-        assert not answers_hello(("127.0.0.1", int(arguments[arguments.index("--port") + 1])))
+@pytest.mark.parametrize("has_namespaces", [False, pytest.param(True, marks=pytest.mark.explore)])
+def test_another_user_gets_no_answer_throughout_a_split(tmp_path, monkeypatch, has_namespaces):
+    if not has_namespaces:  # As on Ubuntu 24.04
+        restriction, build_wrapper = ("setpriv", "--bounding-set", "-sys_admin,-setfcap"), Machine._build_wrapper
+        monkeypatch.setattr(Machine, "_build_wrapper", lambda machine: (*build_wrapper(machine), *restriction))
+    with start_rpc_cluster(tmp_path, *[("--max-memory", "2GB")] * 2) as (desk, lap, _):
+        assert (lap.shell("unshare --net true || unshare --net --map-root-user true").code == 0) == has_namespaces
+        with run_stranger(desk) as desk_report, run_stranger(lap) as lap_report:
+            instance = place_on_llamacpp(desk, ModelCache().gguf("135m", "F16"), "--layers", "desk=12,lap=18")
+            for victim in (lap, desk, None):
+                assert "Paris" in desk.exo(*QUESTION, seconds=RECOVERY_SECONDS).ok().out
+                servers = [find_server(desk), find_rpc_process(lap)]
+                with enter_namespace(desk.namespace):  # llama-server holds rank 0's port for as long as it lives.
+                    [port] = [end.laddr for end in servers[0].net_connections() if end.status == "LISTEN"]
+                if victim:
+                    victim.runner_processes()[0].kill()
+                else:
+                    desk.exo("delete", instance["instance_id"]).ok()
+                wait_until(lambda: not filter_alive(servers), "the servers to exit", RECOVERY_SECONDS)  # noqa: B023
+    assert (desk_report["answered"], lap_report["answered"]) == ([], [])
+    assert list(port) in desk_report["tried"]
+    assert sum(str(address).endswith("/s.sock") for address in lap_report["tried"]) >= 3

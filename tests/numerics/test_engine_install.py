@@ -115,7 +115,6 @@ def test_script_installs_and_splits_a_gguf_model(tmp_path):
         assert (len(shards), any(shard.get("devices") for shard in shards)) == (2, has_vulkan)
         assert [list_installed_programs(machine) for machine in (desk, laptop)] == [["llama-server"], [rpc_server]]
         assert "Paris" in laptop.exo(*QUESTION, seconds=SECONDS).ok().out
-        # The servers have namespaces of their own, so they would outlive those of the machines.
         desk.exo("delete", read_instance(desk)["instance_id"]).ok()
         wait_until(lambda: not any(map(list_installed_programs, (desk, laptop))), "the servers to exit", 60)
 
@@ -211,7 +210,7 @@ def test_two_machines_end_on_the_gpu(household, steps, sizes):
         if argv[0] in ("ps", "place"):
             assert_on_the_card(household["desk"], unchecked.pop(0))
     assert not unchecked
-    assert [machine.questions for machine in household.values()] == [["Download", "Trust"]] * 2
+    assert [machine.questions for machine in household.values()] == [["Download"]] * 2
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ keeps the connection, and becomes a real llama-server that runs the whole model 
 """
 
 import argparse
+import ctypes
 import os
 import shlex
 import socket
@@ -18,6 +19,7 @@ GRAPH_COMPUTE = 10
 _REQUEST, _SIZE, _PAIR = struct.Struct("<BQ"), struct.Struct("<Q"), struct.Struct("<QQ")
 _TENSOR = struct.Struct("<QIQ4I4I168xQ68x")  # ID, type, buffer, shape, strides and data
 _INT8, _CAPS_BYTES, _FAKE_VERSION = 24, 24, 4
+HELLO_REQUEST = _REQUEST.pack(HELLO, _CAPS_BYTES) + bytes(_CAPS_BYTES)
 
 
 def _read(connection, size):
@@ -80,9 +82,13 @@ def _serve(argv):
     args = parser.parse_args(argv)
     if unknown := [name for name in args.device.split(",") if name != "CPU"]:
         sys.exit(f"error: unknown device: {unknown[0]}")
-    with socket.create_server((args.host, int(args.port))) as listener:
+    descriptor = ctypes.CDLL(None).socket(socket.AF_INET, socket.SOCK_STREAM, 0)  # Python would add SOCK_CLOEXEC.
+    with socket.socket(socket.AF_INET, fileno=descriptor) as listener:
+        listener.bind((args.host, int(args.port)))
+        listener.listen(1)
         while True:
             with listener.accept()[0] as connection, suppress(ConnectionError):
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 _serve_client(connection, n_devices=len(args.device.split(",")))
 
 

@@ -42,7 +42,7 @@ def install(
     """
     from exo_cli.commands.engine.installer import Installer
     from exo_cli.engine.system.gpu.idle_gpus import EXPOSED_RPC_NOTICE
-    from exo_cli.engine.system.private_network import has_private_networks
+    from exo_cli.engine.system.private_ports import has_private_ports
 
     host = Host.of(ctx)
     installer = Installer(host)
@@ -59,7 +59,7 @@ def install(
         return
     host.console.data(str(installer.install(installer.drop_unfit(packages))))
     _suggest_restart(host)
-    if not read_options(host.paths).get("trust_local_users") and not has_private_networks():
+    if not read_options(host.paths).get("trust_local_users") and not has_private_ports():
         host.console.info(EXPOSED_RPC_NOTICE)
 
 

@@ -42,7 +42,7 @@ from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
 from exo_cli.engine.inference.llamacpp.program import ProgramBackend
 from exo_cli.engine.inference.llamacpp.request import Request
 from exo_cli.engine.inference.llamacpp.rpc.client import RpcClient, defer_to_rank, describe_transfer
-from exo_cli.engine.inference.llamacpp.rpc.engine import open_network
+from exo_cli.engine.inference.llamacpp.rpc.engine import require_protection
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import Tunnel, open_tunnel
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings, default_plan, limit_spinning, plan_settings
 from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
@@ -54,7 +54,6 @@ from exo_cli.engine.inference.prefixes import PortableCache
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
 from exo_cli.engine.system.machine.resources import memory_bytes, usable_cpu_count
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV
-from exo_cli.engine.system.private_network import SharedNetwork
 from exo_cli.engine.system.software.llama_server import find_llama_server
 
 _READ_BYTES = 16 << 20
@@ -169,7 +168,7 @@ class LlamaCppEngine:
         model_bytes = sum(file.stat().st_size for file in files) - lazy_bytes
 
         _, available_bytes = memory_bytes()
-        rpc_network, rpc_clients = self._open_rpc_clients(program)  # The server's way to the other ranks, if any.
+        rpc_clients = self._open_rpc_clients(program)  # The server's way to the other ranks, if any.
         is_split = bool(rpc_clients)
         reads_on_demand = bool(self._plan.mapped_bytes or lazy_bytes)
         fits_in_page_cache = model_bytes < available_bytes
@@ -181,7 +180,8 @@ class LlamaCppEngine:
         if settings.maps_file or lazy_bytes:  # `step` checks that nothing changes the files while they are mapped.
             self._mapped_files = MappedFiles(files, self._open_resources)
         if program:
-            self._backend = ProgramBackend(settings, metadata, program, self._report_loss, rpc_network)
+            listener_fds = [client.listener_fd for client in rpc_clients]
+            self._backend = ProgramBackend(settings, metadata, program, self._report_loss, listener_fds)
         else:
             self._backend = WheelBackend(settings, metadata)
         self._backend.client.reads_in_bursts = config.shard.uses_cpu and config.threads >= usable_cpu_count()
@@ -261,16 +261,15 @@ class LlamaCppEngine:
         for client in clients:
             client.finish_load()
 
-    def _open_rpc_clients(self, program: Path | None) -> tuple[SharedNetwork | None, list[RpcClient]]:
-        """Return llama-server's private network and an RPC relay for each other rank, or (None, []) if not split."""
+    def _open_rpc_clients(self, program: Path | None) -> list[RpcClient]:
+        """Return an RPC relay for each other rank."""
         if (n_ranks := self._config.shard.world_size) == 1:
-            return None, []
+            return []
         if program is None:
             raise EngineError("the xllamacpp wheel cannot split a model: exo engine install", "no_backend")
-        resources = self._open_resources
-        network = resources.enter_context(closing(open_network()))
-        clients = (RpcClient(self._tunnels[rank], rank, network, self._report_loss) for rank in range(1, n_ranks))
-        return network, [resources.enter_context(closing(client)) for client in clients]
+        require_protection()
+        clients = (RpcClient(self._tunnels[rank], rank, self._report_loss) for rank in range(1, n_ranks))
+        return [self._open_resources.enter_context(closing(client)) for client in clients]
 
     def _report_loss(self, error: GroupLostError) -> None:
         self._loss_error = error
@@ -357,7 +356,7 @@ class LlamaCppEngine:
         if (backend := self._backend) is not None:
             self._backend = None
             backend.close()
-        self._open_resources.close()
+        self._open_resources.close()  # Last, because it frees the RPC ports to which the server connects.
 
     def _run_request(self, backend: Backend, slots: SlotPool, task_id: str, request: Request, prefill: Prefill) -> None:
         """Run a request on its own thread, and queue its final outputs or its error."""

@@ -41,7 +41,14 @@ def build_abort_environment() -> dict[str, str]:
 class ServerProcess:
     """A running server. `log` has its last lines."""
 
-    def __init__(self, name: str, argv: Sequence[str], environment: Mapping[str, str], process_group: int) -> None:
+    def __init__(
+        self,
+        name: str,
+        argv: Sequence[str],
+        environment: Mapping[str, str],
+        process_group: int,
+        pass_fds: Sequence[int] = (),
+    ) -> None:
         self._name = name
         self._process = subprocess.Popen(
             argv,
@@ -50,6 +57,7 @@ class ServerProcess:
             stderr=subprocess.STDOUT,
             env=environment,
             process_group=process_group,
+            pass_fds=pass_fds,
         )
         self.pid = self._process.pid
         self.log = deque[str](maxlen=_LOG_LINES)

@@ -4,7 +4,7 @@ import os
 import re
 import signal
 import subprocess
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -25,7 +25,6 @@ from exo_cli.engine.inference.llamacpp.settings import (
     server_arguments,
 )
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
-from exo_cli.engine.system.private_network import SharedNetwork
 from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, VERSION_MARKERS, build_command
 
 OLDEST_BUILD = 7880
@@ -42,17 +41,16 @@ class ProgramBackend(Backend):
         metadata: TokenizerMetadata,
         program: Path,
         on_exit: Callable[[GroupLostError], None],
-        network: SharedNetwork | None = None,
+        pass_fds: Sequence[int] = (),
     ) -> None:
         """If the server exits between a successful `start` and `close`, a background thread calls `on_exit`.
 
-        `network` is the network namespace to run the server in, where `settings.rpc_endpoints` are reachable.
-        The default is the machine's ordinary network.
+        The server inherits the descriptors in `pass_fds`.
         """
         super().__init__(settings, metadata)
         self._program = program
         self._on_exit = on_exit
-        self._network = network or SharedNetwork()
+        self._pass_fds = pass_fds
         self._process: ServerProcess | None = None
 
     @property
@@ -71,7 +69,7 @@ class ProgramBackend(Backend):
         check_arguments(self._program, arguments, options)
 
         argv = build_command(self._program, "--host", str(self.folder.socket_path), *arguments)
-        process = self._launch(self._network.wrap_command(argv), environment, cancelled)
+        process = self._launch(argv, environment, cancelled)
         self._report_fallbacks(list(process.log))
         self.device_bytes = count_buffer_bytes(list(process.log), list(self.settings.gpu_layers or ()))
         process.supervise(self._on_exit)
@@ -106,7 +104,8 @@ class ProgramBackend(Backend):
         """
         for _ in range(_LAUNCH_ATTEMPTS):
             self.folder.socket_path.unlink(missing_ok=True)  # A failed server leaves it, and the next could not bind.
-            self._process = process = ServerProcess("llama-server", argv, environment, self.folder.process_group)
+            process = ServerProcess("llama-server", argv, environment, self.folder.process_group, self._pass_fds)
+            self._process = process
             if process.wait_until(self._is_healthy, cancelled):
                 return process
             error = load_error(self.settings.file_names, list(process.log), process.describe_exit())

@@ -1,13 +1,11 @@
 """Detect whether a node's llama.cpp build can serve a part of a model that is split over llama.cpp's RPC."""
 
-import os
 import re
 from functools import lru_cache
 from pathlib import Path
 
 from exo_cli.engine.core.topology import UNKNOWN_BUILD, LlamaRpcFacts
-from exo_cli.engine.system.node_options import TRUST_LOCAL_USERS_ENV
-from exo_cli.engine.system.private_network import PrivateNetwork, SharedNetwork, has_private_networks
+from exo_cli.engine.system.private_ports import has_private_ports
 from exo_cli.engine.system.software.llama_server import build_command, file_stamp, find_rpc_server, run_listing
 
 _VERSION = re.compile(r"version: (?:\S+ \(build )?(?P<number>\d{1,9})(?:, commit | \()(?P<commit>\w{1,7})", re.ASCII)
@@ -16,7 +14,7 @@ _VERSION = re.compile(r"version: (?:\S+ \(build )?(?P<number>\d{1,9})(?:, commit
 def probe_rpc(llama_server: Path | None, *, has_secret: bool, trusts_local_users: bool) -> LlamaRpcFacts | None:
     """Return the version and exposure of the RPC server beside `llama_server`, or None if there is no such server.
 
-    It is exposed if other local users could reach its port: no private network hides it, and they are not trusted.
+    It is exposed if other local users could reach its port: this system cannot hide it, and they are not trusted.
     """
     if llama_server is None or find_rpc_server(llama_server) is None:
         return None
@@ -25,7 +23,7 @@ def probe_rpc(llama_server: Path | None, *, has_secret: bool, trusts_local_users
         build=build,
         commit=commit,
         has_secret=has_secret,
-        is_exposed=not (trusts_local_users or has_private_networks()),
+        is_exposed=not (trusts_local_users or has_private_ports()),
     )
 
 
@@ -51,13 +49,3 @@ def parse_build(version_text: str) -> str:
         return UNKNOWN_BUILD
     has_build_number = int(match["number"]) > 1  # A build from an archive or a shallow clone reports 0 or 1.
     return f"b{match['number']}" if has_build_number else match["commit"]
-
-
-def create_rpc_network() -> SharedNetwork:
-    """Return a private network, or else the machine's if the node trusts local users. Raises OSError."""
-    try:
-        return PrivateNetwork()
-    except OSError:
-        if os.environ.get(TRUST_LOCAL_USERS_ENV):
-            return SharedNetwork()
-        raise

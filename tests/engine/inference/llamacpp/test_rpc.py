@@ -1,35 +1,48 @@
-"""The parts of a llama.cpp split: the RPC server's contract, the tunnel, the tensor cache and the private network."""
+"""The parts of a llama.cpp split: the RPC server's contract, the tunnel, the tensor cache and the private ports."""
 
 import os
 import queue
 import random
 import socket
+import struct
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from subprocess import PIPE
 
+import psutil
 import pytest
 
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineError, OperationCancelledError, fallbacks
-from exo_cli.engine.inference.llamacpp.rpc import client, server
+from exo_cli.engine.inference.llamacpp.rpc import client, engine, server
 from exo_cli.engine.inference.llamacpp.rpc.client import RpcClient, defer_to_rank
 from exo_cli.engine.inference.llamacpp.rpc.server import RpcRelay, ServerDisconnectedError
 from exo_cli.engine.inference.llamacpp.rpc.tensor_cache import BLOCK_BYTES, TensorCache, digest_block
-from exo_cli.engine.inference.llamacpp.rpc.tunnel import Frame, Tunnel, open_tunnel
-from exo_cli.engine.system import private_network
+from exo_cli.engine.inference.llamacpp.rpc.tunnel import LOOPBACK, Frame, Tunnel, open_tunnel
+from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
+from exo_cli.engine.system import private_ports
 from exo_cli.engine.system.node_options import TRUST_LOCAL_USERS_ENV
-from exo_cli.engine.system.private_network import LOOPBACK, PrivateNetwork, SharedNetwork, has_private_networks
+from exo_cli.engine.system.private_ports import has_private_ports, wrap_command
 from exo_cli.engine.system.ring_sockets import Connection
 from exo_cli.engine.system.software import llama_rpc
 from tests.e2e.cluster import TIMEOUT_SECONDS, wait_until
 from tests.engine.inference.llamacpp_env import find_program, require_rpc_env
-from tests.support.fake_llama_rpc import DEVICE_COUNT, GET_TENSOR, GRAPH_COMPUTE, SET_TENSOR, RpcConnection, write_build
+from tests.support.fake_llama_rpc import (
+    DEVICE_COUNT,
+    GET_TENSOR,
+    GRAPH_COMPUTE,
+    HELLO_REQUEST,
+    SET_TENSOR,
+    RpcConnection,
+    write_build,
+)
 from tests.support.ports import free_port
 
 KEY = Secret(bytes(32))
 WEIGHTS = random.Random(0).randbytes(BLOCK_BYTES + 100_000)
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="not run: needs seccomp")
 
 
 @pytest.fixture
@@ -45,20 +58,21 @@ def program(request, tmp_path):
     return llama_rpc.find_rpc_server(write_build(tmp_path) if request.param == "fake" else find_program("llama-server"))
 
 
-def start_server(stack, program, network=None, devices="CPU"):
-    """Return the process, and a function that connects to it."""
-    network, port = network or SharedNetwork(), free_port()
-    options = ("--host", LOOPBACK, "--port", str(port), "--threads", "1", "--device", devices)
-    process = stack.enter_context(subprocess.Popen(network.wrap_command([str(program), *options])))
+def start_server(stack, program, devices="CPU"):
+    """Return the process, and a function that connects to it. As in a runner, it has no port where that is possible."""
+    address = free_port()
+    argv = [str(program), "--host", LOOPBACK, "--port", str(address), "--threads", "1", "--device", devices]
+    if has_private_ports():
+        address = stack.enter_context(closing(SocketFolder())).socket_path
+        argv = wrap_command(str(address), argv)
+    process = stack.enter_context(subprocess.Popen(argv))
     stack.callback(process.kill)
 
-    def connect(network=network):
-        connection = stack.enter_context(network.create_socket())
-        connection.connect((LOOPBACK, port))
-        return connection
+    def connect():
+        return stack.enter_context(engine._connect(address))
 
     def is_up():
-        with suppress(ConnectionError), connect():
+        with suppress(ConnectionError, FileNotFoundError), connect():
             return True
         return process.poll() is not None
 
@@ -99,7 +113,7 @@ class Split:
     def __init__(self, stack, connect, cache_root):
         self._stack, self.failures = stack, (queue.SimpleQueue(), queue.SimpleQueue())
         first, self.second = open_tunnels(stack)
-        self.client = stack.enter_context(closing(RpcClient(first, 1, SharedNetwork(), self.failures[0].put)))
+        self.client = stack.enter_context(closing(RpcClient(first, 1, self.failures[0].put)))
         relay = RpcRelay(self.second, 1, connect, TensorCache(cache_root, "m"), self.failures[1].put)
         self.relay = stack.enter_context(closing(relay))
 
@@ -306,22 +320,61 @@ def test_unusable_cache_folder_is_reported_and_stores_nothing(tmp_path):
     assert "Not a directory" in fallback.cause
 
 
-def test_private_network_hides_a_server_from_the_machine(stack, program):
-    if not has_private_networks():
-        pytest.skip("not run: needs network namespaces")
-    _, connect = start_server(stack, program, stack.enter_context(closing(PrivateNetwork())))
+@linux_only
+def test_server_has_no_port(stack, program):
+    process, connect = start_server(stack, program)
     assert RpcConnection(connect()).count_devices() == 1
-    with pytest.raises(ConnectionRefusedError):
-        connect(SharedNetwork())
+    assert psutil.Process(process.pid).net_connections("inet") == []
 
 
-def test_shared_network_needs_the_opt_in(monkeypatch, tmp_path):
-    monkeypatch.setattr(private_network, "_HELPER", (sys.executable, "-c", ""))
-    monkeypatch.setattr(llama_rpc, "has_private_networks", has_private_networks.__wrapped__)
-    with pytest.raises(OSError, match=r"namespace|pipe|reset"):
-        llama_rpc.create_rpc_network()
+@linux_only
+@pytest.mark.parametrize("arguments", ["AF_INET", "AF_INET6", "AF_INET, SOCK_DGRAM"])
+def test_server_that_listens_in_another_way_fails(stack, arguments):
+    path = stack.enter_context(closing(SocketFolder())).socket_path
+    argv = wrap_command(str(path), [sys.executable, "-I", "-S", "-c", f"from socket import *; socket({arguments})"])
+    assert "Address family not supported" in subprocess.run(argv, capture_output=True, text=True, check=False).stderr
+
+
+@linux_only
+def test_rank0_admits_only_its_own_processes(stack, fake_server, tmp_path):
+    """The stranger is an orphan, and so no descendant of this process."""
+    split = Split(stack, fake_server[1], tmp_path / "cache")
+    script = f"""
+import os, socket, sys
+if os.fork():
+    os._exit(0)
+sys.stdin.read(1)
+connection = socket.create_connection(("{LOOPBACK}", {split.client.endpoint.split(":")[1]}), {TIMEOUT_SECONDS})
+try:
+    connection.sendall({HELLO_REQUEST!r})
+    print(connection.recv(8))
+except ConnectionError:
+    print(b"")
+"""
+    with subprocess.Popen([sys.executable, "-I", "-S", "-c", script], stdin=PIPE, stdout=PIPE, text=True) as stranger:
+        stranger.wait()
+        assert stranger.communicate("!")[0] == "b''\n"
+    assert split.connect().count_devices() == 1
+
+
+@linux_only
+def test_reset_connection_is_not_taken_for_its_successor_at_the_same_address(stack):
+    listener, address = stack.enter_context(socket.create_server((LOOPBACK, 0))), (LOOPBACK, free_port())
+    with socket.create_connection(listener.getsockname(), source_address=address) as stranger:
+        stranger.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    stack.enter_context(socket.create_connection(listener.getsockname(), source_address=address))
+    accepted = [stack.enter_context(listener.accept()[0]) for _ in range(2)]
+    assert [client._is_own_connection(connection) for connection in accepted] == [False, True]
+
+
+def test_open_ports_need_the_opt_in(monkeypatch, tmp_path):
+    monkeypatch.setattr(private_ports, "_LAUNCHER", ("false",))
+    for module in (llama_rpc, engine):
+        monkeypatch.setattr(module, "has_private_ports", has_private_ports.__wrapped__)
+    with pytest.raises(EngineError, match="--trust-local-users"):
+        engine.require_protection()
     monkeypatch.setenv(TRUST_LOCAL_USERS_ENV, "1")
-    assert type(llama_rpc.create_rpc_network()) is SharedNetwork
+    engine.require_protection()
     for trusts in (False, True):
         facts = llama_rpc.probe_rpc(write_build(tmp_path), has_secret=True, trusts_local_users=trusts)
         assert (facts.build, facts.commit, facts.is_exposed) == ("b9222", "3c585b3", not trusts)

@@ -9,12 +9,14 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from io import BufferedReader
 
+import psutil
 import zstandard
 
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError, OperationCancelledError
 from exo_cli.engine.inference.llamacpp.rpc.tensor_cache import BLOCK_BYTES, DIGEST_BYTES, digest_block
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import (
+    LOOPBACK,
     LOSS_GRACE_SECONDS,
     READ_BYTES,
     Frame,
@@ -24,7 +26,7 @@ from exo_cli.engine.inference.llamacpp.rpc.tunnel import (
     read_blocks,
     read_local,
 )
-from exo_cli.engine.system.private_network import LOOPBACK, SharedNetwork
+from exo_cli.engine.system.private_ports import has_private_ports
 
 _REQUEST_HEADER = struct.Struct("<BQ")
 """The command and the size of its body, in every version of the protocol."""
@@ -49,22 +51,23 @@ class RpcClient:
 
     Attributes:
         endpoint: The `host:port` for `--rpc`.
+        listener_fd: The socket behind `endpoint`. llama-server must inherit it, so that no other user can take the
+            port over while llama-server outlives a killed runner.
         weight_bytes: The weights that the rank has received or found in its cache.
         sent_bytes: The part of those that crossed the network.
     """
 
-    def __init__(
-        self, tunnel: Tunnel, rank: int, network: SharedNetwork, on_loss: Callable[[GroupLostError], None]
-    ) -> None:
+    def __init__(self, tunnel: Tunnel, rank: int, on_loss: Callable[[GroupLostError], None]) -> None:
         """Start relaying. Another thread calls `on_loss` some time after the tunnel breaks. Raises OSError."""
         self._tunnel = tunnel
         self._rank = rank
         self._on_loss = on_loss
-        self._listener = network.create_socket()
+        self._listener = socket.socket()
         self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, READ_BYTES)  # Batches must not queue up here.
         self._listener.bind((LOOPBACK, 0))
         self._listener.listen()
         self.endpoint = f"{LOOPBACK}:{self._listener.getsockname()[1]}"
+        self.listener_fd = self._listener.fileno()
         self.weight_bytes = self.sent_bytes = 0
         self._connection: socket.socket | None = None
         self._cached: set[bytes] = set()
@@ -128,7 +131,11 @@ class RpcClient:
     def _send_requests(self) -> None:
         """Relay one connection after another. llama-server opens several while it starts, but never two at once."""
         while True:
-            self._connection = connection = self._listener.accept()[0]
+            connection = self._listener.accept()[0]
+            if has_private_ports() and not _is_own_connection(connection):
+                connection.close()
+                continue
+            self._connection = connection
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._tunnel.send(Frame.OPEN)
             with open_reader(connection) as reader:
@@ -186,6 +193,20 @@ class RpcClient:
             self._tunnel.send(Frame.NEW_BLOCK, digest + block)
             self.sent_bytes += len(block)
         self.weight_bytes += len(block)
+
+
+def _is_own_connection(connection: socket.socket) -> bool:
+    """Return whether this process or a descendant holds the other end of an accepted loopback connection."""
+    runner = psutil.Process()
+    own_ends = set[tuple[object, object]]()
+    for process in (runner, *runner.children(recursive=True)):
+        with suppress(psutil.Error):  # It has exited.
+            established = (end for end in process.net_connections("tcp4") if end.status == psutil.CONN_ESTABLISHED)
+            own_ends.update((end.laddr, end.raddr) for end in established)
+    # Ask for the peer last. That fails after a reset, which would have freed a stranger's address for llama-server.
+    with suppress(OSError):
+        return (connection.getpeername(), connection.getsockname()) in own_ends
+    return False
 
 
 def defer_to_rank(clients: Sequence[RpcClient], error: EngineError, cancelled: Cancelled) -> None:

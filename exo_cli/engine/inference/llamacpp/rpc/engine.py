@@ -13,12 +13,12 @@ from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Engin
 from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_environment
 from exo_cli.engine.inference.llamacpp.rpc.server import RpcRelay, ServerDisconnectedError
 from exo_cli.engine.inference.llamacpp.rpc.tensor_cache import TensorCache
-from exo_cli.engine.inference.llamacpp.rpc.tunnel import Tunnel, open_tunnel
+from exo_cli.engine.inference.llamacpp.rpc.tunnel import LOOPBACK, MAX_PAYLOAD_BYTES, Tunnel, open_tunnel
 from exo_cli.engine.inference.llamacpp.server_log import load_error
 from exo_cli.engine.inference.llamacpp.settings import limit_spinning, list_served_devices
 from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
-from exo_cli.engine.system.private_network import LOOPBACK, SharedNetwork
-from exo_cli.engine.system.software.llama_rpc import create_rpc_network
+from exo_cli.engine.system.node_options import TRUST_LOCAL_USERS_ENV
+from exo_cli.engine.system.private_ports import has_private_ports, wrap_command
 from exo_cli.engine.system.software.llama_server import find_llama_server, find_rpc_server
 
 
@@ -67,14 +67,11 @@ class RpcServerEngine:
             raise EngineError("the rank has not joined its group", "no_ring")
         config = self._config
         model_id = config.instance.model_card.model_id
-        network = self._resources.enter_context(closing(open_network()))
-        with network.create_socket() as probe:  # Find a free port.
-            probe.bind((LOOPBACK, 0))
-            port = probe.getsockname()[1]
-        self._server = server = self._start_server(network, port)
+        server, address = self._start_server()
+        self._server = server
 
         def is_listening() -> bool:
-            with suppress(ConnectionError), _connect(network, port):
+            with suppress(ConnectionError, FileNotFoundError), _connect(address):
                 return True
             return False
 
@@ -82,7 +79,7 @@ class RpcServerEngine:
             raise load_error(model_id, list(server.log), server.describe_exit())
 
         cache = TensorCache(config.cache_folder.with_name("rpc-tensors"), model_id)
-        relay = RpcRelay(self._tunnel, self._shard.rank, lambda: _connect(network, port), cache, on_failure=self._fail)
+        relay = RpcRelay(self._tunnel, self._shard.rank, lambda: _connect(address), cache, on_failure=self._fail)
         self._resources.callback(relay.close)
         self._wait_for_weights(server, relay, on_progress, cancelled)
         self._is_loaded = True
@@ -111,7 +108,9 @@ class RpcServerEngine:
         if failure is not None:
             raise failure
 
-    def _start_server(self, network: SharedNetwork, port: int) -> ServerProcess:
+    def _start_server(self) -> tuple[ServerProcess, Path | int]:
+        """Start the RPC server, and return it with the Unix socket or the port on which it will listen."""
+        require_protection()
         try:
             llama_server = find_llama_server()
         except UsageError as error:
@@ -120,11 +119,17 @@ class RpcServerEngine:
         if program is None:
             raise EngineError("this node's llama.cpp has no RPC server: build it with -DGGML_RPC=ON", "no_backend")
         devices = ",".join(name for name, _ in list_served_devices(self._shard))
+        with socket.create_server((LOOPBACK, 0)) as probe:  # Find a free port.
+            port = probe.getsockname()[1]
         options = ("--host", LOOPBACK, "--port", str(port), "--threads", str(self._config.threads), "--device", devices)
         folder = self._resources.enter_context(closing(SocketFolder()))
-        argv = network.wrap_command([os.fspath(program), *options])
+        argv = [os.fspath(program), *options]
+        address: Path | int = port
+        if has_private_ports():
+            address = folder.socket_path
+            argv = wrap_command(os.fspath(address), argv)
         server = ServerProcess("the RPC server", argv, build_environment(), folder.process_group)
-        return self._resources.enter_context(closing(server))
+        return self._resources.enter_context(closing(server)), address
 
     def _fail(self, error: EngineError) -> None:
         """Handle an error of the relay. During the load, keep the first for `load` to raise. Later, fail the runner."""
@@ -154,21 +159,24 @@ class RpcServerEngine:
         self._resources.close()
 
 
-def open_network() -> SharedNetwork:
-    """Return the network for a rank's RPC connections. Raises EngineError if other users could reach it."""
-    try:
-        return create_rpc_network()
-    except OSError as error:
-        reason = f"other users could reach llama.cpp's RPC port ({error})"
-        raise EngineError(f"{reason}: allow that with exo node restart --trust-local-users", "no_backend") from error
+def require_protection() -> None:
+    """Raise EngineError if other users could reach this rank's RPC port, and the node has not allowed that."""
+    if not has_private_ports() and not os.environ.get(TRUST_LOCAL_USERS_ENV):
+        reason = "other users could reach llama.cpp's RPC port"
+        raise EngineError(f"{reason}: allow that with exo node restart --trust-local-users", "no_backend")
 
 
-def _connect(network: SharedNetwork, port: int) -> socket.socket:
-    connection = network.create_socket()
+def _connect(address: Path | int) -> socket.socket:
+    """Connect to the RPC server's Unix socket or loopback port."""
+    if isinstance(address, int):
+        connection = socket.create_connection((LOOPBACK, address))
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        return connection
+    connection = socket.socket(socket.AF_UNIX)
     try:
-        connection.connect((LOOPBACK, port))
+        connection.connect(os.fspath(address))
     except OSError:
         connection.close()
         raise
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MAX_PAYLOAD_BYTES)  # The next batch waits here.
     return connection

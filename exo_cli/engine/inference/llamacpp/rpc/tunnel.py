@@ -21,6 +21,7 @@ from exo_cli.engine.core.topology import address_host
 from exo_cli.engine.inference import Cancelled, EngineError
 from exo_cli.engine.system import ring_sockets
 
+LOOPBACK = "127.0.0.1"
 MAX_PAYLOAD_BYTES = 8 << 20
 READ_BYTES = 256 << 10
 """The most that a relay forwards at once, so that encryption overlaps with sending."""
