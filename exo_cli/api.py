@@ -43,7 +43,7 @@ from exo_cli.engine.core.limits import MAX_VALUES as MAX_VALUES
 from exo_cli.engine.core.limits import REASONING_CUT_WARNING as REASONING_CUT_WARNING
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.request import EventT, ResultT
-from exo_cli.engine.system.filesystem.files import lock_target, open_atomic, write_error
+from exo_cli.engine.system.filesystem.files import lock_target, open_atomic, open_private, write_error
 from exo_cli.engine.system.home.paths import Paths, find_paths
 from exo_cli.engine.system.home.paths import ensure_dir as ensure_dir
 from exo_cli.engine.system.software.installation import install_command
@@ -68,7 +68,8 @@ __all__ = [
     "HeadersOption", "Hint", "Host", "InfeasibleError", "InternalError", "JsonObject", "Kind", "NotFoundError",
     "OutputOption", "Paths", "PluginInfo", "Table", "UnavailableError", "UsageError", "WaitTimeoutError",
     "catalog_name", "chat_options", "decode_vector", "format_count", "format_elapsed", "format_hint_inline",
-    "install_command", "lock_target", "normalize_model_name", "open_atomic", "quote", "rpc", "short_schemas",
+    "install_command", "lock_target", "normalize_model_name", "open_atomic", "open_private", "quote", "rpc",
+    "short_schemas",
     "split_inputs", "write_error",
 ]  # fmt: skip
 

@@ -18,11 +18,10 @@ from exo_cli.api import BadDataError, FailedError, Host, NotFoundError
 from exo_cli.cmdutil.transcript import load_saved_chat
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.lib.units import format_bytes, format_count
+from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.system.home.paths import ensure_dir
 
-MAX_STORE_BYTES = 1 << 30
-MAX_CONVERSATION_BYTES = 128 << 20
+LARGE_STORE_BYTES = 1 << 30
 INPUT_HISTORY_FILE = "chat-history.json"
 _OLD_SESSION_FILE = "last-chat.json"
 _OLD_FILES = (_OLD_SESSION_FILE, "last-question.json")
@@ -88,10 +87,8 @@ class ChatStore:
     def save(
         self, snapshot: JsonObject, previous: SavedChat | None, *, is_session: bool, updated_at: float | None = None
     ) -> SavedChat:
-        """Replace `previous`, or add a conversation if that has changed meanwhile. Delete the oldest to make room."""
+        """Replace `previous`, or add a conversation if that has changed meanwhile."""
         content = _encode(json.dumps(snapshot, ensure_ascii=False))
-        if len(content) > MAX_CONVERSATION_BYTES:
-            raise FailedError(f"it is larger than {format_bytes(MAX_CONVERSATION_BYTES)}")
         folded_text = _encode("\n".join(message["content"] for message in snapshot["messages"]).casefold())
         updated_at = updated_at or time.time()  # noqa: TID251 - the CLI is the shell
         revision = self._query_number("SELECT coalesce(max(revision), 0) + 1 FROM conversations")
@@ -106,14 +103,9 @@ class ChatStore:
         chat_id = self._query_number("SELECT last_insert_rowid()")
         if previous and chat_id != previous.id:
             self._warn(f"conversation {previous.id} was changed elsewhere, so this one continues as {chat_id}")
-
-        n_deleted = 0
-        while self._count_used_bytes() > MAX_STORE_BYTES:
-            self.delete(self._query_number("SELECT id FROM conversations ORDER BY revision"))
-            n_deleted += 1
-        if n_deleted:
-            deleted = format_count(n_deleted, "conversation")
-            self._warn(f"warning: the history exceeds {format_bytes(MAX_STORE_BYTES)}: deleted the oldest {deleted}")
+        size_bytes = self._query_number("PRAGMA page_count") * self._query_number("PRAGMA page_size")
+        if not previous and size_bytes > LARGE_STORE_BYTES:
+            self._warn(f"warning: the history takes {format_bytes(size_bytes)}; exo history rm deletes conversations")
         return SavedChat(chat_id, revision, updated_at, is_session, snapshot)
 
     def delete(self, chat_id: int) -> None:
@@ -122,10 +114,6 @@ class ChatStore:
     def clear(self) -> int:
         """Delete all conversations, and return their number."""
         return self._database.execute("DELETE FROM conversations").rowcount
-
-    def _count_used_bytes(self) -> int:
-        n_pages = self._query_number("PRAGMA page_count") - self._query_number("PRAGMA freelist_count")
-        return n_pages * self._query_number("PRAGMA page_size")
 
     def _query_number(self, query: str, *parameters: object) -> int:
         return int(self._database.execute(query, parameters).fetchone()[0])
@@ -171,9 +159,9 @@ def open_store(host: Host, *, writes: bool = False) -> Iterator[ChatStore]:
             if writes:
                 database.execute("BEGIN IMMEDIATE")
             yield store
-    except (OSError, sqlite3.OperationalError) as error:
+    except (OSError, sqlite3.OperationalError, sqlite3.DataError, OverflowError) as error:  # The last two: too large.
         reason = error.strerror if isinstance(error, OSError) else error
         raise FailedError(f"cannot use {path}: {reason}", f"ls -l {quote(path)}", "df -h") from None
     except (sqlite3.DatabaseError, json.JSONDecodeError, UnicodeDecodeError) as error:
-        hint = Hint(f"mv {quote(path)} {quote(path.with_suffix('.damaged'))}", "starts an empty history")
+        hint = Hint(f"mv -i {quote(path)} {quote(path.with_suffix('.damaged'))}", "starts an empty history")
         raise BadDataError(f"{path} is damaged: {error}", hint) from None

@@ -47,7 +47,7 @@ def history(
     """List, search, print and delete saved conversations.
 
     exo chat saves each conversation at a terminal, on this machine only, and exo chat --conversation ID continues one.
-    Beyond 1 GiB, the least recently used are deleted. To save nothing, run exo config set chat.history false.
+    Only exo history rm deletes them. To save nothing, run exo config set chat.history false.
     """
     if ctx.invoked_subcommand is None:
         search(ctx, [], last)

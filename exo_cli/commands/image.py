@@ -1,6 +1,7 @@
 """`exo image`: generate or edit images and save them as PNG files."""
 
 import base64
+import io
 import itertools
 import math
 import os
@@ -17,7 +18,7 @@ from exo_cli.config.input_files import read_input_bytes, read_text
 from exo_cli.engine.core.errors import BadDataError, FailedError, UsageError
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.system.filesystem.files import quote_path
+from exo_cli.engine.system.filesystem.files import open_private, quote_path
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.schemas import documents
 from exo_cli.ui.output import TABLE_FORMATS
@@ -218,7 +219,7 @@ def _save_image(png: bytes, out: str | None, suffix: str) -> str:
 def _write_png(png: bytes, path: Path, *, overwrite: bool) -> str:
     """Write `png` and return the path. Any OSError other than FileExistsError becomes a FailedError."""
     try:
-        with path.open("wb" if overwrite else "xb") as file:
+        with io.BufferedWriter(open_private(path, "w" if overwrite else "x")) as file:
             file.write(png)
     except FileExistsError:
         raise

@@ -100,6 +100,8 @@ class Dispatcher:
     def _record_failure(self, key: str, request: RowRequest, error: ExoError) -> JsonObject:
         if error.code == "missing_capability" and "capabilities" in error.details:
             self.hints[error.code] = Hint.advice("these rows need another --model")
+        elif request.row.remedy:
+            self.hints[request.row.remedy] = request.row.remedy
         elif error.hints and error.code in _CODES_WITH_REMEDY:
             self.hints[error.code] = error.hints[0]
         elif isinstance(error, BadDataError | UsageError):

@@ -30,9 +30,10 @@ CREATE TABLE pending (number INTEGER PRIMARY KEY, key TEXT, sort_key TEXT);
 CREATE TABLE done (number INTEGER PRIMARY KEY, id TEXT UNIQUE);
 CREATE TABLE results (
     id TEXT PRIMARY KEY, key TEXT, ending TEXT, tokens INTEGER, context INTEGER, sources TEXT,
-    is_cut INTEGER, result BLOB, is_old INTEGER
+    is_cut INTEGER, result BLOB
 );
 CREATE INDEX keys ON results (key);
+CREATE TABLE records (digest BLOB PRIMARY KEY) WITHOUT ROWID;
 """
 _FIND_RESULT = """
 SELECT id, sources FROM results
@@ -100,8 +101,8 @@ class RowIndex:
         query = "SELECT model, capability FROM rows WHERE model != '' GROUP BY 1, 2 ORDER BY min(number)"
         return sorted(self._database.execute(query), key=lambda pair: "vision" not in pair)
 
-    def add_result(self, result: JsonObject, *, is_old: bool) -> None:
-        """Add a result from the output or, with `is_old`, from `FILE.old`. The first that fits a row wins."""
+    def add_result(self, result: JsonObject) -> None:
+        """Add a result from the output or from `FILE.old`. The first that fits a row wins."""
         parts = RECORD_ID.fullmatch(result["id"])
         assert parts is not None, "the journal checks the IDs that it reads"
         if not parts["ending"] and not result["error"]:
@@ -109,12 +110,11 @@ class RowIndex:
         if parts["ending"] and not parts["sources"]:
             self._has_results_without_source = True
         is_cut = parts["ending"] == "cut" or result.get("finish_reason") == "length"
-        values = (*parts.group(0, "key", "ending", "limit", "context", "sources"), is_cut, pickle.dumps(result), is_old)
-        query = "INSERT INTO results VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET is_old = ?"
-        self._database.execute(query, [*values, is_old])
+        values = (*parts.group(0, "key", "ending", "limit", "context", "sources"), is_cut, pickle.dumps(result))
+        self._database.execute("INSERT OR IGNORE INTO results VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
 
     def finish_row(self, number: int, result: JsonObject) -> None:
-        self.add_result(result, is_old=False)
+        self.add_result(result)
         self._mark_done(number, result["id"])
 
     def _mark_done(self, number: int, record_id: str) -> None:
@@ -192,8 +192,7 @@ class RowIndex:
         query = f"SELECT model, context, sources LIKE '%via%', count(*) FROM {tables} WHERE is_cut GROUP BY 1, 2, 3"
         return self._database.execute(query).fetchall()
 
-    def is_used(self, record_id: str) -> bool:
-        return bool(self._select("SELECT 1 FROM done WHERE id = ?", [record_id]))
-
-    def is_old(self, record_id: str) -> bool:
-        return bool(self._select("SELECT is_old FROM results WHERE id = ?", [record_id]))
+    def add_record(self, record: bytes) -> bool:
+        """Note that a record is in a file that stays. Return whether it is new."""
+        digest = hashlib.sha256(record.rstrip(b"\r\n")).digest()
+        return bool(self._database.execute("INSERT OR IGNORE INTO records VALUES (?)", [digest]).rowcount)

@@ -2,7 +2,6 @@
 
 import fcntl
 import os
-import shutil
 import signal
 import sqlite3
 from collections.abc import Iterable, Iterator
@@ -138,7 +137,6 @@ class Job:
             results = self._track("writing", results)
         cells = (layout.list_cells(*each) for each in results)
         n_shortened = workbook.write_workbook(path, chain([map(workbook.Cell, layout.names)], cells))
-        shutil.copymode(journal_path, path)
         if n_shortened:
             count = format_count(n_shortened, "cell")
             self._console.warning(f"shortened {count} to Excel's limit; {journal_path.name} has the whole text")

@@ -1,6 +1,7 @@
 """The JSONL or CSV file that holds a batch's results. They are appended as rows finish, and sorted at the end.
 
-A result never leaves that file before it is in `FILE.old`, where later runs still find it.
+No record leaves that file before it is in `FILE.old`, byte for byte, because the user may have written or edited it.
+That file only grows, and later runs still find the results in it.
 """
 
 import csv
@@ -8,11 +9,11 @@ import io
 import json
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterator
+from itertools import chain, compress
 from pathlib import Path
 
-from exo_cli.api import ConflictError, Hint, JsonObject, format_count, open_atomic, quote
+from exo_cli.api import ConflictError, Hint, JsonObject, format_count, open_atomic, open_private, quote
 from exo_serve.batch.formula_guard import remove_guard
 from exo_serve.batch.index import KEY_DIGITS, KEY_PREFIX, RECORD_ID, RowIndex
 from exo_serve.batch.layout import Layout
@@ -38,28 +39,31 @@ class Journal:
     """
 
     def __init__(self, path: Path, layout: Layout, index: RowIndex, note: Callable[[str], None]) -> None:
-        """Add the results of earlier runs to the index. Raises ConflictError if the file is not from `exo batch`."""
+        """Add the results of earlier runs to the index. Raises ConflictError if a file is not from `exo batch`."""
         self._path = path
         self.old_path = path.with_name(f"{path.name}.old")
         self._layout = layout
         self._index = index
         self._note = note
         self._file: io.FileIO | None = None
-        self._stored_header = b""
-        if path.exists() and path.stat().st_size:
-            if layout.delimiter:
-                self._stored_header = next(self._split_records(path))
-                is_ours = layout.header.startswith(self._stored_header) or bool(_CSV_HEADER.search(self._stored_header))
-            else:
-                is_ours = is_jsonl_output(path)
-            if not is_ours:
-                hint = Hint(f"ls -l {quote(path)}", "remove it, or choose another --out")
-                raise ConflictError(f"{path} is not an output file of exo batch; not overwriting it", hint)
         for source in (path, self.old_path):
+            self._check_origin(source)
             for record in self._split_records(source):
                 result = self._parse(record)
                 if result and not result["error"]:
-                    index.add_result(result, is_old=source != path)
+                    index.add_result(result)
+
+    def _check_origin(self, path: Path) -> None:
+        if not path.exists() or not path.stat().st_size:
+            return
+        first = next(self._split_records(path), b"")
+        if self._layout.delimiter:
+            is_ours = self._layout.header.startswith(first) or bool(_CSV_HEADER.search(first))
+        else:
+            is_ours = bool(first) and is_jsonl_output(path)
+        if not is_ours:
+            hint = Hint(f"ls -l {quote(path)}", "rename it, or choose another --out")
+            raise ConflictError(f"{path} is not an output file of exo batch; not overwriting it", hint)
 
     @property
     def has_new_records(self) -> bool:
@@ -129,14 +133,14 @@ class Journal:
 
     def _open(self) -> io.FileIO:
         """Open the file for appending. Remove a torn last record, or everything if the file has other columns."""
+        header = self._layout.header
         size = 0
-        if self._stored_header == self._layout.header:
-            self._set_aside(lambda _: False)
+        if not header or next(self._split_records(self._path), b"") == header:
+            self._set_aside(lambda record: not self._is_whole(record))
             size = sum(map(len, filter(self._is_whole, self._split_records(self._path))))
         else:
-            self._set_aside(lambda record_id: not self._index.is_old(record_id))
-            self._stored_header = self._layout.header
-        file = self._path.open("ab", buffering=0)
+            self._set_aside(lambda _: True)
+        file = open_private(self._path, "a")
         file.truncate(size)
         return file
 
@@ -146,34 +150,42 @@ class Journal:
 
     def finish(self) -> None:
         """Replace the file with the record of each row, in input order."""
-        index = self._index
-        self._set_aside(lambda record_id: not index.is_used(record_id) and not index.is_old(record_id))
-        records = (self._layout.format_record(request, result) for request, result in index.iter_results())
-        self._path.touch()
-        self._replace(self._path, chain([self._layout.header], records))
+        with open_atomic(self._path, replace=True) as file:
+            file.write(self._layout.header)
+            for request, result in self._index.iter_results():
+                record = self._layout.format_record(request, result)
+                file.write(record)
+                self._index.add_record(record)
+            self._set_aside(lambda _: True)
 
-    def _set_aside(self, selects: Callable[[str], bool]) -> None:
-        """Copy the results with the selected IDs to the top of `FILE.old`, and damaged CSV records to its end."""
-        selected = set[int]()
-        damaged = list[bytes]()
-        for number, record in enumerate(self._split_records(self._path)):
-            result = self._parse(record)
-            if result is None and _CSV_ID.search(record.rpartition(b'"\r\n')[0] + b'"'):
-                damaged.append(record)
-            elif result and not result["error"] and selects(result["id"]):
-                selected.add(number)
-        if not selected and not damaged:
+    def _set_aside(self, may_leave: Callable[[bytes], bool]) -> None:
+        """Add to `FILE.old` the records that may leave and are nowhere else: results at the top, others at the end."""
+        self._check_origin(self.old_path)
+        for record in self._split_records(self.old_path):
+            self._index.add_record(record)
+        is_result = bytearray()
+        is_other = bytearray()
+        for record in self._split_records(self._path):
+            is_selected = may_leave(record) and not self._is_empty(record) and self._index.add_record(record)
+            is_result.append(is_selected and self._parse(record) is not None)
+            is_other.append(is_selected and not is_result[-1])
+        n_selected = sum(is_result) + sum(is_other)
+        if not n_selected:
             return
-        records = (record for number, record in enumerate(self._split_records(self._path)) if number in selected)
-        earlier = self._split_records(self.old_path)
-        first = next(earlier, b"").removeprefix(self._stored_header)
-        self._replace(self.old_path, chain([self._stored_header], records, [first], earlier, damaged))
-        if selected:
-            self._note(f"kept {format_count(len(selected), 'earlier result')} in {self.old_path.name}")
-        if damaged:
-            self._note(f"warning: moved damaged records to {self.old_path.name}")
+        if self._layout.delimiter or not any(is_result):
+            is_result[0], is_other[0] = True, False  # The header or first record shows that `FILE.old` is exo's.
+        results = compress(self._split_records(self._path), is_result)
+        others = compress(self._split_records(self._path), is_other)
+        first = next(results, b"")
+        earlier = (record for record in self._split_records(self.old_path) if record != first)
+        with open_atomic(self.old_path, replace=True) as file:
+            for record in filter(None, chain([first], results, earlier, others)):
+                file.write(record if record.endswith(b"\n") else record + b"\n")
+        self._note(f"kept {format_count(n_selected, 'earlier or edited record')} in {self.old_path.name}")
 
-    def _replace(self, path: Path, records: Iterable[bytes]) -> None:
-        with open_atomic(path, replace=True) as file:
-            os.fchmod(file.fileno(), self._path.stat().st_mode & 0o777)
-            file.writelines(records)
+    def _is_empty(self, record: bytes) -> bool:
+        """Return whether a record is blank, is this job's header, or was torn within its header or ID."""
+        is_torn_id = len(record) < len(_JSONL_START) + KEY_DIGITS and _JSONL_START.startswith(
+            record[: len(_JSONL_START)]
+        )
+        return not record.strip() or is_torn_id or self._layout.header.startswith(record)

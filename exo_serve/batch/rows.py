@@ -18,11 +18,12 @@ from exo_cli.api import BadDataError, ConflictError, Hint, JsonObject, UsageErro
 from exo_serve.batch.files import PICTURE_SUFFIXES, TARGET_BY_UNREADABLE_SUFFIX, list_files, read_picture
 from exo_serve.batch.formula_guard import remove_guard
 from exo_serve.batch.template import BoundTemplate, add_nested_fields, bind_template, format_value
-from exo_serve.batch.workbook import Cell, read_sheets
+from exo_serve.batch.workbook import Cell, UncomputedFormula, read_sheets
 
 HELP_HINT = "exo batch --help"
 MODELS_HINT = Hint("exo models fit", "lists the models that fit")
 SKIP_HINT = Hint.advice("with --skip-bad, a bad row gets an error and the others run")
+FORMULA_HINT = Hint.advice("to compute formulas, open the workbook in a spreadsheet program, recalculate and save it")
 RESULT_COLUMNS = ("output", "finish_reason", "error", "record_id")
 OWN_CSV_HEADER = ".".join(f'"{name}"' for name in RESULT_COLUMNS)
 """The pattern of these columns as exo writes them, with any delimiter."""
@@ -56,6 +57,7 @@ class Row(NamedTuple):
 
     Attributes:
         problem: Why this row fails while the others run.
+        remedy: The hint for that problem, if it has one of its own.
         cells: The `fields` as a workbook stores them.
         delimiter: Set if the row is from a delimited file, whose numbers are text.
         image_digest: Set if `file` is a picture, which goes with the prompt.
@@ -67,6 +69,7 @@ class Row(NamedTuple):
     fields: JsonObject
     prompt: str | None = None
     problem: str | None = None
+    remedy: str | None = None
     cells: dict[str, Cell] | None = None
     delimiter: str | None = None
     image_digest: str | None = None
@@ -266,6 +269,9 @@ class RowReader:
     def _fill(self, row: Row, bound: BoundTemplate, values: JsonObject | None = None) -> Row:
         for text in bound.doubtful:
             self.note(f"warning: {text} is not a column, so it stays in the prompt as it is")
+        for name in bound.columns:
+            if isinstance(row.fields.get(name), UncomputedFormula):
+                return row._replace(problem=f"the formula in {name!r} has no saved result", remedy=FORMULA_HINT)
         prompt = bound.render(values or row.fields)
         return row._replace(prompt=prompt, problem=None if prompt else "the fields of the prompt are empty")
 
@@ -334,7 +340,7 @@ class RowReader:
     def _read_workbook(self, file: str) -> Iterator[Row | BadDataError]:
         """Read `--sheet`, or the first visible sheet that has the template's columns."""
         first_head = list[Record]()
-        for name, n_sheets, records in read_sheets(file, self.sheet, self.note):
+        for name, n_sheets, records in read_sheets(file, self.sheet):
             head: list[Record] = list(islice(records, _HEAD_LINES))
             first_head = first_head or head
             if header := self._find_header(head):

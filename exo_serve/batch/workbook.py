@@ -3,7 +3,8 @@
 import datetime
 import re
 import warnings
-from collections.abc import Callable, Iterable, Iterator
+import zlib
+from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from decimal import Decimal
 from pathlib import Path
@@ -18,7 +19,7 @@ _MAX_CELL_CHARACTERS = 32_767
 _MAX_XML_BYTES = 256 << 20
 _MAX_COMPRESSION_RATIO = 100
 _SIGNATURE = b"exo batch"
-"""The archive's comment, which a spreadsheet program drops when it saves."""
+"""The start of the archive's comment. Up to 0.7.0, it was all of it."""
 _NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*|[1-9][0-9]{0,2}(?P<groups>,[0-9]{3})+)(?P<fraction>\.[0-9]+)?(?P<percent>%?)")
 _FORMAT_LITERAL = re.compile(r'"([^"]*)"|\\(.)|\[\$([^]-]*)(?:-[^]]*)?\]|([ $]|[^\0-\x7f])|[_*].|\[[A-Za-z]+\]')
 """Quoted or escaped text, a currency or a symbol, which the groups hold, or else padding or a color."""
@@ -27,6 +28,12 @@ _DISPLAY_FORMAT = re.compile(
     rf"(?P<suffix>(?:{_FORMAT_LITERAL.pattern})*)(;|$)"
 )
 _CONVERT_HINT = Hint.advice("save the sheet as CSV, which may have any size")
+
+
+class UncomputedFormula(str):
+    """The text of a formula that has no saved result."""
+
+    __slots__ = ()
 
 
 class Cell(NamedTuple):
@@ -94,12 +101,11 @@ def _translate_errors(file: str) -> Iterator[None]:
         raise BadDataError(f"cannot read {file} as an .xlsx workbook: {reason}", hint) from None
 
 
-def read_sheets(
-    file: str, name: str | None, note: Callable[[str], None]
-) -> Iterator[tuple[str, int, Iterator[tuple[int, list[Cell]]]]]:
+def read_sheets(file: str, name: str | None) -> Iterator[tuple[str, int, Iterator[tuple[int, list[Cell]]]]]:
     """Yield the sheet `name`, or each visible one: its name, the number of such sheets, and its rows by number."""
     with _translate_errors(file), Path(file).open("rb") as stream:
-        parts = [part for part in ZipFile(stream).infolist() if "/media/" not in part.filename]
+        archive = ZipFile(stream)
+        parts = [part for part in archive.infolist() if "/media/" not in part.filename]
         size = sum(part.file_size for part in parts)
         max_size = min(_MAX_XML_BYTES, (8 << 20) + _MAX_COMPRESSION_RATIO * sum(part.compress_size for part in parts))
         if size > max_size:
@@ -117,8 +123,11 @@ def read_sheets(
         if name and not selected:
             hint = Hint.advice(f"its sheets are: {', '.join(sheet.title for sheet in sheets)}")
             raise NotFoundError(f"{file} has no sheet {name!r}", hint)
+        # XlsxWriter, which pandas uses, saves 0 for every formula, and asks the next program to compute them.
+        settings = (archive.read(part) for part in parts if part.filename.endswith("workbook.xml"))
+        placeholders = (None, 0) if any(b'fullCalcOnLoad="1"' in xml for xml in settings) else (None,)
         for sheet in selected:
-            yield sheet.title, len(selected), _read_rows(file, sheet, read_results(sheet.title), note)
+            yield sheet.title, len(selected), _read_rows(file, sheet, read_results(sheet.title), placeholders)
 
 
 def _load_workbook(stream: BinaryIO, *, data_only: bool) -> Any:
@@ -134,7 +143,7 @@ def _load_workbook(stream: BinaryIO, *, data_only: bool) -> Any:
 
 
 def _read_rows(
-    file: str, sheet: Any, result_rows: Iterator[tuple[int, Any]], note: Callable[[str], None]
+    file: str, sheet: Any, result_rows: Iterator[tuple[int, Any]], placeholders: tuple[int | None, ...]
 ) -> Iterator[tuple[int, list[Cell]]]:
     sheet.reset_dimensions()  # Some programs store wrong ones.
     with _translate_errors(file):
@@ -147,10 +156,9 @@ def _read_rows(
             cells = list[Cell]()
             for cell, result in zip(row, results, strict=True):
                 value = result.value
-                if cell.data_type == "f" and value is None and result.data_type == "n":
-                    note(f"warning: {file} has formulas without saved results, which are read as text")
-                    value = getattr(cell.value, "text", str(cell.value))
-                if isinstance(value, str):
+                if cell.data_type == "f" and value in placeholders and result.data_type == "n":
+                    value = UncomputedFormula(getattr(cell.value, "text", cell.value))
+                elif isinstance(value, str):
                     value = re.sub("_x(00[01][0-9A-F]|005F|FFF[EF])_", lambda match: chr(int(match[1], 16)), value)
                 cells.append(Cell(value, cell.number_format or "General"))
             if any(cell.value is not None for cell in cells):
@@ -164,7 +172,7 @@ def check_output(path: Path, n_rows: int) -> None:
     if not path.exists() or not path.stat().st_size:
         return
     with suppress(BadZipFile), ZipFile(path) as archive:
-        if archive.comment == _SIGNATURE:
+        if archive.comment in (_SIGNATURE, _sign(archive)):
             return
     hint = Hint(f"ls -l {quote(path)}", "rename it, and run the same command again")
     raise ConflictError(f"{path} was saved by another program; not overwriting it", hint)
@@ -198,6 +206,11 @@ def write_workbook(path: Path, rows: Iterable[Iterable[Cell]]) -> int:
                 cells.append(cell)
             sheet.append(cells)
     with open_atomic(path, replace=True) as file, ZipFile(file, "w", ZIP_DEFLATED) as archive:
-        archive.comment = _SIGNATURE
-        ExcelWriter(workbook, archive).save()
+        ExcelWriter(workbook, archive).write_data()
+        archive.comment = _sign(archive)
     return n_shortened
+
+
+def _sign(archive: ZipFile) -> bytes:
+    """Return the comment of an unedited output. Most programs drop it when they save, but some edit in place."""
+    return b"%s %08x" % (_SIGNATURE, zlib.crc32(str([part.CRC for part in archive.infolist()]).encode()))

@@ -66,7 +66,8 @@ def test_second_run_does_only_missing_and_changed_rows(home, take_requests, tmp_
     home.exo("batch", "-", "--out", out, stdin="new\nb secret\na!\nb secret\nc\n").ok()
     assert sorted(list_prompts(take_requests())) == ["a!", "new"]
     assert [record["output"] for record in read_jsonl(out)] == ["new", "b secret", "a!", "b secret", "c"]
-    assert [record["output"] for record in read_jsonl(tmp_path / "out.jsonl.old")] == ["a"]
+    old = (tmp_path / "out.jsonl.old").read_bytes().splitlines()
+    assert old == [*finished.splitlines()[1::-1], finished[:-10].splitlines()[-1]], "a torn line may be an edit"
     assert not home.find_files_containing(b"b secret")
 
 

@@ -3,6 +3,7 @@
 import csv
 import datetime
 import fcntl
+import re
 import resource
 from contextlib import closing, contextmanager
 from types import SimpleNamespace
@@ -149,7 +150,7 @@ def test_only_a_result_of_0_6_0_holds_for_the_prompt_as_it_was_then(tmp_path, so
     model = ServedModel("m", ["w"], {}, [{"context_tokens": 9, "kv_bits": None, "adopted_model": None}])
     with closing(RowIndex()) as index:
         for record_id in write_journal(tmp_path / "out", None, ["5", "5", "'- a\nb"]):
-            index.add_result({"id": record_id + source, "error": None}, is_old=False)
+            index.add_result({"id": record_id + source, "error": None})
         for row in RowReader(print, "{output}").read([str(tmp_path / "a.xlsx"), str(tmp_path / "b.csv")]):
             index.add_row(BUILDER.build(row))
         assert list(index.match_rows(model, "completion")) == expected
@@ -289,6 +290,7 @@ def test_file_torn_at_any_byte_is_completed_to_the_same_content(tmp_path, column
     whole = path.read_bytes()
     for size in range(len(whole)):
         path.write_bytes(whole[:size])
+        (tmp_path / "out.old").unlink(missing_ok=True)
         write_journal(path, columns, texts)
         assert path.read_bytes() == whole, size
 
@@ -303,6 +305,85 @@ def test_results_survive_other_columns_and_damage(tmp_path):
     for texts in ("c", "b", "abc"):
         assert not write_journal(out, ["output"], texts, finishes=True)
     assert b'"d,"d"' in (tmp_path / "out.old").read_bytes()
+
+
+EDITS = {
+    "input": lambda data: data.replace(b'"b"', b'"mine"', 1),
+    "line": lambda data: data + b"mine\n",
+    "unended line": lambda data: data + b'"mine',
+    "inner line": lambda data: data.replace(b"\n", b'\n{"note": "mine"}\n', 1),
+    "column": lambda data: data.replace(b"\r\n", b',"mine"\r\n').replace(b"}\n", b', "note": "mine"}\n'),
+    "failure": lambda data: data.replace(b'"stop",""', b'"error","mine"').replace(b"null", b'{"message": "mine"}'),
+}
+
+
+@pytest.mark.parametrize("columns", [None, ["output"]])
+@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("texts", ["ab", "abc"])
+def test_edits_survive_every_rerun(tmp_path, capsys, columns, edit, texts):
+    out, old = tmp_path / "out", tmp_path / "out.old"
+    write_journal(out, columns, "ab", finishes=True)
+    assert not old.exists()
+    out.write_bytes(EDITS[edit](out.read_bytes()))
+    edited = {line for line in out.read_bytes().splitlines() if b"mine" in line}
+    assert edited
+    write_journal(out, columns, texts, finishes=True)
+    assert edited <= set(out.read_bytes().splitlines()) or "in out.old" in capsys.readouterr().out
+    for later in ("x", "ab", "y", "y"):
+        write_journal(out, columns, later, finishes=True)
+    assert edited <= set(old.read_bytes().splitlines())
+
+
+@pytest.mark.parametrize("columns", [None, ["b"]])
+def test_edited_answer_stays_although_the_backup_has_the_original(tmp_path, columns):
+    out = tmp_path / "out"
+    for texts in (["first"], ["second"], ["first"]):
+        write_journal(out, columns, texts, finishes=True)
+    out.write_bytes(b"mine".join(out.read_bytes().rsplit(b"first", 1)))
+    edited = out.read_bytes()
+    for texts in (["second"], ["first"]):
+        assert not write_journal(out, columns, texts, finishes=True)
+    assert out.read_bytes() == edited
+
+
+@pytest.mark.parametrize("columns", [None, ["output"]])
+def test_output_and_backup_are_private_from_their_first_record(tmp_path, columns):
+    out = tmp_path / "out"
+    write_journal(out, columns, "a")
+    assert out.stat().st_mode & 0o777 == 0o600
+    for texts, finishes in (("b", False), ("b", True)):
+        out.chmod(0o644)
+        write_journal(out, columns, texts, finishes)
+        assert {file.stat().st_mode & 0o777 for file in tmp_path.iterdir()} == {0o600}
+
+
+def rewrite_sheet(path, old, new):
+    """Edit a workbook as a program does that keeps the archive's comment."""
+    with ZipFile(path) as source:
+        comment, parts = source.comment, {name: source.read(name) for name in source.namelist()}
+    with ZipFile(path, "w") as target:
+        target.comment = comment
+        for name, data in parts.items():
+            target.writestr(name, re.sub(old, new, data))
+
+
+def test_workbook_that_was_edited_in_place_is_not_overwritten(tmp_path):
+    write_workbook(tmp_path / "a.xlsx", [[Cell("answer")]])
+    rewrite_sheet(tmp_path / "a.xlsx", b"answer", b"mine")
+    with pytest.raises(ConflictError):
+        check_output(tmp_path / "a.xlsx", 1)
+
+
+@pytest.mark.parametrize(("saved", "prompt"), [(b"", None), (b"0", None), (b"5", "5")])
+def test_formula_without_a_result_fails_only_the_rows_that_need_it(tmp_path, saved, prompt):
+    workbook = openpyxl.Workbook()
+    for row in (["prompt", "other"], ["=2+3", "a"], ["b", "=2+3"]):
+        workbook.active.append(row)
+    workbook.save(tmp_path / "a.xlsx")
+    rewrite_sheet(tmp_path / "a.xlsx", rb"<v ?/>|<v></v>", b"<v>%s</v>" % saved)
+    first, second = RowReader(print).read([str(tmp_path / "a.xlsx")])
+    assert (first.prompt, second.prompt, second.problem) == (prompt, "b", None)
+    assert prompt or "no saved result" in first.problem
 
 
 def test_failed_write_leaves_no_part_of_a_record(tmp_path):
@@ -332,8 +413,9 @@ def test_csv_text_is_never_a_formula(tmp_path):
 @pytest.mark.parametrize(
     "content", [b'{"prompt": "a"}', b'{"id": "row_1", "prompt": "a"}\n', b"prompt\r\na\r\n", b"\nnotes\n", b"\0\0\0\0"]
 )
-def test_foreign_file_is_refused(tmp_path, columns, content):
-    (tmp_path / "out").write_bytes(content)
+@pytest.mark.parametrize("name", ["out", "out.old"])
+def test_foreign_file_is_refused(tmp_path, columns, content, name):
+    (tmp_path / name).write_bytes(content)
     with pytest.raises(ConflictError):
         write_journal(tmp_path / "out", columns, "a")
 

@@ -31,6 +31,7 @@ from exo_cli.engine.core.replay.reports import EventRow
 from exo_cli.engine.core.state import State
 from exo_cli.engine.log.reader import ScannedLine, ScanPosition
 from exo_cli.engine.replay.source import LogSource, SkipPolicy
+from exo_cli.engine.system.filesystem.files import open_private
 
 # Increment whenever the stored content changes: fold metadata, rendered text or invariant rules.
 VERSION = 16
@@ -293,6 +294,7 @@ def _build_atomically(source: LogSource, files: list[Path], sidecar_path: Path, 
     """Build a sidecar in a temporary file and rename it. Return False if that fails or the log changes meanwhile."""
     temp_path = sidecar_path.with_suffix(f".{os.getpid()}.tmp")
     try:
+        open_private(temp_path, "w").close()
         if not _build_sidecar(source, temp_path, fingerprint):
             return False
         if fingerprint_files(files) != fingerprint:

@@ -7,7 +7,6 @@ import time
 
 import pytest
 
-from exo_cli.cmdutil import chat_store
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.ui.console import Console
 from tests.commands.chat.test_habits import cluster, get_last_request  # noqa: F401 - a fixture
@@ -75,15 +74,13 @@ def test_a_setting_after_the_last_response_is_kept_but_an_empty_session_is_not(c
     assert get_contents(request) == ["/first", "Hello.", "more"]
 
 
-def test_scripts_and_no_history_leave_no_text_behind(chat, exo, home, monkeypatch):
+def test_scripts_and_no_history_leave_no_text_behind(chat, exo, home):
     chat("kept")
     assert exo("chat", "secret").code == 0
     assert "was not saved" in exo("chat", "-c", "secret").err
     assert "requires a terminal" in exo("chat", "-i", "secret").err
     chat("-c", "--no-history", "secret")
     chat("-i", "--no-history", "secret", lines=["/set system secret"])
-    monkeypatch.setattr(chat_store, "MAX_CONVERSATION_BYTES", 100)
-    assert "warning: not saved" in chat("secret" * 20)[0]
     assert not [file for file in home.rglob("*") if file.is_file() and b"secret" in file.read_bytes()]
     assert get_contents(chat("-c", "--no-history", "more")[1]) == ["kept", "Hello.", "more"]
 

@@ -3,7 +3,9 @@
 import json
 import shutil
 import signal
+import sqlite3
 import time
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -63,12 +65,25 @@ def test_deleting_leaves_no_text_and_a_failure_deletes_nothing(chat, exo, home):
     assert (list_ids(exo), typed.exists()) == ([], False)
 
 
-def test_the_size_limit_deletes_the_least_recently_used_with_a_warning(chat, exo, monkeypatch):
-    monkeypatch.setattr(chat_store, "MAX_STORE_BYTES", 250_000)
-    for args in (["a " * 25_000], ["b " * 25_000], ["--conversation=1", "more"]):
-        chat(*args)
-    assert "deleted the oldest" in chat("c " * 25_000)[0]
-    assert list_ids(exo) == ["3", "1"]
+def test_a_large_history_warns_once_per_conversation_and_deletes_nothing(chat, exo, monkeypatch):
+    monkeypatch.setattr(chat_store, "LARGE_STORE_BYTES", 250_000)
+    assert ["history takes" in chat(f"{letter} " * 25_000)[0] for letter in "abc"] == [False, False, True]
+    assert "history takes" not in chat("--conversation=1", "more")[0]
+    assert list_ids(exo) == ["1", "3", "2"]
+
+
+def test_a_conversation_beyond_the_limit_of_sqlite_keeps_its_saved_turns(chat, exo, monkeypatch):
+    class SmallConnection(sqlite3.Connection):
+        def __init__(self, *args, **kwargs):
+            super().__init__(*args, **kwargs)
+            self.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 10_000)
+
+    monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=SmallConnection))
+    chat("one")
+    err, _ = chat("-c", "a " * 10_000)
+    assert "warning: not saved" in err
+    assert "damaged" not in err
+    assert read_contents(exo) == ["one", "Hello."]
 
 
 def test_both_released_conversations_are_imported_once_with_the_question_as_the_newest(exo, home):

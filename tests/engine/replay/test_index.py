@@ -60,6 +60,12 @@ def get_entity_ids(path):
     return [*state["runners"], *state["instances"], *state["nodes"], *state["past_instances"]]
 
 
+def test_index_is_as_private_as_a_log(tmp_path):
+    log = write_segments(tmp_path / "log", list(generate_events(20)), LogLimits())
+    replay_or_error(log, tmp_path / "cache", 3)
+    assert [file.stat().st_mode & 0o777 for file in (tmp_path / "cache").iterdir()] == [0o600]
+
+
 @pytest.mark.long
 def test_indexed_queries_match_full_fold(healthy_log, tmp_path):
     cache, rng = tmp_path / "cache", random.Random(1)

@@ -2,13 +2,16 @@
 
 import errno
 import fcntl
+import io
 import json
 import os
 import secrets
 import shutil
+import stat
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -72,6 +75,22 @@ def _create_exclusive(path: Path, mode: int) -> BinaryIO:
     return os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb")
 
 
+def open_private(path: Path, mode: str) -> io.FileIO:
+    """Open an output without buffering, and make it owner-only before anything is written. Raises OSError.
+
+    An input's own mode would be no guide: its folder or group may be what protects it, and a prompt or a pipe has none.
+    """
+    file = io.FileIO(path, mode, opener=partial(os.open, mode=0o600))
+    try:
+        file_mode = os.fstat(file.fileno()).st_mode
+        if stat.S_ISREG(file_mode) and file_mode & 0o077:
+            os.fchmod(file.fileno(), 0o600)
+    except OSError:
+        file.close()
+        raise
+    return file
+
+
 @contextmanager
 def exclusive_lock(path: Path) -> Iterator[None]:
     """Hold a persistent lock file, without following symlinks. Raises BlockingIOError if it is already held."""
@@ -86,7 +105,8 @@ def exclusive_lock(path: Path) -> Iterator[None]:
 def create_once(target: Path, create: Callable[[Path], None]) -> Path:
     """Return `target`, first building it with `create(temporary_path)` if it does not exist.
 
-    Concurrent processes serialize on a lock, and the target appears only when it is complete and on disk.
+    Concurrent processes serialize on a lock, and the target appears only when it is complete and on disk. It is
+    owner-only like any output, since it may be made from private weights.
     """
     if target.exists():
         return target
@@ -97,11 +117,13 @@ def create_once(target: Path, create: Callable[[Path], None]) -> Path:
         _remove_staging_dirs(target)
         staging_dir = Path(tempfile.mkdtemp(prefix=f".{target.name}.draft-", dir=target.parent))
         try:
-            create(staging_dir / target.name)
+            staged = staging_dir / target.name
+            create(staged)
+            staged.chmod(staged.stat().st_mode & 0o700)
             for path in staging_dir.rglob("*"):
                 if not path.is_symlink():
                     sync_path(path)
-            (staging_dir / target.name).rename(target)
+            staged.rename(target)
         finally:
             shutil.rmtree(staging_dir, ignore_errors=True)
     return target
@@ -213,7 +235,7 @@ def open_atomic(path: Path, *, replace: bool = False) -> Iterator[BinaryIO]:
     temporary = path.parent / f".{secrets.token_hex(8)}.draft"
     try:
         with atomic_path(path, temporary):
-            with _create_exclusive(temporary, 0o600) as file:
+            with io.BufferedWriter(open_private(temporary, "x")) as file:
                 yield file
             sync_path(temporary)
             # Check `path` last, just before `atomic_path` renames the file over it.

@@ -2,6 +2,7 @@
 
 import fcntl
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -12,6 +13,11 @@ from exo_cli.engine.system.filesystem.files import (
     exclusive_lock,
     lock_target,
 )
+
+
+@pytest.mark.parametrize(("create", "mode"), [(Path.mkdir, 0o700), (Path.touch, 0o600)])
+def test_converted_or_imported_weights_are_owner_only(tmp_path, create, mode):
+    assert create_once(tmp_path / "m", create).stat().st_mode & 0o777 == mode
 
 
 def test_create_once_runs_once_and_removes_lock(tmp_path):
