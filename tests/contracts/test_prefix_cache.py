@@ -111,6 +111,39 @@ def test_choices_share_their_prompt(runner):
     assert count_prefilled(runner, *[request] * 3) <= MAX_PREFILL_RATIO * len(tokenize(runner, request))
 
 
+def send_as(account, request):
+    return request.model_copy(update={"cache_salt": account})
+
+
+def count_cached(runner, *requests):
+    return [usage.cached_tokens for _, usage in run_together(runner, requests)]
+
+
+def test_accounts_reuse_only_their_own_prefixes(runner):
+    first, second = invent_conversation("P", invent_text("accounts", 400), (1,), step_characters=40)
+    count_cached(runner, first)
+    assert [count_cached(runner, send_as(account, first)) for account in ("guest", "other guest")] == [[0], [0]]
+    assert min(count_cached(runner, send_as(account, second)) for account in ("", "guest", "other guest")) > [400]
+    assert score(runner, send_as("guest", second)) == pytest.approx(score(runner, second, benchmark=True), abs=0.02)
+
+
+def test_accounts_in_flight_share_nothing(runner):
+    [request] = invent_conversation("F", invent_text("in flight", 400), (0,), step_characters=40)
+    assert count_cached(runner, *(send_as(account, request) for account in "abc")) == [0] * 3
+
+
+def test_saved_prefix_serves_only_its_account(start, tmp_path):
+    [request] = invent_conversation("G", invent_text("saved", 600), (0,), step_characters=40)
+    options = "--prefixes", str(tmp_path), str(1 << 30)
+    with start(*options) as runner:
+        count_cached(runner, send_as("guest", request))
+        wait_until(lambda: any(int(file.name.split("-")[1]) > 600 for file in tmp_path.glob("*/[!.]*")), "a file")
+        wait_until(lambda: not list(tmp_path.glob("*/.*")), "the last file")
+    with start(*options) as runner:
+        assert [count_cached(runner, send_as(account, request)) for account in ("", "other guest")] == [[0], [0]]
+        assert count_cached(runner, send_as("guest", request)) > [600]
+
+
 def test_reused_state_is_the_conversations_own(runner):
     system = invent_text("state", 200)
     conversations = [invent_conversation(name, system, (1, 0), step_characters=80) for name in "AB"]

@@ -14,7 +14,15 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import close_socket
 from exo_cli.engine.runner.protocol import Cancel, Generate, LimitCache, Transfer, Transferred
-from tests.contracts.test_prefix_cache import count_prefilled, score, set_spare_bytes, start, tokenize
+from tests.contracts.test_prefix_cache import (
+    count_cached,
+    count_prefilled,
+    score,
+    send_as,
+    set_spare_bytes,
+    start,
+    tokenize,
+)
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp import test_backends
 from tests.engine.inference.llamacpp.random_gguf import write_model, write_projector
@@ -99,6 +107,19 @@ def test_moved_conversation_has_the_logprobs_of_one_that_stayed(pair, is_handoff
     for request in (step, turn):
         assert count_prefilled(target, request) <= count_prefilled(source, request) < 2 * NEW_TOKENS
         assert score(target, request) == pytest.approx(score(source, request), abs=1e-4)
+
+
+@pytest.mark.parametrize("is_handoff", [False, True])
+def test_moved_prefix_serves_only_its_account(pair, is_handoff):
+    source, target = pair
+    first, step, _ = converse(f"account {is_handoff}", 400)
+    guest, other = f"guest {is_handoff}", f"other {is_handoff}"
+    count_prefilled(source, send_as(guest, first))
+    assert transfer(source, target, send_as(other, step)).tokens == 0
+    assert transfer(source, target, None if is_handoff else send_as(guest, step)).tokens > 400
+    assert count_cached(target, send_as(other, step)) == [0]
+    assert count_cached(target, step) < [100], "the owner has only the start of its earlier prompts"
+    assert count_cached(target, send_as(guest, step)) > [400]
 
 
 @pytest.mark.slow

@@ -12,7 +12,6 @@ from exo_cli.engine.core.models.architectures import ARCHITECTURES, needs_split_
 from exo_cli.engine.core.models.model_config import get_family, get_text_fields, normalize_config
 from exo_cli.engine.core.models.settings_support import EXCEPTIONS, VERIFIED_FAMILIES, find_unsupported_setting
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.mlx.disk_cache.keys import fingerprint_model
 from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
 from exo_cli.engine.inference.mlx.model_runner import LocalModelRunner, StageSpec
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
@@ -194,15 +193,3 @@ def test_rope_scaling_added_to_a_transformers_5_config_keeps_its_base(tmp_path):
 def test_indexer_types_follow_their_frequency():
     config = cases.load_cases("glm_moe_dsa")["older"]["config"] | {"indexer_types": None, "index_topk_freq": 2}
     assert normalize_config(config)["indexer_types"] == ["full", "full", "shared", "full"]
-
-
-@pytest.mark.parametrize(
-    ("model_type", "style", "is_kept"),
-    [("llama", "older", True), ("llama", "base", False), ("qwen3_moe", "older", False), ("mistral", "older", False)],
-)
-def test_prefixes_saved_without_the_corrections_expire(tmp_path, monkeypatch, model_type, style, is_kept):
-    path, _ = write_case(tmp_path, model_type, style)
-    with monkeypatch.context() as patch:
-        patch.setattr("exo_cli.engine.inference.mlx.disk_cache.keys.may_need_correction", lambda _: False)
-        old_key = fingerprint_model(path, "stored")
-    assert (fingerprint_model(path, "stored") == old_key) == is_kept

@@ -50,10 +50,11 @@ class Conversation:
     sizes: tuple[int, ...]
     n_system: int
     replies: tuple[tuple[int, bytes | None], ...]
+    cache_salt: str
 
     def digest_prefixes(self) -> list[bytes]:
-        """Return one running digest per message, which covers the tools and all messages up to that one."""
-        hasher = blake2b(self.tools, digest_size=16)
+        """Return one running digest per message, which covers the salt, the tools and all messages up to that one."""
+        hasher = blake2b(self.cache_salt.encode() + self.tools, digest_size=16)
         digests = list[bytes]()
         for message in self.messages:
             hasher.update(message)
@@ -77,6 +78,7 @@ def digest_conversation(request: ChatParams) -> Conversation:
         sizes=tuple(len(message.content) + sum(len(call.arguments) for call in message.calls) for message in messages),
         n_system=len(leading_system),
         replies=tuple(replies),
+        cache_salt=request.cache_salt,
     )
 
 
@@ -181,13 +183,15 @@ class ConversationHistory:
         return Turn(conversation, destination, previous)
 
     def _find_best_match(self, conversation: Conversation, model_id: str) -> _Candidate | None:
-        """Return the model's finished turn that best matches the conversation, or None if none does."""
+        """Return the finished turn of this account and model that best matches the conversation, if any."""
         if not conversation.replies:
             return None  # A request without an assistant message is the first turn of its conversation.
         message_digests = set(conversation.messages)
         reply_index_by_digest = {digest: index for index, digest in conversation.replies}
         candidates = list[_Candidate]()
         for turn in reversed(self._turns.values()):  # The most recent one wins a tie.
+            if turn.conversation.cache_salt != conversation.cache_salt:
+                continue
             if turn.destination.model_id != model_id or not _has_overlap(turn, message_digests, reply_index_by_digest):
                 continue
             if match := _match_turn(turn, conversation, reply_index_by_digest):

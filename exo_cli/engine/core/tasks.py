@@ -361,6 +361,7 @@ class ChatParams(ToolParams):
         only_offered_tools: Return a call to any other tool as text, because the client may run one that it excluded.
         checkpoint: Set by the node that accepted the request, for built-in engines only.
         client_id: Set by that node too. Seats, queue places and time are divided among clients.
+        cache_salt: Set by that node too, and empty for the owner. Only requests with equal salts may share a cache.
     """
 
     messages: tuple[ChatMessage, ...] = Field(min_length=1)
@@ -389,6 +390,7 @@ class ChatParams(ToolParams):
     benchmark: Literal[True, "speculative"] | None = Field(default=None, exclude_if=is_none)
     checkpoint: PartialResponse | None = Field(default=None, exclude_if=is_none)
     client_id: ClientId = omitted_if_unset(())
+    cache_salt: str = omitted_if_unset("")
 
     @property
     def kind(self) -> GenerationKind:
@@ -418,6 +420,7 @@ class ImageParams(FrozenModel):
     guidance: float | None = Field(default=None, ge=0, le=30, allow_inf_nan=False, exclude_if=is_none)
     report_progress: Literal[True] | None = Field(default=None, exclude_if=is_none)
     client_id: ClientId = omitted_if_unset(())
+    cache_salt: str = omitted_if_unset("")
     sampling: ClassVar[None] = None  # image requests have no sampling parameters to log
 
     @property
@@ -463,6 +466,7 @@ class EmbeddingParams(FrozenModel):
     dimensions: int | None = Field(default=None, ge=1)
     prompt_name: str | None = Field(default=None, max_length=256)
     client_id: ClientId = omitted_if_unset(())
+    cache_salt: str = omitted_if_unset("")
     sampling: ClassVar[None] = None
 
     @property

@@ -14,6 +14,7 @@ from typing import TypeVar
 from exo_cli.engine.core.protocol.secret import parse_secret
 from exo_cli.engine.core.tasks import MAX_TRANSFER_ERROR_CHARS, TransferResult
 from exo_cli.engine.inference import Engine, EngineError, ServerEngine
+from exo_cli.engine.inference.cache_salt import use_salt
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import READ_BYTES, Frame, Tunnel
 from exo_cli.engine.inference.prefixes import ExportedPrefix, PortableCache, PortableEngine, PrefixOffer
 from exo_cli.engine.runner.oneshot import print_redacted_traceback
@@ -90,7 +91,7 @@ class TransferEnd:
         if (params := self._command.params) is None:
             prefixes = cache.export_prefixes(None)
             return iter(lambda: self._call(lambda: next(prefixes, None)), None)
-        tokenize = partial(engine.tokenize_prompt, params)
+        tokenize = use_salt(params.cache_salt)(partial(engine.tokenize_prompt, params))
         if isinstance(engine, ServerEngine):
             return cache.export_prefixes(self._inbox.call_between_steps(tokenize))
         return self._inbox.call_between_steps(lambda: list(cache.export_prefixes(tokenize())))

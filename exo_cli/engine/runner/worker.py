@@ -32,6 +32,7 @@ from exo_cli.engine.inference import (
     ServerEngine,
     TextDelta,
 )
+from exo_cli.engine.inference.cache_salt import use_salt
 from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.runner import oneshot
 from exo_cli.engine.runner.health import HealthCheckError, HealthJudge
@@ -402,7 +403,7 @@ class Worker:
         self._running_tasks[task_id] = _prompt_digest(params)
         if self._rank != 0:
             raise EngineError("only rank 0 accepts request parameters", "wrong_rank")
-        with convert_panics():
+        with convert_panics(), use_salt(params.cache_salt):
             self._engine.add_request(task_id, params, lambda: self._is_cancelled(task_id))
 
     def step(self) -> None:

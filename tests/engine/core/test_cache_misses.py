@@ -212,3 +212,11 @@ def test_history_is_bounded_and_has_no_text(cluster, chat, monkeypatch):
         cluster.follow([])
     assert len(cluster.history._turns) == 2
     assert "xxxx" not in repr(cluster.history._turns)
+
+
+def test_request_follows_no_turn_of_another_account(cluster, chat):
+    cluster.follow(chat, "j", cache_salt="guest")
+    assert cluster.miss is None
+    cluster.cached_prompts["j"].clear()
+    cluster.follow(chat, "j")
+    assert cluster.cause == "other_replica"

@@ -75,6 +75,18 @@ def test_text_reasoning_usage_and_ignored_options_after_a_busy_moment(engine, se
     assert server.body | sent == server.body
 
 
+@pytest.mark.parametrize(
+    ("kind", "sent", "cached_tokens"),
+    [("vllm", {"cache_salt": "guest"}, 5), ("llama-server", {"cache_prompt": False}, 0), ("openai", {}, 0)],
+)
+def test_guest_learns_nothing_from_a_cache_without_salts(create_engine, server, kind, sent, cached_tokens):
+    engine = create_engine(RemoteServer(url=server.url, kind=kind, model="m", context_tokens=4096))
+    server.events.append({"choices": [], "usage": {"prompt_tokens_details": {"cached_tokens": 5}}})
+    for salt, fields, expected_tokens in (("", {}, 5), ("guest", sent, cached_tokens)):
+        assert generate(engine, cache_salt=salt)[-1].usage.cached_tokens == expected_tokens
+        assert {name: value for name, value in server.body.items() if name.startswith("cache_")} == fields
+
+
 def test_only_complete_calls_to_offered_tools_reach_the_client(engine, server):
     pieces = [(0, "f", '{"a"'), (1, "excluded", "{}"), (0, None, ": 1}"), (2, "f", '{"a')]
     calls = [{"index": index, "function": {"name": name, "arguments": text}} for index, name, text in pieces]

@@ -6,11 +6,10 @@ tests/oracle changes each setting of each family in turn, and requires transform
 import json
 from collections.abc import Iterator
 
-from exo_cli.engine.core.models.config_fields import Config, get_rope_parameters, get_text_fields
+from exo_cli.engine.core.models.config_fields import Config, get_text_fields
 from exo_cli.engine.core.models.families import FAMILIES, find_family, resolve_family
 from exo_cli.engine.core.models.families.common import has_interval
 from exo_cli.engine.core.models.families.record import Family, Rule
-from exo_cli.engine.core.models.model_config import normalize_config
 
 VERIFIED_FAMILIES = frozenset(family.name for family in FAMILIES if family.is_verified)
 """Other families run as mlx-lm implements them."""
@@ -21,21 +20,6 @@ EXCEPTIONS = {model_type: note for family in FAMILIES for model_type, note in fa
 def is_verified(config: Config) -> bool:
     """Return whether a model's architecture is verified, and not replaced by remote code."""
     return "model_file" not in config and resolve_family(config).is_verified
-
-
-def may_need_correction(config: Config) -> bool:
-    """Return whether exo's corrections to mlx-lm may change a model's outputs, given its unmodified `config.json`."""
-    if normalize_config(config) != config:  # Rewriting the config for mlx-lm is itself a correction.
-        return True
-    if not is_verified(config):  # exo corrects mlx-lm only for the families that it tests against transformers.
-        return False
-    fields = get_text_fields(config)
-    family = resolve_family(config)
-    correct_rope_types = family.stock_rope_types  # The RoPE types with which unmodified mlx-lm is already correct.
-    if not correct_rope_types or get_rope_parameters(fields)["rope_type"] not in correct_rope_types:
-        return True
-    # Each layer's entry is the size of a sliding window that mlx-lm ignores and exo applies, or else None.
-    return any(list_masked_windows(fields, family.name))
 
 
 def find_unsupported_setting(config: Config) -> str | None:

@@ -26,6 +26,7 @@ from exo_cli.engine.inference import (
 )
 from exo_cli.engine.inference.adopted.request import OVERFLOW, build_request, find_refused_option
 from exo_cli.engine.inference.adopted.response import EndingError, ResponseParser
+from exo_cli.engine.inference.cache_salt import use_salt
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.json_http import parse_object
 from exo_cli.engine.system.random_ids import random_seed
@@ -138,7 +139,7 @@ class AdoptedEngine:
 
     def _run_task(self, task_id: str, task: _Task, params: ChatParams) -> None:
         try:
-            with take_turn(find_paths(), self._server) as server:
+            with take_turn(find_paths(), self._server) as server, use_salt(params.cache_salt):
                 self._update_server(server)
                 for output in self._answer(task, params):
                     self._outputs.put((task_id, output))

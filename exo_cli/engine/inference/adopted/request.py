@@ -53,6 +53,10 @@ def build_request(
             think = "low" if think is False else OLLAMA_LEVELS.get(params.reasoning_effort or "")
         body |= {"think": think, "format": schema, **OLLAMA_NO_TRUNCATION}
         return "/api/chat", body | {"options": options | {"num_ctx": server.context_tokens}}
+    if params.cache_salt and server.kind == "vllm":
+        body["cache_salt"] = params.cache_salt
+    elif params.cache_salt and server.kind == "llama-server":  # It has no salt, so a guest reuses nothing.
+        body["cache_prompt"] = False
     if schema is not None:
         body["response_format"] = {"type": "json_schema", "json_schema": {"name": "answer", "schema": schema}}
     if "tools" in body:  # A tool that is chosen by name is the only enabled one.

@@ -71,8 +71,10 @@ class ResponseParser:
             totals = {
                 "prompt_tokens": usage.get("prompt_tokens"),
                 "tokens": usage.get("completion_tokens"),
-                "cached_tokens": (usage.get("prompt_tokens_details") or {}).get("cached_tokens"),
             }
+            may_count_other_accounts = self._params.cache_salt and self._server.kind != "vllm"
+            if not may_count_other_accounts:
+                totals["cached_tokens"] = (usage.get("prompt_tokens_details") or {}).get("cached_tokens")
         for output in self._read_delta(delta):
             self._counts["tokens"] += output.tokens if isinstance(output, TextDelta) else 0
             if self._first_token_seconds is None:

@@ -24,6 +24,7 @@ class EmbeddingRequest:
     inputs: Sequence[TokenizedInput]
     cancelled: Cancelled
     dimensions: int | None = None
+    cache_salt: str = ""
     vectors: dict[int, Array] = field(default_factory=dict[int, Array])
     started_at: float = field(default_factory=time.monotonic)
 
@@ -36,7 +37,7 @@ class EmbeddingScheduler:
     """Runs one padded batch per step, of at most `batch_tokens` tokens or else of a single input.
 
     Steps alternate between the oldest request and the smallest, so a query neither waits for a bulk job nor starves it.
-    Inputs of similar length from any request fill the batch.
+    Inputs of similar length from any request of the same account fill the batch.
     """
 
     MAX_REQUESTS = 32
@@ -76,13 +77,15 @@ class EmbeddingScheduler:
         """Return the next batch as (task ID, input index) pairs.
 
         The batch is built around one request, the lead. The lead's longest pending input sets the batch's width.
-        The inputs of any request that need the least padding to that width fill the batch.
+        The inputs of its account that need the least padding to that width fill the batch.
         """
         pending = {task_id: request.pending() for task_id, request in self._requests.items()}
         lead_id = self._choose_lead(pending)
         width = max(length for length, _ in pending[lead_id])
         candidates = list[tuple[int, int, str, int]]()  # (padding, priority, task ID, input index)
         for task_id, inputs in pending.items():
+            if self._requests[task_id].cache_salt != self._requests[lead_id].cache_salt:
+                continue
             priority = 0 if task_id == lead_id else 1  # Among inputs with equal padding, the lead's sort first.
             candidates += [(width - length, priority, task_id, index) for length, index in inputs if length <= width]
         candidates.sort()

@@ -9,6 +9,7 @@ from typing import Any
 
 from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS
 from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError
+from exo_cli.engine.inference.cache_salt import salted_digest
 from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.guidance import Vocabulary
 from exo_cli.engine.inference.llamacpp.head_meter import HeadMeter
@@ -224,7 +225,7 @@ class Backend(ABC):
 
 def _identify_image(image: str) -> int:
     """Return a negative pseudo-token that is derived from an image's content, and is never `_IMAGE_FILLER_TOKEN`."""
-    return _IMAGE_FILLER_TOKEN - 1 - int.from_bytes(hashlib.sha256(image.encode()).digest()[:7])
+    return _IMAGE_FILLER_TOKEN - 1 - int.from_bytes(salted_digest(image)[:7])
 
 
 def _to_chunk(event: Mapping[str, Any]) -> Chunk:

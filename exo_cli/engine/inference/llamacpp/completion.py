@@ -19,6 +19,7 @@ from typing import Any
 
 from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.cache_salt import salt_tokens
 from exo_cli.engine.inference.health_check import INVALID_OUTPUT
 from exo_cli.engine.inference.llamacpp.backend import (
     PENALTIES,
@@ -76,13 +77,15 @@ class Completion:
         self._penalties = [payload[name] for name in local_penalties if name in payload]
         self._drafts_may_lack_logprobs = "n_probs" in payload and backend.settings.speculates
         self._local_grammar = self._create_local_grammar(payload)
-        fields_handled_here = {*local_penalties, "penalized_prompt_tokens", "prompt_tokens"}
+        fields_handled_here = {*local_penalties, "penalized_prompt_tokens", "prompt_tokens", "cache_salt"}
         if self._local_grammar is not None:
             fields_handled_here |= {"grammar", "grammar_prefix"}
         self._request_template = {name: value for name, value in payload.items() if name not in fields_handled_here}
 
-        # `_tokens` starts as the prompt, and the output is appended to it.
-        self._tokens = list(payload.get("prompt_tokens") or backend.tokenize(payload))
+        # `_tokens` starts as the salted prompt, and the output is appended to it. The lease sees the same list.
+        prompt = payload.get("prompt_tokens") or backend.tokenize(payload)
+        self._first_token = prompt[:1]  # The salt replaces it in `_tokens`.
+        self._tokens = salt_tokens(prompt, payload.get("cache_salt", ""))
         self._prompt_length = len(self._tokens)
         self._free_context_tokens = backend.settings.context_tokens - self._prompt_length
         self._max_tokens = self._free_context_tokens
@@ -249,7 +252,7 @@ class Completion:
     def _prefill_to(self, end: int) -> None:
         """Have the server prefill the first `end` tokens, and discard the one token that it generates."""
         self._sent_prompt_length = end
-        prompt = self._backend.spell_prompt(self._request_template, self._tokens[:end])
+        prompt = self._backend.spell_prompt(self._request_template, self._first_token + self._tokens[1:end])
         request = {"prompt": prompt, "n_predict": 1, "temperature": 0, "stream": True, "return_progress": True}
         images = {"images": self._request_template.get("images")}
         self._backend.stream(request | images | self._lease.request_fields, self._handle_progress_or_error)
@@ -260,7 +263,7 @@ class Completion:
         """Return a request for up to `max_tokens` more output tokens, and remember the length of its prompt."""
         request = self._request_template | self._lease.request_fields | {"n_predict": max_tokens}
         self._sent_prompt_length = len(self._tokens)
-        request["prompt"] = self._tokens.copy()
+        request["prompt"] = self._first_token + self._tokens[1:]
         if self._request_template.get("images"):  # `_tokens` has only placeholders for images, so use the original.
             request["prompt"] = [*self._request_template["prompt"], *self._tokens[self._prompt_length :]]
         if self._penalties:

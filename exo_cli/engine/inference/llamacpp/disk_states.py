@@ -26,7 +26,7 @@ _ANCHOR, _STEP, _STATE = "anchor", "step", "state"
 def fingerprint_server(files: Sequence[Path], mode: Sequence[object]) -> str:
     """Hash what determines a state: the model's files, and the build and settings in `mode`."""
     identities = [(str(file.resolve()), *identify_file(file)[1:]) for file in files]
-    return hashlib.sha256(json.dumps(["llama.cpp", identities, mode]).encode()).hexdigest()[:32]
+    return hashlib.sha256(json.dumps(["llama.cpp, salted", identities, mode]).encode()).hexdigest()[:32]
 
 
 class DiskStates:

@@ -15,6 +15,7 @@ from exo_cli.engine.inference.health_check import build_minimal_embedding, run_r
 from exo_cli.engine.inference.llamacpp.backend import Backend
 from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
+from exo_cli.engine.inference.llamacpp.slot_files import SlotFiles
 
 _BATCH_TOKENS = 1024
 _MAX_SEPARATOR_TOKENS = 4
@@ -68,7 +69,7 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
             inputs = self._encoder.encode(params)
         except ConnectionError as error:
             raise self._server.explain(error) from error
-        self._scheduler.add_request(task_id, EmbeddingRequest(inputs, cancelled, params.dimensions))
+        self._scheduler.add_request(task_id, EmbeddingRequest(inputs, cancelled, params.dimensions, params.cache_salt))
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         self._mapped_files.check()
@@ -79,6 +80,9 @@ class LlamaCppEmbeddingEngine(LlamaCppEngine):
 
     def _forward(self, inputs: Sequence[TokenizedInput]) -> Array:
         """Return a row per input: its vector, or the logit of its relevance."""
+        slot_files = SlotFiles(self._server.client, self._server.folder, is_trimmable=True)
+        for slot in range(self._plan.n_slots):  # Some builds reuse a causal model's last input, of whichever account.
+            slot_files.erase(slot)
         if inputs[0].query is None:  # Only reranking has queries.
             body = {"input": [item.token_ids for item in inputs]}
             return _read_column(_call(self._server.client, "/v1/embeddings", body)["data"], "embedding")

@@ -33,6 +33,7 @@ from exo_cli.engine.inference import (
     OperationCancelledError,
     Progress,
 )
+from exo_cli.engine.inference.cache_salt import use_salt
 from exo_cli.engine.inference.health_check import MINIMAL_CHAT, run_request
 from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk
 from exo_cli.engine.inference.llamacpp.cache_setup import create_slot_pool, read_state_format
@@ -295,12 +296,15 @@ class LlamaCppEngine:
         if params.tokenizer_query is not None:
             self._answer_tokenizer_query(backend, task_id, params)
             return
+        if params.cache_salt and not slots.chooses_slots:
+            reason = "beside an image projector or a draft model, this llama-server cannot keep accounts' caches apart"
+            raise EngineError(f"{reason}, so it serves only the owner: exo engine install", "unsupported")
         request = self._create_request(backend, task_id, params, cancelled)
         self._running[task_id] = request
         self._poll_seconds = _MIN_POLL_SECONDS
         prefill = _create_prefill(backend, slots, params, cancelled)
         thread_args = (backend, slots, task_id, request, prefill)
-        threading.Thread(target=self._run_request, args=thread_args, daemon=True).start()
+        threading.Thread(target=use_salt(params.cache_salt)(self._run_request), args=thread_args, daemon=True).start()
 
     def _create_request(self, backend: Backend, task_id: str, params: ChatParams, cancelled: Cancelled) -> Request:
         has_projector = backend.settings.projector_path is not None

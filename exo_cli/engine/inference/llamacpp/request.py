@@ -33,6 +33,7 @@ from exo_cli.engine.inference import (
     TextDelta,
     check_tokens,
 )
+from exo_cli.engine.inference.cache_salt import salt_tokens
 from exo_cli.engine.inference.llamacpp.backend import (
     PENALTIES,
     Backend,
@@ -106,6 +107,7 @@ class Request:
         """Render the prompt. Raises EngineError if the request is invalid."""
         self._start_time = time.perf_counter()
         self._params = params
+        self.cache_salt = params.cache_salt
         self._cancelled = cancelled
         self._context_tokens = context_tokens
         self.counts_only = bool(params.count_only)
@@ -299,7 +301,8 @@ class Request:
             # A raw prompt has no turns. Its end is the most likely part to change, so save the cache one batch earlier.
             save_positions.insert(0, last_batch_start)
         uses_cache = not params.benchmark
-        return SlotClaim(tokens, self.reserved_tokens, save_positions, ends_with_user_message, uses_cache)
+        key = salt_tokens(tokens, self.cache_salt)
+        return SlotClaim(key, self.reserved_tokens, save_positions, ends_with_user_message, uses_cache)
 
     @convert_panics()
     def build_payload(self) -> Payload:
@@ -332,6 +335,7 @@ class Request:
             "stream": True,
             "return_progress": True,
             "timings_per_token": True,
+            "cache_salt": self.cache_salt,
         }
         is_original_prompt = prompt == self._prompt  # No output has been appended.
         if is_original_prompt and self._prompt_token_ids:

@@ -70,7 +70,7 @@ class SlotClaim:
     """A request's need for a slot.
 
     Attributes:
-        tokens: The prompt. Once the request runs, all that it has put in its slot.
+        tokens: The salted prompt. Once the request runs, all that it has put in its slot.
         reserved_tokens: The KV cache that it may fill.
         boundaries: The prompt's turn boundaries, in ascending order.
         starts_turn: Whether the prompt ends with a user's message.
@@ -230,8 +230,6 @@ class SlotTable:
 
         Check `has_room` before. The caller performs these operations, and passes each state that it saves to `add`.
         """
-        # Check this first, because the steps below change how many slots are in use.
-        reuse_may_crash_server = self.shape.aborts_on_repeat or self._is_rewind_unsafe()
         self._forget_unsafe_prefixes(claim)
         slot, state_to_restore, cached_tokens = self._choose_source(claim)
         branch_position = 0 if self.shape.is_trimmable else self._find_branch(claim)
@@ -242,8 +240,9 @@ class SlotTable:
 
         displaced_bytes = sum(self.shape.count_bytes(len(entry.tokens)) for entry in displaced_to_save.values())
         idle_to_save, slots_to_erase = self.clear_idle_slots(pending_bytes=displaced_bytes)
-        if reuse_may_crash_server and cached_tokens == 0:
-            slots_to_erase.append(slot)  # Otherwise the server might reuse the slot's old tokens by itself.
+        if displaced and cached_tokens == 0:
+            # The server would reuse the old tokens by itself. They may be another account's, or crash an older build.
+            slots_to_erase.append(slot)
 
         if claim.uses_cache:
             claim.stops = self._plan_stops(claim, branch_position)

@@ -11,7 +11,6 @@ so that the slot can be saved. The `StateKind` says what a state is for: `STEP` 
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 
 from exo_cli.engine.inference import Cancelled
 from exo_cli.engine.inference.fallbacks import log_note
@@ -239,8 +238,7 @@ class SlotPool:
 
     def _erase(self, slot: int) -> None:
         if self._files is not None:
-            with suppress(SlotFileError):  # The server also clears idle slots when its cache is full.
-                self._files.erase(slot)
+            self._files.erase(slot)
 
     def _save(self, slot: int, entry: PrefixEntry, kind: StateKind = StateKind.STEP) -> SavedState | None:
         """Save a slot, whose tokens `entry` lists, in RAM and on any disk tier. Drop a failed or unusable copy."""

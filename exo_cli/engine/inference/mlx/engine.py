@@ -23,6 +23,7 @@ from exo_cli.engine.inference import (
     OperationCancelledError,
     Progress,
 )
+from exo_cli.engine.inference.cache_salt import use_salt
 from exo_cli.engine.inference.health_check import MINIMAL_CHAT, is_suspect, run_request
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.cpu.gemm.huge_pages import wait_for_huge_pages
@@ -201,7 +202,6 @@ class MlxEngine:
         check_kv_range()  # Warns if a key or value has overflowed the float16 KV cache.
         self._scheduler = Scheduler(model_runner, loaded.tokenizer, loaded.scheduler_config)
         self._scheduler.set_spare_bytes(self._spare_bytes)
-        self._scheduler.import_prefixes(loaded.legacy_prefixes)  # Prompt caches that older releases saved to disk.
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         """Add a request to the scheduler, or to the grammar queue if it has a JSON schema or tools."""
@@ -324,7 +324,8 @@ class MlxEngine:
                 if pending.failure is not None:
                     raise pending.failure
                 if pending.done.is_set():
-                    self._active_scheduler.add_request(task_id, pending.params, pending.cancelled)
+                    with use_salt(pending.params.cache_salt):
+                        self._active_scheduler.add_request(task_id, pending.params, pending.cancelled)
                 else:  # Only a cancelled request leaves the queue before its grammar has compiled.
                     yield task_id, GenerationResult("cancelled")
             except Exception as error:  # Fail only this request.

@@ -9,7 +9,6 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
-from functools import lru_cache
 from typing import Any, NamedTuple
 
 from exo_cli.engine.core.lib.schema_refs import resolve_ref
@@ -17,6 +16,7 @@ from exo_cli.engine.core.limits import MAX_LLAMACPP_ARRAY_ITEMS
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.cache_salt import salted_lru_cache
 from exo_cli.engine.inference.text.structured_output import (
     TextChecker,
     check_schema_limits,
@@ -115,7 +115,7 @@ class Properties(NamedTuple):
     required: frozenset[str]
 
 
-@lru_cache(_CACHE_SIZE)
+@salted_lru_cache(_CACHE_SIZE)
 def split_properties(text: str) -> Properties | None:
     """Split the result of `build_argument_schema` into a standalone schema per property, and the required keys.
 
@@ -138,7 +138,7 @@ def split_properties(text: str) -> Properties | None:
     return Properties(schemas, required) if required <= schemas.keys() else None
 
 
-@lru_cache(_CACHE_SIZE)
+@salted_lru_cache(_CACHE_SIZE)
 def _make_enforceable(text: str, rewrites: tuple[Callable[[Schema], None], ...], *, may_shrink: bool = False) -> str:
     """Rewrite the JSON schema `text` so that llguidance can enforce it, and forbid undeclared keys where possible.
 

@@ -11,13 +11,14 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache, cached_property, lru_cache, partial
+from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any, cast
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.limits import MAX_LLAMACPP_ARRAY_ITEMS, check_schema
 from exo_cli.engine.core.tasks import MAX_SCHEMA_CHARS, ChatParams
 from exo_cli.engine.inference import Cancelled, EngineError
+from exo_cli.engine.inference.cache_salt import salted_lru_cache, use_salt
 from exo_cli.engine.inference.panics import convert_panics
 
 if TYPE_CHECKING:
@@ -196,7 +197,7 @@ class GrammarQueue:
             if pending is None or pending.cancelled():
                 return
             try:
-                with convert_panics():
+                with convert_panics(), use_salt(pending.params.cache_salt):
                     self._compile_grammar(pending.params)
             except Exception as error:  # Fail only this request.
                 pending.failure = error
@@ -330,8 +331,8 @@ class GrammarCompiler:
     def __init__(self, get_vocabulary: Callable[[], ByteLevelVocabulary | str], eos_token_ids: Iterable[int]) -> None:
         self._get_vocabulary = get_vocabulary
         self._eos_token_ids = sorted(eos_token_ids)
-        self._compile_schema_cached = lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_schema)
-        self._compile_lark_cached = lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_lark)
+        self._compile_schema_cached = salted_lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_schema)
+        self._compile_lark_cached = salted_lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_lark)
 
     @cached_property
     def _tokenizer(self) -> "LLTokenizer":
@@ -526,7 +527,7 @@ def _get_byte_compiler() -> GrammarCompiler:
     return GrammarCompiler(lambda: "byte", ())
 
 
-@lru_cache(_VALIDATION_CACHE_SIZE)
+@salted_lru_cache(_VALIDATION_CACHE_SIZE)
 def validate_schema(schema: str) -> None:
     """Raise EngineError unless a schema is within the limits and can be enforced."""
     check_schema_limits(schema)

@@ -1,10 +1,10 @@
 """Reuse the tokens of text that earlier prompts had, so that a turn tokenizes only what is new in it."""
 
-import hashlib
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
+from exo_cli.engine.inference.cache_salt import salted_digest
 from exo_cli.engine.inference.text.control_tokens import ControlTokens
 
 MAX_TOKENS = 1 << 20
@@ -47,7 +47,7 @@ class TokenCache:
             start, overlap = cut, control_token
 
     def _encode_segment(self, text: str) -> Sequence[int]:
-        key = hashlib.sha256(text.encode(errors="surrogatepass")).digest()
+        key = salted_digest(text)
         with self._lock:
             if key in self._segments:
                 self._segments.move_to_end(key)

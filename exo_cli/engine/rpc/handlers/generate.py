@@ -1,6 +1,7 @@
 """RPC handlers for text generation, image generation and embeddings."""
 
 import base64
+import hashlib
 import hmac
 import itertools
 import math
@@ -155,7 +156,8 @@ class GenerationHandlers:
             choice_index = cast("rpc.ChatRequest", params).get("choice_index")
             request = preset.apply_defaults(request, choice_index if isinstance(choice_index, int) else 0)
         check_generation(request)
-        request = request.model_copy(update={"client_id": _derive_client_id(params, self._client_salt)})
+        client_id = _derive_client_id(params, self._client_salt)
+        request = request.model_copy(update={"client_id": client_id, "cache_salt": _derive_cache_salt(params)})
         return await _Generation(self._node, self._router, request, params, preset, progress).run()
 
 
@@ -518,6 +520,12 @@ def _derive_client_id(params: rpc.RoutingParams, salt: bytes) -> ClientId:
     if params.get("background"):
         return BACKGROUND_ACCOUNT, account + user
     return account, user
+
+
+def _derive_cache_salt(params: rpc.RoutingParams) -> str:
+    """Return the salt of a request's account. It has no key, so that it is the same on every node and at any time."""
+    account_id = params.get("account_id")
+    return "" if account_id is None else hashlib.sha256(f"cache salt {account_id!a}".encode()).hexdigest()
 
 
 def _started_event(task_id: str, instance: Instance, request: GenerationParams) -> rpc.GenerationEvent:

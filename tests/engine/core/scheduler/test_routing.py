@@ -122,6 +122,13 @@ def test_conversation_moves_only_if_that_is_quicker():
     assert cluster.choose(follow_up) == "j", "a restart loses the cache"
 
 
+def test_request_follows_only_the_prefixes_of_its_account():
+    cluster = Cluster(i=3, j=1)
+    cluster.log_request("i", make_chat(LONG_TEXT, cache_salt="a"))
+    follow_ups = [make_chat(LONG_TEXT, "hello", "and?", cache_salt=salt) for salt in ("a", "b", "")]
+    assert list(map(cluster.choose, follow_ups)) == ["i", "j", "j"]
+
+
 def test_prefill_and_decode_are_priced_at_their_depth():
     def predict(history):
         cluster = Cluster(i=1, j=1)

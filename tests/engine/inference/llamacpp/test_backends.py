@@ -313,6 +313,17 @@ def test_images_reach_the_model_and_are_counted(runners, backend):
 
 
 @both_backends
+def test_server_that_manages_its_own_cache_serves_only_the_owner(runners, backend):
+    runner, text = runners(backend), "a secret " * 20
+    generate(runner, text, (make_image("red"),))
+    done, _, _ = generate(runner, text, (make_image("red"),), cache_salt="guest")
+    if b"manages the prefix cache by itself" in runner.errors:
+        assert (done.code, "serves only the owner" in done.error) == ("unsupported", True)
+    else:
+        assert (done.error, done.usage.cached_tokens) == (None, 0)
+
+
+@both_backends
 def test_invalid_image_fails_only_a_request_that_requires_it(runners, backend):
     sound = base64.b64encode(b"RIFF\0\0\0\0WAVEfmt ").decode()
     done, _, _ = generate(runners(backend), images=(InputImage(data=sound),))

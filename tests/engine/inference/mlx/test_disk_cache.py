@@ -1,12 +1,9 @@
 """The disk tier of the prefix cache. Restored requests are compared with cold runs."""
 
-import hashlib
-import json
 import os
 import shutil
 from contextlib import ExitStack
 from functools import partial
-from importlib.metadata import version
 
 import mlx.core as mx
 import pytest
@@ -82,19 +79,10 @@ def test_key_tells_fine_tunes_with_equal_times_apart_and_ignores_download_state(
     assert keys.fingerprint_model(tmp_path / "a", "stored") == key != keys.fingerprint_model(tmp_path / "b", "stored")
 
 
-@pytest.mark.parametrize(("model_type", "corrections"), [("llama", []), ("gemma2", ["corrections 1"])])
-def test_key_is_that_of_the_last_release_until_the_corrections_change(tmp_path, monkeypatch, model_type, corrections):
-    (tmp_path / "config.json").write_text(json.dumps({"model_type": model_type, "num_hidden_layers": 2}))
-    (tmp_path / "LICENSE").touch()
-    (tmp_path / "model.safetensors").symlink_to("LICENSE")
-    stats = [(path.resolve(), path.stat()) for path in sorted(tmp_path.glob("*.*"))]
-    files = [(str(path), stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) for path, stat in stats]
-    content = [files, [version("mlx"), version("mlx-lm"), *corrections], "stored"]
-    released = hashlib.sha256(json.dumps(content).encode()).hexdigest()[:32]
-    monkeypatch.setattr(keys, "_CORRECTIONS_VERSION", 1)
-    assert keys.fingerprint_model(tmp_path, "stored") == released
-    monkeypatch.setattr(keys, "_CORRECTIONS_VERSION", 2)
-    assert keys.fingerprint_model(tmp_path, "stored") != released
+def test_key_changes_with_the_corrections(tmp_path, monkeypatch):
+    key = keys.fingerprint_model(tmp_path, "stored")
+    monkeypatch.setattr(keys, "_CORRECTIONS_VERSION", keys._CORRECTIONS_VERSION + 1)
+    assert keys.fingerprint_model(tmp_path, "stored") != key
 
 
 @pytest.mark.long

@@ -97,7 +97,7 @@ def test_token_ids_are_the_models_only_between_its_special_tokens(tmp_path):
             encode(folder, (6,), error="it is gone")
 
 
-def run_scheduler(lengths_by_task, *, cancelled=(), dimensions=None):
+def run_scheduler(lengths_by_task, *, cancelled=(), dimensions=None, guests=()):
     """Return the input lengths of each batch, and the results in order of completion."""
     batches, results = [], {}
 
@@ -108,7 +108,8 @@ def run_scheduler(lengths_by_task, *, cancelled=(), dimensions=None):
     scheduler = EmbeddingScheduler(forward, 64, normalize=dimensions is not None)
     for task_id, lengths in lengths_by_task.items():
         inputs = [TokenizedInput([1] * length, [0] * length) for length in lengths]
-        scheduler.add_request(task_id, EmbeddingRequest(inputs, lambda key=task_id: key in cancelled, dimensions))
+        salt = task_id if task_id in guests else ""
+        scheduler.add_request(task_id, EmbeddingRequest(inputs, lambda key=task_id: key in cancelled, dimensions, salt))
     while outputs := list(scheduler.step()):
         results |= {task_id: output for task_id, output in outputs if isinstance(output, GenerationResult)}
     return batches, results
@@ -119,6 +120,10 @@ def test_requests_share_batches_by_length_and_keep_their_order():
     assert batches == [[100], [20, 19], [3, 3, 2]]
     assert [decode_vector(vector)[0] for vector in results["a"].embeddings.vectors] == [3, 100, 20]
     assert (results["b"].usage.prompt_tokens, results["c"].reason) == (24, "cancelled")
+
+
+def test_accounts_share_no_batch():
+    assert run_scheduler({"a": [3], "b": [3], "c": [3]}, guests={"b"})[0] == [[3, 3], [3]]
 
 
 def test_query_overtakes_a_bulk_request():

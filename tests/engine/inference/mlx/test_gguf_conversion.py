@@ -18,13 +18,11 @@ from exo_cli.engine.core.models.gguf_projector import add_projector
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
-from exo_cli.engine.inference.mlx.disk_cache.legacy import read_legacy_prefixes
 from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf, convert_gguf_cached
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.rpc.handlers import instances, placement_resolver
 from exo_cli.engine.store.inventory import gguf_matches_card, read_gguf
-from tests.compat.test_prefix_cache import released_folder_key
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
 from tests.support.gguf_files import write_gguf
 from tests.support.machines import resolve_engine
@@ -202,22 +200,15 @@ def test_cards_with_expanded_sizes_still_match_their_files(tmp_path):
     assert gguf_matches_card(file, read_gguf(file, "m")[0].model_copy(update=sizes))
 
 
-@pytest.mark.parametrize(("version", "expected"), [(1, []), (2, [[3, 4]])])
-def test_outdated_conversion_is_replaced_and_correct_prefixes_survive(tmp_path, version, expected):
-    """Version 1 decoded Q4_K incorrectly. 0.2.0 wrote version 2."""
+@pytest.mark.parametrize("version", [1, 2])
+def test_outdated_conversion_is_replaced(tmp_path, version):
     file = write_llama_gguf(tmp_path)
     key = f"{file.resolve()}\x1f{file.stat().st_size}\x1f{file.stat().st_mtime_ns}\x1f{version}"
     stale = convert_gguf(file, tmp_path / "cache" / f"m-{hashlib.sha256(key.encode()).hexdigest()[:16]}")
-    saved, module = tmp_path / "prefixes" / released_folder_key(stale, "stored"), import_model_module("cache")
-    saved.mkdir(parents=True)
-    cache = module.KVCache()
-    cache.update_and_fetch(*[mx.ones((1, 4, 2, 64))] * 2)
-    module.save_prompt_cache(str(saved / "a.safetensors"), [cache], {"tokens": "[3, 4]"})
     for _ in range(2):
         folder = convert_gguf_cached(stale.parent, file)
         assert (folder / LAYER_FILE).is_file()
         assert not stale.exists()
-        assert [tokens for tokens, _ in read_legacy_prefixes(saved.parent, folder, "stored")] == expected
 
 
 async def plan_placement(monkeypatch, card, headers, engine, **facts):

@@ -4,15 +4,10 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
-from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore
 from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray, quantize
 from exo_cli.engine.inference.mlx.caches.quantized_attention import quantized_attention
 from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache, quantize_kv_cache
-from exo_cli.engine.inference.mlx.disk_cache.codec import encode_tree
-from exo_cli.engine.inference.mlx.disk_cache.keys import PrefixKeys, fingerprint_model, identify_legacy_files
-from exo_cli.engine.inference.mlx.disk_cache.layers import load_layers, save_layers
-from exo_cli.engine.inference.mlx.disk_cache.legacy import read_legacy_prefixes
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.engine.inference.mlx.test_checkpoints import FIRST, Server, chat, write_model
 from tests.engine.inference.mlx.test_disk_cache import LONG, LONG_NEXT
@@ -135,35 +130,3 @@ def test_concurrent_requests_decode_together_and_reuse_prefixes(tmp_path, path, 
         cold = alone.run(params)
         assert request.output_tokens == cold.output_tokens
         assert owner.logprobs[request.task_id] == pytest.approx(alone.logprobs[cold.task_id], abs=0.02)
-
-
-@pytest.mark.parametrize(("bits", "group_size"), [(4, 64), (8, 32)])
-def test_prefixes_of_0_2_0_are_converted(tmp_path, bits, group_size):
-    saved, x = CACHE.QuantizedKVCache(group_size, bits), mx.random.normal((1, 2, 20, 64))
-    saved.update_and_fetch(x, -x)
-    (folder := tmp_path / "saved" / fingerprint_model(tmp_path, "mode", None, identify_legacy_files)).mkdir(
-        parents=True
-    )
-    CACHE.save_prompt_cache(str(folder / "a.safetensors"), [saved], {"tokens": str([*range(20)])})
-    [(tokens, [leaf])] = read_legacy_prefixes(folder.parent, tmp_path, "mode")
-    assert (leaf.level_bits, leaf.offset) == (bits, len(tokens))
-    for stored, expected in ((leaf.keys, x), (leaf.values, -x)):
-        assert relative_error(decode_features(*stored), np.array(expected)) < 2 * MAX_RELATIVE_ERRORS[bits]
-
-
-@pytest.mark.parametrize(("bits", "dtype"), sample_first([(4, mx.float32), (8, mx.bfloat16)]))
-def test_a_block_of_0_3_0_is_converted_and_continued_by_a_new_one(tmp_path, bits, dtype):
-    x, files = mx.random.normal((1, 2, 300, 64)), CacheFiles(tmp_path / "model", 1 << 30)
-    keys = PrefixKeys([*range(300)], has_state=False).prefix(300)
-    block = [mx.quantize(array[:, :, :256].astype(dtype), 64, bits) for array in (x, -x)]
-    files.write(f"{keys[0]}.1", encode_tree([(0, block)]), files.touch(keys)[0])
-    saved, loaded = (QuantizedCache(bits, CACHE.KVCache(), CACHE.KVCache()) for _ in range(2))
-    saved.update_and_fetch(x, -x)
-    save_layers(files, {0: saved}, keys, 1)
-    files.flush(60)
-    assert load_layers(files, {0: loaded}, keys)
-    assert loaded.offset == 300
-    for stored, original in ((loaded.keys, saved.keys), (loaded.values, saved.values)):
-        actual, expected = decode_features(*stored), decode_features(*original)[:, :, :300]
-        assert 0 < relative_error(actual[:, :, :256], expected[:, :, :256]) < 3 * MAX_RELATIVE_ERRORS[bits]
-        np.testing.assert_array_equal(actual[:, :, 256:], expected[:, :, 256:])

@@ -132,6 +132,19 @@ def test_draft_model_follows_a_request_into_and_out_of_a_batch(llama):
     assert first.accepted_draft_tokens == first.draft_tokens > drafted > 0, "the same weights draft perfectly"
 
 
+def test_draft_model_prefills_again_for_another_account(monkeypatch, llama):
+    card, starts = card_from_folder(llama, "m", "folder"), []
+    model = DraftModel(load_stage(llama), card, card.model_copy(update={"storage_bytes": 1 << 40}), 1024)
+    server, prefill = enable_speculation(Server(llama), model), model._prefill_chunk
+    monkeypatch.setattr(model, "_prefill_chunk", lambda *args: starts.append(args[1]) or prefill(*args))
+    is_reused = []
+    for salt in ("", "", "guest"):
+        starts.clear()
+        server.run(chat().model_copy(update={"cache_salt": salt}))
+        is_reused.append(starts[0] > 0)
+    assert is_reused == [False, True, False]
+
+
 def test_windows_are_not_timed_while_another_request_prefills(monkeypatch, llama):
     server, timed = enable_speculation(Server(llama)), []
     monkeypatch.setattr(Drafter, "_plan", lambda self: self._update() or (3, None))

@@ -103,7 +103,6 @@ FAMILIES = (
         wrappers=("llava",),
         is_verified=True,
         config=ConfigRules(merge_outer=_fill_llava_defaults),
-        stock_rope_types=("default", "llama3"),
         layout=CacheLayout(window_period=1),
         gguf=(
             GgufArchitecture(
@@ -127,7 +126,6 @@ FAMILIES = (
         "smollm3",
         {"smollm3": Architecture("smollm3", is_baseline=True)},
         is_verified=True,
-        stock_rope_types=("default",),
         gguf=(
             GgufArchitecture(
                 "smollm3",

@@ -56,7 +56,6 @@ FAMILIES = (
         wrappers=("mistral3",),
         is_verified=True,
         masked_window=MaskedWindow(is_native_with_layer_types=True),
-        stock_rope_types=("default",),
         layout=CacheLayout(window_period=1),
         tool_formats={
             "mistral_nemo": ToolSyntax("[TOOL_CALLS]", ""),

@@ -154,7 +154,6 @@ FAMILIES = (
         is_verified=True,
         config=ConfigRules(merge_outer=_merge_vl_config),
         masked_window=MaskedWindow(is_layer_above_limit, "use_sliding_window"),
-        stock_rope_types=("default",),
     ),
     Family(
         "qwen2_moe",
@@ -181,7 +180,6 @@ FAMILIES = (
         config=ConfigRules(merge_outer=_merge_vl_config),
         limits=SettingLimits(fixed=NO_ATTENTION_BIAS),
         masked_window=MaskedWindow(is_layer_above_limit, "use_sliding_window"),
-        stock_rope_types=("default",),
         embeddings={"qwen3": EmbeddingModel("qwen3_embedding", pooling_mode="lasttoken")},
     ),
     Family(
@@ -194,7 +192,6 @@ FAMILIES = (
         ),
         limits=SettingLimits(fixed=NO_ATTENTION_BIAS),
         masked_window=MaskedWindow(switch_key="use_sliding_window"),
-        stock_rope_types=("default",),
         gguf=(
             GgufArchitecture(
                 "qwen3moe",

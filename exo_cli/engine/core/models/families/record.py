@@ -218,7 +218,6 @@ class Family:
         is_verified: Whether tests/oracle compares the family with transformers. Only then is mlx-lm corrected.
         vlm_reference: If only mlx-vlm implements the family: the library with which tests/oracle compares it.
         vlm_keys: Settings that mlx-lm lacks. A model that uses one runs on mlx-vlm.
-        stock_rope_types: If mlx-lm is right without corrections: the RoPE types for which it is.
         overflows_float16: Whether activations exceed the range of float16.
         unshrunken_keys: Sizes that select the kind of a layer, and that the split check must therefore keep.
         gguf: The GGUF files that hold this family.
@@ -239,7 +238,6 @@ class Family:
     config: ConfigRules = field(default_factory=ConfigRules)
     limits: SettingLimits = field(default_factory=SettingLimits)
     masked_window: MaskedWindow | None = None
-    stock_rope_types: tuple[str, ...] = ()
     overflows_float16: bool = False
     layout: CacheLayout = field(default_factory=CacheLayout)
     unshrunken_keys: tuple[str, ...] = ()

@@ -441,7 +441,8 @@ class RoutingParams(Timeouts, total=False):
     `context_is_minimum` in it, a new instance gets the default context if that is larger, or else room to grow.
     An instance is shared equally among accounts (`client` and `account_id`), and each account's share among the values
     of `user_id`. The two IDs are never logged, and leave the node only as digests. A `background` request gets a
-    seat only when no other request waits, and never the last one.
+    seat only when no other request waits, and never the last one. Only requests with the same `account_id` share a
+    cache. The owner's have none.
     """
 
     model: str | None

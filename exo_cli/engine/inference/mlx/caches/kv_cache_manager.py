@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from weakref import WeakKeyDictionary
 
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHECKPOINTS, CacheBudget
-from exo_cli.engine.inference.mlx.caches.kv_cache import NO_CACHE_ID, PromptCache, iter_leaf_caches, select_checkpointed
+from exo_cli.engine.inference.mlx.caches.kv_cache import NO_CACHE_ID, iter_leaf_caches, select_checkpointed
 from exo_cli.engine.inference.mlx.caches.prefix_cache import PrefixIndex, Trim
 from exo_cli.engine.inference.mlx.disk_cache.coordinator import DiskCoordinator
 from exo_cli.engine.inference.mlx.disk_cache.layers import export_layers, import_layers
@@ -326,13 +326,6 @@ class KVCacheManager:
         self._free_caches([request.cache_id])
         request.cache_id = 0
         self.release(request)
-
-    def import_prefixes(self, prefixes: Iterable[tuple[list[int], PromptCache]]) -> None:
-        """Add (prompt tokens, KV cache) pairs to the in-memory prefix cache. The model must run on a single rank."""
-        for tokens, cache in prefixes:
-            cache_id = self.next_cache_id()
-            self._model_runner.kv_caches.put(cache_id, cache)
-            self._cache_prefix(cache_id, tokens, checkpoints={}, prompt_length=len(tokens))
 
     def export_prefixes(self, prompt: list[int] | None) -> Iterator[ExportedPrefix]:
         """See `PortableCache`, as for the next three methods. Steps may run between two items."""

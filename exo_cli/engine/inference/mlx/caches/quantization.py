@@ -96,15 +96,5 @@ def _choose_scales(groups: mx.array, extreme_levels: Sequence[float], zero_point
     return mx.take_along_axis(candidates, errors.argmin(axis=-1, keepdims=True), axis=-1)
 
 
-def requantize(affine: Sequence[mx.array], bits: int) -> tuple[mx.array, mx.array]:
-    """Convert MLX's affine (words, scales, biases), as exo 0.2.0 and 0.3.0 saved them, to this rotated format."""
-    words, scales, biases = affine
-    n_features = 32 * words.shape[-1] // bits
-    group_size = n_features // scales.shape[-1]
-    scales = scales.astype(mx.float32)
-    biases = biases.astype(mx.float32)
-    return quantize(mx.dequantize(words, scales, biases, group_size=group_size, bits=bits), bits)
-
-
 def _round_to_levels(features: mx.array, scales: mx.array, zero_point: int) -> mx.array:
     return mx.clip(mx.round(features / mx.where(scales == 0, 1, scales)), -zero_point, zero_point - 1)

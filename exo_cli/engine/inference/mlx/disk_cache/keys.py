@@ -7,13 +7,10 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Literal
 
-from exo_cli.engine.core.models.settings_support import may_need_correction
-from exo_cli.engine.inference.model_files import load_optional_model_json
-from exo_cli.engine.system.filesystem.file_identity import identify_file, identify_folder
+from exo_cli.engine.system.filesystem.file_identity import identify_folder
 
 BLOCK_TOKENS = 256
-_REPLACED_FILES = ".replaced.json"
-_CORRECTIONS_VERSION = 1
+_CORRECTIONS_VERSION = 2
 """Increment this when a change in exo alters what any model computes. The saved prefixes of all models then expire."""
 
 
@@ -32,23 +29,6 @@ def identify_files(folder: Path) -> list[tuple[object, ...]]:
 def identify_conversion(folder: Path) -> list[tuple[object, ...]]:
     """Describe a converted GGUF model, which gains a file with each layer. The directory's name covers its source."""
     return [(str(folder.resolve()),)]
-
-
-def identify_legacy_files(folder: Path) -> list[tuple[object, ...]]:
-    """Return the (name, size, mtime) of a model's files, by which exo 0.1.0 and 0.2.0 keyed saved prefixes.
-
-    If `folder` is a converted GGUF model that replaced an older conversion, return the older conversion's files.
-    """
-    if recorded_files := load_optional_model_json(folder, _REPLACED_FILES).get("files"):
-        return list(map(tuple, recorded_files))
-    identities = {file.name: identify_file(file) for file in sorted(folder.glob("*.*"))}
-    return [(name, identity.size_bytes, identity.mtime_ns) for name, identity in identities.items()]
-
-
-def inherit_legacy_identity(folder: Path, replaced: Path) -> None:
-    """Let the conversion in `folder` find the prefixes that 0.2.0 saved for `replaced`, once that is deleted."""
-    if files := identify_legacy_files(replaced):
-        (folder / _REPLACED_FILES).write_text(json.dumps({"files": files}))
 
 
 def fingerprint_model(
@@ -71,12 +51,7 @@ def describe_format(compute_mode: str) -> str:
 
 def _hash_folder(folder: Path, identify: Callable[[Path], list[tuple[object, ...]]], extra_text: str) -> str:
     """Hash the identity of a folder's files, `extra_text`, and the versions of the code that computes KV values."""
-    versions = [version(name) for name in ("mlx", "mlx-lm")]
-    # exo's corrections to mlx-lm change KV values. Version 1 of the corrections affects only some models.
-    affects_all_models = _CORRECTIONS_VERSION > 1
-    if affects_all_models or may_need_correction(load_optional_model_json(folder, "config.json")):
-        versions.append(f"corrections {_CORRECTIONS_VERSION}")
-    return _hash([identify(folder), versions, extra_text])
+    return _hash([identify(folder), describe_format(extra_text)])
 
 
 class PrefixKeys:

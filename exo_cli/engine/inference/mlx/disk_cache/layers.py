@@ -18,8 +18,6 @@ from mlx.utils import tree_map
 
 from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.mlx.caches.kv_cache import cache_state, compact_checkpoint, keeps_all_positions
-from exo_cli.engine.inference.mlx.caches.quantization import requantize
-from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache
 from exo_cli.engine.inference.mlx.disk_cache.codec import HostArray, decode_tree, encode_tree, to_device, view_on_host
 from exo_cli.engine.inference.mlx.disk_cache.keys import is_block, key_positions
 
@@ -100,8 +98,7 @@ def load_layers(files: CacheFiles, layers: Layers, keys: Sequence[str]) -> bool:
             if index not in layers:
                 continue  # This layer now belongs to another rank.
             if is_block(key):
-                kv_arrays = _upgrade_block(saved, layers[index])  # Convert the format of older exo versions.
-                host_kv_by_layer[index] = _insert_block(host_kv_by_layer.get(index), kv_arrays, key, n_tokens)
+                host_kv_by_layer[index] = _insert_block(host_kv_by_layer.get(index), saved, key, n_tokens)
             else:
                 layers[index].state = to_device(saved)
     # Move the assembled KV arrays to the device, freeing the host's copy layer by layer.
@@ -161,23 +158,10 @@ def _select_states(layers: Layers) -> list[tuple[int, Any]]:
     return list(zip(stateful, cache_state(compact_checkpoint(list(stateful.values()))), strict=True))
 
 
-def _upgrade_block(block: Any, leaf: Any) -> Any:
-    """Convert a quantized block saved by exo 0.3.0, which has extra bias arrays. Return any other block as it is."""
-    if not isinstance(leaf, QuantizedCache) or len(block[0]) == len(leaf.parts):
-        return block
-    return _to_host([requantize(affine, leaf.level_bits) for affine in to_device(block)])
-
-
-def _to_host(tree: Any) -> Any:
-    return decode_tree(memoryview(b"".join(encode_tree(tree))))
-
-
 def _allocate_like(length: int, block: HostArray) -> HostArray:
     *outer, _, width = block.bits.shape
     return HostArray(np.empty((*outer, length, width), block.bits.dtype), block.dtype)
 
 
 def _copy_block(positions: slice, target: HostArray, block: HostArray) -> None:
-    if block.dtype != target.dtype:  # A cache that an older version saved keeps its type as it grows.
-        block = _to_host(to_device(block).astype(getattr(mx, target.dtype)))
     target.bits[..., positions, :] = block.bits

@@ -102,7 +102,7 @@ class EmbeddingEngine:
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         params = check_request(params, self._card, self._dimensions)
         inputs = self._tokenizer.encode(params)
-        self._scheduler.add_request(task_id, EmbeddingRequest(inputs, cancelled, params.dimensions))
+        self._scheduler.add_request(task_id, EmbeddingRequest(inputs, cancelled, params.dimensions, params.cache_salt))
 
     def step(self) -> Iterator[tuple[str, EngineOutput]]:
         return self._scheduler.step()

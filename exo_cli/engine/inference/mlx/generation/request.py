@@ -18,6 +18,7 @@ from exo_cli.engine.inference import (
     TextDelta,
     check_tokens,
 )
+from exo_cli.engine.inference.cache_salt import salt_tokens, use_salt
 from exo_cli.engine.inference.mlx.caches.kv_cache import NO_CACHE_ID
 from exo_cli.engine.inference.mlx.generation.prompt_logprobs import PromptScorer
 from exo_cli.engine.inference.mlx.generation.sampler import LogprobCollector, Sampler, make_logits_processors
@@ -58,6 +59,7 @@ class Request:
         self._start_time = time.perf_counter()
         self.task_id = task_id
         self.client_id = params.client_id
+        self.cache_salt = params.cache_salt
         self.cancelled = cancelled
         self.images = images
         self._reports_prompt_usage = params.report_prompt
@@ -90,9 +92,8 @@ class Request:
         self._checksums = checksum_prompt(self.prompt_text)  # The result reports these, to help explain cache misses.
         # The prefix cache must tell images apart. Besides recording where the images are, `locate` returns a copy of
         # the prompt in which each image token is replaced with the hash of its image.
-        self._prefix_cache_key = (
-            self.prompt if self.images is None else self.images.locate(self.prompt_text, self.prompt)
-        )
+        self._input_prompt = self.prompt if self.images is None else self.images.locate(self.prompt_text, self.prompt)
+        self._prefix_cache_key = salt_tokens(self._input_prompt, self.cache_salt)
         if tokenizer.vocab_size is not None:
             check_tokens("the prompt", self.prompt, tokenizer.vocab_size)
 
@@ -130,8 +131,13 @@ class Request:
         self._replayed_outputs = self._replay(checkpoint.tokens, tokenizer, context_tokens) if checkpoint else []
 
     @property
-    def tokens(self) -> list[int]:
+    def input_tokens(self) -> list[int]:
         """Prompt tokens followed by output tokens. Each token of an image is replaced with its negative cache key."""
+        return self._input_prompt + self.output_tokens
+
+    @property
+    def tokens(self) -> list[int]:
+        """The salted `input_tokens`, by which the prefix cache knows this sequence."""
         return self._prefix_cache_key + self.output_tokens
 
     @property
@@ -191,7 +197,8 @@ class Request:
         logprob = None
         if self._logprobs is not None:
             logprob = self._add_token_bytes(self._logprobs.read(token, len(self.output_tokens)))
-        parsed = self._process_token(token, logprob)
+        with use_salt(self.cache_salt):  # The token may begin a new grammar.
+            parsed = self._process_token(token, logprob)
         if self._is_resumable:  # The IDs are needed to resume this response after an interruption.
             return outputs + attach_tokens(parsed, GeneratedToken(token, logprob))
         return outputs + parsed
@@ -246,7 +253,8 @@ class Request:
         rest = self._detokenizer.flush()
         if self._parser.constraint is not None:  # Part of a character would break the grammar, and discard the step.
             rest = rest.rstrip("\N{REPLACEMENT CHARACTER}")
-        outputs = [*self._parser.feed(rest), *self._parser.close(is_complete=reason == "stop")]
+        with use_salt(self.cache_salt):
+            outputs = [*self._parser.feed(rest), *self._parser.close(is_complete=reason == "stop")]
         logprobs = () if self._logprobs is None else self._logprobs.flush()
         if logprobs:
             yield from annotate_last_delta(outputs, logprobs=logprobs)

@@ -218,7 +218,6 @@ class Scheduler:
         )
         self._uses_checkpoints = model_runner.kv_caches.needs_checkpoints()
         self.portable_cache = self._cache_manager
-        self.import_prefixes = self._cache_manager.import_prefixes
         self.set_spare_bytes = self._cache_manager.set_spare_bytes
         self.prepare_idle = self._cache_manager.prepare_idle
         self._prefill_queue: deque[Request] = deque()
@@ -314,7 +313,7 @@ class Scheduler:
     def _next_chunk(self, request: Request, chunk_tokens: int) -> list[int]:
         """Return the next tokens to prefill: as many as fit in memory, up to the next cache checkpoint."""
         start = request.num_computed_tokens
-        tokens = request.tokens
+        tokens = request.input_tokens
         if request.is_scoring:  # Prompt logprobs need every position's hidden state, so such a chunk is kept small.
             chunk_tokens = min(chunk_tokens, MAX_SCORED_CHUNK_TOKENS)
         stops = [*self._cache_manager.list_stops(request), len(tokens)]  # Prefill stops at checkpoints and at the end.

@@ -14,7 +14,6 @@ from exo_cli.engine.core.models.gguf_mlx import Weight, plan_conversion
 from exo_cli.engine.core.models.weight_files import is_needed_by, layers_by_file
 from exo_cli.engine.inference import EngineError, Progress
 from exo_cli.engine.inference.mlx.device import release_heap
-from exo_cli.engine.inference.mlx.disk_cache.keys import inherit_legacy_identity
 from exo_cli.engine.inference.mlx.gguf_import.tokenizer import VOCABULARY_KEYS, Vocabulary
 from exo_cli.engine.inference.model_files import load_model_json, read_gguf_headers
 from exo_cli.engine.store.files import CONFIG, INDEX
@@ -23,8 +22,6 @@ from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.system.filesystem.files import atomic_write, create_once
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 
-_INDEX_OF_0_2_0_FOLDER = 1
-"""The index in `cache_names` of format 2, whose saved prefixes remain valid. Format 1 decoded Q4_K incorrectly."""
 _TOKENIZER, _TOKENIZER_CONFIG = "tokenizer.json", "tokenizer_config.json"
 
 
@@ -57,14 +54,7 @@ def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | N
     *outdated_names, current_name, current_native_name = cache_names(gguf_files)
     folder = cache_folder / (current_native_name if converter.is_native else current_name)
     outdated_folders = [cache_folder / name for name in outdated_names]
-
-    def create_folder(temp_dir: Path) -> None:
-        converter.write_configs(temp_dir, has_index=True)
-        # exo 0.2.0 saved prompt prefixes to disk under a fingerprint of its converted files, which are deleted below.
-        # Keep that fingerprint in the new folder, so that the saved prefixes can still be found.
-        inherit_legacy_identity(temp_dir, replaced=outdated_folders[_INDEX_OF_0_2_0_FOLDER])
-
-    create_once(folder, create_folder)
+    create_once(folder, lambda temp_dir: converter.write_configs(temp_dir, has_index=True))
     for old_folder in outdated_folders:
         shutil.rmtree(old_folder, ignore_errors=True)
     _write_missing_files(folder, converter, layers)

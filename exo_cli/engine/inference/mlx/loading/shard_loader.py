@@ -1,7 +1,6 @@
 """Prepares one rank of the MLX engine: its weights, precision and kernels, and what rank 0 needs to serve."""
 
 import sys
-from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
@@ -23,7 +22,6 @@ from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Progr
 from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.fallbacks import report_fallback
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache
 from exo_cli.engine.inference.mlx.caches.quantized_cache import quantize_kv_cache
 from exo_cli.engine.inference.mlx.disk_cache.keys import (
     describe_format,
@@ -31,7 +29,6 @@ from exo_cli.engine.inference.mlx.disk_cache.keys import (
     identify_conversion,
     identify_files,
 )
-from exo_cli.engine.inference.mlx.disk_cache.legacy import FAST_KERNELS_MODE, read_legacy_prefixes
 from exo_cli.engine.inference.mlx.generation.scheduler import (
     INTERLEAVED_CHUNK_TOKENS,
     SchedulerConfig,
@@ -80,7 +77,6 @@ class LeaderShard:
     scheduler_config: SchedulerConfig
     supports_batching: bool | None
     profiler: RankProfiler | None
-    legacy_prefixes: Iterable[tuple[list[int], PromptCache]]
     suppressed_tokens: tuple[int, ...] = ()
     cache_format: str | None = None  # None if its caches cannot be serialized.
 
@@ -261,12 +257,6 @@ class ShardLoader:
 
         runner, profiler = self._create_model_runner(mtp)
         runner.rank_cache.files = self._open_cache_files()
-        # Older releases saved their prefix cache in another file format, and only for models with one rank.
-        legacy_prefixes: Iterable[tuple[list[int], PromptCache]] = ()
-        if config.prefixes_folder is not None and self._ring is None:
-            legacy_prefixes = read_legacy_prefixes(
-                config.prefixes_folder, folder.path, self._compute_mode, config.resources.adapter_path
-            )
         sampling_defaults = find_sampling_defaults(config.instance.model_card.model_id, folder.sampling)
         cache_format = describe_format(self._compute_mode)
         if self._is_gguf and not self._can_run_raw_gguf:
@@ -277,7 +267,6 @@ class ShardLoader:
             scheduler_config=self._create_scheduler_config(runner, speculation, vision),
             supports_batching=self._supports_batching,
             profiler=profiler,
-            legacy_prefixes=legacy_prefixes,
             suppressed_tokens=folder.suppressed_tokens,
             cache_format=None if runs_on_mlx_vlm(folder.config) else cache_format,
         )
@@ -328,7 +317,7 @@ class ShardLoader:
         config = self._config
         if config.prefixes_folder is None or not self._uses_disk:
             return None
-        mode = f"{self._compute_mode}, in blocks"  # Older releases saved whole sequences instead.
+        mode = self._compute_mode
         shares = config.instance.shares
         if shares:
             mode += f", slice {config.shard.rank} of {len(shares)}"
@@ -435,7 +424,7 @@ class ShardLoader:
             adapter.attach(model)
         compute_mode += ", by kernels"
         if precision.fast_kernels:
-            compute_mode += FAST_KERNELS_MODE
+            compute_mode += ", fast"
         return has_matmul_kernels, compute_mode
 
     def _kernel_thread_count(self) -> int:

@@ -48,6 +48,13 @@ class DraftModel:
         self._needs_snapshots = bool(select_checkpointed(self._cache))
         self._snapshots: dict[int, PromptCache] = {}
         self._cached_tokens: list[int] = []
+        self._cache_salt = ""
+
+    def set_cache_salt(self, salt: str) -> None:
+        """Forget the cached sequence if it belongs to another account."""
+        if salt != self._cache_salt:
+            self._cache_salt = salt
+            self._cached_tokens = []
 
     def propose(
         self, tokens: list[int], length: int, sample: Callable[[mx.array, int], int], prompt_length: int = 0

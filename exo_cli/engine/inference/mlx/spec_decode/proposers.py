@@ -118,6 +118,8 @@ class ModelProposer:
     """Drafts with a draft model or an MTP head. Only drafts update its acceptance rate, so it is retried regularly."""
 
     def __init__(self, model: DraftModel | MtpDrafter, request: Request) -> None:
+        if isinstance(model, DraftModel):  # An MTP head keeps nothing from one request to the next.
+            model.set_cache_salt(request.cache_salt)
         self._model = model
         self._request = request
         self.prior_token_cost = model.token_cost

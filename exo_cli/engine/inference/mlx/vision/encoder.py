@@ -1,7 +1,6 @@
 """Run mlx-vlm's processor and vision encoder, without the weights of its language model."""
 
 import copy
-import hashlib
 from collections import OrderedDict
 from collections.abc import Callable  # noqa: TC003
 from contextlib import AbstractContextManager
@@ -17,6 +16,7 @@ from exo_cli.engine.core.limits import MAX_INPUT_IMAGE_PIXELS
 from exo_cli.engine.core.models.model_config import get_rope_parameters, get_text_fields
 from exo_cli.engine.core.models.vision import MAX_PATCHES, VISION_FAMILIES, has_bidirectional_images
 from exo_cli.engine.inference import EngineError, patches
+from exo_cli.engine.inference.cache_salt import salted_digest
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.loading.checkpoint import open_vision_weights
 from exo_cli.engine.inference.mlx.loading.loader import ModelDirectory, compute_in_float32, quantize_modules
@@ -55,7 +55,7 @@ class VisionEncoder:
         self.is_bidirectional = has_bidirectional_images(folder.config)
         self._layouts = OrderedDict[bytes, ImageLayout]()
         # Pixel values take tens of megabytes per image, so waiting requests do not hold them.
-        self._preprocess = lru_cache(1)(self._run_processor)
+        self._preprocess = lru_cache(1)(lambda data, _cache_key: self._run_processor(data))
 
     @property
     def image_token_id(self) -> int:
@@ -78,7 +78,7 @@ class VisionEncoder:
         """Return how a base64 image expands to tokens. Raises EngineError if the image or the encoder is unusable."""
         model, processor = self._model_and_processor
         # The digest also becomes the image's key in the prefix cache, whose KV entries depend on mlx-vlm's version.
-        digest = hashlib.sha256((version("mlx-vlm") + data).encode()).digest()[:16]
+        digest = salted_digest(version("mlx-vlm") + data)[:16]
         if digest not in self._layouts:
             self._layouts[digest] = self._compute_layout(model, processor, data, digest)
         self._layouts.move_to_end(digest)
@@ -87,7 +87,8 @@ class VisionEncoder:
         return self._layouts[digest]
 
     def _compute_layout(self, model: Any, processor: Any, data: str, digest: bytes) -> ImageLayout:
-        inputs = self._preprocess(data)
+        cache_key = -1 - int.from_bytes(digest)  # Negative, so that it equals no token ID.
+        inputs = self._preprocess(data, cache_key)
         tokens = inputs["input_ids"][0].tolist()
         grid = None
         if self.family.mrope:
@@ -97,7 +98,7 @@ class VisionEncoder:
         text = processor.tokenizer.decode(tokens, clean_up_tokenization_spaces=False)
         opening, closing = self.family.delimiters
         return ImageLayout(
-            cache_key=-1 - int.from_bytes(digest),  # Negative, so that it equals no token ID.
+            cache_key=cache_key,
             text=text.removeprefix(opening).removesuffix(closing),
             n_tokens=tokens.count(self.image_token_id),
             n_tiles=inputs["pixel_values"].shape[1] if self.family.is_tiled else 1,
@@ -110,7 +111,7 @@ class VisionEncoder:
         The first row has the embeddings. The others are the DeepStack features that Qwen3-VL adds to N early layers.
         """
         model, _ = self._model_and_processor
-        inputs = dict(self._preprocess(data))
+        inputs = dict(self._preprocess(data, layout.cache_key))
         if self.family.is_tiled:  # Keep this tile's pixels, with a prompt of only its share of the image tokens.
             inputs = {name: value[:, tile : tile + 1] for name, value in inputs.items() if name.startswith("pixel_")}
             inputs["input_ids"] = mx.full((1, layout.n_tokens // layout.n_tiles), self.image_token_id)
