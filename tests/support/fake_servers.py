@@ -159,6 +159,8 @@ class Ollama(FakeServer):
 
     def chat(self, body):
         refuse_if(body.get("think") not in {None, True, False, "low", "medium", "high"}, "invalid think value")
+        takes_level = self.family == "gptoss" or tuple(map(int, self.version.split("."))) >= (0, 17, 7)
+        refuse_if(isinstance(body.get("think"), str) and not takes_level, "think value is not supported for this model")
         refuse_if(body.get("think") and not self.can_think, '"m" does not support thinking')
         refuse_if("tools" in body and not self.parses_tools, "m does not support tools")
         properties = [child for schema in list_schemas(body) for child in schema.get("properties", {}).values()]

@@ -13,7 +13,7 @@ from exo_cli.engine.core.tasks import ChatParams
 ServerKind = Literal["ollama", "lm-studio", "llama-server", "vllm", "openai"]
 """SGLang counts as `vllm`, and llama-swap as the server that it runs. `openai` is any other with Chat Completions."""
 Feature = Literal["tools", "reasoning", "reasoning_switch"]
-"""Without `tools`, exo describes the tools and parses the calls. Without the switch, Ollama takes a level instead."""
+"""Without `tools`, exo describes the tools and parses the calls. Without the switch, Ollama takes only a level."""
 MAX_SLOTS = 1024
 OLLAMA_LEVELS = {"minimal": "low", "low": "low", "medium": "medium", "high": "high", "xhigh": "high", "max": "high"}
 
@@ -76,11 +76,10 @@ def list_ignored_options(server: ServerProfile, params: ChatParams) -> list[str]
     neutral = DEFAULT_SAMPLING.model_dump()
     if "reasoning" in server.lacks:  # The answer has its own warning.
         applied |= {"think", "reasoning_effort", "reasoning_budget"}
-    elif "reasoning_switch" in server.lacks:
-        if params.think is False:
-            applied.discard("think")
-        if params.reasoning_effort in OLLAMA_LEVELS:
-            applied.add("reasoning_effort")
+    elif "reasoning_switch" in server.lacks and params.think is False:
+        applied.discard("think")
+    if server.kind == "ollama" and params.reasoning_effort in OLLAMA_LEVELS:
+        applied.add("reasoning_effort")
     options = collect_options(params).items()
     return [name for name, value in options if name not in applied and value != neutral.get(name)]
 

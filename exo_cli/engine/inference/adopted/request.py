@@ -49,8 +49,10 @@ def build_request(
         think = options.pop("think", None)
         if "reasoning" in server.lacks:
             think = None
-        elif "reasoning_switch" in server.lacks:
-            think = "low" if think is False else OLLAMA_LEVELS.get(params.reasoning_effort or "")
+        elif think is False:
+            think = "low" if "reasoning_switch" in server.lacks else False
+        elif params.reasoning_effort in OLLAMA_LEVELS:
+            think = True if "reasoning_effort" in dropped else OLLAMA_LEVELS[params.reasoning_effort]
         body |= {"think": think, "format": schema, **OLLAMA_NO_TRUNCATION}
         return "/api/chat", body | {"options": options | {"num_ctx": server.context_tokens}}
     if params.cache_salt and server.kind == "vllm":
@@ -72,6 +74,8 @@ def find_refused_option(body: dict[str, Any], message: str) -> str | None:
     if body.get("max_tokens", 1) > 1 and (OVERFLOW.search(message) or re.search(r"max_\w*tokens", message)):
         return "max_tokens"
     if "reasoning_effort" in body and "effort" in message.lower():
+        return "reasoning_effort"
+    if isinstance(body.get("think"), str) and "think value" in message:  # Before 0.17.7, only gpt-oss takes a level.
         return "reasoning_effort"
     if "tools" in body and re.search(r"schema|grammar", message, re.IGNORECASE):
         return _TOOL_CONSTRAINTS
