@@ -267,6 +267,7 @@ class Host(OutputPrinter):
             return False
         self.console.note(str(offer))
         self.console.note("macOS can compress or swap them, which may slow or even freeze the Mac.")
+        self.console.note("The model keeps its RAM, even while idle, until it is unloaded.")
         return self.console.ask("Load it anyway? [y/N]").strip().lower() in {"y", "yes"}
 
     def plan(self, client: Client, params: rpc.PlaceParams) -> rpc.Instance:

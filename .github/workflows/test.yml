@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-24.04, macos-15] # macos-15 is Apple silicon
+        os: [ubuntu-24.04, macos-15, macos-26] # Both Macs are Apple silicon. Only 26 unwires an idle model.
         suite: [tests, models]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 90
@@ -48,7 +48,7 @@ jobs:
 
   # A new user's first steps: the README's installation, with no test harness, settings or EXO_* variables.
   first-run:
-    runs-on: macos-15
+    runs-on: macos-26
     timeout-minutes: 90
     defaults:
       run:

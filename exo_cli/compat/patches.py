@@ -10,7 +10,7 @@ refuses any other version.
 from typing import NamedTuple
 
 VERSION_BOUNDS = {
-    "mlx": ">=0.32.2,<0.33",
+    "mlx": ">=0.32.4,<0.33",
     "patchelf": ">=0.18,<0.20",
     "pydantic": ">=2.12,<3",
     "scipy-openblas32": ">=0.3.29,<0.4",

@@ -52,6 +52,7 @@ _INHERITED_ENV_VARS = (
     "EXO_MODELS_READ_ONLY_DIRS",
     "OLLAMA_MODELS",
     "EXO_NO_GRAPH_CAPTURE",
+    "EXO_NO_WIRED_MEMORY",
     "EXO_OFFLINE",
     "EXO_RING_SECONDS",
     "EXO_SKIP_MODEL_CHECK",
@@ -77,9 +78,8 @@ _INHERITED_ENV_VARS = (
     "ZES_ENABLE_SYSMAN",
     "LD_LIBRARY_PATH",
     "DYLD_LIBRARY_PATH",
-    "MLX_METAL_FAST_SYNCH",
 )
-_INHERITED_ENV_PREFIXES = ("AGX_", "GGML_", "HSA_", "ROCBLAS_", "SYCL_", "UR_L0_")
+_INHERITED_ENV_PREFIXES = ("AGX_", "GGML_", "HSA_", "MLX_", "ROCBLAS_", "SYCL_", "UR_L0_")
 _LINGERING_USERS = Path("/var/lib/systemd/linger")
 SYSTEM_LIBRARY = Path("/Library")
 
@@ -108,7 +108,8 @@ def build_service_spec(paths: Paths, options: Sequence[str], environment: Mappin
     name = "exo" if paths.home is None else derive_id("exo", str(paths.home))
     withheld = withheld_variables(environment)
     prefixed_keys = sorted(key for key in environment if key.startswith(_INHERITED_ENV_PREFIXES))
-    keys = (*_INHERITED_ENV_VARS, *prefixed_keys)
+    settings = [key for key in prefixed_keys if not key.endswith("_KEY")]  # MLX_VLM_SERVER_API_KEY is a secret.
+    keys = (*_INHERITED_ENV_VARS, *settings)
     inherited = {key: environment[key] for key in keys if environment.get(key) and key not in withheld}
     return ServiceSpec(name, (*NODE_ARGV, *options), inherited, paths.output())
 

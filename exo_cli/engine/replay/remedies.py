@@ -19,11 +19,15 @@ from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
 from exo_cli.engine.core.state import PendingPlacement
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.store.catalogue import shorten_model_name
+from exo_cli.engine.system.machine.macos_memory import NO_WIRING_ENV
 
 
 def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurring: bool) -> str | None:
     """Return the best remedy for an incident, or None if it is over and will not recur. Advice names nodes by ID."""
     is_ongoing = incident.end is None
+    if not is_ongoing and _may_be_kernel_panic(incident, fold):
+        preface = f"if {incident.node_id} had a kernel panic, run its node with {NO_WIRING_ENV}=1; "
+        return _suggest_node_logs(incident.node_id, fold, names, shows="what ran before", preface=preface)
     may_recur = is_recurring and not incident.is_retired
     if not (is_ongoing or may_recur):
         return None
@@ -37,6 +41,13 @@ def choose_remedy(incident: Incident, fold: LogFold, names: Names, *, is_recurri
         return "exo status"
     step = "first free disk space" if incident.root_cause == "disk" else "run this"
     return Hint(f"exo models pull {quote(incident.model_id)}", f"{step} on {incident.node_id}")
+
+
+def _may_be_kernel_panic(incident: Incident, fold: LogFold) -> bool:
+    """Return whether a Mac rebooted without a clean stop. MLX's users trace such panics to wired memory."""
+    node = fold.state.nodes.get(incident.node_id)
+    is_mac = node is not None and node.facts.platform.startswith("darwin")
+    return is_mac and incident.has_crashed and incident.has_rebooted
 
 
 def _is_kept_away(incident: Incident) -> bool:

@@ -93,6 +93,7 @@ from exo_cli.engine.runner.worker import (
     select_exit_code,
 )
 from exo_cli.engine.system.imports import pause_gc_for_imports
+from exo_cli.engine.system.machine.macos_memory import build_residency_environment
 from exo_cli.engine.system.machine.numa import interleave_memory
 from exo_cli.engine.system.machine.pressure import raise_oom_score
 from exo_cli.engine.system.node_options import CPU_DTYPE_FLAG, CPU_DTYPES, PREFIX_CACHE_FLAG, PRELOAD_FLAG
@@ -426,6 +427,8 @@ def _run_runner(options: RunnerOptions, preloaded_engine: str | None) -> int:
     # A long-running server reaches that count in normal use, so turn the check off.
     os.environ.setdefault("MLX_ENABLE_CACHE_THRASHING_CHECK", "0")
     os.environ.setdefault("AGX_RELAX_CDM_CTXSTORE_TIMEOUT", "1")  # Relaxes macOS's GPU watchdog, as llama.cpp does.
+    for name, value in build_residency_environment().items():
+        os.environ.setdefault(name, value)
     command_fd, report_fd = detach_stdio_pipes()
     writer = ReportWriter(report_fd)
     inbox = Inbox(command_fd, writer.send)

@@ -116,7 +116,8 @@ def probe_node(
     host = monitor.read_host(free_ram_bytes, runners)
     # A GPU that shares the host's RAM may be limited to part of that RAM. On a Mac, that limit is Metal's working set.
     shareable_ram_bytes = backends.working_set_bytes or _default_gpu_limit_bytes(total_ram_bytes)
-    if limit_bytes := overcommit_limit_bytes(total_ram_bytes, host.runner_bytes):
+    runner_wired_bytes = min(host.runner_bytes, sum(runner.wired_bytes for runner in runners))
+    if limit_bytes := overcommit_limit_bytes(total_ram_bytes, runner_wired_bytes):
         limit_bytes = min(limit_bytes, shareable_ram_bytes, max(0, total_ram_bytes - SYSTEM_BYTES))
         host = host.model_copy(update={"overcommit_limit_bytes": limit_bytes})
     devices = _read_gpus(monitor, runners, backends, shareable_ram_bytes)

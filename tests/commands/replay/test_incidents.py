@@ -519,6 +519,19 @@ def test_restart_reboot_and_power_cut_differ(exo, write_log, tmp_path, has_peer,
         assert cause in incident["cause"]
 
 
+@pytest.mark.parametrize("is_timed_out", [False, True])
+@pytest.mark.parametrize(
+    ("platform", "boot_id", "is_advised"),
+    [("darwin-arm64", "b", True), ("darwin-arm64", "a", False), ("linux-x86_64", "b", False)],
+)
+def test_mac_that_went_down_is_told_to_stop_wiring(exo, write_log, is_timed_out, platform, boot_id, is_advised):
+    first, second = boot("n-b", 1, "a"), boot("n-b", 2, boot_id)
+    second = second.model_copy(update={"facts": second.facts.model_copy(update={"platform": platform})})
+    absence = [events.NodeTimedOut(node_id="n-b")] * is_timed_out
+    log = write_log([CLUSTER[0], join("n-a"), first, *absence, second])
+    assert ("EXO_NO_WIRED_MEMORY=1" in exo("replay", log).out) == is_advised
+
+
 def test_incidents_of_abandoned_records_are_listed_once(exo, tmp_path):
     shared = [*SERVING, join("n-c", 2)]
     log = write_segments(tmp_path / "log", shared)

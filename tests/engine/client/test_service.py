@@ -150,10 +150,16 @@ def test_service_name_is_unique_per_exo_home():
 
 def test_service_inherits_settings_but_no_secrets():
     public = {"EXO_MODELS_DIRS": "/a:/b", "HF_HUB_CACHE": "/me@home", "https_proxy": "http://proxy.test:3128"}
-    public |= {"CUDA_HOME": "/opt/cuda", "MLX_METAL_FAST_SYNCH": "1"}
+    public |= {"CUDA_HOME": "/opt/cuda", "MLX_METAL_RESIDENCY_REFRESH_INTERVAL_MS": "0", "EXO_NO_WIRED_MEMORY": "1"}
     public |= {"LD_LIBRARY_PATH": "/opt/rocm/lib", "GGML_CUDA_NO_PINNED": "1", "HSA_OVERRIDE_GFX_VERSION": "11.0.0"}
     secret = {"HF_TOKEN": "secret", "HTTP_PROXY": "http://me:secret@proxy.test:3128"}
-    environment = {"HOME": "/home/me", "OPENAI_API_KEY": "secret", **public, **secret}
+    environment = {
+        "HOME": "/home/me",
+        "OPENAI_API_KEY": "secret",
+        "MLX_VLM_SERVER_API_KEY": "secret",
+        **public,
+        **secret,
+    }
     assert build_service_spec(find_paths(environment), (), environment).environment == public
     assert withheld_variables(environment) == list(secret)
 

@@ -13,6 +13,7 @@ from importlib.util import find_spec
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.blas_symbols import find_blas_function
+from exo_cli.engine.system.machine.macos_memory import keeps_weights_wired
 from exo_cli.engine.system.machine.resources import memory_bytes
 from exo_cli.engine.system.node_options import CPU_KERNELS_ENV, CPU_ONLY_ENV, MAX_MEMORY_ENV, emulates_gpu
 from exo_cli.engine.system.software.installation import backend_install_command
@@ -21,6 +22,8 @@ _MIN_GLIBC = (2, 35)
 _BANDWIDTH_TRIALS, _GPU_READS_PER_EVAL = 5, 8
 _BANDWIDTH_BYTES = 128 << 20
 """Larger than last-level caches."""
+_WIRED_MARGIN_BYTES = 16 << 20
+"""MLX charges the limit for its heap and for Metal's padding of small buffers, which its active memory omits."""
 
 
 def apply_device_selection() -> None:
@@ -117,12 +120,17 @@ def available_bytes() -> int:
     return free_bytes
 
 
-def set_wired_limit() -> None:
-    """Wire Metal memory so that macOS does not page out idle weights."""
+def wire_weights() -> None:
+    """Wire the Metal buffers that exist after a load, so that macOS does not page them out, and no later ones.
+
+    MLX's users report kernel panics while caches and temporary buffers enter and leave the wired set.
+    """
     import mlx.core as mx
 
-    if sys.platform == "darwin" and mx.metal.is_available() and working_set_bytes():
-        mx.set_wired_limit(working_set_bytes())
+    if keeps_weights_wired() and working_set_bytes():
+        mx.synchronize()
+        mx.clear_cache()  # Freed buffers would compete with the weights for the limit.
+        mx.set_wired_limit(min(mx.get_active_memory() + _WIRED_MARGIN_BYTES, working_set_bytes()))
 
 
 def openblas_preloaded() -> bool:

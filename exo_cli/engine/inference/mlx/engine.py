@@ -158,7 +158,6 @@ class MlxEngine:
             return self._load_result
         # OpenBLAS threads spin: two ranks with two threads each ran 20 times slower on two cores.
         device.set_blas_threads(1 if self._ring else self._config.threads)
-        device.set_wired_limit()
         check_device(self._config)
         if not device.on_gpu():
             ops.install_cpu_ops()
@@ -169,6 +168,7 @@ class MlxEngine:
             self._follower = loader.create_follower(self._ring)
         else:
             self._leader = loader.create_leader(cancelled)
+        device.wire_weights()
         self._load_result = LoadResult(loader.model_bytes, loader.precision.note)
         return self._load_result
 

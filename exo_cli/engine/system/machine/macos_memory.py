@@ -1,12 +1,15 @@
-"""macOS memory and CPU figures that psutil does not provide. Each function returns None on other systems."""
+"""macOS memory and CPU figures that psutil does not provide, which are None on other systems, and what exo wires."""
 
 import ctypes
 import mmap
+import os
+import platform
 import struct
 import sys
 from functools import cache
 from typing import NamedTuple
 
+NO_WIRING_ENV = "EXO_NO_WIRED_MEMORY"
 _RUSAGE_INFO_V0 = 0
 # struct rusage_info_v0 in <sys/resource.h>: a UUID and ten counters, of which ri_phys_footprint is the eighth.
 _RUSAGE_FOOTPRINT = struct.Struct("=16x56xQ16x")
@@ -37,6 +40,26 @@ def _host_port(library: ctypes.CDLL) -> int:
     return int(library.mach_host_self())
 
 
+def _allows_wiring() -> bool:
+    return os.environ.get(NO_WIRING_ENV, "0") in ("", "0")
+
+
+def keeps_weights_wired() -> bool:
+    """Return whether the weights on Metal stay wired while idle. Both engines need the residency sets of macOS 15."""
+    macos_major = int(platform.mac_ver()[0].partition(".")[0] or 0)
+    return macos_major >= 15 and _allows_wiring()
+
+
+def build_residency_environment() -> dict[str, str]:
+    """Return a runner's default variables for Metal. macOS 26 unwires an idle model unless its engine keeps asking."""
+    if not _allows_wiring():
+        return {"GGML_METAL_NO_RESIDENCY": "1"}
+    return {
+        "MLX_METAL_RESIDENCY_REFRESH_INTERVAL_MS": "1000",
+        "GGML_METAL_RESIDENCY_KEEP_ALIVE_S": "10000000",  # 115 days. llama.cpp multiplies it by 200 in a 32-bit int.
+    }
+
+
 def available_bytes() -> int | None:
     """Return free memory plus what Activity Monitor calls cached files.
 
@@ -49,15 +72,15 @@ def available_bytes() -> int | None:
     return (pages.free + pages.file_backed - pages.speculative + pages.purgeable) * mmap.PAGESIZE
 
 
-def overcommit_limit_bytes(total_bytes: int, runner_bytes: int) -> int | None:
+def overcommit_limit_bytes(total_bytes: int, runner_wired_bytes: int) -> int | None:
     """Return the RAM that runners could have if macOS compressed or swapped other programs, or None under pressure.
 
-    Wired memory, such as another server's model, cannot be moved. The runners' `runner_bytes` are taken to be wired.
+    Wired memory, such as another server's model, cannot be moved.
     """
     pages = _read_page_counts()
     if pages is None or pressure_level() != "normal":
         return None
-    other_wired_bytes = max(0, pages.wired * mmap.PAGESIZE - runner_bytes)
+    other_wired_bytes = max(0, pages.wired * mmap.PAGESIZE - runner_wired_bytes)
     return max(0, total_bytes - other_wired_bytes - _MIN_PAGEABLE_BYTES)
 
 

@@ -24,12 +24,14 @@ class RunnerProcess:
     """A live runner. `device_bytes` has its reservations by device ID, or is None if it may use any device.
 
     `host_bytes` is the rest of its reservation. `pid` is None for the speed probe, and for the runners of another node.
-    Their `device_bytes` are what that node has measured, or 0 if it could not.
+    Their `device_bytes` are what that node has measured, or 0 if it could not. `wired_bytes` estimates what the runner
+    keeps wired on macOS, even while idle.
     """
 
     pid: int | None
     device_bytes: Mapping[str, int] | None = None
     host_bytes: int = 0
+    wired_bytes: int = 0
 
     def uses(self, gpu: Gpu) -> bool:
         return self.device_bytes is None or gpu.device_id in self.device_bytes
@@ -65,7 +67,10 @@ class MemoryMonitor:
 
     def read_host(self, free_bytes: int, runners: Sequence[RunnerProcess]) -> Host:
         """Return the host's free RAM, together with the RAM that this node's runners use."""
-        rss_per_runner = [sum(map(_resident_bytes, _process_tree(runner.pid))) for runner in runners]
+        rss_per_runner = [
+            sum(_resident_bytes(process, runner.wired_bytes) for process in _process_tree(runner.pid))
+            for runner in runners
+        ]
         runner_bytes = sum(rss_per_runner)
         max_outside_rss = sum(map(self._max_bytes_outside_rss, runners, rss_per_runner))
         if max_outside_rss:
@@ -200,13 +205,17 @@ def _process_tree(pid: int | None) -> list[psutil.Process]:
         return []
 
 
-def _resident_bytes(process: psutil.Process) -> int:
+def _resident_bytes(process: psutil.Process, wired_bytes: int) -> int:
     """Return the resident memory that a process would free on exit, excluding shared pages."""
     try:
         memory = process.memory_info()
     except psutil.Error:
         return 0
-    # On macOS, RSS omits Metal buffers, and the footprint omits the mapped file that holds llama.cpp's weights.
-    footprint_bytes = physical_footprint_bytes(process.pid) or 0
     private_rss_bytes = int(memory.rss) - int(getattr(memory, "shared", 0))
-    return max(footprint_bytes, private_rss_bytes)
+    footprint_bytes = physical_footprint_bytes(process.pid)
+    if footprint_bytes is None:
+        return private_rss_bytes
+    # On macOS, RSS omits Metal buffers, and the footprint omits the mapped file that holds llama.cpp's weights.
+    # The pages of that file already count as free memory unless they are wired.
+    mapped_bytes = max(0, private_rss_bytes - footprint_bytes)
+    return footprint_bytes + min(mapped_bytes, wired_bytes)

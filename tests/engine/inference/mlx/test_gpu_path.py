@@ -1,5 +1,7 @@
 """The GPU code path, on the CPU if there is no GPU: 16-bit activations, and one wait for the device per token."""
 
+import gc
+
 import mlx.core as mx
 import pytest
 
@@ -29,6 +31,21 @@ def alone(folder):
     [(_, engine)] = load_engines("pipeline", "0", "alone:1", folder)
     engine.warmup(bool)
     return measure_engine(engine)
+
+
+@pytest.mark.parametrize("setting", ["", "1"])
+def test_only_the_loaded_weights_are_wired(folder, monkeypatch, setting):
+    calls = []
+    monkeypatch.setenv("EXO_NO_WIRED_MEMORY", setting)
+    monkeypatch.setattr("platform.mac_ver", lambda: ("26.1", "", ""))
+    monkeypatch.setattr(mx, "set_wired_limit", lambda limit: calls.append((limit, mx.get_active_memory())))
+    gc.collect()
+    earlier_bytes = mx.get_active_memory()
+    list(load_engines("pipeline", "0", "alone:1", folder))
+    assert len(calls) == (0 if setting else 1)
+    for limit_bytes, active_bytes in calls:
+        assert active_bytes - earlier_bytes >= 0.9 * (folder / "model.safetensors").stat().st_size
+        assert limit_bytes == active_bytes + device._WIRED_MARGIN_BYTES
 
 
 @pytest.fixture(scope="module")

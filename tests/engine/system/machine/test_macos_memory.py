@@ -57,6 +57,15 @@ def test_overcommitting_spares_wired_memory_and_needs_normal_pressure(
     assert macos_memory.overcommit_limit_bytes(16 << 30, runner_pages * mmap.PAGESIZE) == expected
 
 
+def test_runners_keep_their_models_resident_unless_wiring_is_off(monkeypatch):
+    monkeypatch.delenv("EXO_NO_WIRED_MEMORY", raising=False)
+    environment = macos_memory.build_residency_environment()
+    assert environment["MLX_METAL_RESIDENCY_REFRESH_INTERVAL_MS"] == "1000"
+    assert 90 * 86_400 < int(environment["GGML_METAL_RESIDENCY_KEEP_ALIVE_S"]) < 2**31 // 200
+    monkeypatch.setenv("EXO_NO_WIRED_MEMORY", "1")
+    assert macos_memory.build_residency_environment() == {"GGML_METAL_NO_RESIDENCY": "1"}
+
+
 @pytest.mark.skipif(sys.platform != "darwin", reason="needs macOS")
 def test_figures_match_the_system():
     output = subprocess.run(["/usr/sbin/sysctl", "-n", "iogpu.wired_limit_mb"], capture_output=True, check=False).stdout

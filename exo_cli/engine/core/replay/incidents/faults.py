@@ -190,6 +190,7 @@ class Incident:
         reason: How a node was lost, as in `NodeTimedOut`, or "alone" if it restarted without peers.
         failure_cause: Why a runner or download failed, if its node could tell.
         has_crashed: Whether the node has started again without a clean stop. Silence alone does not show that.
+        has_rebooted: Whether the node's machine has booted again.
         is_timeout: Whether a runner or download failed because it made no progress.
         condition: The logged impairment, if `kind` is "condition". `exposed` has the model of each affected instance.
         awaited_ids: The absent nodes that must rejoin before the condition counts as ended.
@@ -223,6 +224,7 @@ class Incident:
     reason: str = ""
     failure_cause: FailureCause | None = None
     has_crashed: bool = False
+    has_rebooted: bool = False
     is_timeout: bool = False
     condition: Condition | None = None
     exposed: dict[str, str] = field(default_factory=dict[str, str])

@@ -86,6 +86,7 @@ def _explain_absence(history: FaultHistory, absence: Incident, signal: Signal, o
     n_starts = signal.incarnation - old.incarnation
     is_unexplained = absence.kind == "node_lost" and absence.reason != "impaired"
     absence.has_crashed = is_unexplained and n_starts != 0 and not signal.had_clean_stop
+    absence.has_rebooted = _has_rebooted(old, signal)
     witness = history.hosts.get(absence.witness_id)
     witness_joined = witness.joined if witness else None
     was_witness_away = (
@@ -99,7 +100,7 @@ def _explain_absence(history: FaultHistory, absence: Incident, signal: Signal, o
             absence.kind, absence.root_cause, absence.cause = "node_stopped", "stop", _UNLOGGED_STOP_MESSAGE
         else:
             absence.root_cause, absence.cause = "partition", f"while out of contact, {_UNLOGGED_STOP_MESSAGE}"
-    elif _has_rebooted(old, signal):
+    elif absence.has_rebooted:
         absence.cause += ", and its machine rebooted"
     elif is_unexplained and n_starts:
         absence.cause += ", and it restarted"
@@ -119,6 +120,7 @@ def _report_restart(history: FaultHistory, signal: Signal, old: HostInfo, now: P
     cause = _RESTART_MESSAGES[_has_rebooted(old, signal), is_clean]
     restart = Incident("node_restarted", "host", now, signal.node_id, cause, cleared=now, witness_id=signal.peer_id)
     restart.has_crashed = not is_clean
+    restart.has_rebooted = _has_rebooted(old, signal)
     restart.member_ids = history.list_expected()
     if restart.member_ids == [signal.node_id]:
         restart.reason = "alone"  # This marks a one-node cluster, whose restarts do not count as a recurring fault.

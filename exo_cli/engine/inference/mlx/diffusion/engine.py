@@ -85,7 +85,6 @@ class DiffusionEngine:
     def _load(self, folder: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the pipeline on the model's thread, one weight at a time, to report progress and allow cancellation."""
         device.set_blas_threads(self._config.threads)
-        device.set_wired_limit()
         check_device(self._config)
         if not device.on_gpu():
             mx.disable_compile()  # It needs a C++ compiler.
@@ -102,6 +101,7 @@ class DiffusionEngine:
         if model_bytes >= MIN_CPU_KERNEL_BYTES and device.has_cpu_kernels():
             pipeline.use_cpu_kernels(self._config.threads)
         self._pipeline = pipeline
+        device.wire_weights()
         return LoadResult(model_bytes)
 
     def _run_task(self, task_id: str, params: ImageParams, cancelled: Cancelled) -> None:

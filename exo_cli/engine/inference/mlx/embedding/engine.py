@@ -59,7 +59,6 @@ class EmbeddingEngine:
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         """Load the tokenizer and weights. On a CPU, compute in float32 and install exo's kernels if there are any."""
-        device.set_wired_limit()
         check_device(self._config)
         _configure_allocator()
         if not device.on_gpu():
@@ -84,6 +83,7 @@ class EmbeddingEngine:
             install_encoder_kernels(network)
             install_matmul_kernels(network, self._config.threads, precompile=False)
         on_progress(self._card.n_layers, self._card.n_layers)
+        device.wire_weights()
         return LoadResult(loader.model_bytes(network))
 
     def warmup(self, cancelled: Cancelled) -> None:
