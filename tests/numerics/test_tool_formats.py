@@ -50,6 +50,8 @@ def check(source):
     output = turn.removeprefix(prompt.content.partition(QUESTION.content)[2])
     if not tool_format.end:  # Cut at the end-of-turn token, where generation would stop.
         output = output[: output.index("<", output.index('["v"]'))]
+    if not tool_format.start:  # Without this optional marker, a call is held back instead of streamed.
+        output = "<|python_tag|>" + output
     outputs = [item for character in output for item in parser.feed(character)] + list(parser.close(is_complete=True))
     calls = [item for item in outputs if isinstance(item, ToolCall)]
     if [(call.name, json.loads(call.arguments or "null")) for call in calls] != [

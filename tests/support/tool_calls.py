@@ -6,7 +6,7 @@ import pytest
 
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS, HarmonyParser, OutputParser
-from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
+from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT, TOOL_FORMATS
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 
 _COMMON = ("hermes", "qwen3_coder")
@@ -87,9 +87,12 @@ def render_call(format_name, name, arguments):
     return TOOL_FORMATS[format_name].start + body + TOOL_FORMATS[format_name].end
 
 
-def create_parser(format_name, tools, markers=None, *, is_constrained=False, requires_grammar=False, **options):
+def create_parser(
+    format_name, tools, markers=None, *, is_constrained=False, requires_grammar=False, messages=(), **options
+):
+    tool_format = GENERIC_FORMAT if format_name == "generic" else TOOL_FORMATS[format_name]
     calls = ToolCallParser(
-        "t", TOOL_FORMATS[format_name], tools, is_constrained=is_constrained, requires_grammar=requires_grammar
+        "t", tool_format, tools, is_constrained=is_constrained, requires_grammar=requires_grammar, messages=messages
     )
     if format_name == "harmony" or markers == HARMONY_MARKERS:
         return HarmonyParser((), calls, **options)

@@ -34,7 +34,7 @@ CallIssue = Literal[
     "stray_marker",
     "unfinished_reasoning",
 ]
-"""What can be amiss with a tool call or with reasoning. A malformed, truncated or fenced call stays text."""
+"""What can be amiss with a tool call or with reasoning. A malformed, truncated or fenced (quoted) call stays text."""
 
 
 class Usage(FrozenModel):

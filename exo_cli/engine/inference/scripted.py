@@ -437,11 +437,11 @@ def _create_parser(task_id: str, params: ChatParams | ImageParams) -> OutputPars
     """Create a parser for the most common format: `<think>` tags and JSON tool calls."""
     if isinstance(params, ImageParams):
         return OutputParser(())
-    calls = ToolCallParser(task_id, TOOL_FORMATS["hermes"], params.enabled_tools) if params.enabled_tools else None
+    calls = ToolCallParser(task_id, TOOL_FORMATS["hermes"], params.enabled_tools, messages=params.messages)
     return OutputParser(
         params.stop,
         ReasoningMarkers(),
-        calls,
+        calls if params.enabled_tools else None,
         parallel_tool_calls=params.several_calls,
         streams_calls=bool(params.stream_calls),
     )

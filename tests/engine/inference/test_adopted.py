@@ -20,6 +20,7 @@ from exo_cli.engine.system.server_probe import identify_server, poll_model, run_
 from tests.support.builders import make_instance
 from tests.support.fake_chat_server import HANG, make_event, serve_chat
 from tests.support.fake_servers import serve_fake
+from tests.support.tool_calls import render_call
 
 HELLO = (ChatMessage(role="user", content="Hello"),)
 
@@ -56,9 +57,9 @@ def inspect(server):
     return run_model(identify_server(RemoteServer(url=server.url, model="m", has_fixed_slots=False)))
 
 
-def generate(engine, cancels_after=1000, **params):
+def generate(engine, cancels_after=1000, messages=HELLO, **params):
     outputs = []
-    engine.add_request("t", ChatParams(messages=HELLO, **params), lambda: len(outputs) >= cancels_after)
+    engine.add_request("t", ChatParams(messages=messages, **params), lambda: len(outputs) >= cancels_after)
     while not outputs or not isinstance(outputs[-1], GenerationResult | Exception):
         outputs += (output for _, output in engine.step())
     return outputs
@@ -94,6 +95,24 @@ def test_only_complete_calls_to_offered_tools_reach_the_client(engine, server):
     *outputs, result = generate(engine, tools=(Tool(name="f"),), only_offered_tools=True)
     assert [(each.name, each.arguments) for each in outputs if isinstance(each, ToolCall)] == [("f", '{"a": 1}')]
     assert result.usage.call_issues == {"unknown_tool": 1, "truncated": 1}
+
+
+@pytest.mark.parametrize(
+    ("question", "content", "runs"),
+    [
+        ("Hello", "A stray ` here.\n", True),
+        ('Call f with {"a": "b"}', "", True),
+        (render_call("hermes", "f", {"a": "c"}), "", True),
+        ("Hello", "For example:\n```xml\n", False),
+        ("Hello", "<think>Maybe ", False),
+        *((f"It says {render_call(name, 'f', {'a': 'b'})}.", "", False) for name in ("hermes", "glm", "mistral")),
+    ],
+)
+def test_call_that_the_server_found_in_a_quotation_is_text(engine, server, question, content, runs):
+    call = {"function": {"name": "f", "arguments": '{"a": "b"}'}}
+    server.events = [make_event(content=content), make_event("tool_calls", tool_calls=[call])]
+    *_, last, _ = generate(engine, messages=(ChatMessage(role="user", content=question),), tools=(Tool(name="f"),))
+    assert isinstance(last, ToolCall) if runs else last.text == 'f({"a": "b"})'
 
 
 def test_silent_request_shows_signs_of_life_and_cancelling_it_hangs_up(engine, server):

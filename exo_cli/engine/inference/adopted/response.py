@@ -12,8 +12,8 @@ from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError, EngineOutput, GenerationResult, TextDelta
 from exo_cli.engine.inference.text.output_parser import OutputParser, ParsedOutput, ReasoningMarkers
-from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT
-from exo_cli.engine.inference.text.tool_parser import ToolCallParser
+from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT, TOOL_FORMATS
+from exo_cli.engine.inference.text.tool_parser import ToolCallParser, collect_input
 from exo_cli.engine.system.json_http import parse_object
 from exo_cli.engine.system.random_ids import random_id
 from exo_cli.engine.system.remote_server import RemoteServer
@@ -40,11 +40,16 @@ class ResponseParser:
         self._finish_reason: str | None = None
         self._counts = Counter[str]()
         self._calls = defaultdict[int, dict[str, str]](lambda: {"name": "", "arguments": ""})
+        self._are_calls_quoted = False
         tool_parser = None
         if params.enabled_tools and "tools" in server.lacks:
             only_offered = bool(params.only_offered_tools)
             tool_parser = ToolCallParser(
-                random_id("t"), GENERIC_FORMAT, params.enabled_tools, only_offered_tools=only_offered
+                random_id("t"),
+                GENERIC_FORMAT,
+                params.enabled_tools,
+                only_offered_tools=only_offered,
+                messages=params.messages,
             )
         markers = None if params.json_schema else ReasoningMarkers()
         self._text_parser = OutputParser(params.stop, markers, tool_parser, parallel_tool_calls=params.several_calls)
@@ -92,6 +97,7 @@ class ResponseParser:
         if text := delta.get("content"):
             yield from self._text_parser.feed_token(_replace_surrogates(text))
         for piece in delta.get("tool_calls") or ():
+            self._are_calls_quoted |= self._text_parser.is_quoting  # Servers find calls inside code fences too.
             call = self._calls[piece.get("index", len(self._calls))]  # Ollama sends whole calls, without an index.
             function = piece.get("function") or {}
             arguments = function.get("arguments") or ""
@@ -147,12 +153,16 @@ class ResponseParser:
         for call in self._calls.values():
             arguments = call["arguments"] or ("" if is_truncated else "{}")
             try:
-                parse_object(arguments.encode())
+                decoded = parse_object(arguments.encode())
             except ConnectionError:
                 issues["truncated" if is_truncated else "malformed"] += 1
                 continue
             if not call["name"]:
                 issues["malformed"] += 1
+                continue
+            if self._are_calls_quoted or self._is_copied(call["name"], decoded):
+                issues["fenced"] = 1
+                yield TextDelta(f"{call['name']}({arguments})", 0)
                 continue
             if all(tool.name != call["name"] for tool in self._params.enabled_tools):
                 issues["unknown_tool"] += 1
@@ -162,6 +172,19 @@ class ResponseParser:
             yield ToolCall(id=random_id("call"), name=call["name"], arguments=arguments)
             if not self._params.several_calls:
                 break
+
+    def _is_copied(self, name: str, arguments: object) -> bool:
+        """Whether a user or a tool wrote this call with its markers. Only the server knows the model's format."""
+        text = "" if self._params.must_call else collect_input(self._params.messages)
+        for syntax in TOOL_FORMATS.values():
+            if not syntax.start or syntax.start not in text:
+                continue
+            parser = ToolCallParser("", syntax, self._params.enabled_tools)
+            for rest in text.split(syntax.start)[1:]:
+                body = rest.partition(syntax.end)[0] if syntax.end else rest[: rest.rfind("}") + 1]
+                if any(call[:2] == (name, arguments) for call in parser.read_calls(body + syntax.end)):
+                    return True
+        return False
 
 
 def _replace_surrogates(text: str) -> str:

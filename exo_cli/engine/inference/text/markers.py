@@ -2,13 +2,15 @@
 
 import re
 from collections.abc import Iterable
-from typing import NamedTuple
 
 _FENCE = re.compile(r"\s*(?P<delimiter>`{3,}(?=[^`]*$)|~{3,})(?P<language>.*)")
 _INLINE_QUOTE = re.compile(
     r"""(?P<ticks>`++).*?(?<!`)(?P=ticks)(?!`)|(?P<open_ticks>`+)"""
     r"""|(?<![\w`)\]])[rbfRBF]{0,2}(?:(?P<quote>["'])(?:[^\\]|\\.)*?(?P=quote)|(?P<open_quote>["']))"""
 )
+_CODE_INDENTS = ("  ", "\t")
+_WITHIN_SENTENCE = re.compile(r"""(?:[\w,] |[`"'(] ?)\Z""")
+"""Text that goes on to mention a call. A model writes a real one after a sentence, or without a space before it."""
 
 
 class MarkerFinder:
@@ -37,61 +39,66 @@ class MarkerFinder:
         return len(text), ""
 
 
-class Quote(NamedTuple):
-    """An open quotation: its `delimiter`, and whether it `is_empty` so far."""
-
-    delimiter: str
-    is_empty: bool
-
-
 class QuoteTracker:
-    """Follows Markdown's code fences and block quotes, and the code spans and quotation marks of the current line."""
+    """Follows Markdown's code blocks and block quotes, and the code spans and quotation marks of the current line."""
 
     def __init__(self) -> None:
-        self.line = self.previous_line = ""
-        self._fence: Quote | None = None
+        self.line = ""
+        self._fence = ""  # The delimiter of the open code fence.
         self._n_nested_fences = 0
+        self._unmatched = ""  # The last delimiter that a line left open. It is stray, or its quotation spans lines.
+        self._has_seen_unmatched = False
 
     def feed(self, text: str) -> None:
-        """Add text, and open or close a code fence for each line that it completes."""
-        if "\n" not in text:
-            self.line += text
-            return
-        *lines, self.line = (self.line + text).split("\n")
-        self.previous_line = lines[-1]
-        for line in lines:
-            self._update_fence(line)
+        """Add text, and open or close a quotation for each line that it completes."""
+        first, *others = text.split("\n")
+        self.line += first
+        for line in others:
+            self._end_line()
+            self.line = line
 
-    def _update_fence(self, line: str) -> None:
-        """Open or close a code fence if the complete `line` is one. Note when the open fence gets any content."""
-        match = _FENCE.fullmatch(line)
-        if self._fence is None:
-            if match:
-                self._fence = Quote(match["delimiter"], is_empty=True)
-            return
-        if match and match["delimiter"].startswith(self._fence.delimiter):  # A shorter fence is only content.
+    def _end_line(self) -> None:
+        match = _FENCE.fullmatch(self.line)
+        if self._fence:
             # Unlike Markdown, models nest equally long fences. One with a language opens, and one without closes.
-            if match["language"].strip():
+            if match and match["delimiter"].startswith(self._fence) and match["language"].strip():
                 self._n_nested_fences += 1
-            elif self._n_nested_fences:
+            elif self._ends_with_fence and self._n_nested_fences:
                 self._n_nested_fences -= 1
-            else:
-                self._fence = None
-                return
-        if line.strip():
-            self._fence = self._fence._replace(is_empty=False)
+            elif self._ends_with_fence:
+                self._fence = ""
+                self._has_seen_unmatched |= not match  # After code on its line, the delimiter may be code too.
+        elif match and self.line.strip() == self._unmatched:  # This closes a fence that began within a line.
+            self._unmatched = ""
+        elif match:
+            self._fence = match["delimiter"]
+        elif delimiter := self.inline_quote:
+            self._unmatched = delimiter
+            self._has_seen_unmatched = True
 
     @property
-    def inline_quote(self) -> Quote | None:
-        """The code span or quotation that is open on the current line."""
+    def _ends_with_fence(self) -> bool:
+        return self.line.rstrip().endswith(self._fence)
+
+    @property
+    def inline_quote(self) -> str:
+        """The delimiter of the code span or quotation that is open on the current line, or ""."""
         for match in _INLINE_QUOTE.finditer(self.line):
             if delimiter := match["open_ticks"] or match["open_quote"]:
-                return Quote(delimiter, is_empty=not self.line[match.end() :].strip())
-        return None
+                return delimiter
+        return ""
 
     @property
-    def quote(self) -> Quote | None:
-        """Any open quotation. A block quote counts as empty, since nothing has to close it."""
+    def is_quoting(self) -> bool:
+        """Whether the next text is in a code block or block quote, or directly follows an opening delimiter."""
         if self._fence:
-            return self._fence._replace(is_empty=self._fence.is_empty and not self.line.strip())
-        return Quote(">", is_empty=True) if self.line.lstrip().startswith("> ") else self.inline_quote
+            return self._n_nested_fences > 0 or not self._ends_with_fence
+        if self.line.lstrip().startswith("> ") or (self.line.isspace() and self.line.startswith(_CODE_INDENTS)):
+            return True
+        delimiter = self.inline_quote
+        return delimiter not in ("", self._unmatched) and self.line.endswith(delimiter)
+
+    @property
+    def may_be_quoting(self) -> bool:
+        """Whether the next text follows a delimiter that may be stray, or continues a sentence."""
+        return self._has_seen_unmatched or bool(self.inline_quote or _WITHIN_SENTENCE.search(self.line))

@@ -18,7 +18,7 @@ from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, TextDelta
 from exo_cli.engine.inference.text.call_templates import Partial
-from exo_cli.engine.inference.text.markers import MarkerFinder, Quote, QuoteTracker
+from exo_cli.engine.inference.text.markers import MarkerFinder, QuoteTracker
 from exo_cli.engine.inference.text.structured_output import Choice, Constraint
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, get_harmony_recipient
 from exo_cli.engine.inference.text.tool_grammar import GuidedCalls, HeldCallGuide, requires_tool_grammar
@@ -196,7 +196,6 @@ _MarkerStep = Generator[ParsedOutput, None, _Outcome]
 _BLANK_LINES = re.compile(r"(?:[ \t]*\r?\n)*")
 _UP_TO_FOUR_NON_SPACES = r"\S{0,4}"
 """What may lie between a quoted end of reasoning and the closing quote, as in the pattern `"</think>\\s*"`."""
-_CODE_INDENTS = ("  ", "\t")
 _END_OF_THOUGHT = re.compile(r"(?:^|[\w.!?\u3002])$")
 """The line before a stray end of reasoning. Prose that mentions the marker has a space or a bracket there."""
 _NO_TOKENS = 0
@@ -220,8 +219,8 @@ class OutputParser:
     - The *pending* text has arrived, but is not parsed yet. `stripped_pending` is `_pending.lstrip()`.
     - A *wrapper* is a marker that is dropped from the content: `<answer>`, `</answer>`, or the start of another message
       in the same response. A *closer* is a wrapper that follows the content.
-    - A *misplaced* call lacks its start marker, or is inside reasoning or a quotation. It is held back, and counts as a
-      call only if the response ends with it, without closing the reasoning or the quotation.
+    - A call in reasoning, in a quotation, or copied from the input is text. A *held* call may be either: it lacks its
+      start marker, or follows text that may be quoting it. It counts as a call only if the response ends with it.
     - A *guide* exists while a grammar constrains tool calls. It collects their text, and supplies the next grammar.
     - `_calls` is the parser for tool calls. Its matchers return `Partial.MATCH` if more text could complete a match.
 
@@ -275,6 +274,8 @@ class OutputParser:
         self._may_start_reasoning = initial_state == "text" and not has_reasoned
         self._has_content = bool(prefill)
         self._has_mentioned_reasoning = bool(reasoning_markers and reasoning_markers.start in prefill)
+        self._is_reasoning_in_content = False  # Reasoning began after content, so it is returned as content.
+        self._has_mentioned_call = False  # A start marker was text, so a header after it is text too.
         self._issues = tool_parser.issues if tool_parser else Counter[CallIssue]()
 
         # The current section.
@@ -284,7 +285,7 @@ class OutputParser:
         self._looks_for_leading_markers = bool(reasoning_markers or tool_parser) and not self._has_content
         self._drops_leading_blank_lines = initial_state == "reasoning"  # The prompt then ends with a marker.
         self._guide: GuidedCalls | None = None  # This follows the open tool call while a grammar constrains it.
-        self._held_guide: HeldCallGuide | None = None  # This follows a call that lacks its start marker.
+        self._held_guide: HeldCallGuide | None = None  # This follows a held call.
         self._call_text = ""  # The text of the open tool call, if there is no guide.
         if tool_parser and initial_state == "call":
             self._open_call(tool_parser.call_prefix)
@@ -371,6 +372,11 @@ class OutputParser:
     @property
     def _is_reasoning(self) -> bool:
         return self._state == "reasoning"
+
+    @property
+    def is_quoting(self) -> bool:
+        """Whether a call that began here would only be shown or considered."""
+        return self._is_reasoning or self._is_reasoning_in_content or self._quote_tracker.is_quoting
 
     @property
     def _any_guide(self) -> GuidedCalls | None:
@@ -464,19 +470,10 @@ class OutputParser:
             yield from self._emit(self._take(len(self._pending)))
             return False
 
-        seeks_calls = self._tool_parser is not None and self._state == "text"
-        if seeks_calls and not self._quote_tracker.line and not self._pending[0].isspace():
-            outcome = yield from self._on_call_in_prose()
-            if outcome is not _Outcome.PLAIN_TEXT:
-                return outcome is _Outcome.CONSUMED
-
         # Without a whole marker, `marker` is "", and `text_length` excludes any incomplete marker at the end.
         text_length, marker = self._finders[self._state].find(self._pending)
         if self._at_eof and not marker:  # An incomplete marker at the end of the stream is text.
             text_length = len(self._pending)
-        if seeks_calls and (line_length := self._pending.find("\n", 0, text_length) + 1):
-            yield from self._emit(self._take(line_length))  # The next line may begin a call.
-            return True
         yield from self._emit(self._take(text_length))
         if not marker or self.is_finished:
             return False
@@ -492,49 +489,42 @@ class OutputParser:
         """Handle the `marker` that starts the pending text, by ending the current section or opening a tool call."""
         if self._state == "call":
             return (yield from self._on_marker_in_call(marker))
-        if self._tool_parser and marker in self._tool_parser.start_markers:
-            return (yield from self._on_call_marker(marker, marker_index=0))
         if self._state == "reasoning":
             return self._on_end_of_reasoning(marker)
+        if self._tool_parser and marker in self._tool_parser.start_markers:
+            outcome = yield from self._on_call_marker(marker, marker_index=0)
+            self._has_mentioned_call |= outcome is _Outcome.PLAIN_TEXT
+            return outcome
         if self._markers and marker in self._markers.closers:  # Such as `</answer>`.
             return (yield from self._on_closer())
         if marker in self._reasoning_tags:
             return self._on_reasoning_tag_in_content(marker)
-        return (yield from self._on_call_in_prose())  # The marker begins a header, as `<function=` does.
+        return (yield from self._on_header_tag())
 
     def _on_reasoning_tag_in_content(self, marker: str) -> _Outcome:
         """Drop an end of reasoning that nothing has opened, unless the content is about such markers."""
         start, _ = self._reasoning_tags
         self._has_mentioned_reasoning |= marker == start
         tracker = self._quote_tracker
-        if self._has_mentioned_reasoning or tracker.quote or not _END_OF_THOUGHT.search(tracker.line):
+        is_quoted = tracker.is_quoting or bool(tracker.inline_quote)
+        self._is_reasoning_in_content = marker == start and not is_quoted and not tracker.line.strip()
+        if self._has_mentioned_reasoning or is_quoted or not _END_OF_THOUGHT.search(tracker.line):
             return _Outcome.PLAIN_TEXT
         self._take(len(marker))
         self._issues["stray_marker"] += 1
         self._quote_tracker = QuoteTracker()
         return _Outcome.CONSUMED
 
-    def _on_call_in_prose(self) -> _MarkerStep:
-        """Handle content that may be a call without its start marker, because it begins a line or a header's tag."""
-        tracker = self._quote_tracker
-        begins_fence = tracker.quote is not None and tracker.quote.is_empty and not tracker.line
-        follows_quoted_marker = (tracker.line or tracker.previous_line).rstrip().endswith(self._calls.start_markers)
-        if follows_quoted_marker or tracker.line.startswith(_CODE_INDENTS) or (tracker.quote and not begins_fence):
+    def _on_header_tag(self) -> _MarkerStep:
+        """Handle a tag such as `<function=` in content. Qwen3-Coder often omits the start marker before it."""
+        if self.is_quoting or self._quote_tracker.inline_quote or self._has_mentioned_call:
             return _Outcome.PLAIN_TEXT
         match = self._calls.match_offered_call(self._pending)
         if match is Partial.MATCH and not self._at_eof:
             return _Outcome.NEEDS_MORE_TEXT
         if match is not True:
             return _Outcome.PLAIN_TEXT
-        if begins_fence:  # Some models call like this, but an example looks the same.
-            self._issues["fenced"] += 1
-        else:
-            outcome = yield from self._on_misplaced_call(self._pending)
-            if outcome is not _Outcome.PLAIN_TEXT:
-                return outcome
-            self._issues["truncated" if self._was_truncated else "malformed"] += 1
-        yield from self._emit(self._take(1))  # The rest no longer begins a call, so it is counted once.
-        return _Outcome.CONSUMED
+        return (yield from self._on_held_call(self._pending))
 
     def _on_marker_in_call(self, marker: str) -> _MarkerStep:
         """Finish the open tool call at `marker`, which is either its end marker or the next call's start marker."""
@@ -549,9 +539,9 @@ class OutputParser:
     def _on_end_of_reasoning(self, marker: str) -> _Outcome:
         """End the reasoning at `marker`, unless the model is only quoting the marker, as in `the "</think>" tag`."""
         # Once the reasoning budget is spent, a grammar forces the model to write the marker, so it is no quotation.
-        open_quote = None if self._is_over_reasoning_budget else self._quote_tracker.inline_quote
-        if open_quote is not None:
-            quote_character = open_quote.delimiter[0]
+        open_quote = "" if self._is_over_reasoning_budget else self._quote_tracker.inline_quote
+        if open_quote:
+            quote_character = open_quote[0]
             after_marker = self._pending[len(marker) :]
             if _closes_quotation(after_marker, quote_character, at_eof=self._at_eof):
                 return _Outcome.PLAIN_TEXT
@@ -561,6 +551,7 @@ class OutputParser:
             if is_undecided and not self._at_eof:
                 return _Outcome.NEEDS_MORE_TEXT
         self._take(len(marker))
+        self._has_mentioned_reasoning |= self._quote_tracker.is_quoting  # The marker may be part of an example.
         self._enter_section("text")
         return _Outcome.CONSUMED
 
@@ -632,89 +623,68 @@ class OutputParser:
             return _Outcome.NEEDS_MORE_TEXT
         if self._json_schema is not None:  # The text is the requested JSON value, even if it looks like a call.
             return _Outcome.PLAIN_TEXT
-        return (yield from self._on_call_without_marker(stripped_pending))
-
-    def _on_call_without_marker(self, stripped_pending: str) -> _MarkerStep:
-        """Handle content that may begin with a tool call, although it has no start marker such as `<tool_call>`."""
-        format_requires_marker = bool(self._calls.start)
-        if format_requires_marker:
-            if self._has_content:  # The stricter rule of `_on_call_in_prose` applies.
-                return _Outcome.PLAIN_TEXT
-            return (yield from self._on_possible_call(stripped_pending, allows_unknown_tool=False))
-
-        well_formed_call_match = self._calls.match_unmarked_call(stripped_pending)  # True, False or `Partial.MATCH`.
-        if well_formed_call_match is True:
-            self._pending = stripped_pending
-            self._open_call(marker="")
-            return _Outcome.CONSUMED
-        if well_formed_call_match is Partial.MATCH and not self._at_eof:
-            return _Outcome.NEEDS_MORE_TEXT
-        return (yield from self._on_possible_call(stripped_pending, allows_unknown_tool=True))
-
-    def _on_possible_call(self, text: str, *, allows_unknown_tool: bool) -> _MarkerStep:
-        """Treat `text` as a misplaced tool call if it begins like a call, such as `{"name"` or `<function=f>`."""
-        call_start = self._calls.bare_opener.match(text)
+        if self._has_content or not stripped_pending.startswith(self._calls.format.bare_starts):
+            return _Outcome.PLAIN_TEXT
+        call_start = self._calls.bare_opener.match(stripped_pending)
         if call_start is Partial.MATCH and not self._at_eof:
             return _Outcome.NEEDS_MORE_TEXT
         if not isinstance(call_start, re.Match):
             return _Outcome.PLAIN_TEXT
-        tool_name = call_start.groupdict().get("name")  # The start of a JSON call may not include the name yet.
-        is_unknown_tool = tool_name and tool_name not in self._calls.tools
-        if is_unknown_tool and not allows_unknown_tool:
-            return _Outcome.PLAIN_TEXT
-        return (yield from self._on_misplaced_call(text))
-
-    def _is_clearly_quoted(self, open_quote: Quote) -> bool:
-        """Whether a tool call's start marker inside `open_quote` is certainly quoted text, rather than a real call."""
-        # In content, a quotation that already has other text may just be one that the model forgot to close.
-        marker_begins_quotation = open_quote.is_empty
-        return marker_begins_quotation or self._state == "reasoning"
+        return (yield from self._on_held_call(stripped_pending, may_be_bare=True))
 
     def _on_call_marker(self, marker: str, marker_index: int) -> _MarkerStep:
-        """Open a tool call at the start `marker` in the pending text, unless the model only talks about the marker."""
-        open_quote = self._quote_tracker.quote
-        if open_quote is not None and self._is_clearly_quoted(open_quote):
-            return _Outcome.PLAIN_TEXT
-        is_misplaced = open_quote is not None or self._state == "reasoning"
-
-        after_marker = self._pending[marker_index + len(marker) :]
-        is_alone_on_line = self._quote_tracker.line.strip() == "" and after_marker.startswith("\n")
+        """Open a tool call at the start `marker` in the pending text, unless the model only talks about the call."""
+        text = self._pending[marker_index:]
+        after_marker = text[len(marker) :]
         allows_prose = self._json_schema is None  # With a schema, the grammar allows only a JSON value or a call.
-        may_be_prose = allows_prose and (is_misplaced or not is_alone_on_line)
-        if may_be_prose:  # The marker counts only if the start of a call, such as `{`, follows it.
-            call_start = self._calls.opener.match(after_marker)
+        is_doubtful = allows_prose and (self._quote_tracker.may_be_quoting or self._has_mentioned_reasoning)
+        is_alone_on_line = self._quote_tracker.line.strip() == "" and after_marker.startswith("\n")
+        if is_doubtful or (allows_prose and not is_alone_on_line):
+            call_start = self._calls.opener.match(after_marker)  # The start of a call, such as `{`, must follow.
             if call_start is None:
                 return _Outcome.PLAIN_TEXT
             if call_start is Partial.MATCH:
                 return _Outcome.PLAIN_TEXT if self._at_eof else _Outcome.NEEDS_MORE_TEXT
 
-        if is_misplaced:  # A call inside reasoning or a quotation counts only if the response ends with the call.
-            return (yield from self._on_misplaced_call(self._pending[marker_index:]))
+        if self.is_quoting:
+            self._issues["fenced"] = 1
+            return _Outcome.PLAIN_TEXT
+        self._content_constraint = None  # The grammar that allowed the marker ends with it.
+        if outcome := self._check_copy(text):
+            return outcome
+        if is_doubtful:
+            return (yield from self._on_held_call(text))
         yield from self._flush_stop_filter()  # Emit the content that precedes the call.
         self._pending = after_marker
         self._open_call(marker)
         return _Outcome.CONSUMED
 
-    def _on_misplaced_call(self, text: str) -> _MarkerStep:
-        """Handle what looks like a tool call but lacks its marker, or is inside reasoning or a quotation.
+    def _check_copy(self, text: str) -> _Outcome | None:
+        """Return None unless the call that begins `text` is, so far, a copy of one in the input."""
+        copy_length = self._calls.measure_copy(text)
+        if not copy_length:
+            return None
+        if copy_length == len(text) and not self._at_eof:
+            return _Outcome.NEEDS_MORE_TEXT
+        self._issues["fenced"] = 1
+        return _Outcome.PLAIN_TEXT
 
-        `text` runs from that call to the end of the pending text. It is held back as long as it could consist only of
-        calls. The calls are yielded only if the response ends with them.
+    def _on_held_call(self, text: str, *, may_be_bare: bool = False) -> _MarkerStep:
+        """Hold back `text` while it could consist only of calls, and yield the calls if the response ends with them.
+
+        `text` runs from the first call to the end of the pending text.
         """
-        if self._markers and self._state == "reasoning" and self._markers.end in text:
-            return _Outcome.PLAIN_TEXT  # The reasoning ends after the call, so the call was only a draft.
         ignorable_markers = self._markers.wrappers if self._markers else ()  # An example is `</answer>`.
         # Split the text into one piece per call. Until the stream ends, the text may end with an unfinished call.
         call_texts = self._calls.split_sections(text, ignorable_markers, is_complete=self._at_eof)
         self._guide_held_calls(call_texts or ())
-        if call_texts is None:  # The text has something besides calls.
-            return _Outcome.PLAIN_TEXT
-        if not self._at_eof:
+        if call_texts is not None and not self._at_eof:
             return _Outcome.NEEDS_MORE_TEXT
-        tool_calls = (
-            [] if self._was_truncated else self._calls.parse_misplaced(call_texts, follows_content=self._has_content)
-        )
-        if not tool_calls:  # The calls are truncated or invalid.
+        is_cut = call_texts is not None and self._was_truncated
+        tool_calls = [] if is_cut else self._calls.parse_held(call_texts or (), may_be_bare=may_be_bare)
+        if not tool_calls:
+            if self._calls.match_offered_call(self._calls.strip_start(text)) is True:
+                self._issues["truncated" if is_cut else "malformed"] = 1
             return _Outcome.PLAIN_TEXT
         self._pending = ""
         yield from self._flush_stop_filter()
@@ -722,12 +692,12 @@ class OutputParser:
         return _Outcome.CONSUMED
 
     def _guide_held_calls(self, call_texts: Sequence[str]) -> None:
-        """Constrain the last of the calls that are held back, once the first is recognizable as an unmarked call."""
+        """Constrain the last of the calls that are held back, once the first is recognizable as a call."""
         if not call_texts or self._at_eof or not self._calls.is_constrained:
             self._held_guide = None
             return
         may_be_mention = self._quote_tracker.line.strip() and "\n" not in call_texts[0]
-        if may_be_mention or self._calls.match_offered_call(call_texts[0]) is not True:
+        if may_be_mention or self._calls.match_offered_call(self._calls.strip_start(call_texts[0])) is not True:
             return
         index = len(call_texts) - 1
         if self._held_guide is None or self._held_guide.index != index:
@@ -748,7 +718,7 @@ class OutputParser:
         if may_become_marker and not self._at_eof:  # This includes an empty `rest`.
             return _Outcome.NEEDS_MORE_TEXT
         is_end_of_stream = not rest
-        has_content_ended = is_end_of_stream or rest.startswith(next_starts)
+        has_content_ended = is_end_of_stream or (rest.startswith(next_starts) and not self.is_quoting)
         if not has_content_ended:
             return _Outcome.PLAIN_TEXT
         yield from self._flush_stop_filter()
@@ -899,7 +869,7 @@ def _create_marker_finders(markers: ReasoningMarkers | None, calls: ToolCallPars
     reasoning_tags = (markers.start, markers.end) if markers else ()
     return {
         "text": MarkerFinder([*call_starts, *content_ends, *header_tags, *reasoning_tags]),
-        "reasoning": MarkerFinder([*call_starts, *reasoning_ends]),
+        "reasoning": MarkerFinder(reasoning_ends),
         "call": MarkerFinder([*call_starts, *call_ends]),
     }
 
@@ -968,23 +938,20 @@ class HarmonyParser(OutputParser):
         text = self._pending.lstrip()
         may_be_header = _may_start_with(text, _HEADER_STARTS)
         header, header_end, body = self._pending.partition(_MESSAGE)
-        if may_be_header and header_end:
+        copy_outcome = None
+        if header_end and self._tool_parser and TO_FUNCTIONS in header:
+            copy_outcome = self._check_copy(self._pending[header.index(TO_FUNCTIONS) :])
+        if may_be_header and header_end and copy_outcome is None:
             self._pending = body
             self._start_message(header + header_end)
-        elif may_be_header and not self._at_eof:
+        elif may_be_header and not self._at_eof and copy_outcome is not _Outcome.PLAIN_TEXT:
             return False
         elif may_be_header and text.startswith("<|") and TO_FUNCTIONS not in text:
             self._pending = ""  # The stream ended within a header's markup, and the header names no tool.
-        else:  # The text is content: either the model is not using the Harmony format, or its tool call was cut off.
+        else:  # The text is content: the model is not using the Harmony format, or its call is cut off or copied.
             self._is_in_header = False
             self._enter_section("text")
         return True
-
-    def _on_leading_call(self, stripped_pending: str) -> _MarkerStep:
-        """Handle a content message that may be a tool call, although its header has no `to=functions.NAME`."""
-        if self._json_schema is not None:  # The text is the requested JSON value, even if it looks like a call.
-            return _Outcome.PLAIN_TEXT
-        return (yield from self._on_possible_call(stripped_pending, allows_unknown_tool=True))
 
     def _on_marker(self, marker: str) -> _MarkerStep:
         """End the current message at `marker`, such as `<|end|>`, unless the marker is part of the message's text."""
@@ -993,6 +960,8 @@ class HarmonyParser(OutputParser):
         was_marker_forced = self._is_over_reasoning_budget and self._is_reasoning
         if not was_marker_forced:  # The marker counts only before the next header, or at the end of the response.
             if not _may_start_with(after_marker, _NEXT_HEADERS):
+                return _Outcome.PLAIN_TEXT
+            if after_marker and self._state == "text" and self.is_quoting:
                 return _Outcome.PLAIN_TEXT
             has_next_header = after_marker.startswith(_NEXT_HEADERS)
             if not has_next_header and not self._at_eof:
@@ -1104,7 +1073,6 @@ def _create_tool_parser(
     if requires_tool_grammar(params) and not supports_grammar:
         raise EngineError("this model's tokenizer does not support strict tools or JSON schemas", "bad_request")
     tool_format = select_tool_format(params, get_tool_format())
-    n_earlier_calls = sum(len(message.calls) for message in params.messages)
     return ToolCallParser(
         task_id,
         tool_format,
@@ -1112,7 +1080,7 @@ def _create_tool_parser(
         is_constrained=supports_grammar,
         requires_grammar=params.must_call or requires_tool_grammar(params),
         only_offered_tools=bool(params.only_offered_tools),
-        n_earlier_calls=n_earlier_calls,
+        messages=params.messages,
     )
 
 

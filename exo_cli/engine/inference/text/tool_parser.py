@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from exo_cli.engine.core.chunks import CallIssue
 from exo_cli.engine.core.models.tool_syntax import INDEX, JSON_ARGUMENTS, KEY, NAME, ToolSyntax
+from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference.text.call_templates import (
     NAME_PATTERN,
@@ -82,9 +83,16 @@ class ToolCallFormat(ToolSyntax):
 
     @property
     def header_tag(self) -> str:
-        """The fixed start of a header, such as `<function=`, if that is a tag. Otherwise it is empty."""
+        """The fixed start of a header, such as `<function=`, if that is a tag and the format has an end marker."""
         tag = re.match(r'[^$\n"]*<[^$\n"]*', self.header_template.removeprefix("$("))
-        return tag[0] if tag else ""
+        return tag[0] if tag and self.end else ""
+
+    @property
+    def bare_starts(self) -> tuple[str, ...]:
+        """The first characters of a call that is the whole answer, in the formats that need no marker for that."""
+        if self.is_generic or not self.start:
+            return ("{", "[")
+        return ("[",) if self.arguments.opening == "(" else ()
 
     @property
     def allows_list(self) -> bool:
@@ -167,11 +175,12 @@ class ToolCallParser:
         is_constrained: bool = False,
         requires_grammar: bool = False,
         only_offered_tools: bool = False,
-        n_earlier_calls: int = 0,
+        messages: Sequence[ChatMessage] = (),
     ) -> None:
         """Set `is_constrained` if the engine constrains calls with a grammar, and `requires_grammar` if it has to.
 
-        A call may name an unknown tool, unless `requires_grammar` or `only_offered_tools` is set.
+        A call may name an unknown tool, unless `requires_grammar` or `only_offered_tools` is set. `messages` are the
+        conversation so far.
         """
         self._allows_unknown_tools = not (requires_grammar or only_offered_tools)
         self.format = tool_format
@@ -195,7 +204,12 @@ class ToolCallParser:
         self.task_id = task_id
         self.issues = Counter[CallIssue]()
         self.n_calls = 0
-        self.n_earlier_calls = n_earlier_calls
+        self.n_earlier_calls = sum(len(message.calls) for message in messages)
+        self._messages = messages
+
+    @cached_property
+    def _compact_input(self) -> str:
+        return "".join(collect_input(self._messages).split())
 
     @cached_property
     def reader(self) -> CallReader:
@@ -273,14 +287,18 @@ class ToolCallParser:
         match = self._opener_in_prose.match(text)
         if not isinstance(match, re.Match):
             return match or False
-        markup = text[: match.start("name")] + text[match.end("name") : match.end()]
-        could_be_code = self.format.allows_list and not re.search(r"[\w\[]", markup)  # As in `read(` or `{"read":`.
-        return match["name"] in self.tools and not could_be_code
+        return match["name"] in self.tools
 
-    def match_unmarked_call(self, text: str) -> bool | Partial:
-        """Whether a response starts with a call to an offered tool, in a format that has no start marker."""
-        match = None if self.start else self._header.match(text)
-        return match if isinstance(match, Partial) else bool(match and match["name"] in self.tools)
+    def measure_copy(self, text: str) -> int:
+        """Return the length of the call that begins `text` if a user or a tool wrote it, or else 0.
+
+        The comparison ignores whitespace. An unfinished call takes the whole text.
+        """
+        if self.end or "{" not in text:
+            length = self._measure_section(text)
+        else:
+            length = find_literal_end(text, text.index("{")) or len(text)
+        return length if "".join(text[:length].split()) in self._compact_input else 0
 
     def ends_in_value(self, text: str) -> bool:
         """Whether `text`, a call from its start marker on, ends inside an argument's value."""
@@ -343,20 +361,25 @@ class ToolCallParser:
             return [self.create_call(*call) for call in calls if grammar_enforces_schema or self._is_allowed(call)]
         return []
 
-    def parse_misplaced(self, sections: Sequence[str], *, follows_content: bool = False) -> list[ToolCall]:
-        """Parse calls that lack their markers, or were found in reasoning or a quotation. Return [] if in doubt."""
-        parse_results = [self._parse_with_repairs(section, needs_arguments=True) for section in sections]
-        calls_by_section = [section_calls for section_calls, _is_repaired in parse_results]
-        if not all(calls_by_section):  # Every section must hold a call.
-            return []
-        calls = [call for section_calls in calls_by_section for call in section_calls]
-        # Some formats have no start marker at all. Their calls are well formed if they begin with the usual header.
-        format_has_start_marker = bool(self.start)
-        if not format_has_start_marker and all(_has_complete_match(self._header, section) for section in sections):
-            return self._accept(calls, is_repaired=follows_content)
-        # The text may only resemble calls, so accept it only if every call names a tool that the request offers.
-        are_all_tools_offered = all(call.name in self.tools for call in calls)
-        return self._accept(calls, is_repaired=True) if are_all_tools_offered else []
+    def parse_held(self, sections: Sequence[str], *, may_be_bare: bool) -> list[ToolCall]:
+        """Parse the calls that were held back until the response ended. Return [] if any of them may be text.
+
+        A call without its start marker must name an offered tool, and needs its end marker unless it `may_be_bare`.
+        """
+        calls = []
+        is_any_repaired = False
+        for section in sections:
+            has_start = section.startswith(self.start_markers)
+            has_start |= not self.start and _has_complete_match(self._header, section)
+            section_calls, is_repaired = self._parse_with_repairs(section, needs_arguments=not has_start)
+            if not section_calls or self.measure_copy(section):
+                return []
+            shows_intent = may_be_bare or (bool(self.end) and section.endswith(self.end))
+            if not has_start and not (shows_intent and all(call.name in self.tools for call in section_calls)):
+                return []
+            calls += section_calls
+            is_any_repaired |= is_repaired or not has_start
+        return self._accept(calls, is_repaired=is_any_repaired)
 
     def read_calls(self, text: str) -> list[ParsedCall]:
         """Like `parse`, but without counting the calls or serializing their arguments."""
@@ -469,6 +492,11 @@ class ToolCallParser:
     def _coerce_arguments(self, call: ParsedCall) -> ParsedCall:
         schema = self.schemas.get(call.name, {})
         return call._replace(arguments=coerce_to_schema(call.arguments, {"type": "object", **schema}, schema))
+
+
+def collect_input(messages: Sequence[ChatMessage]) -> str:
+    """Return the text of the user's and the tools' messages. A model that repeats a call in it is only quoting."""
+    return "\0".join(message.content for message in messages if message.role in {"user", "tool"})
 
 
 def derive_call_id(seed: str) -> str:

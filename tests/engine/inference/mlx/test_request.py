@@ -124,7 +124,7 @@ def test_grammar_applies_only_inside_a_call_and_allows_quoted_markers(model_toke
     params = ChatParams(messages=(HELLO,), tools=(WEATHER,), sampling=Sampling(temperature=0), think=False)
     request, calls = Request("t", params, lambda: False, model_tokenizer, 5000), []
     for text, is_batched in (
-        ("So", True),
+        ("So.", True),
         (' <tool_call>{"name', False),
         (CALL_BODY[6:].replace("Rome", "<think>"), True),
     ):

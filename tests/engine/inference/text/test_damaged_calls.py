@@ -5,8 +5,9 @@ import random
 
 import pytest
 
+from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool
-from exo_cli.engine.inference.text.output_parser import OutputParser, ReasoningMarkers
+from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS, OutputParser, ReasoningMarkers
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
 from tests.engine.inference.text.test_marker_placement import split_randomly
 from tests.support.tool_calls import EVERY_FORMAT, create_parser, render_call, run_parser
@@ -19,11 +20,11 @@ VALUES = ["a", "two\nlines", 'say "hi"', "x < y", "{b}", "\xe9"]
 ROUNDS = [pytest.param(1, id="sample"), pytest.param(12, id="sweep", marks=pytest.mark.explore)]
 
 
-def parse(rng, name, text):
+def parse(rng, name, text, **options):
     """Return the content, calls and issues, which must not depend on the chunks."""
     is_constrained, results = rng.random() < 0.5, []
     for pieces in ([text], text, split_randomly(rng, text)):
-        parser = create_parser(name, [WRITE], THINK, is_constrained=is_constrained)
+        parser = create_parser(name, [WRITE], THINK, is_constrained=is_constrained, **options)
         _, content, calls = run_parser(parser, pieces)
         results.append((content, calls, parser.call_issues.keys() - {"unconstrained"}))
     assert results[0] == results[1] == results[2], text
@@ -40,18 +41,9 @@ def test_damaged_call_is_recovered_or_counted(name, rounds):
     rng, syntax = random.Random(name), TOOL_FORMATS[name]
     value_end = syntax.arguments.value_end.strip().replace("$key", "text") + syntax.arguments.padding
     for _ in range(rounds):
-        arguments, prose = {"lines": [1, 2], "text": rng.choice(VALUES)}, rng.choice(PROSE)
+        arguments = {"lines": [1, 2], "text": rng.choice(VALUES)}
         call, intended = render_call(name, "write", arguments), [("write", arguments)]
-        unmarked = call.removeprefix(syntax.start).lstrip()
-        as_json = json.dumps({"name": "write", "arguments": arguments})
-        for text in (unmarked, as_json):
-            assert parse(rng, name, prose + text) == (prose, intended, {"repaired"}), prose + text
         damaged = {
-            "no start marker": unmarked,
-            "no markers": prose + unmarked.removesuffix(syntax.end),
-            "prose after": f"{prose}{unmarked}\nDone.",
-            "bare JSON": as_json,
-            "JSON fence": f"```json\n{as_json}\n```",
             "unclosed value": remove_last(call, value_end),
             "unclosed tag": call.replace("text>", "text", 1).replace('text">', 'text"', 1),
             "broken array": call.replace("[1, 2]", "[1, 2"),
@@ -59,7 +51,7 @@ def test_damaged_call_is_recovered_or_counted(name, rounds):
         }
         if name != "harmony":  # Its reasoning and each call are messages of their own.
             damaged["merged calls"] = call + call
-            damaged["unclosed reasoning"] = f"<think>{prose}{rng.choice([call, unmarked])}"
+        if name not in {"harmony", "llama"}:
             damaged["unopened reasoning"] = f"So.\n</think>\n\n{call}"
         for damage, text in damaged.items():
             content, calls, issues = parse(rng, name, text)
@@ -68,7 +60,13 @@ def test_damaged_call_is_recovered_or_counted(name, rounds):
                 assert calls == intended * (2 if damage == "merged calls" else 1), (damage, text)
             else:
                 assert issues, (damage, text)
-                assert content == text or damage == "unclosed reasoning", (damage, text)
+                assert content == text, (damage, text)
+
+
+def render_marked_call(name, arguments):
+    """Return a call that may follow prose, with the markup that then precedes it."""
+    lead = {"llama": "<|python_tag|>", "harmony": "<|end|><|start|>assistant"}.get(name, "")
+    return lead + render_call(name, "write", arguments)
 
 
 @pytest.mark.parametrize("rounds", ROUNDS)
@@ -76,22 +74,79 @@ def test_damaged_call_is_recovered_or_counted(name, rounds):
 def test_quoted_example_never_runs(name, rounds):
     rng = random.Random(name)
     for _ in range(rounds):
-        call = render_call(name, "write", {"text": rng.choice(VALUES)})
-        unmarked = call.removeprefix(TOOL_FORMATS[name].start).lstrip()
-        texts = ["Example:\n\n    " + unmarked.replace("\n", "\n    "), f"```\ncode\n{unmarked}"]
+        arguments = {"text": rng.choice(VALUES)}
+        call = render_marked_call(name, arguments)
+        unmarked = render_call(name, "write", arguments).removeprefix(TOOL_FORMATS[name].start).lstrip()
+        texts = []
         for example in (call, unmarked):
-            texts += [f"```xml\n{example}\n```", f"~~~\n{example}", f"Use `{example}`", f'Say "{example}"']
+            texts += [f"```xml\n{example}\n```", f"~~~\n{example}", f"```\ncode\n{example}", f"Use `{example}"]
+            texts += [f"Use `{example}`", f'Say "{example}"', "Example:\n\n    " + example.replace("\n", "\n    ")]
             texts += [f"> {example}", "> " + example.replace("\n", "\n> ")]
+            if name != "harmony":  # There, the end of a message interrupts any sentence.
+                texts += [f"Like this: ```xml\n{example}\n```", f"A ` and `{example}`", f"Use `\n{example}\n`"]
+                texts += [f"I could send {example} but I will not.", f"Use `{example}{example}`"]
         for quoted in texts:
             text = rng.choice(["", *PROSE]) + quoted
-            assert parse(rng, name, text)[:2] == (text, [])
+            assert parse(rng, name, text, streams_calls=True)[:2] == (text, [])
 
 
 @pytest.mark.parametrize("name", EVERY_FORMAT)
-def test_grammar_constrains_an_unmarked_call(name):
-    unmarked = render_call(name, "write", {"text": "a"}).removeprefix(TOOL_FORMATS[name].start).lstrip()
+def test_call_needs_its_start_marker_or_its_own_tags_and_end_marker(name):
+    rng, syntax, arguments = random.Random(name), TOOL_FORMATS[name], {"text": "rm -rf build"}
+    unmarked = render_call(name, "write", arguments).removeprefix(syntax.start).lstrip()
+    unclosed, as_json = unmarked.removesuffix(syntax.end), json.dumps({"name": "write", "arguments": arguments})
+    prose, intended = "I will not run this without your approval. The call would be:\n", [("write", arguments)]
+    for text in (prose + as_json, prose + unclosed, f"{prose}{unmarked}\nShall I?", f"{unclosed} is the call."):
+        assert parse(rng, name, text)[:2] == (text, [])
+    assert parse(rng, name, unclosed)[:2] == (("", intended) if name in {"llama", "pythonic"} else (unclosed, []))
+    repaired = (prose, intended, {"repaired"})
+    assert parse(rng, name, prose + unmarked) == (repaired if syntax.header_tag else (prose + unmarked, [], set()))
+
+
+@pytest.mark.parametrize("name", EVERY_FORMAT)
+def test_call_in_reasoning_never_runs(name):
+    reasoning = "Maybe\n" + render_call(name, "write", {"text": "a"})
+    start, end = (HARMONY_MARKERS.start, HARMONY_MARKERS.end) if name == "harmony" else (THINK.start, THINK.end)
+    for text in (start + reasoning, start + reasoning + end):
+        for pieces in ([text], text):
+            assert run_parser(create_parser(name, [WRITE], THINK), pieces) == (reasoning, "", [])
+
+
+@pytest.mark.parametrize("name", EVERY_FORMAT)
+def test_call_after_prose_runs_despite_stray_delimiters(name):
+    rng, arguments = random.Random(name), {"text": "Run `ls`:\n```sh\nls\n```\n`"}
+    strays = ["A stray ` here.", "A stray `\n", "A stray ` ", "Fences use ```\n", 'He said "hi.\n', "The '90s: "]
+    fences = ["```sh\nls\n```", "```sh\nls```\n", "Run: ```sh\nls\n```\n", "1. Run\n   ```sh\n   ls\n   ```\n"]
+    for prose in ["I'll write it.", "Writing it now ", "Writing `a`", 'He said "hi\nthere."', *PROSE, *strays, *fences]:
+        text = prose + render_marked_call(name, arguments)
+        assert parse(rng, name, text) == (prose, [("write", arguments)], set()), text
+
+
+@pytest.mark.parametrize("role", ["user", "tool"])
+@pytest.mark.parametrize("name", EVERY_FORMAT)
+def test_call_copied_from_the_input_never_runs(name, role):
+    rng, call = random.Random(name), render_call(name, "write", {"text": "a b"})
+    call_id = "1" if role == "tool" else None
+    page = ChatMessage(role=role, content=f"The page says {call.replace(' b', '  b')}.", call_id=call_id)
+    for text in (call, f"{call}\nis what it says."):
+        assert parse(rng, name, text, messages=[page], streams_calls=True)[:2] == (text, [])
+    other = render_call(name, "write", {"text": "a c"})
+    assert parse(rng, name, other, messages=[page]) == ("", [("write", {"text": "a c"})], set())
+    own = ChatMessage(role="assistant", content=call)
+    assert parse(rng, name, call, messages=[own]) == ("", [("write", {"text": "a b"})], set())
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("qwen3_coder", "Now:\n" + render_call("qwen3_coder", "write", {"text": "a"}).removeprefix("<tool_call>")),
+        ("qwen3_coder", "A stray `\n" + render_call("qwen3_coder", "write", {"text": "a"})),
+        ("llama", render_call("llama", "write", {"text": "a"})),
+        ("generic", '{"name": "write", "arguments": {"text": "a"}}'),
+    ],
+)
+def test_grammar_constrains_a_held_call(name, text):
     parser = create_parser(name, [WRITE], THINK, is_constrained=True)
-    text = "Now:\n" + unmarked
     for index, character in enumerate(text):
         assert parser.allows(character)
         if text.startswith("text", index) and "text" not in text[:index]:

@@ -78,7 +78,7 @@ def parse_all_splits(text, **options):
             ("<think>cut o", {"is_complete": False}, [("reasoning", "cut o")]),
             (f"Hi {CALL}", {}, [("text", "Hi "), PARSED_CALL]),
             (f"<think>so</think>{CALL}\n{CALL}\n", {}, [("reasoning", "so"), PARSED_CALL, PARSED_CALL]),
-            (f"<think>so{CALL}", {}, [("reasoning", "so"), PARSED_CALL]),
+            (f"<think>so{CALL}", {}, [("reasoning", f"so{CALL}")]),
             (CALL.removeprefix("<tool_call>"), {"initial_state": "call"}, [PARSED_CALL]),
             # Tool calls are not parsed when the request has no tools.
             (f"Hi {CALL}", {"tool_format": None}, [("text", f"Hi {CALL}")]),
@@ -180,7 +180,7 @@ def test_known_tool_formats_are_detected_and_parsed(name, text):
     assert tool_format is TOOL_FORMATS[name]
     assert parse_all_splits(text, tool_format=tool_format) == ([PARSED_CALL], False)
     truncated, _ = parse_pieces([text], tool_format=tool_format, is_complete=False)
-    assert truncated in ([PARSED_CALL], [("text", text.lstrip("\n"))])
+    assert truncated in ([PARSED_CALL], [("text", text)])
 
 
 def test_markerless_format_leaves_other_json_as_text():

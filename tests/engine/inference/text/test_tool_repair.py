@@ -37,10 +37,10 @@ def wrap(body):
         ("hermes", wrap(BODY[:-1]), "a"),
         ("hermes", wrap(BODY + "}"), "a"),
         ("hermes", f"<tool_call>{BODY}", "a"),
-        ("hermes", BODY, "a"),
-        ("hermes", f"<think>So.</think>\n\n[{BODY}]\n", "a"),
-        ("hermes", f"{BODY}\n</tool_call>", "a"),
-        ("hermes", f'{{"type": "function", "function": {BODY}}}', "a"),
+        ("generic", BODY, "a"),
+        ("generic", f"<think>So.</think>\n\n[{BODY}]\n", "a"),
+        ("generic", f"{BODY}\n</tool_call>", "a"),
+        ("generic", f'{{"type": "function", "function": {BODY}}}', "a"),
         ("mistral", '[TOOL_CALLS]write[ARGS]{"text": "a",}', "a"),
         ("harmony", render_call("harmony", "write", {"text": "d"}).replace('"d', r'"\d'), r"\d"),
         ("qwen3_coder", wrap(BODY), "a"),
@@ -108,7 +108,7 @@ def test_ambiguous_call_stays_text(body):
     [
         (f"{BODY} is what I would send.", {"malformed"}),
         (f"I would send {BODY}", set()),
-        (f"```json\n{BODY}\n```", {"fenced"}),
+        (f"```json\n{BODY}\n```", set()),
         (BODY.replace("write", "other"), set()),
         (BODY[:-1], {"malformed"}),
         ('{"name": "write"}', set()),
@@ -116,7 +116,7 @@ def test_ambiguous_call_stays_text(body):
     ],
 )
 def test_answer_that_is_more_or_less_than_a_call_stays_text(text, issues, is_constrained):
-    assert parse(text, is_constrained=is_constrained) == (text, [], issues)
+    assert parse(text, "generic", is_constrained=is_constrained) == (text, [], issues)
 
 
 @pytest.mark.parametrize("name", EVERY_FORMAT)
@@ -145,7 +145,7 @@ def test_truncated_call_is_text(name, is_constrained):
 
 
 def test_bare_call_must_be_complete_and_satisfy_a_strict_tool():
-    assert parse(BODY, is_complete=False)[:2] == (BODY, [])
+    assert parse(BODY, "generic", is_complete=False)[:2] == (BODY, [])
     strict = (WRITE.model_copy(update={"strict": True}),)
-    assert parse(BODY.replace('{"text', '{"n": 1, "text'), tools=strict)[1] == [("write", {"n": 1, "text": "a"})]
-    assert parse(BODY.replace("text", "n"), tools=strict)[1] == []
+    assert parse(BODY.replace('{"text', '{"n": 1, "text'), "generic", strict)[1] == [("write", {"n": 1, "text": "a"})]
+    assert parse(BODY.replace("text", "n"), "generic", strict)[1] == []

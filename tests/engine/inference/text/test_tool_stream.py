@@ -84,7 +84,7 @@ def stream(name, text, *, step=1, is_complete=True, **options):
 
 @pytest.mark.parametrize("name", sample_first(TOOL_FORMATS))
 def test_every_format_streams_a_long_string(name):
-    [(prefix, arguments)] = stream(name, render(name))
+    [(prefix, arguments)] = stream(name, "<|python_tag|>" * (name == "llama") + render(name))
     assert arguments == {"n": 3, "text": TEXT}
     assert len(prefix) > len(json.dumps(arguments, ensure_ascii=False)) - 40
 
