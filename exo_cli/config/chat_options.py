@@ -15,6 +15,8 @@ from exo_cli.config.short_schemas import build_field_schema, build_label_schema
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import parse_logit_bias
+from exo_cli.engine.store.parameters import SAMPLING_OPTIONS as SAMPLING_OPTIONS
+from exo_cli.engine.store.parameters import WHOLE_CONTEXT as WHOLE_CONTEXT
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 
 System = Annotated[str | None, typer.Option(metavar="TEXT", help="System prompt.")]
@@ -193,15 +195,9 @@ def _unwrap_tool(entry: object) -> JsonObject:
             return {}
 
 
-SAMPLING_OPTIONS = (
-    "temperature", "top_p", "top_k", "min_p", "repetition_penalty", "repetition_context", "presence_penalty",
-    "frequency_penalty", "max_tokens", "seed",
-)  # fmt: skip
 SCHEMA_OPTIONS = ("response_format", "json_schema", "schema", "labels")
 """Each of these sets the request's `json_schema`."""
 JSON_OBJECT_SCHEMA = '{"type": "object"}'
-WHOLE_CONTEXT = 1 << 30
-"""A token count larger than any context length."""
 
 
 def build_sampling_params(options: Mapping[str, Any]) -> JsonObject:

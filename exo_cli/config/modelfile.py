@@ -13,26 +13,23 @@ from contextlib import chdir, contextmanager
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
-from exo_cli.config.chat_options import SAMPLING_OPTIONS, WHOLE_CONTEXT
 from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS, EngineOptions, options_of
+from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS
+from exo_cli.engine.store.parameters import (
+    KEYS,
+    OLLAMA_NAMES,
+    PARAMETERS,
+    WHOLE_CONTEXT,
+    Parameters,
+    find_parameter,
+    parse_value,
+)
+from exo_cli.engine.store.parameters import convert_parameters as convert_parameters
 from exo_cli.engine.system.filesystem.files import editor_command, quote_path
 
-_OLLAMA_NAMES = {
-    "context_tokens": "num_ctx",
-    "max_tokens": "num_predict",
-    "repetition_penalty": "repeat_penalty",
-    "repetition_context": "repeat_last_n",
-}
-_ENGINE_PARAMETERS = [key for key in options_of(EngineOptions) if key != "adapter"]  # ADAPTER is an instruction.
-_PARAMETERS = ("context_tokens", *SAMPLING_OPTIONS, "stop", "logit_bias", *_ENGINE_PARAMETERS)
-_KEYS = {key: key for key in _PARAMETERS} | {name: key for key, name in _OLLAMA_NAMES.items()}
-_KEYS["context"] = "context_tokens"
-_REPEATABLE = ("stop", "logit_bias", "messages")
-_ROLES = ("system", "user", "assistant")
 _IGNORED_INSTRUCTIONS = ("TEMPLATE", "LICENSE", "REQUIRES", "RENDERER", "PARSER")
 _INSTRUCTIONS = ("FROM", "ADAPTER", "DRAFT", "SYSTEM", "PARAMETER", "MESSAGE", *_IGNORED_INSTRUCTIONS)
 
@@ -47,133 +44,15 @@ _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 _JSON_PREFIX = 'json:"'
 
 
-# Parameters
-
-
-def find_parameter(name: str) -> str | None:
-    """Return exo's key for a parameter under Ollama's name or its own, or None if a preset cannot hold it."""
-    return _KEYS.get(name.lower().replace("-", "_"))
-
-
-def parse_sampling_parameter(key: str, text: str) -> tuple[str, float | None]:
-    """Parse a sampling parameter into the name and value of a `Sampling` field. A value of None unsets the field.
-
-    Ollama's special values, such as 0 and -1, are translated, some to a field other than `key`. Raises ValueError.
-    """
-    from pydantic import ValidationError
-
-    from exo_cli.engine.core.sampling import Sampling
-
-    value = _parse_number(text)
-    match key, value:
-        case "max_tokens", 0 | -1 | -2:  # no limit
-            return key, None
-        case "seed", int(seed):  # -1 is a random seed
-            return key, None if seed == -1 else seed % 2**32
-        case "top_k", -1:  # disabled
-            return key, 0
-        case "top_p", 0:  # greedy decoding
-            return "temperature", 0.0
-        case "repetition_context", -1:
-            return key, WHOLE_CONTEXT
-        case "repetition_context" | "repetition_penalty", 0:  # no penalty
-            return "repetition_penalty", 1.0
-        case _:
-            pass
-    try:
-        return key, getattr(Sampling.model_validate({key: value}), key)
-    except ValidationError as error:
-        message = error.errors()[0]["msg"]  # such as "Input should be a valid integer, got ..."
-        reason = message.removeprefix("Input ").partition(",")[0]
-        raise ValueError(f"{reason}, got {text:.30}") from None
-
-
-def _parse_number(text: str) -> float:
-    """Parse an integer or a float. Raises ValueError, with a correction if the text has a decimal comma."""
-    if re.fullmatch(r"[+-]?[0-9]{1,100}", text):
-        return int(text)
-    if re.fullmatch(r"[+-]?(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?", text):
-        return float(text)
-    if re.fullmatch(r"[0-9]{1,3},[0-9]{1,2}", text):
-        raise ValueError(f"expected a decimal point, as in {text.replace(',', '.')}")
-    raise ValueError(f"expected a number, got {text!a:.30}")
-
-
-def _parse_option(key: str, text: str) -> object:
-    """Parse a stop sequence, a logit bias, or a numeric option such as the context length. Raises ValueError."""
-    if key == "stop":
-        from exo_cli.engine.core.tasks import MAX_STOP_CHARS
-
-        if len(text) > MAX_STOP_CHARS:
-            raise ValueError(f"is longer than {MAX_STOP_CHARS} characters")
-        return text
-    if key == "logit_bias":
-        token, _, bias = text.partition("=")
-        is_valid = token.isdecimal() and bias != "" and abs(_parse_number(bias)) <= 100
-        if not is_valid:
-            raise ValueError(f"expected TOKEN=B with B from -100 to 100, got {text!a:.30}")
-        return _parse_number(token), _parse_number(bias)
-    if key == "context_tokens":
-        if re.fullmatch(r"[0-9]{1,9}[kK]", text):
-            return 1024 * int(text[:-1])
-        n_tokens = _parse_number(text)
-        return None if n_tokens in {0, -1} else n_tokens  # Both mean the default context length.
-    return _parse_number(text)
-
-
-def convert_parameters(parameters: Mapping[str, Any]) -> tuple[JsonObject, list[str]]:
-    """Convert the parameters of Ollama's `/api/create` to `add_preset` parameters, and list the ignored names.
-
-    Unknown parameters are ignored. So is `draft`, because an HTTP client could use it to name a path on the server.
-    Raises ValueError if a value is invalid.
-    """
-    modelfile = Modelfile("")  # There is no file: this only collects the values.
-    ignored = list[str]()
-    for name, values in parameters.items():
-        if values is None:
-            continue
-        key = find_parameter(name)  # For example, Ollama's name "num_ctx" has the key "context_tokens".
-        if key is None or key == "draft":
-            ignored.append(name)
-            continue
-        value_list = cast("list[object]", values) if isinstance(values, list) else [values]
-        for value in value_list:
-            try:
-                key_to_set, parsed_value = _parse_value(key, name, str(value))
-            except ValueError as error:
-                raise ValueError(f"{name}: {error}") from None
-            # A special value can imply a different setting. For example, `top_p` 0 sets the temperature to 0.
-            modelfile.set(key_to_set, parsed_value, line=0, is_implied=key_to_set != key)
-    return modelfile.params, ignored
-
-
 # Reading
 
 
 @dataclass(slots=True)
-class Modelfile:
+class Modelfile(Parameters):
     """The `add_preset` parameters that a file sets, and the line of each."""
 
     file: str
-    params: dict[str, Any] = field(default_factory=dict[str, Any])
     lines: dict[str, int] = field(default_factory=dict[str, int])
-    _implied: dict[str, object] = field(default_factory=dict[str, object])
-
-    def set(self, key: str, value: object, line: int, *, is_implied: bool) -> None:
-        """Set the parameter `key`, or append to it if it is repeatable, and record its line.
-
-        `is_implied` marks a sampling value that follows from a different parameter. It overrides any explicit value,
-        even a later one: `repeat_last_n 0` implies a repetition penalty of 1.
-        """
-        if key in _REPEATABLE:
-            self.params.setdefault(key, []).append(value)
-        elif key in SAMPLING_OPTIONS:
-            if is_implied:
-                self._implied[key] = value
-            self.params.setdefault("sampling", {})[key] = self._implied.get(key, value)
-        else:
-            self.params[key] = value
-        self.lines[key] = line
 
     def locate(self, line: int) -> str:
         return f"{'<stdin>' if self.file == '-' else self.file}:{line}"
@@ -195,7 +74,7 @@ class Modelfile:
             if key not in self.lines or sent_params.get(key) != self.params[key]:
                 raise
             # Start the message with the parameter's Modelfile name instead of exo's flag or key.
-            problem = re.sub(rf"^(?:--[a-z-]+|{key}):", f"{_OLLAMA_NAMES.get(key, key)}:", error.message)
+            problem = re.sub(rf"^(?:--[a-z-]+|{key}):", f"{OLLAMA_NAMES.get(key, key)}:", error.message)
             located_error = self.build_error(self.lines[key], problem)
             error.message = located_error.message
             error.details = error.details | located_error.details
@@ -230,11 +109,13 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
                 if key == "from" and is_projector(Path(model)):  # Ollama exports it as a second FROM.
                     projectors_by_line[line] = Path(model)
                 else:
-                    modelfile.set(key, model, line, is_implied=False)
+                    modelfile.set(key, model, is_implied=False)
+                    modelfile.lines[key] = line
             else:
-                affected_key, value = _parse_value(key, name, value_text)
+                affected_key, value = parse_value(key, name, value_text)
                 is_implied = affected_key != key  # For example, `top_p 0` implies a temperature of 0.
-                modelfile.set(affected_key, value, line, is_implied=is_implied)
+                modelfile.set(affected_key, value, is_implied=is_implied)
+                modelfile.lines[affected_key] = line
         except ValueError as error:
             raise modelfile.build_error(line, f"{label_in_messages[:40]}: {error}") from None
     if "from" not in modelfile.params:
@@ -253,23 +134,8 @@ def _names_model(key: str, text: str) -> bool:
 
 
 def _describe_ignored(name: str) -> str:
-    similar = get_close_matches(name.lower(), _KEYS, 1, 0.8)
+    similar = get_close_matches(name.lower(), KEYS, 1, 0.8)
     return f"ignoring {name:.40}" + (f"; did you mean {similar[0]}?" if similar else ", which exo does not use")
-
-
-def _parse_value(key: str, name: str, text: str) -> tuple[str, object]:
-    """Return the key to set (not always `key`) and the parsed `text`. `name` is a MESSAGE role. Raises ValueError."""
-    if key == "message":
-        if name.lower() not in _ROLES:
-            raise ValueError("expected the role system, user or assistant")
-        return "messages", {"role": name.lower(), "content": text}
-    if not text and key != "system":  # Only a system prompt may be empty.
-        raise ValueError("the value is missing")
-    if key in {"system", "from", "adapter", "draft"}:
-        return key, text
-    if key in SAMPLING_OPTIONS:
-        return parse_sampling_parameter(key, text)
-    return key, _parse_option(key, text)
 
 
 def _resolve_model(name: str, file: str, normalize: Callable[[str], str]) -> str:
@@ -363,7 +229,7 @@ def format_parameters(item: Mapping[str, Any]) -> str:
 def _list_parameters(item: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the name and value of each PARAMETER line of a preset, under Ollama's name where it has one."""
     settings = {**item, **(item.get("sampling") or {})}
-    for key in _PARAMETERS:
+    for key in PARAMETERS:
         if (value := settings.get(key)) is None:
             continue
         if key == "stop":
@@ -375,7 +241,7 @@ def _list_parameters(item: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         else:
             is_whole_context = key == "repetition_context" and value == WHOLE_CONTEXT
             value_text = "-1" if is_whole_context else _format_number(value)
-            yield _OLLAMA_NAMES.get(key, key), value_text
+            yield OLLAMA_NAMES.get(key, key), value_text
 
 
 def _format_number(value: float) -> str:

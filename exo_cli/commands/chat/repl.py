@@ -29,12 +29,12 @@ from exo_cli.commands.chat.request import (
 )
 from exo_cli.commands.chat.session import Conversation, attach_named_images, require_model, stream_response
 from exo_cli.config.chat_options import JSON_OBJECT_SCHEMA, SAMPLING_OPTIONS
-from exo_cli.config.modelfile import find_parameter, parse_sampling_parameter
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import CONNECT_TIMEOUT_SECONDS
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.store.parameters import find_parameter, parse_sampling_parameter
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.ui.console import sanitize, should_use_color
 

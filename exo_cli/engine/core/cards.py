@@ -34,12 +34,21 @@ from exo_cli.engine.core.models.sharding import (
 from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice, TensorUnits
 from exo_cli.engine.core.models.weight_files import get_text_config
 
+MAX_PRESET_CHARS = 100_000
+
 
 class LoraInfo(FrozenModel):
     """The model that an adapter was trained on, if it can be found, and the rank that runners pad the most."""
 
     base_model: str | None = Field(default=None, max_length=8192)
     rank: int = Field(ge=1, le=1 << 20)
+
+
+class FileStamp(FrozenModel):
+    """The version of a model's files when the node `node_id` resolved its name; see `store/stamps.py`."""
+
+    node_id: Identifier
+    version: str = Field(max_length=128)
 
 
 class ModelCard(FrozenModel):
@@ -75,6 +84,9 @@ class ModelCard(FrozenModel):
     own_code: bool | None = None
     digest: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}$", exclude_if=is_none)
     origin: Identifier | None = Field(default=None, exclude_if=is_none)
+    stamp: FileStamp | None = Field(default=None, exclude_if=is_none)
+    preset: str | None = Field(default=None, max_length=MAX_PRESET_CHARS, exclude_if=is_none)
+    """The JSON of the settings that are part of an Ollama model. Any node applies them to the model's requests."""
     splittable: bool | None = Field(default=None, exclude_if=is_none)
     """Whether the MLX engine can split the model. GGUF cards and those of 0.1.0 lack this and `tensor_sizes`."""
     split_refusal: str | None = Field(default=None, max_length=1000, exclude_if=is_none)
@@ -123,6 +135,11 @@ class ModelCard(FrozenModel):
     def revision(self) -> str | None:
         """The digest or commit by which peers request the model's files."""
         return self.digest or self.commit
+
+    @property
+    def version(self) -> str | None:
+        """What two cards of a model have in common if they stand for the same weights."""
+        return self.revision or (self.stamp.version if self.stamp else None)
 
     def supports(self, capability: Capability) -> bool:
         """Return whether the model can serve this kind of request, given a suitable engine."""

@@ -1,10 +1,12 @@
 """Find the GGUF models that Ollama, LM Studio and Hugging Face clients downloaded. Unreadable entries are skipped."""
 
+import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.models.hub_names import (
     gguf_tags,
     gguf_variants,
@@ -13,9 +15,6 @@ from exo_cli.engine.core.models.hub_names import (
     parse_hub_name,
 )
 from exo_cli.engine.system.filesystem.files import read_json
-
-_OLLAMA_WEIGHTS, _OLLAMA_ADAPTER = "application/vnd.ollama.image.model", "application/vnd.ollama.image.adapter"
-_OLLAMA_PROJECTOR = "application/vnd.ollama.image.projector"
 
 
 def list_repository_ggufs(folder: Path, name: str) -> Iterator[tuple[str, Path]]:
@@ -41,17 +40,35 @@ def _list_variants(folder: Path) -> dict[str, str]:
     return {}
 
 
-def list_ollama_models(root: Path) -> Iterator[tuple[str, Path]]:
-    """Yield the name and weight blob of each model that has a manifest at `manifests/REGISTRY/OWNER/MODEL/TAG`.
+def list_ollama_models(root: Path, name: str | None = None) -> Iterator[tuple[str, Path]]:
+    """Yield the name and weight blob of each of Ollama's models, or only of the one called `name`."""
+    for model_name, layers in read_ollama_manifests(root, name):
+        if blob := find_layer(root, layers, "model"):
+            yield model_name, blob
+
+
+def read_ollama_manifests(root: Path, name: str | None = None) -> Iterator[tuple[str, list[JsonObject]]]:
+    """Yield the model name and layers of each manifest at `manifests/REGISTRY/OWNER/MODEL/TAG`, or of `name`.
 
     exo allows a tag only after `owner/name`, so the models of Ollama's own library get the owner `ollama`.
     """
     with suppress(OSError):
         for manifest in sorted(root.glob("manifests/*/*/*/*")):
             owner, model, tag = manifest.parts[-3:]
-            if blob := _find_weight_blob(root, manifest):
-                hub_owner = "ollama" if owner == "library" else owner
-                yield normalize_hub_name(f"{hub_owner}/{model}:{tag}"), blob
+            model_name = normalize_hub_name(f"{'ollama' if owner == 'library' else owner}/{model}:{tag}")
+            with suppress(OSError, ValueError):
+                layers = (
+                    read_json(manifest).get("layers") if name in {None, model_name} and manifest.is_file() else None
+                )
+                if isinstance(layers, list):
+                    yield model_name, [layer for layer in layers if isinstance(layer, dict)]
+
+
+def read_ollama_layers(blob: Path, name: str) -> list[JsonObject]:
+    """Return the layers of Ollama's model `name` if its weights are `blob`, else nothing. Models can share a blob."""
+    root = blob.parent.parent
+    manifests = read_ollama_manifests(root, name) if blob.parent.name == "blobs" else ()
+    return next((layers for _, layers in manifests if find_layer(root, layers, "model") == blob), [])
 
 
 def find_ollama_projector(blob: Path) -> Path | None:
@@ -59,30 +76,22 @@ def find_ollama_projector(blob: Path) -> Path | None:
     if blob.parent.name != "blobs":
         return None
     root = blob.parent.parent
-    for manifest in sorted(root.glob("manifests/*/*/*/*")):
-        if _find_weight_blob(root, manifest) != blob:
-            continue
-        if projector := _find_blob(root, manifest, _OLLAMA_PROJECTOR):
+    for _, layers in read_ollama_manifests(root):
+        if find_layer(root, layers, "model") == blob and (projector := find_layer(root, layers, "projector")):
             return projector
     return None
 
 
-def _find_weight_blob(root: Path, manifest: Path) -> Path | None:
-    """Return the blob with a model's weights, or None if the manifest also has a LoRA adapter or the blob is absent."""
-    return _find_blob(root, manifest, _OLLAMA_WEIGHTS, _OLLAMA_ADAPTER)
+def select_layers(layers: list[JsonObject], kind: str) -> list[JsonObject]:
+    """Return a manifest's layers of a kind, such as `system`."""
+    return [layer for layer in layers if layer.get("mediaType") == f"application/vnd.ollama.image.{kind}"]
 
 
-def _find_blob(root: Path, manifest: Path, *media_types: str) -> Path | None:
-    """Return the blob of the one layer in an Ollama manifest with any of `media_types`; None if absent or ambiguous."""
-    with suppress(OSError, ValueError):
-        layers = read_json(manifest).get("layers") if manifest.is_file() else None
-        if not isinstance(layers, list):
-            return None
-        matches = [layer for layer in layers if isinstance(layer, dict) and layer.get("mediaType") in media_types]
-        if len(matches) != 1:
-            return None
-        digest = str(matches[0].get("digest"))
-        if re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
-            blob = root / "blobs" / digest.replace(":", "-")
-            return blob if blob.is_file() else None
-    return None
+def find_layer(root: Path, layers: list[JsonObject], kind: str) -> Path | None:
+    """Return the blob of a manifest's one layer of a kind, such as `model`; None if it is absent or ambiguous."""
+    matches = select_layers(layers, kind)
+    digest = str(matches[0].get("digest")) if len(matches) == 1 else ""
+    if not re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
+        return None
+    blob = root / "blobs" / digest.replace(":", "-")
+    return blob if os.path.isfile(blob) else None  # noqa: PTH113 - Path.is_file raises on permission errors

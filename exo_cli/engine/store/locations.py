@@ -19,6 +19,7 @@ from exo_cli.engine.core.models.hub_names import is_projector_file, parse_hub_na
 from exo_cli.engine.store.external_gguf import find_repository_gguf, list_ollama_models, list_repository_ggufs
 from exo_cli.engine.store.files import CONFIG, MANIFEST, gguf_parts, missing_files
 from exo_cli.engine.store.manifest import is_commit, read_manifest
+from exo_cli.engine.store.snapshots import find_repository
 
 READ_ONLY = "read-only"
 _OLLAMA_SERVICE_MODELS = Path("/usr/share/ollama/.ollama/models")
@@ -74,7 +75,7 @@ class ModelLocation:
         if self.layout == "flat" or not is_hub_name:  # `gguf_file` covers the flat layout.
             return None
         if self.layout == "blobs":  # Ollama.
-            return dict(list_ollama_models(self.root)).get(name)
+            return next((blob for _, blob in list_ollama_models(self.root, name)), None)
         # LM Studio and the Hugging Face cache keep a repository's files in one directory. The tag selects the file.
         untagged_name = str(parse_hub_name(name)._replace(tag=""))
         folder = self.folder(untagged_name)
@@ -114,10 +115,9 @@ class ModelLocation:
             flat_name = path.name if path.is_dir() else path.stem
             return flat_name.replace("--", "/", 1).replace("--", ":", 1)  # org--name--TAG becomes org/name:TAG.
         # In the Hugging Face cache, the path is models--org--name/snapshots/COMMIT.
-        repo = path.parent.parent
         commit = path.name
-        name = repo.name.removeprefix("models--").replace("--", "/", 1)
-        is_main = _read_ref(repo / "refs" / "main") == commit
+        name = find_repository(path) or ""
+        is_main = _read_ref(path.parent.parent / "refs" / "main") == commit
         return name if is_main else f"{name}@{commit}"
 
 

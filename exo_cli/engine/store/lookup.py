@@ -45,6 +45,7 @@ from exo_cli.engine.store.manifest import (
     total_weight_bytes,
 )
 from exo_cli.engine.store.name_suggestions import unknown_model_error
+from exo_cli.engine.store.ollama_settings import read_ollama_settings
 from exo_cli.engine.store.pinned import PinnedModels, stored_name
 from exo_cli.engine.store.presets import PresetStore
 from exo_cli.engine.system.filesystem.files import quote_path
@@ -97,7 +98,9 @@ class ModelLookup:
         if name in replicas_by_full_name:  # A replica is used only if `name` includes its suffix, @local-DIGEST.
             return self.pinned.replica_card(name)
         if file := find_gguf_file(self.locations, name):
-            return self._read_gguf_card(file, name)
+            card = self._read_gguf_card(file, name)
+            preset = read_ollama_settings(file, name).preset
+            return card.model_copy(update={"preset": preset.model_dump_json(exclude_none=True)}) if preset else card
         return self._local_card(self.expand_name(name))
 
     def _read_gguf_card(self, file: Path, name: str) -> ModelCard:

@@ -8,10 +8,11 @@ import re
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Self
 
 from pydantic import Field, ValidationError
 
+from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import BadDataError, UsageError, format_validation_error
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.ids import validate_model_name
@@ -48,6 +49,11 @@ class Preset(OptionsModel, FrozenModel, PresetOptions):
     stop: tuple[StopString, ...] | None = Field(default=None, max_length=MAX_STOP_STRINGS)
     messages: tuple[PresetMessage, ...] | None = None
 
+    @classmethod
+    def of_model(cls, card: ModelCard) -> Self | None:
+        """Return the read-only preset that is part of an Ollama model. A user's preset overrides it."""
+        return cls.model_validate_json(card.preset) if card.preset else None
+
     @property
     def served_model(self) -> str:
         """The name or path under which an instance of this preset serves requests."""
@@ -77,6 +83,9 @@ class Preset(OptionsModel, FrozenModel, PresetOptions):
         if any(is_system):
             preset_messages = [message for message in preset_messages if message.role != "system"]
         system_prompt_end = len(messages) if all(is_system) else is_system.index(False)
+        examples = tuple(message for message in preset_messages if message.role != "system")
+        if messages[system_prompt_end:][: len(examples)] == examples:  # A preset that copies its Ollama model has them.
+            preset_messages = [message for message in preset_messages if message.role == "system"]
         return (*messages[:system_prompt_end], *preset_messages, *messages[system_prompt_end:])
 
 

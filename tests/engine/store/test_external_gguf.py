@@ -95,7 +95,7 @@ async def test_ollama_model_is_found_by_its_ollama_name_and_never_deleted(node, 
         [1],
         [WEIGHT_LAYER | {"digest": "../manifests/registry.ollama.ai/library/tiny/3b"}],
         [WEIGHT_LAYER | {"digest": f"sha256:{'0' * 64}"}],
-        [WEIGHT_LAYER, WEIGHT_LAYER | {"mediaType": "application/vnd.ollama.image.adapter"}],
+        [WEIGHT_LAYER, WEIGHT_LAYER],
     ],
 )
 def test_unusable_ollama_manifest_is_skipped(node, tmp_path, layers):

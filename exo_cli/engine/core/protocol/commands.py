@@ -13,7 +13,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.events import By, DownloadProgress, NodeCordoned, NodeUncordoned, PlacementRestored
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.instance import Instance, RequestedStrategy, ResolvedOptions, TunableOptions, Tuning
+from exo_cli.engine.core.instance import Draft, Instance, RequestedStrategy, ResolvedOptions, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.placement_options import PlacementOptions
 from exo_cli.engine.core.runners import RunnerStatus
@@ -82,6 +82,17 @@ class ReconfigureInstance(FrozenModel):
     instance_id: Identifier
     options: TunableOptions
     is_trial: bool = False
+
+
+class ReloadInstance(FrozenModel):
+    """Replace an instance whose files have changed by one with these cards. Nothing happens while it has requests."""
+
+    type: Literal["ReloadInstance"] = "ReloadInstance"
+    instance_id: Identifier
+    model_card: ModelCard
+    adapter: ModelCard | None = None
+    draft: Draft | None = None
+    context_tokens: int = Field(ge=1)
 
 
 class SaveTuning(FrozenModel):
@@ -240,6 +251,7 @@ Command = Annotated[
     | DeleteInstance
     | SetKeepAlive
     | ReconfigureInstance
+    | ReloadInstance
     | SaveTuning
     | UnloadInstance
     | CordonNode

@@ -43,6 +43,7 @@ from exo_cli.engine.core.protocol.commands import (
     PromoteNode,
     ReconcilePlacement,
     ReconfigureInstance,
+    ReloadInstance,
     ReportDownload,
     ReportLinks,
     ReportNode,
@@ -139,6 +140,8 @@ def _dispatch(state: State, command: Command, command_id: str, busy: Collection[
             return instances.decide_keep_alive(state, command)
         case ReconfigureInstance():
             return tuning.decide_reconfigure(state, command, command_id)
+        case ReloadInstance():
+            return rescheduler.decide_reload(state, command, command_id, busy)
         case SaveTuning():
             return tuning.decide_save(state, command)
         case UnloadInstance():

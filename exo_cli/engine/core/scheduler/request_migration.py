@@ -274,7 +274,7 @@ def is_deleted_by_user(state: State, instance_id: str, placement_id: str | None 
 def _model_identity(instance: Instance) -> tuple[object, ...]:
     """Return what an equivalent instance has in common with this one: the model, any adapter, and the engine."""
     base, served = instance.model_card, instance.served_card
-    return base.model_id, base.revision, served.model_id, served.revision, instance.engine
+    return base.model_id, base.version, served.model_id, served.version, instance.engine
 
 
 def _read_incarnations(state: State, instance: Instance) -> dict[str, int] | None:

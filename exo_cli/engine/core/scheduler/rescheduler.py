@@ -36,10 +36,11 @@ from exo_cli.engine.core.placement import Plan, Scope, choose_plan, without_inst
 from exo_cli.engine.core.placement.connectivity import find_broken_links, ring_hops
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.disk import has_full_disk
+from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
 from exo_cli.engine.core.placement.refusal import reject_insufficient_memory
 from exo_cli.engine.core.placement.score import LARGE_DOWNLOAD_BYTES
-from exo_cli.engine.core.protocol.commands import ReconcilePlacement
+from exo_cli.engine.core.protocol.commands import ReconcilePlacement, ReloadInstance
 from exo_cli.engine.core.scheduler.hosts import follow_hosts
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
 from exo_cli.engine.core.scheduler.pause import fits_again
@@ -178,11 +179,33 @@ def _can_resume(state: State, pending: PendingPlacement) -> bool:
 def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: str) -> Decision:
     """Replace a pending placement's instance at a user's request, or return a rejection if no plan fits."""
     lost = follow_hosts(state, pending)  # This is the lost instance, with the new node ID of any reinstalled host.
+    plan = _require_plan(state, lost)
+    return plan if isinstance(plan, Rejection) else creation_events(state, _build_replacement(lost, plan, command_id))
+
+
+def decide_reload(state: State, command: ReloadInstance, command_id: str, busy: Collection[str]) -> Decision:
+    """Return the events that load an instance again from new files; none while it is in use or being deleted."""
+    instance = state.instances.get(command.instance_id)
+    if instance is None or instance.is_terminating or is_in_use(state, instance, busy):
+        return ()
+    placement = _get_placement(instance)
+    if placement.default_context_tokens:  # The new model may support fewer tokens.
+        n_tokens = min(max(placement.default_context_tokens, command.context_tokens), command.model_card.context_length)
+        placement = copy_with(placement, {"default_context_tokens": n_tokens})
+    fields = {key: getattr(command, key) for key in ("model_card", "adapter", "draft", "context_tokens")}
+    changed = copy_with(instance, fields | {"placement": placement})
+    if not isinstance(events := replace_in_place(state, changed, command_id), Rejection):
+        return events
+    plan = _require_plan(without_instances(state, [instance]), changed)  # The model has grown, or has other layers.
+    return plan if isinstance(plan, Rejection) else _move_events(state, changed, plan, command_id)
+
+
+def _require_plan(state: State, lost: Instance) -> Plan | Rejection:
     plan = plan_to_fit(state, lost, allow_download=True, may_shorten_context=True)
     if isinstance(plan, Plan):
-        return creation_events(state, _build_replacement(lost, plan, command_id))
+        return plan
     reason = describe_pending_reason(plan.reason, plan.missing_bytes)
-    message = f"cannot reschedule {pending.instance.served_card.model_id}: {reason}"
+    message = f"cannot reschedule {lost.served_card.model_id}: {reason}"
     return Rejection(code="infeasible", reason=message, hint="exo node list", exit_code=ExitCode.INFEASIBLE)
 
 

@@ -30,7 +30,7 @@ def can_exchange(source: Instance, target: Instance) -> bool:
     """Return whether two unsplit instances compute the same cache. Their runners also compare files and builds."""
 
     def describe_cache(instance: Instance) -> tuple[object, ...]:
-        cards = [(card.model_id, card.revision) for card in (instance.model_card, instance.adapter) if card]
+        cards = [(card.model_id, card.version) for card in (instance.model_card, instance.adapter) if card]
         # llama.cpp's states include those of a draft head or model.
         has_draft_state = instance.engine == "llamacpp" and instance.effective_draft not in ("none", "lookup")
         return instance.engine, cards, instance.kv_bits, has_draft_state and instance.effective_draft

@@ -153,8 +153,7 @@ class GenerationHandlers:
             params = {**params, "model": model}
         preset = await find_preset(self._node, model)
         if preset and isinstance(request, ChatParams):
-            choice_index = cast("rpc.ChatRequest", params).get("choice_index")
-            request = preset.apply_defaults(request, choice_index if isinstance(choice_index, int) else 0)
+            request = preset.apply_defaults(request, _choice_index(params))
         check_generation(request)
         client_id = _derive_client_id(params, self._client_salt)
         request = request.model_copy(update={"client_id": client_id, "cache_salt": _derive_cache_salt(params)})
@@ -185,6 +184,7 @@ class _Generation:
         self._emit = progress.emit
         self._model = params.get("model")
         self._client = _client_name(params)
+        self._choice_index = _choice_index(params)
         self._reports_progress = bool(params.get("report_progress"))
         self._truncates = bool(cast("rpc.ChatRequest", params).get("truncate"))
         placement = _select_placement_options(params)
@@ -209,6 +209,8 @@ class _Generation:
         started_at = trio.current_time()
         route = await self._route()
         self._load_seconds = trio.current_time() - started_at
+        if (own_preset := Preset.of_model(route.instance.model_card)) and isinstance(self._request, ChatParams):
+            self._request = own_preset.apply_defaults(self._request, self._choice_index)
         n_dropped = 0
         if self._truncates and isinstance(self._request, ChatParams):
             route, n_dropped = await self._fit_request(self._request, route)
@@ -500,6 +502,11 @@ def _select_placement_options(params: rpc.RoutingParams) -> rpc.PlaceParams:
     options = params.get("placement") or {}
     known_keys = {*options_of(PlacementOptions), "context_is_minimum"}
     return cast("rpc.PlaceParams", {key: value for key, value in options.items() if key in known_keys})
+
+
+def _choice_index(params: rpc.RoutingParams) -> int:
+    index = cast("rpc.ChatRequest", params).get("choice_index")
+    return index if isinstance(index, int) else 0
 
 
 def _client_name(params: rpc.RoutingParams) -> str:

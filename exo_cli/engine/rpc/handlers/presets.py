@@ -165,22 +165,27 @@ def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -
         "missing": [],
         "path": None,
     }
-    # The keys of these two dicts vary. Casting to an empty TypedDict lets mypy accept them in the result.
-    placement_options = cast("rpc.Empty", option_values(preset, PresetOptions))
-    chat_options = cast("rpc.Empty", preset.model_dump(mode="json", include={"stop", "messages"}, exclude_none=True))
     return {
         **(stored_model_item(copies[0]) if copies else absent),
         "model": preset.name,  # A stored copy would have the base model's name here.
         "source": "preset",
         "instances": instance_ids,
         "from": preset.model,
+        **describe_settings(preset),
+    }
+
+
+def describe_settings(preset: Preset) -> rpc.Empty:
+    """Return a preset's settings as the keys of a model list item. They vary, so mypy sees an empty TypedDict."""
+    settings = {
         "context_tokens": preset.context_tokens,
-        **placement_options,
+        **option_values(preset, PresetOptions),
         "sampling": preset.sampling.model_dump(exclude_none=True) or None,
         "logit_bias": preset.logit_bias,
         "system": preset.system,
-        **chat_options,
+        **preset.model_dump(mode="json", include={"stop", "messages"}, exclude_none=True),
     }
+    return cast("rpc.Empty", settings)
 
 
 async def warning_field(node: ModelHost, card: ModelCard) -> rpc.Warned:

@@ -215,6 +215,7 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
     metadata: dict[str, object] = {
         "weight_bytes": weight_bytes,
         "commit": manifest.commit,
+        "files": list(manifest.files),
         "config": {},
         "own_code": False,
     }

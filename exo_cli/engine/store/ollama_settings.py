@@ -1,0 +1,109 @@
+"""Read the settings of one of Ollama's models as a preset, or refuse a model with a layer that exo cannot apply."""
+
+import json
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+from pydantic import ValidationError
+
+from exo_cli.engine.core.cards import MAX_PRESET_CHARS
+from exo_cli.engine.core.errors import PERMANENT, InfeasibleError, format_validation_error
+from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.store.external_gguf import find_layer, read_ollama_layers, read_ollama_manifests, select_layers
+from exo_cli.engine.store.gguf_reader import read_cached_header
+from exo_cli.engine.store.parameters import convert_parameters
+from exo_cli.engine.store.presets import Preset
+from exo_cli.engine.system.filesystem.files import read_json
+
+_PLANNED_PARAMETER = re.compile(r"num_.*|use_m.*|main_gpu|low_vram|numa|f16_kv")
+"""These say how Ollama uses the hardware, which exo plans itself."""
+_ACTION = re.compile(r"\{\{-?\s*(.*?)\}\}", re.DOTALL)
+_OPTIONAL_FEATURE = re.compile(r"tool|think|suffix", re.IGNORECASE)
+_IMPLIED_WORDS = "system user assistant model bos eos begin endoftext sentence"
+"""A Jinja template has these words of roles and special tokens in variables."""
+
+
+class OllamaSettings(NamedTuple):
+    """The preset of a model that has settings, and a warning that names the parameters that exo lacks."""
+
+    preset: Preset | None = None
+    warning: str | None = None
+
+
+def read_ollama_settings(blob: Path, name: str) -> OllamaSettings:
+    """Return the settings of the model `name`, whose weights are `blob`. Only Ollama's models have any.
+
+    Raises:
+        InfeasibleError: the model would answer differently in exo. The message starts with `name`.
+    """
+    layers = read_ollama_layers(blob, name)
+    try:
+        if select_layers(layers, "adapter"):
+            raise ValueError("exo cannot apply its GGUF adapter")
+        if _has_custom_template(blob, layers):
+            raise ValueError("its TEMPLATE differs from the chat template in its weights")
+        return _convert_layers(blob.parent.parent, layers, name)
+    except (OSError, ValueError) as error:
+        reason = format_validation_error(error) if isinstance(error, ValidationError) else error
+        hints = ("exo adopt --help", Hint(f"exo place {quote(blob)}", "runs its weights alone"))
+        message = f"{name} runs only in Ollama: {reason}"
+        raise InfeasibleError(message, *hints, code="unsupported_model", details=PERMANENT) from None
+
+
+def _convert_layers(root: Path, layers: list[JsonObject], name: str) -> OllamaSettings:
+    settings: JsonObject = {}
+    ignored = list[str]()
+    if file := _require_layer(root, layers, "params"):
+        settings, ignored = convert_parameters(read_json(file))
+    if file := _require_layer(root, layers, "system"):
+        settings["system"] = file.read_text("utf-8")
+    if file := _require_layer(root, layers, "messages"):
+        settings["messages"] = json.loads(file.read_bytes())
+    preset = Preset.model_validate({**settings, "name": name, "model": name}) if settings else None
+    if preset and len(preset.model_dump_json(exclude_none=True)) > MAX_PRESET_CHARS:
+        raise ValueError(f"its settings exceed {MAX_PRESET_CHARS} characters")
+    unknown = ", ".join(key for key in ignored if not _PLANNED_PARAMETER.fullmatch(key))
+    return OllamaSettings(preset, f"sets {unknown:.100}, which exo does not use" if unknown else None)
+
+
+def _require_layer(root: Path, layers: list[JsonObject], kind: str) -> Path | None:
+    """Return a layer's blob, or None if there is no such layer. Raises ValueError if only the blob is missing."""
+    blob = find_layer(root, layers, kind)
+    if blob is None and select_layers(layers, kind):
+        raise ValueError(f"its {kind} layer is missing")
+    return blob
+
+
+def _has_custom_template(blob: Path, layers: list[JsonObject]) -> bool:
+    """Return whether a model's Go template writes words into a plain chat that its GGUF file's Jinja template lacks.
+
+    exo renders only the latter. A template that came with a pulled model is its publisher's port of that one.
+    """
+    root = blob.parent.parent
+    if (template := _require_layer(root, layers, "template")) is None:
+        return False
+    for _, other in read_ollama_manifests(root):
+        is_pulled = not any(layer.get("from") for layer in other)  # `ollama create` records the source of the weights.
+        if is_pulled and find_layer(root, other, "template") == template:
+            return False
+    jinja = read_cached_header(blob).metadata.get("tokenizer.chat_template", "")
+    known_text = f"{jinja} {_IMPLIED_WORDS}".lower()
+    words = re.findall(r"[^\W\d_]+", _select_plain_text(template.read_text("utf-8")).lower())
+    return any(word not in known_text for word in words)
+
+
+def _select_plain_text(template: str) -> str:
+    """Return a Go template's literal text, except in the branches for tools, reasoning and infilling."""
+    first_text, *parts = _ACTION.split(template)
+    texts = [first_text]
+    conditions = list[str]()
+    for action, text in zip(parts[::2], parts[1::2], strict=True):
+        if re.match(r"(else|end)\b", action) and conditions:
+            conditions.pop()
+        if re.match(r"(if|else|range|with)\b", action):
+            conditions.append(action)
+        if not any(map(_OPTIONAL_FEATURE.search, conditions)):
+            texts.append(text)
+    return " ".join(texts)
