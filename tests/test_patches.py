@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from functools import partial
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
 
@@ -76,7 +77,7 @@ def test_bounds_match_pyproject():
         ("mlx-lm", lambda: import_model_module("llama")),
         ("mlx-lm", lambda: import_mlx_lm_full("utils")),
         pytest.param("mlx-vlm", lambda: import_mlx_vlm("utils"), marks=needs_mlx_vlm),
-        ("pynng", lambda: trio.run(NngTransport.listen, "127.0.0.1", free_port())),
+        ("pynng", lambda: trio.run(partial(NngTransport.listen, secret=Secret(bytes(32))), "127.0.0.1", free_port())),
         ("hypercorn", lambda: require_server_packages("exo serve")),
     ],
 )

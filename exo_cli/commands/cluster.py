@@ -229,7 +229,7 @@ def _add_remembered_options(host: Host, *omitted: str, **options: object) -> Jso
     kept = {name: value for name, value in remembered.items() if name not in overrides}
     names_to_drop = set(omitted)
     if not host.paths.secret.exists():
-        # Without a secret a node listens on loopback, where no other machine could reach the new cluster.
+        # Outside a cluster a node listens on loopback, where no other machine could reach the new cluster.
         names_to_drop.add("listen")
     dropped = {name: kept.pop(name) for name in names_to_drop.intersection(kept)}
     if dropped:

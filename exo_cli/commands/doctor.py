@@ -157,9 +157,9 @@ def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) ->
     `with_ring` also tests what a split model needs: a port for its ring of ranks, and the path's MTU and packet loss.
     """
     from exo_cli.engine.client.port_probe import probe_node_ports, probe_packets, probe_ring_port
-    from exo_cli.engine.system.home.cluster_files import read_secret
+    from exo_cli.engine.system.home.cluster_files import load_node_secret
 
-    secret = read_secret(host.paths.secret)
+    secret = load_node_secret(host.paths)
 
     def probe(address: str) -> list["PortProbe"]:
         items = probe_node_ports(address, secret)

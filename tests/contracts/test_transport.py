@@ -1,4 +1,4 @@
-"""Contract tests for `ports.Transport`: in memory, and nng on loopback (plain, with a secret, with `--chaos`).
+"""Contract tests for `ports.Transport`: in memory, and nng on loopback (also with `--chaos`).
 
 In-memory tests use an autojumping clock. nng needs the real clock, so conditions are polled with deadlines.
 """
@@ -81,7 +81,7 @@ class MemoryRig(Rig):
 
 
 class NngRig(Rig):
-    secret: Secret | None = None
+    secret = Secret(bytes(range(32)))
 
     def address(self) -> str:
         return f"127.0.0.1:{free_port()}"
@@ -89,10 +89,6 @@ class NngRig(Rig):
     async def make(self, address: str) -> Transport:
         host, _, port = address.rpartition(":")
         return await NngTransport.listen(host, int(port), secret=self.secret)
-
-
-class SecretRig(NngRig):
-    secret = Secret(bytes(range(32)))
 
 
 class FaultyRig(NngRig):
@@ -112,7 +108,6 @@ def run_with_autojump_clock(
     params=[
         pytest.param(MemoryRig, id="memory", marks=pytest.mark.trio(run=run_with_autojump_clock)),
         pytest.param(NngRig, id="nng"),
-        pytest.param(SecretRig, id="secret", marks=pytest.mark.long),
         pytest.param(FaultyRig, id="chaos", marks=pytest.mark.long),
     ]
 )
@@ -486,11 +481,8 @@ def garbage() -> list[bytes]:
     ]
 
 
-@pytest.mark.parametrize("rig_class", [NngRig, SecretRig])
-async def test_malformed_traffic_is_counted_without_disrupting_peers(
-    rig_class: type[NngRig], garbage: list[bytes]
-) -> None:
-    rig = rig_class()
+async def test_malformed_traffic_is_counted_without_disrupting_peers(garbage: list[bytes]) -> None:
+    rig = NngRig()
     client = await rig.listen()
     async with rig.start_server() as node, start_listener(client) as listener:
         await listener.subscribe_and_wait(node)

@@ -23,6 +23,7 @@ import psutil
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE, find_paths
 from exo_cli.engine.system.node_options import EMULATE_GPU_ENV, emulates_gpu
 from tests.engine.inference import smollm
@@ -36,6 +37,13 @@ UNLIMITED_TOKENS = ("--max-tokens", 1_000_000)
 TIMEOUT_SECONDS = 100.0
 """The default limit of a wait, which only catches a hang. Parallel tests slow each other down severalfold."""
 Item = dict[str, Any]
+USER_KEY = generate_secret()
+
+
+def give_user_key(user_home: Path) -> None:
+    """Make the nodes and commands that run with this HOME belong to the same user as all others of this process."""
+    data = "Library/Application Support" if sys.platform == "darwin" else ".local/share"
+    write_secret(user_home / data / "exo-cli/user-key", USER_KEY)
 
 
 def shared_kernel_cache() -> dict[str, str]:
@@ -158,7 +166,7 @@ class Home:
         self._commands: list[RunningCommand] = []
         self._descendants: dict[int, psutil.Process] = {}
         self._command_ids = count()
-        scratch.mkdir(parents=True, exist_ok=True)
+        give_user_key(scratch)
         path.mkdir(parents=True, exist_ok=True)
         if cache is not None:
             cache.mkdir(parents=True, exist_ok=True)

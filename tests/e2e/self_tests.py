@@ -1,10 +1,7 @@
 """Helpers that run `exo doctor --self-test` on nodes with injected faults."""
 
-import hashlib
 from pathlib import Path
 
-from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.system.home.cluster_files import write_secret
 from tests.e2e.cluster import wait_until
 from tests.support.output_schemas import validate_output
 
@@ -35,7 +32,7 @@ class SelfTestCluster:
         self._new_home = new_home
         self._homes = []
 
-    def start(self, *faults, options=(), has_secret=False, environment=None):
+    def start(self, *faults, options=(), environment=None):
         """Add a node with these faults, and return its home."""
         home = self._new_home(cache=None) if "no-mlx" in faults else self._new_home()
         peer = self._homes[0] if self._homes else None
@@ -43,10 +40,6 @@ class SelfTestCluster:
             faults = (*faults, "remote")
         inject_faults(home, *faults)
         home.environment |= environment or {}
-        if has_secret:
-            # The nodes of concurrent tests would find each other with a fixed secret.
-            key = hashlib.sha256(bytes((peer or home).path)).digest()
-            write_secret(home.paths.secret, Secret(key))
         home.label = home.start(*options, peer=peer, name=f"private{len(self._homes)}")["node_id"][:8]
         self._homes.append(home)
         wait_until(lambda: len(self._homes[0].nodes()) == len(self._homes), "all nodes")

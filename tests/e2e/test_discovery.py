@@ -71,7 +71,7 @@ def test_discovery_is_disabled_without_secret_or_with_no_beacon(new_home):
     homes[0].start()
     homes[1].start("--no-beacon")
     homes[2].start()
-    assert [home.show()["beacon"]["off"] for home in homes] == ["this node has no secret", "--no-beacon", ""]
+    assert [home.show()["beacon"]["off"] for home in homes] == ["this node has no cluster secret", "--no-beacon", ""]
     wait_until(lambda: "no peers found" in homes[2].node.err, "the no-peers warning")
     assert homes[2].node.err.count("no peers found") == 1
     assert "beacon disabled: --no-beacon" in homes[1].show()["alone"]

@@ -20,7 +20,7 @@ from exo_cli.engine.core.protocol import messages
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.net.blocking import BlockingRequester
-from tests.e2e.cluster import wait_until
+from tests.e2e.cluster import USER_KEY, wait_until
 from tests.engine.inference import tiny_models
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 
@@ -171,7 +171,7 @@ def test_node_enforces_limits_on_raw_peer_requests(cluster):
     forwarded = messages.StartGeneration(
         task_id="t-1", instance_id=owner.runners()[0]["instance_id"], params=ChatParams(**deep)
     )
-    with closing(BlockingRequester(owner.address, None)) as requester:
+    with closing(BlockingRequester(owner.address, USER_KEY)) as requester:
         for body, message in [
             (forwarded, limits.TOO_DEEP),
             (messages.ControlRequest(method="status", params=deep), limits.TOO_DEEP),

@@ -6,7 +6,7 @@ import pytest
 
 from exo_cli.engine.core.protocol import messages
 from exo_cli.engine.net.blocking import BlockingRequester
-from tests.e2e.cluster import wait_until
+from tests.e2e.cluster import USER_KEY, wait_until
 from tests.support.builders import make_node_facts
 
 pytestmark = pytest.mark.long
@@ -49,7 +49,7 @@ def test_placement_is_pending_until_its_node_returns(desktop, new_home):
 def test_protocol_1_node_is_told_to_upgrade_but_its_cli_is_served(desktop):
     def request(body):
         payload = messages.encode_envelope(messages.Envelope(v=1, source="n-old", body=body))
-        with closing(BlockingRequester(desktop.address, None)) as requester:
+        with closing(BlockingRequester(desktop.address, USER_KEY)) as requester:
             response = messages.decode_envelope(requester.request(payload, 30))
         assert response.v == 1
         return response.body

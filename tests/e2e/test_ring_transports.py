@@ -1,14 +1,11 @@
 """`--transport` from the command line to the ranks' sockets."""
 
-import os
 import sys
 
 import psutil
 import pytest
 
-from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import peer_requires_tls
-from exo_cli.engine.system.home.cluster_files import write_secret
 from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = pytest.mark.long
@@ -16,9 +13,6 @@ pytestmark = pytest.mark.long
 
 def test_split_model_answers_alike_on_every_transport(new_home, tmp_path):
     model, home, peer = write_tiny_model(tmp_path / "tiny", "llama"), new_home(), new_home()
-    secret = Secret(os.urandom(32))  # Nodes of concurrent tests would find each other with a fixed one.
-    for each in (home, peer):
-        write_secret(each.path / "data" / "secret", secret)
     home.start()
     peer.start(peer=home)
     split = ("place", model, "--min-nodes", 2)
@@ -42,10 +36,3 @@ def test_split_model_answers_alike_on_every_transport(new_home, tmp_path):
         answers.append(home.exo("chat", "-m", model, "--temperature", 0, "--max-tokens", 12, "hello").ok().out)
         home.exo("delete", item["instance_id"]).ok()
     assert answers[0] == answers[1] == answers[2] != "\n"
-
-
-def test_tls_is_refused_without_a_secret(new_home, tmp_path):
-    home = new_home()
-    home.start()
-    refusal = home.exo("place", write_tiny_model(tmp_path / "tiny", "llama"), "--transport", "tls")
-    assert (refusal.code, "exo cluster init" in refusal.err) == (9, True)

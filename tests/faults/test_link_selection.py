@@ -32,7 +32,7 @@ from exo_cli.engine.core.protocol.secret import parse_secret
 from exo_cli.engine.net.nng_patches import psk_tls_config
 
 key = parse_secret(text) if (text := input()) else None
-socket = pynng.Pair0(tls_config=psk_tls_config(key, is_server=False))
+socket = pynng.Pair0(tls_config=key and psk_tls_config(key, is_server=False))
 try:
     socket.dial(f"{'tls+tcp' if key else 'tcp'}://{sys.argv[1]}", block=True)
     print("accepted", flush=True)

@@ -155,12 +155,13 @@ def test_peer_in_another_cluster_stays_forgotten_after_a_power_cut(form_cluster)
 @pytest.mark.parametrize(
     "options", [(), pytest.param(("--strict",), marks=pytest.mark.explore)], ids=["default", "strict"]
 )
-def test_missing_secret_is_named_on_both_sides(form_cluster, options):
+def test_missing_secret_is_named(form_cluster, options):
     desk, lap = form_cluster("desk", "lap", options=options)
     desk.stop()
     desk.paths.secret.unlink()
     desk.boot()
-    [remedy] = {wait_for_fault(home, "desk is locked out: its cluster secret")["remedy"] for home in (desk, lap)}
+    remedy = wait_for_fault(desk, "desk is locked out: its cluster secret")["remedy"]
+    wait_for_fault(lap, "desk has another cluster secret")
     shutil.copy(lap.paths.secret, desk.paths.secret)
     desk.shell(remedy).ok()
     for home in (desk, lap):

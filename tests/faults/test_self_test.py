@@ -32,7 +32,7 @@ def list_failures(report):
 
 
 def test_two_nodes_pass_and_stay_as_they_were(start, script):
-    desk, lap = (start("one-model", "short", options=("--save-prefixes", "1GB"), has_secret=True) for _ in range(2))
+    desk, lap = (start("one-model", "short", options=("--save-prefixes", "1GB")) for _ in range(2))
     desk.place("mine", script("echo"), min_nodes=2)
 
     def snapshot():

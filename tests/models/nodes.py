@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.e2e.cluster import shared_kernel_cache
+from tests.e2e.cluster import give_user_key, shared_kernel_cache
 from tests.support.ports import free_port
 
 _USER_SETTINGS = ("EXO_", "XDG_", "HF_HOME", "HF_HUB_CACHE", "PYTHONPATH")
@@ -29,6 +29,7 @@ class Node:
         self._env = inherited | shared_kernel_cache() | {"HOME": str(home), "EXO_HOME": str(home / "exo")} | env
 
     def __enter__(self):
+        give_user_key(self._home)
         join = ["--peer", self._peer.address] if self._peer else []
         options = ["--no-beacon", "--listen", self.address, "--name", self.name, *join, *self._options]
         item = self.exo("node", "start", "-d", "--reset", *options)

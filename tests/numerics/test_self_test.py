@@ -25,7 +25,7 @@ def start(new_home):
 
 
 def test_every_model_passes_in_every_layout(start):
-    assert_passes_in_every_layout(start(has_secret=True), start(has_secret=True), MODELS)
+    assert_passes_in_every_layout(start(), start(), MODELS)
 
 
 @pytest.mark.gpu_path

@@ -14,6 +14,7 @@ from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.placement.engines import ENGINES
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.scheduler.planner import LocalRunner, LocalState
 from exo_cli.engine.core.scheduler.routing import RoutingTable
@@ -188,7 +189,7 @@ def make_local_state(node_id: str, state: State, runners: Mapping[str, str | Run
 class RoutingNode:
     """The members of a node that the router needs to choose a replica."""
 
-    secret = None
+    secret, has_cluster_secret = Secret(bytes(32)), False
     discovery = SimpleNamespace(known_peers=SimpleNamespace(missed_names={}))
 
     @cached_property

@@ -76,11 +76,11 @@ class StandInNode:
     `place` and `fit_models` are synchronous, take the RPC's params and raise its errors. `records` is what it logged.
     """
 
-    def __init__(self, state, *, stored_ids=(), has_secret=True):
+    def __init__(self, state, *, stored_ids=()):
         self.state, self.node_id, self.records = state, state.master, []
         self.store = CatalogStore(stored_ids)
         self.options = NodeOptions(llama_server="wheel")  # The default would add a notice about this machine's CPU.
-        self.secret = object() if has_secret else None
+        self.secret, self.has_cluster_secret = object(), True
         facts = state.nodes[self.node_id].facts
         self.name, self.address = facts.name, facts.addresses[0]
         self.replica = Replica(self.node_id, 1, self.address, facts, state, facts.version)

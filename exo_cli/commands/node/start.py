@@ -115,9 +115,8 @@ def start(
     The node remembers its options, except --peer, --strict, --record and --chaos. Later starts use them again,
     together with any that you give. To forget them, pass --reset.
 
-    With a cluster secret (exo cluster init), other machines can connect and node-to-node traffic is encrypted.
-    So are activations by default, except those of a tensor split on GPUs. Without a secret,
-    the node accepts only local connections.
+    Connections to the node are authenticated and encrypted. Until exo cluster init or join, it accepts only your own
+    commands and nodes on this machine.
     """
     host = Host.of(ctx)
     cli_options = collect_typed_options(ctx)

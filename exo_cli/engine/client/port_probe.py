@@ -47,7 +47,7 @@ class PortProbe(TypedDict):
     detail: str | None
 
 
-def probe_node_ports(address: str, secret: Secret | None) -> list[PortProbe]:
+def probe_node_ports(address: str, secret: Secret) -> list[PortProbe]:
     """Probe a node's three ports and return a result for each. Raises ValueError for an invalid address."""
     host, port = split_address(address)
     items = list[PortProbe]()
@@ -109,7 +109,7 @@ def _probe_until_settled(diagnosis: PathDiagnosis, host: str, port: int) -> Path
     return sample
 
 
-def probe_ring_port(address: str, secret: Secret | None) -> PortProbe:
+def probe_ring_port(address: str, secret: Secret) -> PortProbe:
     """Test whether this machine can reach a node's ring ports, over which the ranks of a split model connect.
 
     A node opens a ring port only on demand, so ask it to open one for a bandwidth test.
@@ -183,7 +183,7 @@ def _probe_tcp(host: str, base_port: int, port_offset: int) -> tuple[str, str | 
     return PORT_HEALTHY, None, time.monotonic() - start
 
 
-def _probe_protocol(address: str, port_offset: int, secret: Secret | None) -> tuple[str, str | None, float | None]:
+def _probe_protocol(address: str, port_offset: int, secret: Secret) -> tuple[str, str | None, float | None]:
     """Send a harmless request to a node's control or data port, and return (status, detail, round-trip seconds)."""
     from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
 

@@ -28,7 +28,7 @@ from exo_cli.engine.core.protocol import messages, rpc
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.addresses import PORTS_PER_NODE, join_address, split_address
 from exo_cli.engine.net.blocking import BlockingRequester, WrongSecretError
-from exo_cli.engine.system.home.cluster_files import read_secret
+from exo_cli.engine.system.home.cluster_files import load_node_secret
 from exo_cli.engine.system.home.paths import find_paths
 
 LONG_POLL_SECONDS = 2.0
@@ -40,9 +40,9 @@ class RemoteConnection:
     """A control connection over nng. A request returns a result or a stream that is long-polled on the data socket."""
 
     def __init__(self, endpoint: Endpoint, handshake_seconds: float = RESPONSE_TIMEOUT_SECONDS) -> None:
-        """Connect with the local cluster secret, if any, and build `hello` from the node's status."""
+        """Connect with the secret of this home's node, and build `hello` from the node's status."""
         self._endpoint = endpoint
-        secret = read_secret(find_paths().secret)
+        secret = load_node_secret(find_paths())
         try:
             self._requester = BlockingRequester(endpoint.address, secret)
         except ValueError as error:
@@ -123,7 +123,7 @@ class RemoteConnection:
                     raise
             time.sleep(0.1)
             self._requester.close()
-            self._requester = BlockingRequester(self._endpoint.address, read_secret(find_paths().secret))
+            self._requester = BlockingRequester(self._endpoint.address, load_node_secret(find_paths()))
 
     def _round_trip(self, body: messages.Message, timeout_seconds: float, *, data: bool = False) -> messages.Message:
         """Send a message to the control or `data` port and return the reply. Failures are raised as an ExoError."""
@@ -159,7 +159,7 @@ def _may_be_wrong_port(error: ExoError) -> bool:
     return True
 
 
-def _find_base_address(address: str, secret: Secret | None) -> str | None:
+def _find_base_address(address: str, secret: Secret) -> str | None:
     """Return a node's control address if `address` is its events or data port, else None. Try the ports below it."""
     host, port = split_address(address)
     for base_port in range(max(1, port - PORTS_PER_NODE + 1), port):

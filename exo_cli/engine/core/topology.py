@@ -76,7 +76,7 @@ class LlamaRpcFacts(FrozenModel):
 
     Attributes:
         commit: The commit of a numbered build. A build without a number has it as its `build`. Absent before format 6.
-        has_secret: Whether the node has a cluster secret, from which tunnels get their keys.
+        has_secret: Unused since format 9, but part of the state hashes of earlier logs.
         is_exposed: Whether other users of the machine could reach the RPC port, and the node has not allowed that.
     """
 

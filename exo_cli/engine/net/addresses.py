@@ -124,7 +124,7 @@ def leads_to_self(address: str, own_address: str) -> bool:
 
 
 def peer_requires_tls(host: str, port: int, timeout_seconds: float) -> bool | None:
-    """Probe whether a listener speaks TLS, as nodes with a secret do. Return None if it is silent. Raises OSError."""
+    """Probe whether a listener speaks TLS, as nodes do. Return None if it is silent. Raises OSError."""
     import ssl  # 20 ms, only needed to diagnose a failed connection
 
     with socket.create_connection((host, port), timeout=timeout_seconds) as connection:

@@ -14,7 +14,7 @@ _CONNECT_POLL_SECONDS = 0.1  # a healthy node accepts within this time
 
 
 class WrongSecretError(ConnectionError):
-    """The peer has a different cluster secret, or only one side has a secret."""
+    """The peer has a different secret."""
 
 
 class _SilentListenerError(Exception):
@@ -24,7 +24,7 @@ class _SilentListenerError(Exception):
 class BlockingRequester:
     """Sends blocking requests to one node. Not thread-safe."""
 
-    def __init__(self, address: str, secret: Secret | None = None, limits: TransportLimits | None = None) -> None:
+    def __init__(self, address: str, secret: Secret, limits: TransportLimits | None = None) -> None:
         """Parse the address; the first request connects. Raises ValueError if the address is invalid."""
         self.address = address
         self._host, self._port = split_address(address)
@@ -36,7 +36,7 @@ class BlockingRequester:
         """Send a request, without retries, and return the response.
 
         Raises:
-            WrongSecretError: the secrets differ, or only one side has a secret.
+            WrongSecretError: the secrets differ.
             ConnectionError: the node is unreachable or failed to handle the request.
             TimeoutError: no response arrived in time.
             OSError: name resolution failed, or the network is down.
@@ -90,16 +90,14 @@ class BlockingRequester:
         target = (self._host, self._port + port_offset)
         # A plain TCP connection surfaces the operating system's error.
         socket.create_connection(target, timeout=timeout_seconds).close()
-        if self._secret is None and peer_requires_tls(*target, timeout_seconds):
-            raise WrongSecretError("the node requires a secret, but this machine has none")
         while not sock.wait_connected(_CONNECT_POLL_SECONDS):
-            if sock.auth_failed:
-                peer_secret = "a different secret" if peer_requires_tls(*target, timeout_seconds) else "no secret"
-                raise WrongSecretError(f"the node has {peer_secret}")
-            if time.monotonic() > deadline:
-                if peer_requires_tls(*target, timeout_seconds) is None:
+            if sock.auth_failed or time.monotonic() > deadline:
+                speaks_tls = peer_requires_tls(*target, timeout_seconds)
+                if speaks_tls is None:
                     raise _SilentListenerError
-                if sock.wait_connected(timeout_seconds / 2):  # It has just resumed.
+                if speaks_tls and sock.auth_failed:
+                    raise WrongSecretError("the node belongs to another user or cluster")
+                if speaks_tls and sock.wait_connected(timeout_seconds / 2):  # It has just resumed.
                     return
                 raise ConnectionError(f"the service at {self.address} is not an exo node")
 

@@ -19,9 +19,7 @@ CONTROL_WORKERS = 32
 DATA_WORKERS = 64  # each long poll or chat occupies a worker until it ends
 
 DIAL_TIMEOUT_SECONDS = 2.0  # after this, a peer counts as unreachable
-SECRET_MISMATCH = "cluster secret mismatch"
-PEER_SECRET_MISSING = f"{SECRET_MISMATCH}: the peer has none"
-OWN_SECRET_MISSING = "peer requires a cluster secret, but this node has none"
+SECRET_MISMATCH = "secret mismatch"
 FAILED_RESPONSE = b""
 
 Handler = Callable[[bytes], Awaitable[bytes]]

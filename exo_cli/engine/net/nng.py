@@ -9,7 +9,7 @@ nng calls a connection a pipe, and a dialer or listener an endpoint. Observed pi
 * Callbacks run on nng's own threads.
 * Forking after nng is used aborts, so child processes must be spawned.
 
-With a cluster secret, every connection uses mutually authenticated TLS-PSK. PSK and statistics rely on pynng internals,
+Every connection uses mutually authenticated TLS-PSK. PSK and statistics rely on pynng internals,
 which are checked at socket creation so that an incompatible version fails at startup.
 """
 
@@ -62,11 +62,10 @@ class NngSocket:
             close_endpoint(dialer, GRACE_SECONDS)
         self._socket.tls_config = psk_tls_config(secret, is_server=is_server)
         for url in old_urls:
-            _, _, address = url.partition("://")  # The scheme is plain tcp if there was no secret before.
             if is_server:
-                _rebind(self._socket, f"tls+tcp://{address}")
+                _rebind(self._socket, url)
             else:
-                self._socket.dial(f"tls+tcp://{address}", block=False)
+                self._socket.dial(url, block=False)
 
     @property
     def rejection_counts(self) -> Counter[str]:
@@ -243,11 +242,11 @@ class ReqRepSocket(NngSocket):
         close_socket(self._socket)
 
 
-def open_reply_socket(host: str, port: int, limits: TransportLimits, secret: Secret | None) -> ReqRepSocket:
+def open_reply_socket(host: str, port: int, limits: TransportLimits, secret: Secret) -> ReqRepSocket:
     """Listen for requests. The socket admits slightly oversized ones, which the caller must reject."""
     tls_config = psk_tls_config(secret, is_server=True)
     sock = pynng.Rep0(recv_max_size=limits.message_bytes + _OVERSIZE_MARGIN_BYTES, tls_config=tls_config)
-    start_listening(sock, host, port, secret)
+    start_listening(sock, host, port)
     return ReqRepSocket(sock)
 
 
@@ -255,7 +254,7 @@ def open_request_socket(
     address: str,
     port_offset: int,
     limits: TransportLimits,
-    secret: Secret | None,
+    secret: Secret,
     on_pipe_event: Callable[[int, bool], None],
 ) -> ReqRepSocket:
     """Dial one port of a node. An nng thread calls `on_pipe_event(pipe_id, connected)` in event order."""
@@ -267,11 +266,11 @@ def _dial(
     address: str,
     port_offset: int,
     limits: TransportLimits,
-    secret: Secret | None,
+    secret: Secret,
     on_pipe_event: Callable[[int, bool], None],
 ) -> pynng.Socket:
     """Return a REQ socket that connects in the background and reports each connect and disconnect."""
-    url = build_url(address, port_offset, secret)
+    url = build_url(address, port_offset)
     tls_config = psk_tls_config(secret, is_server=False)
     sock = pynng.Req0(
         recv_max_size=limits.message_bytes, resend_time=_NO_RESEND, tls_config=tls_config, **RECONNECT_OPTIONS
@@ -285,11 +284,11 @@ def _dial(
 class Publisher(NngSocket):
     """A PUB socket that never blocks on its subscribers."""
 
-    def __init__(self, host: str, port: int, limits: TransportLimits, secret: Secret | None) -> None:
+    def __init__(self, host: str, port: int, limits: TransportLimits, secret: Secret) -> None:
         self._socket = pynng.Pub0(
             send_buffer_size=limits.publish_buffer, tls_config=psk_tls_config(secret, is_server=True)
         )
-        start_listening(self._socket, host, port, secret)
+        start_listening(self._socket, host, port)
 
     def send(self, topic: str, payload: bytes) -> None:
         with _translate_to_trio_errors():
@@ -303,10 +302,9 @@ class Publisher(NngSocket):
 class Subscriber:
     """A SUB socket for one topic across many nodes. Separate queues per topic keep gossip from evicting events."""
 
-    def __init__(self, topic: str, buffer: int, limits: TransportLimits, secret: Secret | None) -> None:
+    def __init__(self, topic: str, buffer: int, limits: TransportLimits, secret: Secret) -> None:
         """Open an unconnected socket that queues up to `buffer` messages."""
         self._topic = topic
-        self._secret = secret
         self._dialers: dict[str, pynng.Dialer] = {}
         self._received_counts = dict[int, int]()
         self._unconnected_dialers = set[int]()
@@ -321,9 +319,7 @@ class Subscriber:
         """Connect to a node's publisher, reconnecting automatically."""
         if address not in self._dialers:
             with _translate_to_trio_errors():
-                self._dialers[address] = self._socket.dial(
-                    build_url(address, PUBLISH_PORT_OFFSET, self._secret), block=False
-                )
+                self._dialers[address] = self._socket.dial(build_url(address, PUBLISH_PORT_OFFSET), block=False)
 
     def unsubscribe(self, address: str) -> None:
         dialer = self._dialers.pop(address, None)
@@ -335,9 +331,7 @@ class Subscriber:
         addresses = tuple(self._dialers)
         for address in addresses:
             self.unsubscribe(address)
-        tls_config = psk_tls_config(secret, is_server=False)
-        self._secret = secret
-        self._socket.tls_config = tls_config
+        self._socket.tls_config = psk_tls_config(secret, is_server=False)
         for address in addresses:
             self.subscribe(address)
 
@@ -395,7 +389,7 @@ class Subscriber:
 class BlockingRequestSocket:
     """A blocking REQ socket connected to one port of a node. Not thread-safe."""
 
-    def __init__(self, address: str, port_offset: int, limits: TransportLimits, secret: Secret | None) -> None:
+    def __init__(self, address: str, port_offset: int, limits: TransportLimits, secret: Secret) -> None:
         """Start connecting in the background. Raises OSError."""
         self._connected = threading.Event()
         with translate_to_os_errors():
@@ -455,10 +449,10 @@ def to_milliseconds(seconds: float) -> int:
     return max(1, int(seconds * 1000))
 
 
-def build_url(address: str, port_offset: int, secret: Secret | None) -> str:
-    """Return the URL of the socket `port_offset` ports above `host:port`, with TLS if there is a secret."""
+def build_url(address: str, port_offset: int) -> str:
+    """Return the URL of the socket `port_offset` ports above `host:port`."""
     host, port = split_address(address)
-    return _format_url(host, port + port_offset, secret)
+    return _format_url(host, port + port_offset)
 
 
 def _resolvable_host(host: str) -> str:
@@ -475,15 +469,14 @@ def _resolvable_host(host: str) -> str:
     return host
 
 
-def _format_url(host: str, port: int, secret: Secret | None) -> str:
-    scheme = "tcp" if secret is None else "tls+tcp"
-    return f"{scheme}://{join_address(_resolvable_host(host), port)}"
+def _format_url(host: str, port: int) -> str:
+    return f"tls+tcp://{join_address(_resolvable_host(host), port)}"
 
 
-def start_listening(sock: pynng.Socket, host: str, port: int, secret: Secret | None) -> None:
+def start_listening(sock: pynng.Socket, host: str, port: int) -> None:
     """Listen on `host:port`, or close the socket and raise ExoError."""
     try:
-        sock.listen(_format_url(host, port, secret))
+        sock.listen(_format_url(host, port))
     except pynng.NNGException as error:
         sock.close()
         if isinstance(error, pynng.AddressInUse):

@@ -33,10 +33,8 @@ def guard_pynng_internals() -> Iterator[None]:
 
 
 @functools.cache  # never evict: sockets point to the config without owning it
-def psk_tls_config(secret: Secret | None, *, is_server: bool) -> pynng.TLSConfig | None:
-    """Return a TLS config with the secret as pre-shared key, or None without a secret. Raises FailedError."""
-    if secret is None:
-        return None
+def psk_tls_config(secret: Secret, *, is_server: bool) -> pynng.TLSConfig:
+    """Return a TLS config with the secret as pre-shared key. Raises FailedError."""
     with guard_pynng_internals():
         role = pynng.TLSConfig.MODE_SERVER if is_server else pynng.TLSConfig.MODE_CLIENT
         # No CA is configured, so no certificate verifies and only the PSK can authenticate a peer.
@@ -105,7 +103,7 @@ def _call_later(seconds: float, callback: Callable[[], None]) -> None:
 def close_socket(sock: pynng.Socket) -> None:
     """Close a socket safely. nng 1.11 can crash if it frees a dialer or listener that is just completing a connection.
 
-    TLS listeners and unconnected dialers are therefore closed first, and nng frees them only after a grace period.
+    Listeners and unconnected dialers are therefore closed first, and nng frees them only after a grace period.
     This function blocks for that period, except that an unconnected REQ socket is closed in the background.
     """
     has_unconnected_dialer = len(sock.pipes) < len(sock.dialers)  # A dialer has a pipe once it is connected.
@@ -114,8 +112,7 @@ def close_socket(sock: pynng.Socket) -> None:
         # This case is routine while a peer is down, so do not block. exo's REQ sockets have one dialer and no listener.
         close_endpoint(dialers_at_risk[0], GRACE_SECONDS, with_socket=True)
         return
-    tls_listeners = [listener for listener in sock.listeners if listener.url.startswith("tls")]
-    for endpoint in (*dialers_at_risk, *tls_listeners):
+    for endpoint in (*dialers_at_risk, *sock.listeners):
         close_endpoint(endpoint, BLOCKING_GRACE_SECONDS)
     sock.close()  # This blocks until the grace periods end.
 

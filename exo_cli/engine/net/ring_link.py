@@ -57,7 +57,7 @@ class RingLink:
         self._own_address = join_address(*own)
         self._next_address = join_address(*following)
         self._is_interrupted = is_interrupted
-        self._url = build_url(self._next_address, port_offset=0, secret=outgoing_key)
+        self._url = build_url(self._next_address, port_offset=0)
         self._unacknowledged = deque[bytes]()
         self._n_acknowledged = self._n_sent = self._n_queued = self._n_received = 0
         self._outgoing_pipes: list[int] = []
@@ -69,7 +69,7 @@ class RingLink:
             tls_config=server_tls, recv_max_size=0, recv_buffer_size=receive_buffer, recv_timeout=timeout_ms
         )
         self._incoming.add_pre_pipe_connect_cb(self._on_incoming_pipe)
-        start_listening(self._incoming, *own, incoming_key)
+        start_listening(self._incoming, *own)
         self._outgoing = pynng.Pair0(tls_config=client_tls, send_timeout=timeout_ms, **RECONNECT_OPTIONS)
         with translate_to_os_errors():
             self._outgoing.dial(self._url, block=False)

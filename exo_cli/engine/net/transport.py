@@ -31,8 +31,6 @@ from exo_cli.engine.net.contract import (
     DATA_WORKERS,
     DIAL_TIMEOUT_SECONDS,
     FAILED_RESPONSE,
-    OWN_SECRET_MISSING,
-    PEER_SECRET_MISSING,
     SECRET_MISMATCH,
     Handler,
     TopicMessage,
@@ -130,11 +128,10 @@ _TLS_PROBE_SECONDS = 0.5  # for diagnosing a failed connection
 class PeerConnection:
     """A request connection to one port of a peer."""
 
-    def __init__(self, address: str, port_offset: int, limits: TransportLimits, secret: Secret | None) -> None:
+    def __init__(self, address: str, port_offset: int, limits: TransportLimits, secret: Secret) -> None:
         """Start connecting in the background. Raises ValueError if the address is invalid."""
         self._address = address
         self._port_offset = port_offset
-        self._secret = secret
         self._trio_token = trio.lowlevel.current_trio_token()
         self._connected_pipe_ids: set[int] = set()
         self._connect_waiters = trio.lowlevel.ParkingLot()
@@ -145,7 +142,6 @@ class PeerConnection:
         self._socket = open_request_socket(address, port_offset, limits, secret, self._forward_pipe_event)
 
     def rekey(self, secret: Secret) -> None:
-        self._secret = secret
         self._socket.rekey(secret)
 
     def disconnect(self) -> None:
@@ -220,16 +216,13 @@ class PeerConnection:
             raise trio.BrokenResourceError(await self._diagnose_connect_failure())
 
     async def _diagnose_connect_failure(self) -> str:
-        """Return why no connection was made: a different secret, a missing one, or an unreachable peer."""
-        if self._secret is None or self._socket.rejection_counts[WRONG_SECRET]:
+        """Return why no connection was made: a different secret, or an unreachable peer."""
+        if self._socket.rejection_counts[WRONG_SECRET]:
             host, port = split_address(self._address)
             probe = functools.partial(peer_requires_tls, host, port + self._port_offset, _TLS_PROBE_SECONDS)
             with contextlib.suppress(OSError):
-                has_secret = await trio.to_thread.run_sync(probe, abandon_on_cancel=True)
-                if self._secret is not None:
-                    return PEER_SECRET_MISSING if has_secret is False else SECRET_MISMATCH
-                if has_secret:
-                    return OWN_SECRET_MISSING
+                if await trio.to_thread.run_sync(probe, abandon_on_cancel=True) is not False:
+                    return SECRET_MISMATCH
         return "peer unreachable"
 
     def _check_open(self) -> None:
@@ -263,7 +256,7 @@ class NngTransport:
         port: int,
         address: str,
         limits: TransportLimits,
-        secret: Secret | None,
+        secret: Secret,
         wait_readable: WaitReadable,
     ) -> None:
         """Bind all three ports, releasing them on failure. `address` is the advertised address."""
@@ -299,22 +292,23 @@ class NngTransport:
         host: str,
         port: int,
         *,
-        secret: Secret | None = None,
+        secret: Secret,
+        loopback_only: bool = False,
         advertised: str | None = None,
         limits: TransportLimits | None = None,
         wait_readable: WaitReadable = trio.lowlevel.wait_readable,
     ) -> "NngTransport":
         """Bind PORT, PORT+1 and PORT+2 and run a publish/subscribe self-test, setting `warning` if it fails.
 
-        With a `secret`, only peers that share it can connect. `advertised` overrides the address announced to peers.
+        Only peers that share `secret` can connect. `advertised` overrides the address announced to peers.
 
         Raises:
-            UsageError: `host` is not local, or is not loopback and there is no secret.
+            UsageError: `host` is not local, or violates `loopback_only`.
             ConflictError: a port is in use; the message names the owning process if known.
             FailedError: the installed pynng is not the pinned one, or does not support TLS-PSK.
         """
         check_pinned_version("pynng")
-        ip = await _resolve_bind_ip(host, port, secret)
+        ip = await _resolve_bind_ip(host, port, loopback_only=loopback_only)
         address = advertised or join_address(default_host() if is_unspecified(ip) else ip, port)
         transport = cls(ip, port, address, limits or TransportLimits(), secret, wait_readable)
         with contextlib.ExitStack() as cleanup:
@@ -534,8 +528,7 @@ class NngTransport:
             raise trio.ClosedResourceError("this transport was closed")
 
 
-async def _resolve_bind_ip(host: str, port: int, secret: Secret | None) -> str:
-    """Resolve the IP address to bind. Without a secret the node is unauthenticated, so only loopback is allowed."""
+async def _resolve_bind_ip(host: str, port: int, *, loopback_only: bool) -> str:
     if not 0 < port <= 65536 - PORTS_PER_NODE:
         raise UsageError(f"invalid port {port}: a node uses three consecutive ports", "exo node start")
     try:
@@ -544,7 +537,7 @@ async def _resolve_bind_ip(host: str, port: int, secret: Secret | None) -> str:
         raise UsageError(f"cannot listen on {host}: {error.strerror or error}", "exo node start") from error
     *_, socket_address = address_infos[0]
     ip = str(socket_address[0])
-    if secret is None and not is_loopback(ip):
+    if loopback_only and not is_loopback(ip):
         raise UsageError(
             f"cannot listen on {host} without a cluster secret: only loopback addresses are allowed",
             "exo cluster init",

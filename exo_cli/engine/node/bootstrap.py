@@ -125,10 +125,10 @@ def build_log_footer(state: State, log: EventLog) -> SegmentFooter | None:
     return SegmentFooter(index=state.index, term=state.term, state_hash=state.hash())
 
 
-async def open_transport(options: NodeOptions, secret: Secret | None) -> Transport:
+async def open_transport(options: NodeOptions, secret: Secret, *, has_cluster_secret: bool) -> Transport:
     """Listen on the configured address or the first free port block. A solo node opens no sockets.
 
-    The default is all interfaces with a secret, and loopback without one.
+    A member of a cluster listens on all interfaces by default. Any other node may listen only on loopback.
 
     Raises:
         UsageError: `--listen`, `--advertise` or `--chaos` is invalid, or a `--peer` is this node.
@@ -141,27 +141,29 @@ async def open_transport(options: NodeOptions, secret: Secret | None) -> Transpo
     if options.listen is not None:
         host, port = parse_address_option(options.listen, "--listen")
     else:
-        host = "127.0.0.1" if secret is None else "0.0.0.0"
+        host = "0.0.0.0" if has_cluster_secret else "127.0.0.1"
         port = find_free_base_port(host)
     listen_address = join_address(host, port)
     if listen_address in options.peers:
         raise UsageError(
             f"--peer {listen_address} is this node's own address", f"exo node start --listen {quote(listen_address)}"
         )
-    if options.advertise is not None and secret is None:
+    if options.advertise is not None and not has_cluster_secret:
         raise UsageError("--advertise: requires a cluster secret to accept remote connections", "exo cluster init")
     _raise_open_file_limit()
     advertised = None if options.advertise is None else parse_advertised_address(options.advertise, port)
-    transport = await NngTransport.listen(host, port, secret=secret, advertised=advertised)
+    transport = await NngTransport.listen(
+        host, port, secret=secret, loopback_only=not has_cluster_secret, advertised=advertised
+    )
     if transport.warning:
         _LOG.warning("%s", transport.warning)
     return transport if options.chaos is None else _with_fault_injection(transport, options.chaos)
 
 
-def has_dynamic_address(options: NodeOptions, secret: Secret | None) -> bool:
+def has_dynamic_address(options: NodeOptions, *, has_cluster_secret: bool) -> bool:
     """Return whether the node listens on all interfaces and chooses the address that it advertises."""
     is_wildcard = options.listen is None or parse_address_option(options.listen, "--listen")[0] in {"0.0.0.0", "::"}
-    return is_wildcard and secret is not None and options.advertise is None
+    return is_wildcard and has_cluster_secret and options.advertise is None
 
 
 def _with_fault_injection(transport: Transport, chaos_spec: str) -> Transport:

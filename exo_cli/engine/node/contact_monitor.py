@@ -5,7 +5,6 @@ import trio
 from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.log.journal import MISSING_VOTERS_ENTRY
-from exo_cli.engine.net.contract import OWN_SECRET_MISSING, SECRET_MISMATCH
 from exo_cli.engine.net.interfaces import is_loopback_address
 from exo_cli.engine.node.conditions import ConditionBoard
 from exo_cli.engine.node.discovery import Discovery
@@ -17,11 +16,11 @@ ROTATION_SECONDS = 4.0
 
 
 async def watch_secrets(
-    event_loop: EventLoop, discovery: Discovery, board: ConditionBoard, *, has_secret: bool
+    event_loop: EventLoop, discovery: Discovery, board: ConditionBoard, *, has_cluster_secret: bool
 ) -> None:
     """Report the known peers that do not share this node's secret, with one condition of each kind."""
     replica = event_loop.replica
-    errors = event_loop.network.secret_errors
+    mismatched = event_loop.network.mismatched_addresses
     failing_since = dict[str, float]()  # by address
     while True:
         await trio.sleep(CHECK_SECONDS)
@@ -30,22 +29,22 @@ async def watch_secrets(
         silent = {address: key for key, address in peers.addresses.items() if not replica.membership.is_alive(key, now)}
         # Old evidence must not count against a peer that joins at that address and later stops.
         discovery.outdated_addresses.intersection_update(silent)
-        for address in errors.keys() - silent.keys():
-            del errors[address]
-        if not has_secret:  # Only a node that once had a secret knows another machine, which may be off now.
-            errors.update({address: OWN_SECRET_MISSING for address in silent if not is_loopback_address(address)})
-        failing_since = {address: failing_since.get(address, now) for address in errors}
+        mismatched.intersection_update(silent)
+        if not has_cluster_secret:  # Only a node that once had one knows another machine, which may be off now.
+            mismatched.update(address for address in silent if not is_loopback_address(address))
+        failing_since = {address: failing_since.get(address, now) for address in sorted(mismatched)}
         conditions = dict[ConditionKind, Condition]()
-        for address, error in errors.items():
-            if now - failing_since[address] <= ROTATION_SECONDS:
+        for address, since in failing_since.items():
+            if now - since <= ROTATION_SECONDS:
                 continue
-            kind = ConditionKind.SECRET_MISSING
-            if error == SECRET_MISMATCH:  # Having rotated proves nothing, because the peer may have rotated since.
-                is_outdated = address in discovery.outdated_addresses
-                kind = ConditionKind.LOCKED_OUT if is_outdated else ConditionKind.SECRET_MISMATCH
             node_id, peer_id = silent[address], replica.node_id
-            if error == OWN_SECRET_MISSING:
+            if not has_cluster_secret:
+                kind = ConditionKind.SECRET_MISSING
                 node_id, peer_id = peer_id, node_id
+            elif address in discovery.outdated_addresses:
+                kind = ConditionKind.LOCKED_OUT
+            else:  # Having rotated proves nothing, because the peer may have rotated since.
+                kind = ConditionKind.SECRET_MISMATCH
             names = {"host": peers.names.get(node_id, ""), "peer_host": peers.names.get(peer_id, "")}
             conditions.setdefault(kind, copy_with(board.build(kind, node_id=node_id, peer_id=peer_id), names))
         board.report("secret", *conditions.values())

@@ -49,8 +49,8 @@ class _Sighting(NamedTuple):
 class MulticastDiscovery:
     """Exchanges multicast beacons with nodes that share the cluster secret.
 
-    Announcements back off exponentially, and a new peer's beacon triggers a prompt reply. Without a secret, discovery
-    is disabled: such nodes are loopback-only and never form a cluster automatically.
+    Announcements back off exponentially, and a new peer's beacon triggers a prompt reply. Without a cluster secret,
+    discovery is disabled: such nodes are loopback-only and never form a cluster automatically.
     """
 
     def __init__(self, options: NodeOptions, paths: Paths, event_loop: EventLoop) -> None:
@@ -60,7 +60,6 @@ class MulticastDiscovery:
         self.disabled_reason = "not started"
         self.active_interfaces = list[Interface]()
         self.interface_errors = dict[str, str]()
-        self.has_secret = False
         self.on_beacon: Callable[[str], None] = lambda _address: None
         self.outdated_addresses = set[str]()
         self._key = b""
@@ -76,10 +75,10 @@ class MulticastDiscovery:
         now = trio.current_time()
         return tuple(address for address, last in self._peers.items() if now - last.seen_at < PEER_EXPIRY_SECONDS)
 
-    async def run(self) -> None:
+    async def run(self, secret: Secret | None) -> None:
         """Send and receive beacons until cancelled. If that is impossible, set `disabled_reason` and return."""
-        secret = self._load_secret()
-        if secret is None:
+        if secret is None or not self._options.beacon:
+            self.disabled_reason = "--no-beacon" if secret else "this node has no cluster secret"
             return
         try:
             beacon = await Beacon.open()
@@ -111,22 +110,6 @@ class MulticastDiscovery:
 
     def announce_soon(self) -> None:
         self._reply_due.set()
-
-    def _load_secret(self) -> Secret | None:
-        """Return the cluster secret, or None after setting `disabled_reason` if beacons cannot be used."""
-        try:
-            secret = read_secret(self._paths.secret)
-        except ExoError as error:
-            self.disabled_reason = str(error)
-            return None
-        self.has_secret = secret is not None
-        if secret is None:
-            self.disabled_reason = "this node has no secret"
-        elif not self._options.beacon:
-            self.disabled_reason = "--no-beacon"
-        else:
-            self.disabled_reason = ""
-        return None if self.disabled_reason else secret
 
     async def _announce(self, beacon: Beacon) -> None:
         """Send beacons at doubling intervals, or sooner when a reply is due."""
@@ -381,8 +364,11 @@ NETWORK_HINT = "diagnose with exo doctor network, or add a peer with exo node re
 class Discovery:
     """Runs both discovery mechanisms and diagnoses why a node has no peers."""
 
-    def __init__(self, options: NodeOptions, paths: Paths, event_loop: EventLoop) -> None:
+    def __init__(
+        self, options: NodeOptions, paths: Paths, event_loop: EventLoop, cluster_secret: Secret | None
+    ) -> None:
         self._options = options
+        self._cluster_secret = cluster_secret
         self._replica = event_loop.replica
         self._event_loop = event_loop
         self._multicast = MulticastDiscovery(options, paths, event_loop)
@@ -396,7 +382,7 @@ class Discovery:
             return
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.known_peers.run)
-            nursery.start_soon(self._multicast.run)
+            nursery.start_soon(self._multicast.run, self._cluster_secret)
             nursery.start_soon(self._monitor_isolation)
 
     def rekey(self, secret: Secret) -> None:
@@ -438,7 +424,7 @@ class Discovery:
         has_warned = False
         await trio.sleep(ISOLATION_GRACE_SECONDS)
         while True:
-            expects_peers = self._options.peers or self._multicast.has_secret
+            expects_peers = self._options.peers or self._cluster_secret
             if self._is_isolated and expects_peers:
                 report = await self._diagnose_isolation()
                 if not has_warned:
@@ -449,7 +435,8 @@ class Discovery:
 
     async def _diagnose_isolation(self) -> str:
         diagnoses = await self._probe_addresses()
-        hint = REJOIN_HINT if any(line.endswith(SECRET_MISMATCH) for line in diagnoses) else NETWORK_HINT
+        is_refused = any(line.endswith(SECRET_MISMATCH) for line in diagnoses)
+        hint = REJOIN_HINT if is_refused and self._cluster_secret else NETWORK_HINT
         return self._address_problem or "; ".join(["no peers found", *diagnoses, self._format_beacon_status(), hint])
 
     @property

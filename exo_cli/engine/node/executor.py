@@ -113,11 +113,10 @@ class _RunnerProcess:
                     return  # the runner's final report covers the exit
 
 
-def _can_rejoin_ring(instance: Instance, *, has_ring_key: bool) -> bool:
+def _can_rejoin_ring(instance: Instance) -> bool:
     """Return whether a rank can join a new ring without reloading. Only MLX pipelines over TLS implement that."""
     is_tensor_parallel = bool(instance.shares)  # `shares` lists each rank's slice of a layer, or is empty.
-    uses_tls = has_ring_key and instance.prefers_tls
-    return instance.engine == "mlx" and not is_tensor_parallel and uses_tls
+    return instance.engine == "mlx" and not is_tensor_parallel and instance.prefers_tls
 
 
 class ActionExecutor:
@@ -147,7 +146,7 @@ class ActionExecutor:
         ring_host: Callable[[], str],
         ring_ports: range,
         threads: Callable[[], int],
-        secret: Callable[[], Secret | None],
+        secret: Callable[[], Secret],
     ) -> None:
         """`threads()` returns a new runner's thread count. Each runner of a sharded instance gets a ring port."""
         self._nursery = nursery
@@ -462,16 +461,9 @@ class ActionExecutor:
         own_port = ring[rank].rpartition(":")[2]
         ring[rank] = f"{process.bind_host}:{own_port}"
 
-        key = self._derive_ring_key(instance)
-        process.can_rejoin = _can_rejoin_ring(instance, has_ring_key=key is not None)
-        process.enqueue(Connect(ring=tuple(ring), rdma_devices=devices, key=key))
-
-    def _derive_ring_key(self, instance: Instance) -> str | None:
-        """Return the key that an instance's ranks share, or None if the engine uses none or there is no secret."""
-        is_llamacpp_split = instance.uses_rpc
-        engine_uses_key = instance.engine == "mlx" or is_llamacpp_split
-        secret = self._secret() if engine_uses_key else None
-        return secret.derive_ring_key(instance.instance_id).text if secret else None
+        key = self._secret().derive_ring_key(instance.instance_id)
+        process.can_rejoin = _can_rejoin_ring(instance)
+        process.enqueue(Connect(ring=tuple(ring), rdma_devices=devices, key=key.text))
 
     async def _load_model(self, instance_id: str, runner_id: str) -> None:
         """Make sure that a runner's model, draft and adapter are on disk, and tell it to load them."""

@@ -11,7 +11,6 @@ from functools import partial
 import trio
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
-from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Endpoint, NodeFacts
 from exo_cli.engine.net.interfaces import list_endpoints
@@ -36,7 +35,7 @@ class FactsProbe:
     """Reads the facts from the system. It needs no replica, which is created from its first result."""
 
     def __init__(
-        self, name: str, options: NodeOptions, paths: Paths, secret: Callable[[], Secret | None], stopping: trio.Event
+        self, name: str, options: NodeOptions, paths: Paths, stopping: trio.Event, *, has_cluster_secret: bool
     ) -> None:
         """Discover the devices, and confine all later subprocesses to them. Raises UsageError."""
         inventory = discover_devices(options)
@@ -48,15 +47,11 @@ class FactsProbe:
         self._name = name
         self._options = options
         self._paths = paths
-        self._secret = secret
+        self.has_dynamic_address = has_dynamic_address(options, has_cluster_secret=has_cluster_secret)
         self.is_restarting = False
         self._stopping = stopping
         self.had_clean_stop = False
         self.speed_probe = SpeedProbe(paths, options.cpu_dtype, self._llama_server)
-
-    @property
-    def has_dynamic_address(self) -> bool:
-        return has_dynamic_address(self._options, self._secret())
 
     def stop_voting(self) -> None:
         self._options = replace(self._options, votes=False)
@@ -81,10 +76,7 @@ class FactsProbe:
         with suppress(OSError):
             locations = model_locations(self._paths.models, os.environ)
             updates["free_disk_bytes"] = await trio.to_thread.run_sync(free_download_bytes, locations)
-        has_secret = self._secret() is not None
-        probe_llama_rpc = partial(
-            probe_rpc, self._llama_server, has_secret=has_secret, trusts_local_users=self._options.trust_local_users
-        )
+        probe_llama_rpc = partial(probe_rpc, self._llama_server, trusts_local_users=self._options.trust_local_users)
         updates["llama_rpc"] = await trio.to_thread.run_sync(probe_llama_rpc)
         updates["is_restarting"] = self.is_restarting
         updates |= {"is_stopping": self._stopping.is_set(), "build": running_package().build}

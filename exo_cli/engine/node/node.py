@@ -83,7 +83,7 @@ from exo_cli.engine.runner.speed_probe import subtract_reservations
 from exo_cli.engine.runner.supervisor import ProcessHost
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.system.filesystem.log_files import NodeLogFile
-from exo_cli.engine.system.home.cluster_files import read_secret
+from exo_cli.engine.system.home.cluster_files import load_user_key, read_secret
 from exo_cli.engine.system.home.paths import HomeLock, Paths, ensure_private_dir, find_paths, load_or_create_node_id
 from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 from exo_cli.engine.system.machine.memory_monitor import RunnerProcess
@@ -157,7 +157,9 @@ class Node:
         self.restarter = Restarter()
         self._package = running_package()
         self.node_id = load_or_create_node_id(paths)
-        self.secret = None if options.solo else read_secret(paths.secret)
+        cluster_secret = None if options.solo else read_secret(paths.secret)
+        self.has_cluster_secret = cluster_secret is not None
+        self.secret = cluster_secret or load_user_key(paths)
         self.name = options.name or platform.node() or self.node_id
         trusts_code = options.trust_remote_code
         if options.share:  # Exchange model files with peers.
@@ -176,7 +178,7 @@ class Node:
         self._http_supervisor = ServerSupervisor(server_argv, self.condition_board) if options.serves_http else None
         self._stop = ShutdownTrigger()
         self._facts_probe = FactsProbe(
-            self.name, options, paths, secret=lambda: self.secret, stopping=self._stop.requested
+            self.name, options, paths, self._stop.requested, has_cluster_secret=self.has_cluster_secret
         )
 
     @property
@@ -198,7 +200,7 @@ class Node:
         self._facts_probe.had_clean_stop = isinstance(log, DiskLog) and log.was_closed
         journal = Journal(self.paths.journal)
         stack.callback(journal.close)
-        self.transport = await open_transport(self.options, self.secret)
+        self.transport = await open_transport(self.options, self.secret, has_cluster_secret=self.has_cluster_secret)
         try:
             address = self.transport.address
             # The standby runner's RAM is available to the first model.
@@ -289,7 +291,9 @@ class Node:
         """Create discovery, the probes and the RPC servers. Return the dispatcher that handles peers' requests."""
         nursery = self._nursery
         event_loop = self.event_loop
-        self.discovery = Discovery(self.options, self.paths, event_loop)
+        self.discovery = Discovery(
+            self.options, self.paths, event_loop, self.secret if self.has_cluster_secret else None
+        )
         self._link_prober = LinkProber(event_loop, self.discovery, self.condition_board)
         self._facts_reporter = FactsReporter(self._facts_probe, event_loop, lambda: self.executor.pids)
         self.executor.report_facts = self._facts_reporter.report
@@ -331,7 +335,7 @@ class Node:
             nursery.start_soon(self._standby.expire, CHECK_SECONDS)
         for monitor in (
             ProcessMonitor(self.replica, board, read_home_id(self.paths), lambda: self.runner_pids).run,
-            partial(watch_secrets, self.event_loop, self.discovery, board, has_secret=self.secret is not None),
+            partial(watch_secrets, self.event_loop, self.discovery, board, has_cluster_secret=self.has_cluster_secret),
             partial(watch_quorum, self.event_loop),
             partial(watch_package, self._package, board),
             partial(watch_peer_versions, board, lambda: self.refused_protocols, self._list_member_names),

@@ -22,13 +22,7 @@ from exo_cli.engine.core.protocol.messages import (
     decode_peer_envelope,
     encode_envelope,
 )
-from exo_cli.engine.net.contract import (
-    OWN_SECRET_MISSING,
-    PEER_SECRET_MISSING,
-    SECRET_MISMATCH,
-    TopicMessage,
-    Transport,
-)
+from exo_cli.engine.net.contract import SECRET_MISMATCH, TopicMessage, Transport
 
 _LINK_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, InvalidMessageError)
 _RESELECT_SECONDS = 0.1
@@ -47,7 +41,7 @@ class PeerNetwork:
         self._sequence = count()
         self.refusals: dict[str, ReportRefusal] = {}
         self._refusal_times: dict[str, float] = {}
-        self.secret_errors: dict[str, str] = {}  # by address
+        self.mismatched_addresses = set[str]()  # where a peer has another secret
 
     @property
     def refused_protocols(self) -> dict[str, int]:
@@ -120,12 +114,12 @@ class PeerNetwork:
         try:
             reply = await self._transport.request(address, payload, timeout_seconds=seconds, data=data)
         except trio.BrokenResourceError as error:
-            if str(error) in {SECRET_MISMATCH, OWN_SECRET_MISSING, PEER_SECRET_MISSING}:
-                self.secret_errors[address] = str(error)
+            if str(error) == SECRET_MISMATCH:
+                self.mismatched_addresses.add(address)
             else:
-                self.secret_errors.pop(address, None)
+                self.mismatched_addresses.discard(address)
             raise
-        self.secret_errors.pop(address, None)
+        self.mismatched_addresses.discard(address)
         response = self._decode(reply)
         self.learn(response)  # If the response is a handshake, remember the peer addresses that it lists.
         return response

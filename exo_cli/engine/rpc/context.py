@@ -73,7 +73,8 @@ class RpcContext(ModelHost, Protocol):
     options: "NodeOptions"
     given_options: "JsonObject"
     paths: "Paths"
-    secret: "Secret | None"
+    secret: "Secret"  # The cluster secret, or else the user's key, which must never leave the machine.
+    has_cluster_secret: bool
     replica: "Replica"
     requests: "RequestManager"
 

@@ -44,8 +44,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
     self_test = SelfTestHandlers(node)
     restarts = RestartHandlers(node)
     secret_methods: dict[str, RpcMethod] = {}
-    # On a node without a secret, these methods would let another local user set one and expose the node to the network.
-    if node.secret is not None:
+    if node.has_cluster_secret:  # On any other node, these methods would create one, and so open the network.
         secret_methods = bind(rpc.prepare_secret, rotation.prepare) | bind(rpc.commit_secret, rotation.commit)
     return {
         **bind(rpc.status, status.status),

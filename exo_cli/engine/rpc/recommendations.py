@@ -222,14 +222,13 @@ class Recommender:
         """Return the name of the node with the most memory, and a recommender for a cluster with a copy of it."""
         original_id = self._find_largest_node()
         original = self.state.nodes[original_id].facts
-        if original.llama_rpc:  # Pairing creates the secret that a llama.cpp split needs.
-            original = copy_with(original, {"llama_rpc": copy_with(original.llama_rpc, {"has_secret": True})})
         # The copy needs an identity of its own, or the planner would take it for a second node on the same machine.
         host = copy_with(original.host, {"host_id": _SECOND_NODE_ID}) if original.host else None
         identity = {"name": _SECOND_NODE_ID, "addresses": (f"{_SECOND_NODE_ID}:1",), "endpoints": (), "host": host}
         extra_node = Node(facts=copy_with(original, identity))
-        pair = {original_id: copy_with(self.state.nodes[original_id], {"facts": original}), _SECOND_NODE_ID: extra_node}
-        state = replace(self.state, nodes=self.state.nodes | pair, edges=dict(self.state.edges))
+        state = replace(
+            self.state, nodes=self.state.nodes | {_SECOND_NODE_ID: extra_node}, edges=dict(self.state.edges)
+        )
         for node_id in self.state.nodes:
             for source, sink in permutations((node_id, _SECOND_NODE_ID)):
                 edge = copy_with(_GIGABIT_LINK, {"source": source, "sink": sink})

@@ -58,7 +58,7 @@ async def echo(request: bytes) -> bytes:
 
 
 @asynccontextmanager
-async def run_node(secret: Secret | None, **options: TransportLimits) -> AsyncIterator[NngTransport]:
+async def run_node(secret: Secret, **options: TransportLimits) -> AsyncIterator[NngTransport]:
     node = await NngTransport.listen("127.0.0.1", free_port(), secret=secret, **options)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
@@ -75,21 +75,11 @@ async def wait_until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("client_secret", "node_secret", "message"),
-    [
-        (OTHER_SECRET, SECRET, "cluster secret mismatch"),
-        (None, SECRET, "requires a cluster secret"),
-        (SECRET, None, "cluster secret mismatch"),
-    ],
-)
-async def test_nodes_with_different_secrets_cannot_communicate(
-    client_secret: Secret | None, node_secret: Secret | None, message: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with run_node(node_secret) as node, run_node(node_secret) as member, run_node(client_secret) as outsider:
+async def test_nodes_with_different_secrets_cannot_communicate(caplog: pytest.LogCaptureFixture) -> None:
+    async with run_node(SECRET) as node, run_node(SECRET) as member, run_node(OTHER_SECRET) as outsider:
         outsider.subscribe(node.address, "events")
         for data in (False, True):
-            with pytest.raises(trio.BrokenResourceError, match=message):
+            with pytest.raises(trio.BrokenResourceError, match="secret mismatch"):
                 await outsider.request(node.address, b"x", timeout_seconds=2, data=data)
             assert await member.request(node.address, b"x", timeout_seconds=60, data=data) == b"x"
         for _ in range(20):
@@ -97,32 +87,22 @@ async def test_nodes_with_different_secrets_cannot_communicate(
             with trio.move_on_after(0.01):
                 pytest.fail(f"received {await outsider.receive()}")
         assert sum(node.rejection_counts.values()) > 1
-        assert (node_secret is None) == ("wrong_secret" not in node.rejection_counts)
+        assert "wrong_secret" in node.rejection_counts
         assert member.rejection_counts == {}
     for secret in (SECRET, OTHER_SECRET):
         assert secret.key.hex() not in caplog.text
         assert secret.text not in caplog.text
 
 
-@pytest.mark.parametrize(
-    ("client_secret", "node_secret", "message"),
-    [
-        (OTHER_SECRET, SECRET, "has a different secret"),
-        (None, SECRET, "this machine has none"),
-        (SECRET, None, "has no secret"),
-    ],
-)
-async def test_blocking_requester_reports_secret_mismatch(
-    client_secret: Secret | None, node_secret: Secret | None, message: str
-) -> None:
-    async with run_node(node_secret) as node:
-        for secret in (node_secret, client_secret):
+async def test_blocking_requester_reports_secret_mismatch() -> None:
+    async with run_node(SECRET) as node:
+        for secret in (SECRET, OTHER_SECRET):
             client = BlockingRequester(node.address, secret)
             send_request = partial(trio.to_thread.run_sync, client.request, b"x", 5.0)
-            if secret == node_secret:
+            if secret == SECRET:
                 assert await send_request() == b"x"
             else:
-                with pytest.raises(WrongSecretError, match=message):
+                with pytest.raises(WrongSecretError, match="another user or cluster"):
                     await send_request()
             client.close()
 
@@ -167,10 +147,9 @@ async def test_certificate_cannot_replace_secret(tls_listener: socket.socket) ->
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("secret", [None, SECRET])
-async def test_idle_connections_do_not_block_requests(secret: Secret | None) -> None:
+async def test_idle_connections_do_not_block_requests() -> None:
     """A blocked request would wait for nng's handshake timeout of 10 s."""
-    async with run_node(secret) as node, run_node(secret) as member, run_node(secret) as new_member:
+    async with run_node(SECRET) as node, run_node(SECRET) as member, run_node(SECRET) as new_member:
         assert await member.request(node.address, b"x", timeout_seconds=60) == b"x"
         host, port = split_address(node.address)
         before = count_open_files()
@@ -186,9 +165,8 @@ async def test_idle_connections_do_not_block_requests(secret: Secret | None) -> 
             assert await new_member.request(node.address, b"x", timeout_seconds=8) == b"x"
 
 
-@pytest.mark.parametrize("secret", [None, SECRET])
-async def test_oversized_request_is_rejected_and_counted(secret: Secret | None) -> None:
-    async with run_node(secret, limits=TransportLimits(message_bytes=1000)) as node, run_node(secret) as client:
+async def test_oversized_request_is_rejected_and_counted() -> None:
+    async with run_node(SECRET, limits=TransportLimits(message_bytes=1000)) as node, run_node(SECRET) as client:
         with pytest.raises(trio.BrokenResourceError):
             await client.request(node.address, bytes(1001), timeout_seconds=60)
         assert node.rejection_counts == {"too_large": 1}

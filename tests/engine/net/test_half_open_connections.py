@@ -8,12 +8,17 @@ import trio
 
 from exo_cli.engine.net import transport
 from exo_cli.engine.net.addresses import PUBLISH_PORT_OFFSET, join_address
-from tests.engine.net.test_nng import echo
+from tests.engine.net.test_nng import echo, listen, use_plain_tcp
 from tests.support.ports import free_port
 
 PUB_HANDSHAKE = b"\x00SP\x00\x00\x20\x00\x00"
 REP_HANDSHAKE = b"\x00SP\x00\x00\x31\x00\x00"
 HEARTBEAT = b"gossip|heartbeat"
+
+
+@pytest.fixture(autouse=True)
+def plain_tcp(monkeypatch):
+    use_plain_tcp(monkeypatch)
 
 
 @pytest.mark.parametrize("completes_handshake", [True, False])
@@ -34,7 +39,7 @@ async def test_idle_subscription_reconnects(nursery, monkeypatch, completes_hand
                 await trio.sleep(0.02)
 
     await nursery.start(trio.serve_tcp, publish_only_after_reconnect, port + PUBLISH_PORT_OFFSET)
-    node = await transport.NngTransport.listen("127.0.0.1", free_port())
+    node = await listen("127.0.0.1", free_port())
     await nursery.start(node.serve, echo, echo)
     node.subscribe(join_address("127.0.0.1", port), "gossip")
     with trio.fail_after(60):
@@ -48,7 +53,7 @@ async def test_idle_subscription_reconnects(nursery, monkeypatch, completes_hand
 @pytest.mark.parametrize("trigger", ["timeout", "reconnect"])
 async def test_request_after_a_silent_connection_uses_a_new_one(nursery, monkeypatch, trigger):
     monkeypatch.setattr(transport, "_STALLED_SECONDS", 0.0)
-    node = await transport.NngTransport.listen("127.0.0.1", free_port())
+    node = await listen("127.0.0.1", free_port())
     port, connections = free_port(), []
 
     async def echo_only_after_reconnect(stream):

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from socketserver import TCPServer
 
 import psutil
@@ -30,6 +31,14 @@ from exo_cli.engine.net.blocking import BlockingRequester
 from exo_cli.engine.net.nng import TransportLimits
 from exo_cli.engine.net.transport import NngTransport
 from tests.support.ports import free_port
+
+SECRET = Secret(bytes(32))
+listen = partial(NngTransport.listen, secret=SECRET)
+
+
+def use_plain_tcp(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Drop TLS, for a fake peer that speaks nng's protocol by hand."""
+    monkeypatch.setattr("exo_cli.engine.net.nng._format_url", lambda host, port: f"tcp://{host}:{port}")
 
 
 async def echo(request: bytes) -> bytes:
@@ -124,31 +133,31 @@ async def test_port_conflict_names_holder_and_leaks_no_sockets(offset: int) -> N
     port = free_port()
     with open_listener(port + offset):
         with pytest.raises(ConflictError) as caught:
-            await NngTransport.listen("127.0.0.1", port)
+            await listen("127.0.0.1", port)
         match = re.fullmatch(rf"port {port + offset} is in use by (pid .*)", caught.value.message)
         assert match
         assert describes_current_process(match[1])
         assert caught.value.hints
-    await (await NngTransport.listen("127.0.0.1", port)).aclose()
+    await (await listen("127.0.0.1", port)).aclose()
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "8.8.8.8", "no such host", "127.0.0.1:7101"])
-async def test_without_a_secret_only_loopback_is_bound(host: str) -> None:
+async def test_outside_a_cluster_only_loopback_is_bound(host: str) -> None:
     with pytest.raises(UsageError) as caught:
-        await NngTransport.listen(host, 7101)
+        await listen(host, 7101, loopback_only=True)
     assert caught.value.hints
 
 
 @pytest.mark.parametrize("port", [0, -1, 65534])
 async def test_out_of_range_base_port_is_rejected(port: int) -> None:
     with pytest.raises(UsageError):
-        await NngTransport.listen("127.0.0.1", port)
+        await listen("127.0.0.1", port)
 
 
 @pytest.mark.parametrize("host", ["::1", "localhost"])
 async def test_transport_accepts_ipv6_loopback_and_localhost(host: str) -> None:
     port = free_port()
-    node = await NngTransport.listen(host, port)
+    node = await listen(host, port)
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
         for address in {node.address, join_address(host, port)}:
@@ -191,7 +200,7 @@ async def raise_not_a_socket(descriptor: int) -> None:
 async def test_receive_works_when_descriptor_polling_is_broken(
     wait_readable: Callable[[int], object], nursery: trio.Nursery
 ) -> None:
-    node = await NngTransport.listen("127.0.0.1", free_port(), wait_readable=wait_readable)
+    node = await listen("127.0.0.1", free_port(), wait_readable=wait_readable)
     assert node.warning
     await subscribe_to_self(node, "events", "gossip")
 
@@ -226,14 +235,14 @@ async def test_receive_works_when_descriptor_polling_is_broken(
 
 async def test_self_test_ends_on_its_own_message(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("exo_cli.engine.net.transport._SELF_TEST_SECONDS", float("inf"))  # Only a message ends it.
-    node = await NngTransport.listen("127.0.0.1", free_port())
+    node = await listen("127.0.0.1", free_port())
     assert node.warning is None
     await node.aclose()
 
 
 async def test_sender_rejects_oversized_messages(caplog: pytest.LogCaptureFixture) -> None:
     limits = TransportLimits(message_bytes=1000, published_bytes=1000)
-    node = await NngTransport.listen("127.0.0.1", free_port(), limits=limits)
+    node = await listen("127.0.0.1", free_port(), limits=limits)
 
     async def echo_ten_times(request: bytes) -> bytes:
         return request * 10
@@ -275,9 +284,10 @@ async def run_frozen_node(port: int, *, task_status: trio.TaskStatus[None]) -> N
 
 async def test_requests_to_frozen_node_time_out_without_leaking_memory(nursery: trio.Nursery, monkeypatch) -> None:
     monkeypatch.setattr("exo_cli.engine.net.transport._STALLED_SECONDS", float("inf"))  # keep one connection
+    use_plain_tcp(monkeypatch)
     port = free_port()
     await nursery.start(run_frozen_node, port)
-    node = await NngTransport.listen("127.0.0.1", free_port())
+    node = await listen("127.0.0.1", free_port())
     payload = bytes(2_000_000)
 
     async def assert_times_out(timeout_seconds: float) -> None:
@@ -300,7 +310,7 @@ async def test_requests_to_frozen_node_time_out_without_leaking_memory(nursery: 
 
 
 async def test_subprocess_can_start_while_sockets_are_open() -> None:
-    node = await NngTransport.listen("127.0.0.1", free_port())
+    node = await listen("127.0.0.1", free_port())
     async with trio.open_nursery() as nursery:
         await nursery.start(node.serve, echo, echo)
         process = await trio.run_process([sys.executable, "-c", "print('child')"], capture_stdout=True)
@@ -321,7 +331,7 @@ class ThreadedNode:
 
     async def _run(self) -> None:
         host, port = split_address(self.address)
-        node = await NngTransport.listen(host, port)
+        node = await listen(host, port)
         self._stop, self._token = trio.Event(), trio.lowlevel.current_trio_token()
 
         async def late_or_upper(request: bytes) -> bytes:
@@ -350,7 +360,7 @@ class ThreadedNode:
 
 @pytest.fixture
 def requester() -> Iterator[BlockingRequester]:
-    client = BlockingRequester(f"127.0.0.1:{free_port()}")
+    client = BlockingRequester(f"127.0.0.1:{free_port()}", SECRET)
     yield client
     client.close()
 
@@ -383,7 +393,7 @@ def test_blocking_requester_fails_fast_without_listener(requester: BlockingReque
 def test_blocking_requester_detects_non_exo_service() -> None:
     with TCPServer(("127.0.0.1", 0), lambda connection, *_: connection.sendall(b"SSH-2.0-other\r\n")) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        client = BlockingRequester(join_address(*server.server_address))
+        client = BlockingRequester(join_address(*server.server_address), SECRET)
         with pytest.raises(ConnectionError, match="not an exo node"):
             client.request(b"a", 2)
         client.close()
@@ -391,10 +401,9 @@ def test_blocking_requester_detects_non_exo_service() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("secret", [None, Secret(bytes(32))], ids=["plain", "tls"])
-def test_blocking_requester_times_out_on_a_silent_listener(secret) -> None:
+def test_blocking_requester_times_out_on_a_silent_listener() -> None:
     with open_listener() as server:
-        client = BlockingRequester(join_address("127.0.0.1", server.getsockname()[1]), secret)
+        client = BlockingRequester(join_address("127.0.0.1", server.getsockname()[1]), SECRET)
         with pytest.raises(TimeoutError, match="no response"):
             client.request(b"a", 0.3)
         client.close()

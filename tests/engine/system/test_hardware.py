@@ -169,7 +169,7 @@ def test_real_probe_detects_mlx_cpu(tmp_path):
 
 def check_architecture(command):
     model = ModelFormat(command.model_card, is_known_to_mlx_lm=probe.supports_architecture(command.model_card.family))
-    assert resolve_command(make_state(), command, model, has_secret=False) == command
+    assert resolve_command(make_state(), command, model) == command
 
 
 @pytest.mark.parametrize("architecture", ["llama", "gpt2", "mamba", "phi-msft", "lille-130m"])

@@ -1,4 +1,4 @@
-"""The cluster secret: a 32-byte key, shared by all nodes, that grants full access to the cluster."""
+"""A 32-byte key. The cluster secret, or outside a cluster the user's key, grants full access to the nodes."""
 
 import base64
 import hashlib

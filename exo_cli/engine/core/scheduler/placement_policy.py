@@ -91,7 +91,6 @@ def resolve_command(
     model: ModelFormat,
     draft: ModelFormat | None = None,
     *,
-    has_secret: bool,
     capability: str | None = None,
 ) -> PlaceInstance:
     """Return the command to submit, with its models sized for its engine and the strategy that its transport implies.
@@ -120,7 +119,7 @@ def resolve_command(
     if command.expert_cache:
         _check_expert_option(command, "--expert-cache", without={"expert_cache": None})
     _check_llamacpp_options(command)
-    return resolve_transport(command, has_secret=has_secret)
+    return resolve_transport(command)
 
 
 def _check_llamacpp_options(command: PlaceInstance) -> None:
@@ -243,7 +242,7 @@ def check_kv_quantization(card: ModelCard, options: EngineOptions, hint: str) ->
         raise InfeasibleError(reason, hint, code="unsupported_model", details={"field": "kv_bits"})
 
 
-def resolve_transport(command: PlaceInstance, *, has_secret: bool = False) -> PlaceInstance:
+def resolve_transport(command: PlaceInstance) -> PlaceInstance:
     """Return the command with the tensor strategy if it uses RDMA. Raises InfeasibleError for an unusable transport."""
     if command.transport == "rdma":
         # Without `--strategy tensor`, `--layers` assigns whole layers to the nodes, which makes a pipeline.
@@ -256,6 +255,4 @@ def resolve_transport(command: PlaceInstance, *, has_secret: bool = False) -> Pl
     if command.transport == "tls" and command.engine not in {"mlx", "llamacpp"}:
         hint = format_place_command(copy_with(command, {"engine": "mlx"}))
         raise InfeasibleError("--transport tls requires the mlx or llamacpp engine", hint)
-    if command.transport == "tls" and not has_secret:
-        raise InfeasibleError("--transport tls requires a cluster secret", "exo cluster init")
     return command

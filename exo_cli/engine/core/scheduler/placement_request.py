@@ -42,7 +42,6 @@ class PlacementRequest:
     command: PlaceInstance
     formats: Sequence[ModelFormat]
     draft: ModelFormat | None = None
-    has_secret: bool = True
     capability: str | None = None
     name: str | None = None
     substitutes: Sequence[ModelFormat] = ()
@@ -116,7 +115,6 @@ def list_variants(state: State, request: PlacementRequest) -> list[Variant]:
                 command,
                 model_format,
                 request.draft,
-                has_secret=request.has_secret,
                 capability=request.capability,
             )
         except (InfeasibleError, UsageError) as error:

@@ -176,12 +176,11 @@ class MembershipHandlers:
 
     async def cluster(self, _params: rpc.Empty, _emit: object) -> rpc.ItemResult[rpc.Cluster]:
         """Return the cluster's nodes, secret fingerprint and open invitation."""
-        secret = self._node.secret
         state = self._node.state
         link = master_link_item(self._node)
         item: rpc.Cluster = {
             "cluster_id": state.cluster_id or None,
-            "fingerprint": secret.fingerprint if secret else None,
+            "fingerprint": self._node.secret.fingerprint if self._node.has_cluster_secret else None,
             "master": state.master or None,
             "phase": link["phase"],
             "master_address": link["master_address"],
@@ -193,7 +192,7 @@ class MembershipHandlers:
 
     async def invite(self, _params: rpc.Empty, _emit: object) -> rpc.ItemResult[rpc.Invitation]:
         """Create a single-use join `code` and return it with the pairing address."""
-        if self._node.secret is None:
+        if not self._node.has_cluster_secret:
             raise ConflictError(
                 "cannot create a join code: this node has no cluster secret",
                 "exo node stop && exo cluster init",
@@ -266,13 +265,12 @@ class MembershipHandlers:
 
     def _build_credentials(self) -> ClusterCredentials:
         """Return what a joining node receives after pairing: the secret, the cluster ID and where to reach members."""
-        secret = self._node.secret
         state = self._node.state
-        assert secret is not None, "an invitation requires a secret"
+        assert self._node.has_cluster_secret, "the user's key must not leave the machine"
         peers = [node for node_id, node in state.nodes.items() if node_id != self._node.node_id]
         peer_addresses = [peer.facts.addresses[0] for peer in peers if peer.facts.addresses]
         return ClusterCredentials(
-            secret=secret.text,
+            secret=self._node.secret.text,
             cluster_id=state.cluster_id,
             port=split_address(self._node.address)[1],
             addresses=tuple(peer_addresses[:_MAX_PEER_ADDRESSES]),

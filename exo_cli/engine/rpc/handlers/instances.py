@@ -107,7 +107,7 @@ def _cards_without_digest(command: PlaceInstance) -> dict[str, ModelCard]:
     }
 
 
-def _describe_instance(state: State, instance: Instance, *, has_secret: bool) -> rpc.Instance:
+def _describe_instance(state: State, instance: Instance) -> rpc.Instance:
     """Return an instance's item with its estimated speed, its memory figures and any warnings."""
     # The cast lets untyped fields into a TypedDict.
     item: rpc.Instance = {**instance_item(state, instance), **cast("rpc.Empty", explain_speed(state, instance))}
@@ -129,7 +129,7 @@ def _describe_instance(state: State, instance: Instance, *, has_secret: bool) ->
     if offloads_to_gpu:
         item["memory"] = cast("list[rpc.NodeFit]", explain_instance(state, instance).json_fields["memory"])
     if len(instance.shards) > 1:
-        item["encrypted"] = has_secret and instance.prefers_tls
+        item["encrypted"] = instance.prefers_tls
     return item
 
 
@@ -177,7 +177,7 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
     variants = list_variants(state, resolved.request)
     matches = [match for variant in variants for match in matching_instances(state, variant.command)]
     item: rpc.Instance = {
-        **_describe_instance(state, instance, has_secret=resolved.request.has_secret),
+        **_describe_instance(state, instance),
         "status": "planned",
         "changed": "unchanged" if existing else "created",
         "matching_instances": [match.instance_id for match in matches],
@@ -373,7 +373,7 @@ class InstanceHandlers:
         # If the chosen context length no longer fits, the fallback command lets the master choose one.
         result = await self._submit_placement(command, params, fallback=command_with_digests)
         instance = self._get_placed_instance(result)
-        item = _describe_instance(node.state, instance, has_secret=node.secret is not None)
+        item = _describe_instance(node.state, instance)
         item |= {"changed": result.changed, "replicated": result.replicated}
         if preset := resolved.preset:
             item["preset"] = preset.name
@@ -412,7 +412,7 @@ class InstanceHandlers:
         if not unhashed_cards:
             return command
         # Other nodes can join at any time if this node has a cluster secret.
-        may_have_peers = len(self._node.state.nodes) > 1 or self._node.secret is not None
+        may_have_peers = len(self._node.state.nodes) > 1 or self._node.has_cluster_secret
         if not may_have_peers:
             return command
         if find_existing_instance(self._node.state, command):  # Nothing new will be placed.

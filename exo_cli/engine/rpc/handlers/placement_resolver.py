@@ -424,7 +424,6 @@ class PlacementResolver:
             ),
             [model_format],
             draft_format,
-            has_secret=self._node.secret is not None,
             capability=params.get("capability"),
         )
 

@@ -50,7 +50,7 @@ class RestartHandlers:
             hint = "exo node stop && exo node start --detach"
             raise ConflictError("a chat, batch or server is running its own node", hint)
         for file in (node.paths.secret, node.paths.node_id):
-            if node.secret is not None and not file.exists():
+            if node.has_cluster_secret and not file.exists():
                 message = f"the node keeps running, because it could not rejoin without {file}"
                 raise ConflictError(message, DATA_MISSING.fill(host=node.name).remedy)
         # `--peer` applies to one start only, but a node that has not joined its cluster yet needs the addresses again.

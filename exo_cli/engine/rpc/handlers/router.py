@@ -1,7 +1,6 @@
 """Request routing: find, await or place an instance of a model, and choose among its replicas."""
 
 import math
-import os
 import shlex
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -94,9 +93,6 @@ class RequestRouter:
         self._commands = InstanceHandlers(node)
         self.conversations = ConversationHistory()
         self._queued = dict[str, tuple[_Postponed, float]]()  # By model: why it waits, and when to ask again.
-        # Routing logs an HMAC of each prompt, because a plain hash would let a reader of the log confirm a guess.
-        # The HMAC key is the cluster secret, or this random key if the node has no secret.
-        self._fallback_digest_key = os.urandom(32)
 
     async def route(
         self,
@@ -360,7 +356,7 @@ class RequestRouter:
             for each in serving
             if suspects.isdisjoint(each.node_ids) and any(can_exchange(each, replica) for replica in ready)
         ]
-        digest_key = node.secret.key if node.secret else self._fallback_digest_key
+        digest_key = node.secret.key  # With plain hashes of prompts, a reader of the log could confirm a guess.
         instance, routing = node.routing_table.choose(state, ready, request, node.now().at, digest_key, holders)
         return self.route_to(instance, copy_with(routing, {"n_excluded": n_ready - len(ready)}))
 

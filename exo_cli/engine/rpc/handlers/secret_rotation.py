@@ -50,12 +50,12 @@ class SecretRotationHandlers:
     """
 
     def __init__(self, node: RpcContext, nursery: trio.Nursery) -> None:
-        """Start the recovery task in `nursery` if the node has a secret."""
+        """Start the recovery task in `nursery` if the node has a cluster secret."""
         self._node = node
         self._nursery = nursery
         self._lease_holder = _LeaseHolder(node_id="", incarnation=None)
         self._lease_started_at = float("-inf")
-        if node.secret is not None:
+        if node.has_cluster_secret:
             nursery.start_soon(self._recover_missed_commit)
 
     async def rotate(self, params: rpc.RotateParams, _emit: object) -> rpc.ItemResult[rpc.Rotation]:
@@ -133,7 +133,7 @@ class SecretRotationHandlers:
 
     def _check_preconditions(self, alive: list[rpc.Node], unreachable: list[rpc.Node], *, may_exclude: bool) -> None:
         """Raise ConflictError or UnavailableError if a rotation cannot start safely."""
-        if self._node.secret is None:
+        if not self._node.has_cluster_secret:
             raise ConflictError("this node has no cluster secret", "exo node stop && exo cluster init")
         if self._node.node_id not in self._node.state.nodes:
             raise UnavailableError("this node has not joined its cluster yet", "exo node show")
@@ -239,7 +239,7 @@ class SecretRotationHandlers:
         """Activate the staged secret that matches `fingerprint`, unless it is already active."""
         fingerprint = params.get("fingerprint")
         node = self._node
-        if node.secret is None or node.secret.fingerprint != fingerprint:
+        if node.secret.fingerprint != fingerprint:
             staged = read_secret(node.paths.next_secret)
             if staged is None or staged.fingerprint != fingerprint:
                 raise ConflictError("this node did not receive the new secret", "exo cluster leave")
@@ -261,9 +261,8 @@ class SecretRotationHandlers:
         except OSError as error:
             _LOG.error("cannot write the new cluster secret: %s", error)
             return
-        if node.secret is not None:
-            with suppress(ExoError):  # Without it, a later mismatch is reported without saying which side is outdated.
-                write_secret(node.paths.previous_beacon_key, Secret(derive_beacon_key(node.secret)))
+        with suppress(ExoError):  # Without it, a later mismatch is reported without saying which side is outdated.
+            write_secret(node.paths.previous_beacon_key, Secret(derive_beacon_key(node.secret)))
         self._lease_started_at = float("-inf")  # This makes the coordinator's lease expire.
         node.rekey(secret)
         _LOG.info("rotated the cluster secret (fingerprint %s)", secret.fingerprint)

@@ -11,7 +11,7 @@ from exo_cli.engine.system.software.llama_server import build_command, file_stam
 _VERSION = re.compile(r"version: (?:\S+ \(build )?(?P<number>\d{1,9})(?:, commit | \()(?P<commit>\w{1,7})", re.ASCII)
 
 
-def probe_rpc(llama_server: Path | None, *, has_secret: bool, trusts_local_users: bool) -> LlamaRpcFacts | None:
+def probe_rpc(llama_server: Path | None, *, trusts_local_users: bool) -> LlamaRpcFacts | None:
     """Return the version and exposure of the RPC server beside `llama_server`, or None if there is no such server.
 
     It is exposed if other local users could reach its port: this system cannot hide it, and they are not trusted.
@@ -22,7 +22,6 @@ def probe_rpc(llama_server: Path | None, *, has_secret: bool, trusts_local_users
     return LlamaRpcFacts(
         build=build,
         commit=commit,
-        has_secret=has_secret,
         is_exposed=not (trusts_local_users or has_private_ports()),
     )
 

@@ -127,7 +127,6 @@ def test_nodes_on_one_host_gain_nothing_by_splitting():
             (LlamaRpcFacts(build="f5e6915"), "the builds must match, but b has f5e6915 and a has b9222", "on b and a"),
             (LlamaRpcFacts(build="unknown"), "b does not report its build", "exo engine install"),
             (LlamaRpcFacts(build="b9222", is_exposed=True), "every user of b", "--trust-local-users"),
-            (LlamaRpcFacts(build="b9222", has_secret=False), "cluster secret", "exo cluster init"),
         ]
     ),
 )

@@ -9,9 +9,9 @@ from tests.support.machines import resolve_engine
 STATE = make_state(nodes={name: make_node_facts(name, engines=("mlx", "llamacpp")) for name in "ab"})
 
 
-def resolve(*, has_secret=True, **options):
+def resolve(**options):
     command = make_place_command(make_card(source="gguf"), **{"engine": "auto", **options})
-    return resolve_engine(STATE, command, has_secret=has_secret)
+    return resolve_engine(STATE, command)
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,6 @@ def test_options_select_the_engine_and_strategy(options, engine, strategy):
 @pytest.mark.parametrize(
     ("options", "reason", "hint"),
     [
-        ({"transport": "tls", "has_secret": False}, "requires a cluster secret", "exo cluster init"),
         ({"transport": "tls", "engine": "theirs"}, "requires the mlx or llamacpp engine", "--transport tls"),
         ({"transport": "rdma", "engine": "llamacpp"}, "the tensor strategy", "--strategy tensor --transport rdma"),
         ({"kv_bits": 8, "engine": "llamacpp"}, "not a multiple of 32", "--engine llamacpp"),

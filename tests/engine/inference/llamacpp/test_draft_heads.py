@@ -47,7 +47,7 @@ def place(files, draft, *, model="model", engine="llamacpp", devices=(), context
     command = PlaceInstance(
         model_card=target.card, engine=engine, context_tokens=context_tokens, draft=head.card if head else draft
     )
-    return plan_placement(state, resolve_command(state, command, target, head, has_secret=False)).to_instance("i")
+    return plan_placement(state, resolve_command(state, command, target, head)).to_instance("i")
 
 
 def load(runner, files, draft, **options):

@@ -228,7 +228,9 @@ async def plan_placement(monkeypatch, card, headers, engine, **facts):
     )
     state = make_state(nodes={"a": make_node_facts("a", **{"engines": ("mlx", "llamacpp")} | facts)})
     options = SimpleNamespace(keep_alive_seconds=None)
-    node = SimpleNamespace(state=state, store=store, options=options, engine_name=str, secret=None, node_id="a")
+    node = SimpleNamespace(
+        state=state, store=store, options=options, engine_name=str, has_cluster_secret=False, node_id="a"
+    )
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
     reply = await instances.InstanceHandlers(node).place({"model": "m", "engine": engine, "dry_run": True}, None)
     return reply["item"]

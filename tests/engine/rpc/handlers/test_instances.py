@@ -73,7 +73,7 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
             store=store,
             options=options,
             engine_name=str,
-            secret=None,
+            has_cluster_secret=False,
         )
     )
     monkeypatch.setattr(handlers, "submit", submit)
@@ -102,7 +102,9 @@ async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path, 
     store = HashingStore(tmp_path, {"HOME": str(tmp_path)})
     monkeypatch.setattr(store, slow_step, be_slow)
     options = SimpleNamespace(keep_alive_seconds=None)
-    node = SimpleNamespace(node_id="a", state=state, store=store, options=options, engine_name=str, secret=None)
+    node = SimpleNamespace(
+        node_id="a", state=state, store=store, options=options, engine_name=str, has_cluster_secret=False
+    )
     handlers, params = instances.InstanceHandlers(node), {"model": "tiny", "engine": "mlx"}
     monkeypatch.setattr(handlers, "submit", submit)
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
@@ -120,7 +122,9 @@ async def test_path_does_not_reuse_the_instance_of_another_path_with_the_same_na
         make_state(instances=[make_instance(card=card, engine="mlx")]),
         SimpleNamespace(keep_alive_seconds=None),
     )
-    node = SimpleNamespace(node_id="a", state=state, store=store, options=options, engine_name=str, secret=None)
+    node = SimpleNamespace(
+        node_id="a", state=state, store=store, options=options, engine_name=str, has_cluster_secret=False
+    )
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
     place, params = instances.InstanceHandlers(node).place, {"engine": "mlx", "dry_run": True}
     assert (await place(params | {"model": first}, None))["item"]["changed"] == "unchanged"
@@ -141,7 +145,9 @@ async def test_planning_does_not_block_the_event_loop(monkeypatch, tmp_path):
         return make_card()
 
     store, options = make_store(tmp_path), SimpleNamespace(keep_alive_seconds=None)
-    node = SimpleNamespace(node_id="a", state=state, store=store, options=options, engine_name=str, secret=None)
+    node = SimpleNamespace(
+        node_id="a", state=state, store=store, options=options, engine_name=str, has_cluster_secret=False
+    )
     monkeypatch.setattr(store, "resolve", resolve)
     monkeypatch.setattr(evictions, "choose_unfinished_plan", record_thread)
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
@@ -164,5 +170,5 @@ async def test_planning_does_not_block_the_event_loop(monkeypatch, tmp_path):
 def test_placement_says_why_prefixes_are_not_saved(saving, engine, reason):
     instance = make_instance("i", "ab", engine=engine)
     nodes = {name: make_node_facts(name, saves_prefixes=name in saving) for name in "abc"}
-    item = instances._describe_instance(make_state(nodes=nodes, instances=[instance]), instance, has_secret=False)
+    item = instances._describe_instance(make_state(nodes=nodes, instances=[instance]), instance)
     assert item.get("prefix_warning", "").partition("--save-prefixes ")[2] == reason

@@ -7,6 +7,7 @@ import pytest
 
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundError, UsageError
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.scheduler.routing import RoutingTable
 from exo_cli.engine.core.tasks import ChatParams
@@ -44,7 +45,8 @@ def node(tmp_path):
         routing_table=RoutingTable(),
         now=RoutingNode().now,
         node_id="a",
-        secret=None,
+        secret=Secret(bytes(32)),
+        has_cluster_secret=False,
         state=state,
         replica=replica,
         store=make_store(tmp_path),

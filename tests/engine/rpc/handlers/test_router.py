@@ -53,7 +53,7 @@ async def return_none(_card):
 class FakeNode(RoutingNode):
     """A single-node master whose instances become ready on `wait_changed`."""
 
-    node_id, secret = "a", None
+    node_id = "a"
     options = SimpleNamespace(keep_alive_seconds=None)
 
     def __init__(self, **events):
@@ -243,14 +243,6 @@ async def test_self_test_model_is_never_the_default():
     instances = [make_instance(name, card=card) for name, card in cards.items()]
     node.state = make_state(nodes="a", instances=instances, runners={"i-0": "Ready", "j-0": "Ready"})
     assert (await RequestRouter(node).route(None, make_chat("hi"), None)).instance.instance_id == "j"
-
-
-async def test_logged_digests_cannot_be_reproduced_on_a_node_without_a_secret():
-    node = FakeNode()
-    node.state = make_state(nodes="a", instances=[make_instance("i")], runners={"i-0": "Ready"})
-    router, guesser = RequestRouter(node), RequestRouter(node)
-    first, second, guess = [await each.route(None, make_chat("hi"), None) for each in (router, router, guesser)]
-    assert first.routing.prefixes == second.routing.prefixes != guess.routing.prefixes
 
 
 async def test_logged_digests_are_keyed_with_the_cluster_secret():

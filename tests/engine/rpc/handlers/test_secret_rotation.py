@@ -73,6 +73,7 @@ def make_rotation(nursery):
             node_id="a",
             name="a",
             secret=generate_secret(),
+            has_cluster_secret=True,
             paths=find_paths(),
             state=make_state(nodes=nodes),
             peers=peers,
@@ -209,7 +210,7 @@ async def test_rotation_is_rejected_before_node_joins(make_rotation):
 async def test_node_without_secret_exposes_no_prepare_or_commit_method(make_rotation, nursery):
     _, node = make_rotation()
     assert {"rotate", "keep_secret", "take_secret"} < build_method_table(node, nursery).keys()
-    node.secret = None
+    node.has_cluster_secret = False
     assert {"rotate", "keep_secret", "take_secret"} & build_method_table(node, nursery).keys() == {"rotate"}
 
 

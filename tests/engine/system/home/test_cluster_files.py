@@ -1,10 +1,20 @@
 """Cluster secret file permissions and redaction."""
 
+import os
+
 import pytest
 
 from exo_cli.engine.core.errors import AuthError, BadDataError, UsageError
 from exo_cli.engine.core.protocol.secret import Secret, parse_secret
-from exo_cli.engine.system.home.cluster_files import generate_secret, read_secret, write_secret
+from exo_cli.engine.system.home import cluster_files
+from exo_cli.engine.system.home.cluster_files import (
+    archive_cluster_files,
+    generate_secret,
+    load_node_secret,
+    read_secret,
+    write_secret,
+)
+from exo_cli.engine.system.home.paths import find_paths
 
 KEY = bytes(range(32))
 
@@ -52,3 +62,37 @@ def test_secret_is_redacted_in_repr_and_checks_key_length():
     assert secret.text not in repr(secret)
     with pytest.raises(ValueError, match="got 3"):
         Secret(b"abc")
+
+
+def test_homes_of_one_user_share_a_private_key_that_outlasts_a_cluster(tmp_path, isolated_home):
+    first, second = (find_paths({"EXO_HOME": str(tmp_path / name)}) for name in "ab")
+    key = load_node_secret(first)
+    [file] = isolated_home.rglob("user-key")
+    assert (load_node_secret(second), file.stat().st_mode & 0o777) == (key, 0o600)
+    write_secret(first.secret, generate_secret())
+    assert load_node_secret(first) != key
+    archive_cluster_files(first, "left")
+    assert load_node_secret(first) == key
+
+
+def test_node_that_loses_the_race_for_the_key_takes_the_winners(monkeypatch):
+    keys = []
+
+    def generate_while_another_node_starts():
+        monkeypatch.setattr(cluster_files, "generate_secret", generate_secret)
+        keys.append(load_node_secret(find_paths()))
+        return generate_secret()
+
+    monkeypatch.setattr(cluster_files, "generate_secret", generate_while_another_node_starts)
+    assert [load_node_secret(find_paths())] == keys
+
+
+@pytest.mark.parametrize("fault", ["unusable", "another user's"])
+def test_home_has_its_own_key_if_the_users_directory_cannot_hold_it(monkeypatch, fault):
+    paths = find_paths()
+    shared = load_node_secret(paths)
+    if fault == "unusable":
+        monkeypatch.setenv("HOME", os.devnull)
+    else:
+        monkeypatch.setattr(os, "getuid", lambda: os.geteuid() + 1)
+    assert shared != load_node_secret(paths) == read_secret(paths.data / "user-key")

@@ -32,8 +32,6 @@ def reject_rpc_nodes(state: State, node_ids: Sequence[str]) -> Rejection | None:
         rpc = facts.llama_rpc
         if rpc is None:
             return _reject_split(f"the llama.cpp of {name} has no RPC server", llamacpp_install_hint(name))
-        if not rpc.has_secret:
-            return _reject_split("its tunnels need a cluster secret", "exo cluster init")
         if rpc.is_exposed:
             command = fill_hint(f"{RESTART_HOST} --trust-local-users", host=name)
             hint = Hint(command, f"on {name}, if you trust them all")

@@ -132,10 +132,8 @@ class TrialRunner:
         try:
             command = await self._build_command(node_ids, model, strategy, transport)
             async with self._place(command) as instance:
-                if strategy and self._node.secret:
+                if strategy:
                     trial["transport"] = instance.effective_transport
-                elif strategy:  # TLS needs a cluster secret, so the ranks default to plain TCP.
-                    trial["transport"] = transport or "tcp"
                 await self._measure_and_set_status(instance, trial)
         except ExoError as error:
             if isinstance(error, WaitTimeoutError):
