@@ -24,7 +24,7 @@ from exo_serve.http import Exchange
 from exo_serve.placement import find_instances, open_inference, unload_model
 from exo_serve.presets import find_preset, remove_preset
 from exo_serve.streaming import collect_deltas, stream_generation
-from exo_serve.validation import chat_params, format_command
+from exo_serve.validation import chat_params, quote_model
 
 _LOG = logging.getLogger(__name__)
 
@@ -167,7 +167,7 @@ async def load_or_unload(
 
 
 def _read_only_error(context: ServerContext, action: str, name: str, command: str) -> UsageError:
-    hint = format_command(command, context.aliases.get(name, name))
+    hint = f"{command} {quote_model(context.aliases.get(name, name))}"
     return UsageError(f"cannot {action} {name}: {context.refusal_reason}", hint)
 
 
@@ -182,9 +182,9 @@ async def find_model(context: ServerContext, name: str) -> rpc.Instance | None:
     if context.may_place(name):
         await context.node.call(rpc.model_info(model=target, brief=True))  # Raises if the model is unknown.
         return None
-    hint = format_command("exo place", target or "MODEL")
+    hint = f"exo place {quote_model(target)}"
     if ":" in target and "/" not in target:  # An Ollama tag, which may mean nothing to exo.
-        hint = format_command("exo models search", *target.split(":"))
+        hint = f"exo models search {' '.join(map(quote_model, target.split(':')))}"
     raise NotFoundError(f"model {name!a} is not placed", hint, code="no_instance")
 
 

@@ -13,7 +13,7 @@ from pydantic import Field
 from exo_cli.api import Hint, JsonObject, NotFoundError, UsageError, convert_ollama_parameters, quote, rpc
 from exo_serve.context import ServerContext
 from exo_serve.http import Exchange
-from exo_serve.validation import RequestModel, drop_none, field_error, format_command
+from exo_serve.validation import RequestModel, drop_none, field_error, quote_model
 
 _LOG = logging.getLogger(__name__)
 _IGNORED_FIELDS = ("template", "license", "renderer", "parser", "requires")
@@ -74,8 +74,7 @@ def _convert_request(body: CreateRequest) -> tuple[JsonObject, list[str]]:
     if body.files or body.adapters:
         raise _upload_error()
     if body.quantize:
-        hint = format_command("exo models convert", body.source or "MODEL")
-        raise UsageError("a preset cannot quantize its model", hint)
+        raise UsageError("a preset cannot quantize its model", f"exo models convert {quote_model(body.source)}")
     if not body.source:
         raise field_error("from", "the base model is required")
     try:

@@ -85,10 +85,9 @@ def field_error(param: str, reason: str) -> UsageError:
     return UsageError(f"{param or 'request body'}: {reason}", details={"param": param or None})
 
 
-def format_command(command: str, *names: str) -> str:
-    """Build a hint that ends in names from a request, which may look like options."""
-    separator = ["--"] if any(name.startswith("-") for name in names) else []
-    return " ".join([command, *separator, *map(quote, names)])
+def quote_model(name: str) -> str:
+    """Quote a request's model for a hint. No model's name starts with a dash, which would read as an option."""
+    return quote(name) if name and not name.startswith("-") else "MODEL"
 
 
 def _allow_null(schema: dict[str, Any]) -> None:

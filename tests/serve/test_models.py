@@ -248,6 +248,13 @@ async def test_preset_is_backed_up_before_it_is_replaced_or_deleted(fake, contex
     assert [backup["system"] for backup in backups] == ["Hi.", "Hi."]
 
 
+async def test_hint_keeps_a_name_from_being_an_option(fake, context, api):
+    context.auto_place = False
+    for method, path, command in (("POST", "/api/show", "place"), ("DELETE", "/api/delete", "models rm")):
+        error = (await api.request(method, path, {"model": "-script.pyw"})).body["error"]
+        assert error.endswith(f"try: exo {command} MODEL")
+
+
 def test_keep_alive_takes_seconds_and_go_durations():
     values = {None: None, 0: 0, "0s": 0, 0.2: 1, "300": 300, "1h30m0s": 5400, "1.5m": 90, "500ms": 1, -1: -1, "-1m": -1}
     assert {value: parse_keep_alive(value) for value in values} == values
