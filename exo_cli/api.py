@@ -46,6 +46,10 @@ from exo_cli.engine.core.protocol.rpc.request import EventT, ResultT
 from exo_cli.engine.system.filesystem.files import lock_target, open_atomic, open_private, write_error
 from exo_cli.engine.system.home.paths import Paths, find_paths
 from exo_cli.engine.system.home.paths import ensure_dir as ensure_dir
+from exo_cli.engine.system.serve_address import ServeAddress as ServeAddress
+from exo_cli.engine.system.serve_address import check_serve_scheme, migrate_serve_address
+from exo_cli.engine.system.serve_address import is_loopback as is_loopback
+from exo_cli.engine.system.serve_address import parse_serve_address as parse_serve_address
 from exo_cli.engine.system.software.installation import install_command
 from exo_cli.engine.system.software.pins import check_pinned_version as check_pinned_version
 from exo_cli.ui import views
@@ -581,6 +585,15 @@ def select_endpoint(ctx: typer.Context, value: str | None) -> None:
                 f"invalid endpoint {value!a} (from {source}): expected HOST:PORT or unix:/PATH", "exo node show"
             )
     Host.of(ctx).selected_endpoint = Endpoint(address, source)
+
+
+def require_serve_scheme(ctx: typer.Context, option: str, address: str) -> str:
+    """Return a server address, migrated if it is from a config file. Raises UsageError if it needs a scheme."""
+    source = option_source(ctx, option)
+    if source and not source.startswith("EXO_"):
+        return migrate_serve_address(address)
+    check_serve_scheme(address, f"exo {_command_name(ctx)} --{option}")
+    return address
 
 
 def _set_headers(ctx: typer.Context, value: bool) -> None:

@@ -17,6 +17,7 @@ from exo_cli.api import (
     check_pinned_version,
     install_command,
     quote,
+    require_serve_scheme,
 )
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -27,10 +28,19 @@ DEFAULT_LISTEN = "127.0.0.1:8000"
 def serve(
     ctx: typer.Context,
     listen: Annotated[
-        str, typer.Option(metavar="[HOST:]PORT", help="Listen address; port 0 picks a free port.")
+        str,
+        typer.Option(
+            metavar="PORT|URL", help="Loopback port, or https://HOST:PORT or http://HOST:PORT; 0 picks a free port."
+        ),
     ] = DEFAULT_LISTEN,
     api_key_file: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Require an API key from FILE (one per line, mode 600).")
+    ] = None,
+    tls_cert: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="PEM certificate chain for https://.", show_default="generated")
+    ] = None,
+    tls_key: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Private key of --tls-cert.", show_default="in that file")
     ] = None,
     allow_origin: Annotated[
         list[str] | None, typer.Option(metavar="URL", help="Allowed CORS origin, or * for any; repeatable.")
@@ -58,9 +68,11 @@ def serve(
     """Serve the OpenAI, Anthropic and Ollama APIs over HTTP.
 
     Clients can use any placed model. With --auto-place, stored models are listed too and placed on first request, and
-    Ollama clients can pull, create, copy, stop and delete models. Listening on a non-loopback address requires API
-    keys. A key that its file lists as guest:KEY can only run stored models. Without keys, so can this machine's other
-    users. Ctrl-C stops the server and ends running requests with an error.
+    Ollama clients can pull, create, copy, stop and delete models. Ctrl-C stops the server and ends running requests
+    with an error.
+
+    A non-loopback address requires API keys, and either https:// or the unencrypted http://. A guest can only run
+    stored models. Guests are the keys that the file lists as guest:KEY, or without keys, this machine's other users.
 
     To keep a server running in the background, use exo node start --serve.
     """
@@ -70,8 +82,11 @@ def serve(
     from exo_serve.auth import AccessPolicy, load_or_create_secret, read_keys
     from exo_serve.context import ServerContext
     from exo_serve.peer import can_identify_peers
-    from exo_serve.server import run_server, run_supervised_server
+    from exo_serve.server import parse_listen_address, run_server, run_supervised_server
+    from exo_serve.tls import GeneratedCertificates, UserCertificate
 
+    listen = require_serve_scheme(ctx, "listen", listen)
+    address = parse_listen_address(listen)
     keys = read_keys(api_key_file) if api_key_file is not None else ()
     aliases = dict(_parse_alias(entry) for entry in alias or ())
     directory = host.paths.data / "server"
@@ -82,6 +97,13 @@ def serve(
         reason = "the server cannot tell this machine's users apart, so a client without this API key is a guest"
         hints.append(Hint(f"cat {quote(api_key_file)}", reason))
     policy = AccessPolicy(keys, frozenset(allow_origin or ()), owner_key, load_or_create_secret(directory / "salt"))
+    certificates: UserCertificate | GeneratedCertificates | None = None
+    if address.scheme == "https" and tls_cert:
+        certificates = UserCertificate(tls_cert, tls_key)
+        certificates.create_context()  # Report unusable files now.
+    elif address.scheme == "https":
+        certificates = GeneratedCertificates(directory, address.host)
+        hints += certificates.build_hints()
     if start is None:  # A service may start before its node, whose place a temporary one would take.
         start = host.is_interactive
     has_temporary_node = False
@@ -93,6 +115,7 @@ def serve(
         admits_others = bool(keys or allow_origin)
         auto_place = supervised or ((host.is_interactive or has_temporary_node) and not admits_others)
     context = ServerContext(host.async_client(), policy, aliases, auto_place, back_up_preset=host.back_up_preset)
+    context.create_tls_context = certificates.create_context if certificates else None
     if supervised:
         run_supervised_server(host, listen, context, hints, api_key_file)
     else:

@@ -5,7 +5,6 @@ the `Origin` header must be on the allowlist, and the `Host` header must be a lo
 """
 
 import hmac
-import ipaddress
 import os
 import re
 import secrets
@@ -14,7 +13,16 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from exo_cli.api import AuthError, BadDataError, UsageError, decode_text_file, ensure_dir, open_atomic, quote
+from exo_cli.api import (
+    AuthError,
+    BadDataError,
+    UsageError,
+    decode_text_file,
+    ensure_dir,
+    is_loopback,
+    open_atomic,
+    quote,
+)
 from exo_serve.http import Caller, Headers
 from exo_serve.peer import Peer
 
@@ -98,17 +106,6 @@ def read_client_key(headers: Headers) -> bytes:
     scheme, _, token = headers.get("authorization", "").partition(" ")
     key = token if scheme.lower() == "bearer" else headers.get("x-api-key", "")
     return key.encode("latin-1").strip()
-
-
-def is_loopback(address: str) -> bool:
-    """Return whether `HOST` or `HOST:PORT` is a loopback IP or `localhost`, without a DNS lookup."""
-    has_port = address.count(":") == 1 or "]:" in address  # A bare IPv6 address has colons too.
-    host = address.rpartition(":")[0] if has_port else address
-    host = host.strip("[]")
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host.lower() == "localhost"
 
 
 def load_or_create_secret(path: Path) -> str:

@@ -15,6 +15,7 @@ from exo_serve.response_store import ResponseStore
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
+    from ssl import SSLContext
 
     from exo_cli.api import AsyncClient
 
@@ -45,6 +46,8 @@ class ServerContext:
     """The distinct warnings of all responses so far, each prefixed with its model."""
     is_stopping: bool = False
     back_up_preset: "Callable[[rpc.Model], Path] | None" = None
+    create_tls_context: "Callable[[str], SSLContext] | None" = None
+    """With HTTPS, returns the context for a connection to a local IP address."""
 
     def may_place(self, model: str) -> bool:
         """Whether clients may load, unload and download a model. Paths are refused: they would expose local files."""

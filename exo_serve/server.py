@@ -12,8 +12,18 @@ from pathlib import Path
 
 import trio
 
-from exo_cli.api import ConflictError, ExoError, Hint, Host, UsageError, quote, rpc
-from exo_serve.auth import is_loopback
+from exo_cli.api import (
+    ConflictError,
+    ExoError,
+    Hint,
+    Host,
+    ServeAddress,
+    UsageError,
+    is_loopback,
+    parse_serve_address,
+    quote,
+    rpc,
+)
 from exo_serve.context import ServerContext
 from exo_serve.routes import create_app
 from exo_serve.validation import drop_none
@@ -67,7 +77,7 @@ def run_supervised_server(
     try:
         _run(host, listen, context, announce_and_await_eof)
     except ConflictError as error:
-        _, port = parse_listen_address(listen)
+        port = parse_listen_address(listen).port
         suggested_address = "8000"  # If the address cannot be bound for another reason, suggest a loopback port.
         if "in use" in error.message:
             next_port = port % 65535 + 1  # Wraps around to 1.
@@ -82,32 +92,31 @@ def run_supervised_server(
 
 
 def _run(host: Host, listen: str, context: ServerContext, on_listening: _OnListening) -> None:
-    address, port = parse_listen_address(listen)
-    if not context.access_policy.keys and not is_loopback(address):
+    address = parse_listen_address(listen)
+    if not context.access_policy.keys and not is_loopback(address.host):
         raise UsageError(
             f"listening on non-loopback address {listen} requires API keys", "exo serve --api-key-file FILE"
         )
-    trio.run(_main, host, address, port, context, on_listening)
+    trio.run(_main, host, address, context, on_listening)
 
 
-def parse_listen_address(listen: str) -> tuple[str, int]:
-    """Split `[HOST:]PORT` into host and port. Raises UsageError."""
-    address, separator, port = listen.rpartition(":")
-    if not separator:
-        address = "127.0.0.1"
-    is_number = port.isascii() and port.isdecimal()
-    if not address or not is_number or int(port) > 65535:
-        raise UsageError(f"invalid --listen {listen!a}: expected HOST:PORT", "exo serve --listen 127.0.0.1:8000")
-    return address.strip("[]"), int(port)
+def parse_listen_address(listen: str) -> ServeAddress:
+    """Parse `--listen`. Raises UsageError."""
+    if (address := parse_serve_address(listen)) is None:
+        message = f"invalid --listen {listen!a}: expected PORT, https://HOST:PORT or http://HOST:PORT"
+        raise UsageError(message, "exo serve --listen 127.0.0.1:8000")
+    return address
 
 
-async def _main(host: Host, address: str, port: int, context: ServerContext, on_listening: _OnListening) -> None:
+async def _main(host: Host, address: ServeAddress, context: ServerContext, on_listening: _OnListening) -> None:
     stopping = trio.Event()
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
-        listeners = await _listen(host, address, port)
+        listeners = await _listen(host, address.host, address.port)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_handle_signals, signals, host, stopping)
-            nursery.start_soon(on_listening, [_format_url(listener) for listener in listeners], stopping)
+            nursery.start_soon(
+                on_listening, [_format_url(address.scheme or "http", listener) for listener in listeners], stopping
+            )
             await serve(context, listeners, stopping)
             nursery.cancel_scope.cancel()
 
@@ -123,7 +132,7 @@ async def serve(context: ServerContext, listeners: list[trio.SocketListener], st
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stop_with_grace_period)
-        await serve_app(create_app(context), listeners, stopping)
+        await serve_app(create_app(context), listeners, stopping, context.create_tls_context)
         nursery.cancel_scope.cancel()  # All responses have ended, so skip the rest of the grace period.
 
 
@@ -145,10 +154,10 @@ async def _listen(host: Host, address: str, port: int) -> list[trio.SocketListen
         raise ConflictError(f"cannot listen on {address}:{port}: {reason}", "exo serve --listen 127.0.0.1:0") from None
 
 
-def _format_url(listener: trio.SocketListener) -> str:
+def _format_url(scheme: str, listener: trio.SocketListener) -> str:
     address, port = listener.socket.getsockname()[:2]
     url_host = f"[{address}]" if ":" in address else address
-    return f"http://{url_host}:{port}"
+    return f"{scheme}://{url_host}:{port}"
 
 
 async def _report_startup(

@@ -12,7 +12,10 @@
 import logging
 import os
 import resource
+import socket
+import ssl
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -40,10 +43,16 @@ MAX_HEADER_BYTES = 64 << 10
 MAX_CONNECTIONS = 1024
 _SPARE_DESCRIPTORS = 32
 IDLE_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS, LINGER_SECONDS = 75.0, 60.0, 2.0
+_TLS_HANDSHAKE = b"\x16"
 _LOG = logging.getLogger(__name__)
 
 
-async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener], stopping: trio.Event) -> None:
+async def serve_app(
+    app: ASGIApp,
+    listeners: list[trio.SocketListener],
+    stopping: trio.Event,
+    create_tls_context: Callable[[str], ssl.SSLContext] | None = None,
+) -> None:
     """Serve until `stopping` is set, then close idle connections and wait for in-flight requests."""
     config = Config()
     config.errorlog = _LOG
@@ -69,6 +78,8 @@ async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener], stopping
             connections.pop(evicted).cancel()
         try:
             with scope:
+                if create_tls_context is not None:
+                    await connection.start_tls(create_tls_context)
                 await connection.run()
         except* ClientDisconnectedError:
             pass
@@ -125,6 +136,7 @@ class _Connection(TCPServer):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
+        self._tcp_stream = cast("trio.SocketStream", self.stream)
         self._read_scope = trio.CancelScope()
         self._http: h11.Connection | None = None
         self.active_at = trio.current_time()
@@ -145,10 +157,23 @@ class _Connection(TCPServer):
 
     def _read_peer_address(self) -> tuple[str, int] | None:
         try:
-            host, port = self.stream.socket.getpeername()[:2]
+            host, port = self._tcp_stream.socket.getpeername()[:2]
         except OSError:  # The client has already reset the connection.
             return None
         return host, port
+
+    async def start_tls(self, create_context: Callable[[str], ssl.SSLContext]) -> None:
+        """Switch to TLS, unless a client on this machine speaks plain HTTP. Raises ClientDisconnectedError."""
+        connection = self._tcp_stream.socket
+        try:
+            with trio.fail_after(IDLE_TIMEOUT_SECONDS):
+                first_byte = await connection.recv(1, socket.MSG_PEEK)
+            local_address, peer_address = connection.getsockname()[0], connection.getpeername()[0]
+        except (OSError, trio.TooSlowError):
+            raise ClientDisconnectedError from None
+        if first_byte == _TLS_HANDSHAKE or peer_address != local_address:
+            context = create_context(local_address)
+            self.stream = trio.SSLStream(self._tcp_stream, context, server_side=True, https_compatible=True)
 
     async def run(self) -> None:
         """Serve requests until either side ends the connection. The caller closes the socket."""
@@ -190,10 +215,11 @@ class _Connection(TCPServer):
 
     async def _write(self, data: bytes) -> None:
         """Send all of `data`. If that fails or times out, close the connection and raise ClientDisconnectedError."""
-        if not self.send_lock.locked():  # A direct write must not overtake one that is in progress.
+        is_plain = self._tcp_stream is cast("object", self.stream)
+        if is_plain and not self.send_lock.locked():  # A direct write must not overtake one that is in progress.
             # The socket buffer usually has room. A non-blocking write saves a timer and two checkpoints per token.
             with suppress(OSError):  # `send_all` below retries whatever is not written.
-                n_written = os.write(self.stream.socket.fileno(), data)
+                n_written = os.write(self._tcp_stream.socket.fileno(), data)
                 data = data[n_written:]
             if not data:
                 return
@@ -207,6 +233,6 @@ class _Connection(TCPServer):
     async def _linger(self) -> None:
         """Briefly drain unread input, so that a TCP reset does not discard the response."""
         with trio.move_on_after(LINGER_SECONDS), suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-            await self.stream.send_eof()
-            while await self.stream.receive_some():
+            await self._tcp_stream.send_eof()
+            while await self._tcp_stream.receive_some():
                 pass

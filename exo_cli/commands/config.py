@@ -28,6 +28,7 @@ from exo_cli.engine.core.hints import quote
 from exo_cli.engine.system.filesystem.files import open_atomic, quote_path
 from exo_cli.engine.system.filesystem.text import decode_text, detect_encoding
 from exo_cli.engine.system.home.paths import ensure_dir
+from exo_cli.engine.system.serve_address import check_serve_scheme
 from exo_cli.ui import views
 from exo_cli.ui.console import format_json, sanitize
 
@@ -205,6 +206,8 @@ def _validate_setting(ctx: typer.Context, key: str, values: list[str]) -> None:
             raise UsageError(f"{value!a} is not UTF-8 text", f"exo config explain {quote(key)}") from None
         if pattern and not pattern.fullmatch(value):
             raise UsageError(f"{key} must be a {kind}, not {value!a}", f"exo config explain {quote(key)}")
+        if key == "serve.listen" or key.endswith(".serve"):
+            check_serve_scheme(value, f"exo config set {quote(key)}")
     if kind is None:  # The option is a flag.
         _check_choices(key, values, ("true", "false"))
     elif isinstance(kind, tuple):

@@ -196,7 +196,7 @@ EXAMPLES = {
     "serve": {
         "Serve this machine, and load models on request": "exo serve --auto-place",
         "Do that in the background, and restart it when it fails": "exo node start --detach --serve 8000",
-        "Serve the local network": "exo serve --listen 0.0.0.0:8000 --api-key-file keys.txt",
+        "Serve the local network": "exo serve --listen https://0.0.0.0:8000 --api-key-file keys.txt",
     },
 }
 

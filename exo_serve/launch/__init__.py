@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, NamedTuple
+from urllib.parse import urlsplit
 
 import typer
 
@@ -257,7 +258,9 @@ def _get_local_url(server: rpc.Server) -> str:
     if "url" not in server:
         reason = f"is down: {server['error']}" if "error" in server else "is still starting"
         raise UnavailableError(f"the node's HTTP server {reason}", *server.get("hints", ()), "exo status --wait 1m")
-    return server["url"].replace("//0.0.0.0:", f"//{LOOPBACK}:").replace("//[::]:", "//[::1]:")
+    url = urlsplit(server["url"])
+    host = {"0.0.0.0": LOOPBACK, "::": "[::1]"}.get(url.hostname or "")
+    return f"http://{host}:{url.port}" if host else server["url"]  # An HTTPS server also takes HTTP on loopback.
 
 
 def _read_full_key(host: Host, server: rpc.Server) -> str | None:

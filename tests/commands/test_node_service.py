@@ -1,9 +1,11 @@
 """Tests for the output and validation of `exo node service`."""
 
+import os
 import sys
 
 import pytest
 
+from exo_cli.engine.client.service import build_service_spec, create_service
 from exo_cli.engine.system.home.paths import ensure_dir, find_paths
 from exo_cli.engine.system.home.remembered_options import write_options
 from tests.support.fake_gpus import write_llama_server
@@ -23,6 +25,28 @@ def manager(monkeypatch):
 def unit_dir(tmp_path, monkeypatch, manager):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     return tmp_path / "config" / "systemd" / "user"
+
+
+def test_only_a_stored_server_address_may_omit_its_scheme(exo, unit_dir):
+    def start():
+        return exo("node", "start", "--reset", "--serve=0.0.0.0:8000", "--check")
+
+    for command in (["start"], ["restart"], ["service", "install"]):
+        refusal = exo("node", *command, "--serve", "0.0.0.0:8000")
+        assert refusal.code == 2
+        assert f"hint: exo node {' '.join(command)} --serve https://0.0.0.0:8000\n" in refusal.err
+    paths = find_paths()
+    ensure_dir(paths.data)
+    write_options(paths, {"serve": "0.0.0.0:8000"})  # A node of 0.7.0 passes these to its successor.
+    assert start().code == 0
+    printed = exo("node", "service", "install", "--print").out
+    assert "--serve=http://0.0.0.0:8000" in printed
+    write_options(paths, {})
+    assert start().code == 2
+    service = create_service(sys.platform, build_service_spec(paths, (), os.environ), os.environ, system=False)
+    ensure_dir(unit_dir)
+    service.file.write_text(printed.replace("--serve=http://", "--serve="))
+    assert start().code == 0
 
 
 def test_install_print_shows_unit_without_writing(exo, unit_dir):

@@ -8,6 +8,7 @@ import signal
 import socket
 import sys
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -101,13 +102,15 @@ def test_serve_exits_11_when_port_is_in_use(exo):
 @pytest.mark.parametrize(
     ("args", "expected", "hint"),
     [
-        (["--listen", "localhost"], "'localhost': expected HOST:PORT", "exo serve --listen 127.0.0.1:8000"),
-        (["--listen", "127.0.0.1:99999"], "expected HOST:PORT", "exo serve --listen 127.0.0.1:8000"),
+        (["--listen", "localhost"], "'localhost': expected PORT, https://", "exo serve --listen 127.0.0.1:8000"),
+        (["--listen", "127.0.0.1:99999"], "expected PORT, https://", "exo serve --listen 127.0.0.1:8000"),
         (
-            ["--listen", "0.0.0.0:8000"],
-            "non-loopback address 0.0.0.0:8000 requires API keys",
-            "exo serve --api-key-file FILE --listen 0.0.0.0:8000",
+            ["--listen", "http://0.0.0.0:8000"],
+            "non-loopback address http://0.0.0.0:8000 requires API keys",
+            "exo serve --api-key-file FILE --listen http://0.0.0.0:8000",
         ),
+        (["--listen", "[::]:8000"], "needs https:// or http://", "exo serve --listen 'https://[::]:8000'"),
+        (["--listen", "https://8000", "--tls-cert", "/nowhere"], "cannot load the TLS certificate", "ls -l /nowhere"),
         (["--api-key-file", "/nowhere"], "cannot read API key file /nowhere", "ls -l /nowhere"),
         (["--alias", "gpt"], "'gpt': expected NAME=MODEL", "exo serve --alias gpt=smollm2"),
     ],
@@ -123,9 +126,29 @@ def test_serve_exits_11_for_non_local_listen_address(exo, tmp_path):
     keys = tmp_path / "keys"
     keys.touch(0o600)
     keys.write_text("k")
-    outcome = exo("serve", "--listen", "192.0.2.1:8000", "--api-key-file", str(keys))
+    outcome = exo("serve", "--listen", "http://192.0.2.1:8000", "--api-key-file", str(keys))
     assert outcome.code == 11
     assert outcome.err.startswith("error: cannot listen on 192.0.2.1:8000: ")
+
+
+def test_only_an_address_that_is_already_in_a_config_file_may_omit_its_scheme(exo, monkeypatch):
+    for key in ("serve.listen", "node.start.serve"):
+        assert f"hint: exo config set {key} https://0.0.0.0:8000\n" in exo("config", "set", key, "0.0.0.0:8000").err
+    Path(exo("config", "set", "serve.listen", "8000").out.strip()).write_text('serve.listen = "0.0.0.0:8000"')
+    assert "http://0.0.0.0:8000 requires API keys" in exo("serve").err
+    monkeypatch.setenv("EXO_SERVE_LISTEN", "0.0.0.0:8000")
+    assert "needs https:// or http://" in exo("serve").err
+
+
+def test_owner_gets_a_key_if_users_cannot_be_told_apart(exo, monkeypatch):
+    servers = []
+    monkeypatch.setattr("exo_serve.peer.can_identify_peers", lambda: False)
+    monkeypatch.setattr("exo_serve.server.run_server", lambda _host, _listen, *rest: servers.append(rest))
+    assert (exo("serve").code, exo("serve").code) == (0, 0)
+    (first, [hint]), (second, _) = servers
+    assert "cannot tell this machine's users apart" in hint
+    assert Path(hint.split()[1]).read_text().strip() == first.access_policy.owner_key
+    assert first.access_policy == second.access_policy, "the key and the salt outlast a restart"
 
 
 @pytest.mark.parametrize("library", ["h11", "hypercorn", "prometheus_client", "python_multipart", "starlette"])

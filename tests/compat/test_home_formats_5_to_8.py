@@ -110,8 +110,11 @@ def test_log_ends_with_speeds_and_a_memory_limit():
         (V0_5 / "peer-home", {"--serve=0", "--api-key-file=/tmp/exo-050/keys"}),
         (V0_6 / "peer-home", {"--max-memory=61MB", "--name=beta"}),
         (V0_7 / "home", {"--listen=127.0.0.1:11070", "--serve=0", "--api-key-file=/tmp/exo-070/keys"}),
-        (V0_7 / "peer-home", {"--listen=0.0.0.0:11074", "--serve=0.0.0.0:8000", "--api-key-file=/tmp/exo-070/keys"}),
-        (V0_7 / "solo-home", {"--serve=0.0.0.0:11434", "--api-key-file=/tmp/exo-070/keys", "--keep-alive=10m"}),
+        (
+            V0_7 / "peer-home",
+            {"--listen=0.0.0.0:11074", "--serve=http://0.0.0.0:8000", "--api-key-file=/tmp/exo-070/keys"},
+        ),
+        (V0_7 / "solo-home", {"--serve=http://0.0.0.0:11434", "--api-key-file=/tmp/exo-070/keys", "--keep-alive=10m"}),
     ],
 )
 def test_remembered_options(released_home, expected):

@@ -49,7 +49,7 @@ def test_server_outlives_a_taken_port_and_a_kill_but_not_its_node(new_home, scri
 @pytest.mark.slow
 def test_server_is_remembered_with_its_keys_until_it_is_turned_off(new_home, script, tmp_path):
     home, keys = new_home(), tmp_path / "keys"
-    keys.write_text("secret\n")
+    keys.write_text("guest:visitor\nsecret\n")
     keys.chmod(0o600)
     home.start("--serve", 0, "--api-key-file", keys, engine=script("echo"))
     url = wait_for_server(home)["url"]
@@ -79,9 +79,9 @@ def test_server_that_cannot_start_is_refused_and_changes_nothing(new_home, scrip
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         home.exo(*start, port).failed(11, "in use", f"--serve {port + 1}")
-        home.exo(*start, "0.0.0.0:0").failed(2, "requires API keys", "--serve 0.0.0.0:0 --api-key-file FILE")
+        home.exo(*start, "http://0.0.0.0:0").failed(2, "API keys", "--serve http://0.0.0.0:0 --api-key-file FILE")
         home.exo(*start, 0, "--api-key-file", "").failed(2, "--api-key-file is empty")
-        home.exo(*start, "yes").failed(2, "expected PORT, HOST:PORT or off")
+        home.exo(*start, "yes").failed(2, "expected PORT, https://HOST:PORT, http://HOST:PORT or off")
         home.exo(*start, 0, PYTHONPATH=str(tmp_path)).failed(1, "--serve requires hypercorn", "[serve]")
         assert home.show() is None
         assert not (home.paths.data / "options.json").exists()

@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from exo_cli.api import UsageError
-from exo_serve.auth import AccessPolicy, is_loopback, read_keys
+from exo_cli.api import UsageError, is_loopback
+from exo_serve.auth import AccessPolicy, read_keys
 from tests.serve.client import CHAT_PATH
 from tests.support.fake_rpc_server import reply_with
 

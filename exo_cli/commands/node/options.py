@@ -15,6 +15,7 @@ from exo_cli.api import (
     Host,
     UsageError,
     parse_keep_alive,
+    require_serve_scheme,
 )
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -28,6 +29,7 @@ from exo_cli.engine.system.home.remembered_options import (
     without_one_offs,
 )
 from exo_cli.engine.system.node_options import CPU_DTYPES, SERVE_OFF, NodeOptions, parse_device_option
+from exo_cli.engine.system.serve_address import migrate_serve_address, parse_serve_address
 from exo_cli.ui.console import sanitize
 
 MAX_NAME_LENGTH = 128
@@ -146,11 +148,27 @@ InterfaceOption = Annotated[
     list[str] | None,
     typer.Option(metavar="NAME|ADDRESS", help="Network interface for discovery; repeatable.", show_default="all"),
 ]
+
+
+def _resolve_serve_scheme(ctx: typer.Context, address: str | None) -> str | None:
+    """Apply `require_serve_scheme`, but migrate a stored address that a service or a restarting node passes on."""
+    if address is None or (migrated := migrate_serve_address(address)) == address:
+        return address
+    from exo_cli.engine.client.service import find_service
+
+    paths = Host.of(ctx).paths
+    service = find_service(paths)
+    is_in_service = service is not None and f"--serve={address}".encode() in service.file.read_bytes()
+    if is_in_service or read_options(paths).get("serve") == migrated:
+        return migrated
+    return require_serve_scheme(ctx, "serve", address)
+
+
 ServeOption = Annotated[
     str | None,
     typer.Option(
-        metavar="[HOST:]PORT", show_default=SERVE_OFF,
-        help="Keep exo serve --auto-place running on this address (Ollama's port is 11434), or off.",
+        metavar="PORT|URL", show_default=SERVE_OFF, callback=_resolve_serve_scheme,
+        help="Keep exo serve --auto-place running on a loopback port (Ollama's is 11434) or at a URL, or off.",
     ),
 ]  # fmt: skip
 ApiKeyFileOption = Annotated[
@@ -345,12 +363,8 @@ def check_devices(options: NodeOptions) -> None:
 
 
 def _check_serve_address(address: str | None) -> None:
-    """Raise UsageError unless --serve is unset, `off`, PORT, HOST:PORT or [IPv6]:PORT."""
-    if address is None or address == SERVE_OFF:
-        return
-    match = re.fullmatch(r"(?:[\w.-]+:|\[[0-9a-fA-F:.]+\]:)?([0-9]{1,5})", address, re.ASCII)
-    if match is None or int(match[1]) > 65535:
-        message = f"--serve: expected PORT, HOST:PORT or {SERVE_OFF}, got {address!a:.60}"
+    if address is not None and address != SERVE_OFF and parse_serve_address(address) is None:
+        message = f"--serve: expected PORT, https://HOST:PORT, http://HOST:PORT or {SERVE_OFF}, got {address!a:.60}"
         raise UsageError(message, "exo node start --serve 8000")
 
 

@@ -96,7 +96,7 @@ class NodeOptions:
         llama_server: the `llama-server` program, `wheel` or `auto` (None: `EXO_LLAMA_SERVER`, else `auto`).
         threads: the CPU threads that busy runners share (None: one per physical performance core).
         trust_local_users: let llama.cpp's RPC ports be on the machine's loopback, if they cannot be hidden.
-        serve: the HTTP server's `[HOST:]PORT`, or `off`.
+        serve: the HTTP server's `[SCHEME://][HOST:]PORT`, or `off`.
         api_key_file: the absolute path of that server's API keys.
     """
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.system.home.paths import Paths, path_error
+from exo_cli.engine.system.serve_address import migrate_serve_address
 
 REMEMBERED_TYPES: Mapping[str, type] = {
     **dict.fromkeys(("name", "listen", "advertise", "engine", "llama_server", "keep_alive"), str),
@@ -49,6 +50,8 @@ def read_options(paths: Paths) -> JsonObject:
         expected_type = REMEMBERED_TYPES.get(name)  # None for an unknown option, which no value matches.
         if type(value) is not expected_type or has_non_string_item:
             raise BadDataError(f"{file}: unknown or invalid option {name!a:.40}", hint)
+    if "serve" in options:
+        options["serve"] = migrate_serve_address(str(options["serve"]))
     return options
 
 
