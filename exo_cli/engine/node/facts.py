@@ -11,6 +11,8 @@ from functools import partial
 import trio
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
+from exo_cli.engine.core.instance import Shard
+from exo_cli.engine.core.runners import PRE_LOAD_STATUSES
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Endpoint, NodeFacts
 from exo_cli.engine.net.interfaces import list_endpoints
@@ -21,6 +23,7 @@ from exo_cli.engine.store.locations import free_download_bytes, model_locations
 from exo_cli.engine.system.gpu.device_inventory import discover_devices
 from exo_cli.engine.system.hardware import probe_node
 from exo_cli.engine.system.home.paths import Paths
+from exo_cli.engine.system.machine.macos_memory import keeps_weights_wired
 from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerProcess
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.software.build import running_package
@@ -113,6 +116,20 @@ def list_neighbor_runners(state: State, node_id: str) -> Iterator[RunnerProcess]
             yield RunnerProcess(pid=None, device_bytes={gpu.device_id: gpu.runner_bytes for gpu in gpus})
 
 
+def _estimate_wired_bytes(state: State, shard: Shard) -> int:
+    """Return what a shard keeps wired on macOS once it has loaded: its weights on MLX, its GPU buffers on llama.cpp."""
+    instance = state.instance_of_runner(shard.runner_id)
+    runner = state.runners.get(shard.runner_id)
+    is_loaded = runner is not None and runner.status.type not in {*PRE_LOAD_STATUSES, "RunnerLoading"}
+    gpu_bytes = sum(part.memory_bytes for part in shard.devices)
+    if instance is None or not (is_loaded and gpu_bytes and keeps_weights_wired()):
+        return 0
+    if instance.engine == "llamacpp":
+        return gpu_bytes
+    instance_bytes = sum(each.memory_bytes or 0 for each in instance.shards)
+    return instance.model_card.weight_bytes * gpu_bytes // max(instance_bytes, gpu_bytes)
+
+
 class FactsReporter:
     """Sends the replica new facts periodically, and as soon as a network interface or a neighbor's memory changes."""
 
@@ -179,7 +196,7 @@ class FactsReporter:
             return None
         device_bytes = {part.device_id: part.memory_bytes for part in shard.devices}
         host_bytes = (shard.memory_bytes or 0) - sum(device_bytes.values())
-        return RunnerProcess(pid, device_bytes, host_bytes)
+        return RunnerProcess(pid, device_bytes, host_bytes, _estimate_wired_bytes(replica.state, shard))
 
     async def _wait_for_endpoint_change(self) -> None:
         """Return once the network endpoints differ from the reported ones. With a fixed address, wait forever."""

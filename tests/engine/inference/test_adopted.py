@@ -230,6 +230,16 @@ def test_changed_tag_is_noticed_and_gpt_oss_gets_levels(create_engine):
         assert server.body["think"] == "low"
 
 
+@pytest.mark.parametrize(("version", "think"), [("0.17.7", "low"), ("0.17.6", True)])
+def test_ollama_gets_the_effort_for_any_model_that_reasons(create_engine, version, think):
+    with serve_fake("ollama", can_think=True, version=version) as server:
+        engine = create_engine(inspect(server))
+        warning = generate(engine, reasoning_effort="minimal")[-1].usage.warning
+        assert (server.body["think"], "ignores reasoning_effort" in (warning or "")) == (think, think is True)
+        generate(engine, think=False, reasoning_effort="low")
+        assert server.body["think"] is False
+
+
 def test_lm_studio_gets_no_prompt_after_reloading_with_less_context(create_engine):
     with serve_fake("lm-studio") as server:
         engine = create_engine(inspect(server))

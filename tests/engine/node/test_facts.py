@@ -1,14 +1,18 @@
-"""When a node reports its facts."""
+"""When a node reports its facts, and what it reports of its runners."""
 
+import mmap
 from types import SimpleNamespace
 
 import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from exo_cli.engine.core.devices import DeviceReservation
 from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.node.facts import FactsReporter
-from tests.support.builders import make_state
+from exo_cli.engine.system import hardware
+from exo_cli.engine.system.machine import macos_memory, memory_monitor
+from tests.support.builders import make_card, make_instance, make_state
 from tests.support.machines import GIB, make_card_device, make_machine
 
 
@@ -65,3 +69,42 @@ async def test_runner_on_another_machine_causes_no_probe(nursery, mock_clock):
     nursery.start_soon(FactsReporter(node, node, dict).run)
     await wait_all_tasks_blocked()
     assert node.n_probes == 0
+
+
+@pytest.mark.parametrize(
+    ("engine", "status", "macos", "setting", "is_wired"),
+    [
+        ("llamacpp", "Ready", "26.1", "", True),
+        ("llamacpp", "Ready", "26.1", "1", False),
+        ("llamacpp", "Ready", "14.7", "", False),
+        ("llamacpp", "Loading", "26.1", "", False),
+        ("mlx", "Ready", "26.1", "", True),
+        ("mlx", "Ready", "26.1", "1", False),
+    ],
+)
+def test_mac_counts_an_idle_model_once(monkeypatch, engine, status, macos, setting, is_wired):
+    """Invented readings: 10 GiB of weights and a cache of 2, on a Mac that has 16 for models and 9 wired by others."""
+    is_gguf = engine == "llamacpp"
+    wired_gib = 9 + is_wired * (12 if is_gguf else 10)
+    cached_files_gib = 10 if is_gguf and not is_wired else 0
+    pages = macos_memory._PageCounts(*(gib * GIB // mmap.PAGESIZE for gib in (4, wired_gib, 0, 0, cached_files_gib)))
+    process = SimpleNamespace(pid=1, memory_info=lambda: SimpleNamespace(rss=(12 if is_gguf else 1) * GIB))
+    monkeypatch.setenv("EXO_NO_WIRED_MEMORY", setting)
+    monkeypatch.setattr("platform.mac_ver", lambda: (macos, "", ""))
+    monkeypatch.setattr(macos_memory, "_read_page_counts", lambda: pages)
+    monkeypatch.setattr(macos_memory, "pressure_level", lambda: "normal")
+    monkeypatch.setattr(memory_monitor, "_process_tree", lambda _: [process])
+    monkeypatch.setattr(memory_monitor, "physical_footprint_bytes", lambda _: (2 if is_gguf else 12) * GIB)
+    monkeypatch.setattr(hardware, "memory_bytes", lambda: (32 * GIB, macos_memory.available_bytes()))
+    monkeypatch.setattr(hardware, "probe_backends", lambda _: hardware.Backends(("mlx_metal",), ("mlx",), 30 * GIB))
+
+    instance = make_instance(card=make_card().model_copy(update={"storage_bytes": 10 * GIB}), engine=engine)
+    gpu = DeviceReservation(device_id="apple0", memory_bytes=12 * GIB, n_layers=1)
+    shard = instance.shards[0].model_copy(update={"devices": (gpu,), "memory_bytes": 12 * GIB})
+    node = Node(make_machine("a", 32))
+    node.replica.state = make_state(
+        instances=[instance.model_copy(update={"shards": (shard,)})], runners={"i-0": status}
+    )
+    host = hardware.probe_node("a", runners=FactsReporter(node, node, lambda: {"i-0": 1})._refresh_runners()).host
+    assert host.free_bytes + host.runner_bytes == 16 * GIB
+    assert host.overcommit_limit_bytes == (32 - 9 - 2) * GIB

@@ -32,7 +32,7 @@ DEVICE_MARGIN_BYTES = 384 << 20
 HOST_MARGIN_BYTES, GPU_LIBRARY_BYTES = 64 << 20, 512 << 20
 """RAM besides the buffers and the runner: the server's graphs, and a GPU's driver, libraries and shader compiler."""
 TUNNEL_BYTES = 48 << 20
-"""RAM of each rank of a split for its cipher, the blocks in transit and the helper of its private network."""
+"""RAM of each rank of a split for its cipher and the blocks in transit."""
 PROJECTOR_WORKSPACE_BYTES = 512 << 20
 _LAZY_ROWS_BYTES = 256 << 20
 """Page cache and page tables for the recent rows of a lookup table on disk."""
