@@ -116,8 +116,7 @@ def probe_node(
     host = monitor.read_host(free_ram_bytes, runners)
     # A GPU that shares the host's RAM may be limited to part of that RAM. On a Mac, that limit is Metal's working set.
     shareable_ram_bytes = backends.working_set_bytes or _default_gpu_limit_bytes(total_ram_bytes)
-    runner_wired_bytes = min(host.runner_bytes, sum(runner.wired_bytes for runner in runners))
-    if limit_bytes := overcommit_limit_bytes(total_ram_bytes, runner_wired_bytes):
+    if limit_bytes := overcommit_limit_bytes(total_ram_bytes, _count_wired_bytes(host, runners)):
         limit_bytes = min(limit_bytes, shareable_ram_bytes, max(0, total_ram_bytes - SYSTEM_BYTES))
         host = host.model_copy(update={"overcommit_limit_bytes": limit_bytes})
     devices = _read_gpus(monitor, runners, backends, shareable_ram_bytes)
@@ -163,6 +162,11 @@ def probe_node(
         fast_kernels=uses_fast_kernels or None,
         widens=upcasts_weights or None,
     )
+
+
+def _count_wired_bytes(host: Host, runners: Sequence[RunnerProcess]) -> int:
+    """Return the runners' wired RAM. Their estimates come from reservations, so they may exceed what is in use."""
+    return min(host.runner_bytes, sum(runner.wired_bytes for runner in runners))
 
 
 def _read_gpus(
