@@ -36,3 +36,18 @@ def test_split_model_answers_alike_on_every_transport(new_home, tmp_path):
         answers.append(home.exo("chat", "-m", model, "--temperature", 0, "--max-tokens", 12, "hello").ok().out)
         home.exo("delete", item["instance_id"]).ok()
     assert answers[0] == answers[1] == answers[2] != "\n"
+
+
+@pytest.mark.gpu_path
+def test_tensor_split_on_gpus_is_encrypted_by_default(new_home, tmp_path):
+    model, home, peer = write_tiny_model(tmp_path / "tiny", "llama"), new_home(), new_home()
+    home.start()
+    peer.start(peer=home)
+    answers = []
+    for transport, n_sockets in (((), 1), (("--transport", "tcp"), 2)):
+        item = home.exo("place", model, "--min-nodes", 2, "--strategy", "tensor", *transport, "-o", "json").ok().item
+        [runner] = home.runner_processes()
+        assert (item["encrypted"], len(runner.net_connections("tcp"))) == (not transport, n_sockets)
+        answers.append(home.exo("chat", "-m", model, "--temperature", 0, "--max-tokens", 12, "hello").ok().out)
+        home.clear()
+    assert answers[0] == answers[1] != "\n"

@@ -1,10 +1,7 @@
 """`exo doctor --self-test` on clusters: it passes, blames the right node or link, and leaves no trace."""
 
 import signal
-import socket
-import socketserver
-import threading
-from contextlib import closing, suppress
+from contextlib import closing
 
 import pytest
 
@@ -73,41 +70,10 @@ def test_unfit_nodes_are_explained(start):
     bare.exo(*SELF_TEST).failed(9, "needs MLX", "--self-test --endpoint")
 
 
-class CorruptingProxy(socketserver.BaseRequestHandler):
-    """Forwards a connection to the address in `server.target`, and zeroes part of every large read."""
-
-    def handle(self):
-        host, _, port = self.server.target.read_text().rpartition(":")
-        assert host == "127.0.0.1"
-
-        def connect():
-            with suppress(ConnectionRefusedError):
-                return socket.create_connection((host, int(port)))
-
-        with wait_until(connect, "the next rank", 120) as upstream:
-            threading.Thread(target=self.forward, args=(upstream, self.request), daemon=True).start()
-            self.forward(self.request, upstream)
-
-    def forward(self, source, sink):
-        with suppress(OSError):
-            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while data := bytearray(source.recv(1 << 16)):
-                if len(data) >= 1024:
-                    data[512:768] = bytes(256)
-                sink.sendall(data)
-        with suppress(OSError):
-            sink.shutdown(socket.SHUT_RDWR)
-
-
-def test_corrupting_link_names_its_node(start, tmp_path):
-    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), CorruptingProxy) as proxy:
-        proxy.daemon_threads, proxy.target = True, tmp_path / "target"
-        threading.Thread(target=proxy.serve_forever, daemon=True).start()
-        environment = {"PROXY_ADDRESS": f"127.0.0.1:{proxy.server_address[1]}", "PROXY_TARGET": str(proxy.target)}
-        bad = start("one-model", "short", "link", environment=environment)  # Rank 0 dials the all-reduce too.
-        desk, lap = start("one-model", "short"), start("one-model", "short")
-        result, report = run_self_test(bad)
-        proxy.shutdown()
+def test_corrupting_link_names_its_node(start):
+    bad = start("one-model", "short", "link")
+    desk, lap = start("one-model", "short"), start("one-model", "short")
+    result, report = run_self_test(bad)
     result.failed(1, f"failed on the links of {bad.label}")
     assert {
         (frozenset(trial["nodes"]), trial["strategy"], trial["detail"][:12]) for trial in list_failures(report)

@@ -57,15 +57,10 @@ def check_deleted_never_return(world: World, state: State) -> None:
 def check_options_are_kept(world: World, events: list[Event]) -> None:
     """Check that all instances of a placement differ only in identity, layout and a shortened default context."""
     first_options: dict[str, object] = {}
-    encrypted = set()
     for instance in (event.instance for event in events if isinstance(event, InstanceCreated)):
-        options = instance.model_dump(
-            exclude={"instance_id", "shards", "replaces", "placement", "is_resumed", "defaults_to_tls"}
-        )
-        if instance.prefers_tls:
-            encrypted.add(instance.placement_id)
-        elif instance.placement_id in encrypted and len(instance.shards) > 1:
-            world.fail(f"instance {instance.instance_id} lost the encryption of its placement")
+        options = instance.model_dump(exclude={"instance_id", "shards", "replaces", "placement", "is_resumed"})
+        if instance.engine == "mlx" and instance.transport is None and not instance.prefers_tls:
+            world.fail(f"instance {instance.instance_id} is not encrypted, although its placement did not ask for that")
         if instance.placement and (default_tokens := instance.placement.default_context_tokens):
             options["context_tokens"] = max(default_tokens, instance.context_tokens)
         if instance.placement and instance.placement.is_auto:

@@ -231,8 +231,8 @@ class Instance(ResolvedOptions, _InstanceFields):
 
     `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
     delete once this one is ready. `placement` is null in format 1 logs. `is_resumed` marks an instance that was created
-    again after a pause, so its runners may be older than it is. `defaults_to_tls` gives a tensor split the default
-    transport of a pipeline. `overcommits` records `--overcommit`, which no replacement inherits.
+    again after a pause, so its runners may be older than it is. `defaults_to_tls` is unused, but part of the
+    state hashes of earlier logs. `overcommits` records `--overcommit`, which no replacement inherits.
     """
 
     @property
@@ -280,14 +280,13 @@ class Instance(ResolvedOptions, _InstanceFields):
 
     @property
     def prefers_tls(self) -> bool:
-        """Whether the traffic between ranks is encrypted, provided that the cluster has a secret."""
+        """Whether the traffic between ranks is encrypted."""
         return self.uses_rpc or (self.engine == "mlx" and self.effective_transport == "tls")
 
     @property
     def effective_transport(self) -> Transport:
-        """The transport in a cluster with a secret."""
-        is_tls_default = self.engine == "mlx" and (self.strategy == "pipeline" or self.defaults_to_tls)
-        return self.transport or ("tls" if is_tls_default or self.uses_rpc else "tcp")
+        """The transport in force. On an engine that can encrypt, only the user chooses one that does not."""
+        return self.transport or ("tls" if self.engine == "mlx" or self.uses_rpc else "tcp")
 
     @property
     def shares(self) -> tuple[int, ...]:

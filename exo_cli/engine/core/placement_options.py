@@ -108,7 +108,7 @@ class InstanceOptions(EngineOptions):
             "--transport",
             "How the nodes of a split model exchange activations. Only tls is encrypted.",
             "Sharding",
-            default_help="tls in a cluster with a secret, but tcp for a tensor split on GPUs",
+            default_help="tls",
             since_protocol=3,
         ),
     ]

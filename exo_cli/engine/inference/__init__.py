@@ -28,6 +28,7 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
+from exo_cli.engine.system.home.cluster_files import generate_secret
 from exo_cli.engine.system.software.engine_plugins import discover_engine_plugins, is_disabled
 from exo_cli.engine.system.software.llama_server import locate_program
 
@@ -113,7 +114,7 @@ class EngineResources:
         on_server_status: Tells the cluster how an adopted server runs the model. Any thread may call it.
     """
 
-    ring_key: Secret | None = None
+    ring_key: Secret = field(default_factory=generate_secret)  # Until it is set, no other rank can join.
     rdma_devices: DeviceMatrix | None = None
     draft_path: Path | None = None
     adapter_path: Path | None = None

@@ -58,7 +58,7 @@ class Assign(FrozenModel):
 
 
 class Connect(FrozenModel):
-    """Connect to the other ranks. `ring` lists every rank's `host:port` in rank order. `key` enables TLS.
+    """Connect to the other ranks. `ring` lists every rank's `host:port` in rank order. All ranks prove `key`.
 
     `rdma_devices` enables RDMA, for which the address of rank 0 is the coordinator.
     """

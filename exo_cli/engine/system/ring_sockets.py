@@ -24,10 +24,10 @@ _CERTIFICATE_ALERTS = ("TLSV1_ALERT_UNKNOWN_CA", "TLSV1_ALERT_DECRYPT_ERROR", "S
 
 
 class Connection(NamedTuple):
-    """A non-blocking socket, and a fresh key that only its two ends know, if they were authenticated."""
+    """A non-blocking socket, and a fresh key that only its two ends know."""
 
     socket: socket.socket
-    session_key: Secret | None
+    session_key: Secret
 
 
 def listen(address: tuple[str, int]) -> socket.socket:
@@ -40,15 +40,15 @@ def connect_neighbors(
     following: tuple[str, int],
     rank: int,
     size: int,
-    keys: tuple[Secret, Secret] | None,
+    keys: tuple[Secret, Secret],
     is_interrupted: Callable[[], bool] = lambda: False,
 ) -> tuple[Connection, Connection]:
     """Accept the previous rank of a ring of `size` ranks, dial the next at `following`, and return both connections.
 
-    `keys` authenticate the incoming and the outgoing hop; None disables authentication. A peer without the key is
-    disconnected, and the wait continues. Raises OSError.
+    `keys` authenticate the incoming and the outgoing hop. A peer without the key is disconnected, and the wait
+    continues. Raises OSError.
     """
-    incoming_key, outgoing_key = keys or (None, None)
+    incoming_key, outgoing_key = keys
     accept = partial(accept_peer, listener, "the previous rank", incoming_key, is_interrupted)
     dial = partial(dial_peer, following, "the next rank", outgoing_key, is_interrupted)
     if size == 2:  # Both neighbors are the same rank. Sharing one connection lets TCP piggyback its ACKs on the data.
@@ -59,17 +59,13 @@ def connect_neighbors(
         return accept(), outgoing.result()
 
 
-def accept_peer(
-    listener: socket.socket, peer: str, key: Secret | None, is_interrupted: Callable[[], bool]
-) -> Connection:
+def accept_peer(listener: socket.socket, peer: str, key: Secret, is_interrupted: Callable[[], bool]) -> Connection:
     """Return the first connection from a holder of `key`. `peer` describes it in errors. Raises OSError."""
     listener.settimeout(_RETRY_SECONDS)
     return _connect_with_retries(listener, listener.getsockname()[:2], peer, key, is_interrupted)
 
 
-def dial_peer(
-    address: tuple[str, int], peer: str, key: Secret | None, is_interrupted: Callable[[], bool]
-) -> Connection:
+def dial_peer(address: tuple[str, int], peer: str, key: Secret, is_interrupted: Callable[[], bool]) -> Connection:
     """Dial until a holder of `key` answers. `peer` describes it in errors. Raises OSError."""
     return _connect_with_retries(None, address, peer, key, is_interrupted)
 
@@ -78,13 +74,13 @@ def _connect_with_retries(
     listener: socket.socket | None,
     address: tuple[str, int],
     peer: str,
-    key: Secret | None,
+    key: Secret,
     is_interrupted: Callable[[], bool],
 ) -> Connection:
     """Accept on `listener`, or dial `address` if there is none, until a handshake succeeds. Raises TimeoutError."""
     deadline = time.monotonic() + CONNECT_SECONDS
     is_server = listener is not None
-    context = _create_context(key, is_server=is_server) if key else None
+    context = _create_context(key, is_server=is_server)
     handshake_error: OSError | None = None
     while time.monotonic() < deadline and not is_interrupted():
         tcp_socket = None
@@ -120,29 +116,26 @@ def _explain_failure(handshake_error: OSError | None, port_label: str) -> str:
     return f"a connection on {port_label} failed its handshake: {handshake_error}"
 
 
-def _shake_hands(connection: socket.socket, context: ssl.SSLContext | None, *, is_server: bool) -> Connection:
-    """Authenticate with TLS if there is a `context`, pass a session key from server to client, then drop TLS."""
-    session_key = None
+def _shake_hands(connection: socket.socket, context: ssl.SSLContext, *, is_server: bool) -> Connection:
+    """Authenticate with TLS, pass a session key from server to client, then drop TLS."""
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.settimeout(_HANDSHAKE_SECONDS)
-        if context is not None:
-            secured = context.wrap_socket(connection, server_side=is_server)
-            connection = secured  # It has taken over the descriptor, so an error must close this one.
-            if is_server:
-                key = secrets.token_bytes(SECRET_BYTES)
-                secured.sendall(key)
-            else:
-                key = secured.recv(SECRET_BYTES)
-                if len(key) != SECRET_BYTES:
-                    raise ConnectionError("the peer left after the handshake")
-            connection = socket.socket(fileno=secured.unwrap().detach())
-            session_key = Secret(key)
+        secured = context.wrap_socket(connection, server_side=is_server)
+        connection = secured  # It has taken over the descriptor, so an error must close this one.
+        if is_server:
+            key = secrets.token_bytes(SECRET_BYTES)
+            secured.sendall(key)
+        else:
+            key = secured.recv(SECRET_BYTES)
+            if len(key) != SECRET_BYTES:
+                raise ConnectionError("the peer left after the handshake")
+        connection = socket.socket(fileno=secured.unwrap().detach())
     except OSError:
         connection.close()
         raise
     connection.setblocking(False)
-    return Connection(connection, session_key)
+    return Connection(connection, Secret(key))
 
 
 def _create_context(key: Secret, *, is_server: bool) -> ssl.SSLContext:

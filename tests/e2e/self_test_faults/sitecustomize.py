@@ -2,7 +2,6 @@
 
 import os
 import sys
-from pathlib import Path
 
 FAULTS = os.environ["SELF_TEST_FAULTS"].split()
 ARGUMENTS = " ".join(sys.orig_argv)
@@ -49,19 +48,11 @@ def swap_batch_rows():
     decode_batch.sample_batch = lambda requests, logits: sample(requests, logits[::-1] if len(requests) > 1 else logits)
 
 
-def dial_through_proxy():
-    """Send the traffic for the next rank to the test's proxy, and leave its real address in a file."""
-    from exo_cli.engine.inference.mlx.engine import MlxEngine
+def corrupt_sent_activations():
+    from exo_cli.engine.inference.mlx.parallel.ring import Ring
 
-    connect = MlxEngine.connect
-
-    def connect_to_proxy(self, ring, rank):
-        if len(ring := list(ring)) > 1:
-            Path(os.environ["PROXY_TARGET"]).write_text(ring[1 - rank])
-            ring[1 - rank] = os.environ["PROXY_ADDRESS"]
-        connect(self, ring, rank)
-
-    MlxEngine.connect = connect_to_proxy
+    send = Ring.send
+    Ring.send = lambda self, header, hidden=None: send(self, header, hidden if hidden is None else -hidden)
 
 
 if "short" in FAULTS:
@@ -72,7 +63,7 @@ elif "--self-test-" in ARGUMENTS:
     if "one-model" in FAULTS:
         keep_one_model()
 elif "runner.child" in ARGUMENTS:
-    for fault, inject in {"kernel": break_matmul, "batch": swap_batch_rows, "link": dial_through_proxy}.items():
+    for fault, inject in {"kernel": break_matmul, "batch": swap_batch_rows, "link": corrupt_sent_activations}.items():
         if fault in FAULTS:
             inject()
 elif "node start" in ARGUMENTS and "remote" in FAULTS:

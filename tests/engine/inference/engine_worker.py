@@ -97,7 +97,7 @@ def run_requests(runner):
 def load_engines(strategy, rank_arg, addresses, *folders):
     """Yield (model name, engine) with this rank's shard of each model. All engines share one ring."""
     rank, size = int(rank_arg), len(addresses.split(","))
-    transport, shares = os.environ.get("TRANSPORT"), json.loads(os.environ.get("SHARES", "null")) or [1] * size
+    transport, shares = os.environ.get("TRANSPORT", "tcp"), json.loads(os.environ.get("SHARES", "null")) or [1] * size
     instance = make_instance("mlx", layers=LAYERS, ranks=size, strategy=strategy, transport=transport, shares=shares)
     ring = None
     layers = load_strategy(strategy).split(LAYERS, SPLIT_RATIOS[size], [LAYERS] * size)[rank]
@@ -105,7 +105,7 @@ def load_engines(strategy, rank_arg, addresses, *folders):
     assert shard.layers == layers
     for folder in map(Path, folders):
         engine = MlxEngine(EngineConfig(instance, shard, 1, "stored", *RunnerOptions(folder)), "")
-        engine._config.resources.ring_key = Secret(bytes(32)) if transport else None
+        engine._config.resources.ring_key = Secret(bytes(32))
         if ring is None:
             engine.connect(addresses.split(","), rank)
         ring = engine._ring = ring or engine._ring

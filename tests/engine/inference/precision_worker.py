@@ -12,6 +12,7 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.core.models.weight_files import get_text_config
+from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineConfig
 from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
 from exo_cli.engine.inference.mlx.engine import MlxEngine
@@ -53,7 +54,7 @@ def run_model(folder, strategy, rank, size, ring):
     n_layers = get_text_config(json.loads((folder / "config.json").read_text()))["num_hidden_layers"]
     instance = make_instance("mlx", layers=n_layers, ranks=size, strategy=strategy, context=64)
     engine = MlxEngine(EngineConfig(instance, instance.shards[rank], 1, os.environ[PRECISION_VARIABLE], folder), "")
-    engine._ring = ring
+    engine._config.resources.ring_key, engine._ring = Secret(bytes(32)), ring
     engine.load(folder, lambda *_: None, lambda: False)
     if rank > 0:
         return engine._follower.follow()

@@ -13,8 +13,9 @@ from tests.engine.runner.child_harness import RunnerProcess, build_runner_enviro
 from tests.support import fork_server
 
 RING_TIMEOUT_SECONDS = 240
-ENCRYPTED = {"transport": "tls", "key": Secret(bytes(32)).text}
-"""The `RunnerGroup` options of a cluster with a secret."""
+KEY = Secret(bytes(32)).text
+ENCRYPTED = {"transport": "tls"}
+"""The `RunnerGroup` options for the default transport. Without them, a group uses MLX's own ring."""
 
 
 def find_free_addresses(count):
@@ -59,14 +60,15 @@ def compute_sharded_logits(
 class RunnerGroup:
     """Runner processes that serve one sharded model. `instance` overrides the tiny-model defaults."""
 
-    def __init__(self, stack, model, size, *, child=RunnerProcess, precisions=(), threads=1, key=None, **instance):
-        self.instance = make_instance("mlx", **{"layers": LAYERS, "ranks": size, "context": CONTEXT, **instance})
+    def __init__(self, stack, model, size, *, child=RunnerProcess, precisions=(), threads=1, **instance):
+        defaults = {"layers": LAYERS, "ranks": size, "context": CONTEXT, "transport": "tcp" if size > 1 else None}
+        self.instance = make_instance("mlx", **defaults | instance)
         self.children = [stack.enter_context(child()) for _ in range(size)]
         addresses = tuple(find_free_addresses(size))
         for rank, child in enumerate(self.children):
             precision = precisions[rank] if precisions else "auto"
             child.send(Assign(instance=self.instance, runner_id=f"i-1-{rank}", threads=threads, precision=precision))
-            child.send(Connect(ring=addresses, key=key), Load(model_path=str(model)), Warmup())
+            child.send(Connect(ring=addresses, key=KEY), Load(model_path=str(model)), Warmup())
         for child in self.children:
             child.wait_for_status("RunnerReady", RING_TIMEOUT_SECONDS)
 

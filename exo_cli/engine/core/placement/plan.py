@@ -298,7 +298,6 @@ class Plan:
             context_tokens=self.context_tokens,
             shards=shards,
             keep_alive_seconds=self.problem.command.keep_alive_seconds,
-            defaults_to_tls=self._defaults_to_tls(predecessor),
             overcommits=self.problem.command.overcommit,
             **options,
         )
@@ -311,19 +310,6 @@ class Plan:
             return threads
         has_enough_cores = all(threads <= nodes[node_id].facts.cores for node_id in self.node_ids)
         return threads if has_enough_cores else None
-
-    def _defaults_to_tls(self, predecessor: Instance | None) -> bool:
-        """Return whether to encrypt by default. This applies only to MLX tensor splits without `--transport`.
-
-        `predecessor` is the instance that this plan replaces, if any.
-        """
-        command = self.problem.command
-        is_mlx_tensor_split = self.problem.is_sliced(len(self.shards)) and command.engine == "mlx"
-        if not is_mlx_tensor_split or command.transport is not None:
-            return False
-        if self.uses_gpu:  # Encryption stalls a GPU at each all-reduce, so encrypt only if the predecessor did.
-            return predecessor is not None and predecessor.prefers_tls
-        return True  # On CPUs, encryption costs little.
 
 
 def _exclude_ranges(layers: Iterable[int], ranges: Iterable[range]) -> set[int]:

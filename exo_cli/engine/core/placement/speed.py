@@ -58,6 +58,8 @@ _CPU_TOKEN_SECONDS, _GPU_TOKEN_SECONDS = 2e-3, 5e-4
 _CPU_LAYER_SECONDS = 1e-4
 _HOP_SECONDS = 1e-3
 _DIRECT_STEP_SECONDS, _MLX_RING_STEP_SECONDS = 5e-5, 3e-4
+_DEVICE_WAIT_SECONDS = 5e-4
+"""What a GPU loses by stopping for an encrypted all-reduce. This is an estimate: no GPU has run one."""
 
 # Fitted to tests/data/published_speeds.toml by `python -m bench.published_speeds`.
 _GPU_LAYER_SECONDS, _METAL_LAYER_SECONDS = 2.4e-5, 6.4e-5
@@ -635,6 +637,8 @@ class SpeedModel:
         """Return the weakest kind of evidence (observed, measured or estimated) behind these ranks' decode time."""
         if (observed := self._find_observed(ranks)) and observed.decode_slowdown:
             return "observed"
+        if self._is_tensor_parallel(ranks) and self._encrypts_on_gpu(ranks[0].node_id):
+            return "estimated"
         for index, rank in enumerate(ranks):
             reads = self._count_reads(rank, has_head=index == 0)
             if reads.gpu_bytes and self._find_gpu_rate(rank).source == "estimated":
@@ -691,6 +695,8 @@ class SpeedModel:
         ]
         if self._is_tensor_parallel(ranks):
             all_reduce_seconds = _ALL_REDUCES_PER_LAYER * self._card.n_layers * max(transfer_times)
+            if self._encrypts_on_gpu(ranks[0].node_id):
+                all_reduce_seconds *= 2  # It sends float32 instead of 16 bits.
             return n_tokens * (self._find_slowest_share(ranks, stage_times) + all_reduce_seconds)
         # Once a chunk has filled the pipeline, its slowest part sets the pace.
         times = self._sum_by_processor(ranks, stage_times)
@@ -805,15 +811,20 @@ class SpeedModel:
         overhead_per_layer += _ALL_REDUCES_PER_LAYER * self._all_reduce_seconds(node_ids, n_positions, on_gpu=on_gpu)
         return read_seconds * self._multi_token_factor(n_positions) + self._card.n_layers * overhead_per_layer
 
+    def _encrypts_on_gpu(self, node_id: str) -> bool:
+        return self._command.transport in (None, "tls") and self._runs_on_gpu(node_id)
+
     def _all_reduce_seconds(self, node_ids: Sequence[str], n_positions: float, *, on_gpu: bool) -> float:
         """Return the time of one all-reduce.
 
-        CPU ranks pass whole vectors in N - 1 steps. MLX's ring passes 1/N of a vector in twice as many steps.
+        CPU ranks pass whole vectors in N - 1 steps. MLX's ring passes 1/N of a vector in twice as many steps. With
+        TLS, a GPU is taken to need at least the ring's time, for twice the bytes, after it has finished its work.
         """
         n = len(node_ids)
         hops = ring_hops(node_ids)
         if on_gpu:
-            slowest = max(self._transfer_seconds(*hop, n_positions / n) for hop in hops)
-            return 2 * (n - 1) * (_MLX_RING_STEP_SECONDS + slowest)
+            widening, wait_seconds = (2, _DEVICE_WAIT_SECONDS) if self._encrypts_on_gpu(node_ids[0]) else (1, 0.0)
+            slowest = max(self._transfer_seconds(*hop, widening * n_positions / n) for hop in hops)
+            return wait_seconds + 2 * (n - 1) * (_MLX_RING_STEP_SECONDS + slowest)
         slowest = max(self._transfer_seconds(*hop, n_positions) for hop in hops)
         return (n - 1) * (_DIRECT_STEP_SECONDS + slowest)

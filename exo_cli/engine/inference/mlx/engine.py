@@ -100,20 +100,19 @@ class MlxEngine:
             self._ring.replace_channel(channel)
         else:
             self._ring = Ring(ring, rank, channel=channel)
-        key = self._config.resources.ring_key
         # Only MLX's own TCP and RDMA backends have a `group`. They accept any peer, so the key is checked here.
-        if key and self._ring.group is not None:
-            authenticate_group(self._ring.group, key)
+        if self._ring.group is not None:
+            authenticate_group(self._ring.group, self._config.resources.ring_key, () if channel else ring)
 
     def _open_channel(self, ring: Sequence[str], rank: int) -> "Channel | None":
-        """Connect over TLS if it is preferred and there is a key, else over RDMA. Return None to use MLX's TCP."""
+        """Connect over the instance's transport. Return None to use MLX's TCP."""
         from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
         from exo_cli.engine.inference.mlx.parallel.jaccl import JacclChannel
         from exo_cli.engine.inference.mlx.parallel.tensor_channel import TensorChannel
 
         instance = self._config.instance
         resources = self._config.resources
-        if resources.ring_key and instance.prefers_tls:
+        if instance.prefers_tls:
             if instance.shares:  # Only tensor parallelism has `shares`.
                 return TensorChannel(ring, rank, resources.ring_key, resources.is_interrupted)
             self._tls_channel = TlsChannel(ring, rank, resources.ring_key, resources.is_interrupted)

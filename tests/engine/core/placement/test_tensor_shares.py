@@ -7,9 +7,9 @@ import pytest
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.models.tensor_split import SplitDimension, TensorUnits
 from exo_cli.engine.core.placement import choose_plan, plan_placement
-from exo_cli.engine.core.placement.speed import _SAME_HOST_LINK
+from exo_cli.engine.core.placement.speed import _SAME_HOST_LINK, RequestSize
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
-from exo_cli.engine.core.scheduler.rescheduler import _build_replacement, plan_rescheduling
+from exo_cli.engine.core.scheduler.rescheduler import plan_rescheduling
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.builders import make_node_facts, make_place_command, make_state
@@ -127,15 +127,20 @@ def test_gpu_and_cpu_nodes_never_share_a_layer():
 
 @pytest.mark.parametrize(
     ("facts", "requested", "transport"),
-    [({}, None, "tls"), ({}, "tcp", "tcp"), (MAC, None, "tcp"), (MAC, "tls", "tls")],
+    [({}, None, "tls"), ({}, "tcp", "tcp"), (MAC, None, "tls"), (MAC, "tcp", "tcp")],
 )
-def test_tensor_split_is_encrypted_by_default_on_cpus(facts, requested, transport):
+def test_tensor_split_is_encrypted_by_default(facts, requested, transport):
     state = make_cluster(make_node(**facts), make_node(**facts))
     assert plan(state, transport=requested).to_instance("x").effective_transport == transport
 
 
-def test_replacement_of_an_encrypted_instance_is_encrypted_also_on_gpus():
+def test_encryption_on_gpus_costs_an_estimated_time():
     state = make_cluster(*[make_node(speed=1, addresses=(f"h:{port}",), **MAC) for port in (1, 2)])
-    lost, faster = plan(state, strategy="pipeline").to_instance("x"), plan(state, strategy="auto")
-    assert (lost.prefers_tls, faster.problem.strategy, faster.to_instance("y").prefers_tls) == (True, "tensor", False)
-    assert _build_replacement(lost, faster, "y").prefers_tls
+    default, clear = plan(state), plan(state, transport="tcp")
+    times = [
+        each.problem.speed.estimate(each.shards, RequestSize(new_tokens=512, output_tokens=1))
+        for each in (default, clear)
+    ]
+    assert times[0].prefill_seconds > times[1].prefill_seconds
+    assert times[0].decode_seconds > times[1].decode_seconds
+    assert [each.problem.speed.find_source(each.shards) for each in (default, clear)] == ["estimated", "measured"]

@@ -56,7 +56,6 @@ class Tunnel:
     """One end of a tunnel. Any thread may send, and one may receive. Both raise OSError once it is lost."""
 
     def __init__(self, connection: ring_sockets.Connection, *, is_rank0: bool) -> None:
-        assert connection.session_key is not None, "the ends were authenticated"
         self._socket = connection.socket
         self._aead = AESGCM(connection.session_key.key)
         self._socket.setblocking(True)
@@ -125,10 +124,8 @@ def close_socket(connection: socket.socket) -> None:
     connection.close()
 
 
-def open_tunnel(ring: Sequence[str], own_rank: int, rank: int, key: Secret | None, cancelled: Cancelled) -> Tunnel:
+def open_tunnel(ring: Sequence[str], own_rank: int, rank: int, key: Secret, cancelled: Cancelled) -> Tunnel:
     """Open `own_rank`'s end of the tunnel from rank 0, which dials, to `rank`, which listens. Raises EngineError."""
-    if key is None:
-        raise EngineError("llama.cpp splits a model only in a cluster with a secret: run exo cluster init", "no_ring")
     ports = [int(address.rpartition(":")[2]) for address in ring]  # `ring` has each rank's `host:port`.
     listen_address = (address_host(ring[rank]), ports[rank])
     hop_key = key.derive_hop_key(ports, receiver=rank)

@@ -1,21 +1,31 @@
 """A membership check for MLX's TCP and RDMA groups, which accept the first peer that connects."""
 
+import hashlib
 import hmac
 import secrets
+from collections.abc import Sequence
 
 import mlx.core as mx
 import numpy as np
+import psutil
 
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx.parallel.channels import split_ring_address
+from exo_cli.engine.net.addresses import is_local_ip
 
 _NONCE_BYTES = 32
 
 
-def authenticate_group(group: mx.distributed.Group, key: Secret) -> None:
-    """Make every rank prove that it holds `key`, with an HMAC of its rank and all nonces. Raises EngineError."""
+def authenticate_group(group: mx.distributed.Group, key: Secret, tcp_addresses: Sequence[str]) -> None:
+    """Make every rank prove that it holds `key`, with an HMAC of its rank and all nonces. Raises EngineError.
+
+    MLX frees a port once a peer has connected, so another local user could connect first, take the port, and relay the
+    proofs. In a TCP ring, each nonce therefore ends with the address that its rank dialed from.
+    """
     rank = group.rank()
-    nonce = secrets.token_bytes(_NONCE_BYTES)
+    own_source, local_source = _find_sources(tcp_addresses, rank) if tcp_addresses else (None, None)
+    nonce = secrets.token_bytes(_NONCE_BYTES) + _digest(own_source)
     try:
         nonces = _all_gather(group, nonce)
         nonces[rank] = nonce  # Do not trust the copy that came back: it could replay an earlier challenge.
@@ -28,7 +38,28 @@ def authenticate_group(group: mx.distributed.Group, key: Secret) -> None:
         raise EngineError(f"rank {rank} lost its group during authentication: {error}", "no_ring") from error
     for other, (proof, expected_proof) in enumerate(zip(proofs, expected, strict=True)):
         if not hmac.compare_digest(proof, expected_proof):
-            raise EngineError(f"rank {other} did not prove that it holds the cluster secret", "no_ring")
+            raise EngineError(f"rank {other} did not prove that it holds the ring's key", "no_ring")
+    if local_source and not nonces[rank - 1].endswith(_digest(local_source)):
+        raise EngineError(f"another program on this machine relays the connection to rank {rank}", "no_ring")
+
+
+def _find_sources(addresses: Sequence[str], rank: int) -> tuple[object, object]:
+    """Return the source address of this rank's outgoing connection, and that of its incoming one if it is local.
+
+    A remote source is None, because NAT may have changed it.
+    """
+    _, own_port = split_ring_address(addresses[rank])
+    _, next_port = split_ring_address(addresses[(rank + 1) % len(addresses)])
+    connections = [each for each in psutil.Process().net_connections("tcp") if each.raddr]
+    outgoing = [each.laddr for each in connections if each.raddr[1:] == (next_port,)]
+    incoming = [each.raddr for each in connections if each.laddr[1:] == (own_port,) and each.raddr]
+    if len(outgoing) != 1 or len(incoming) != 1:
+        raise EngineError(f"rank {rank} cannot identify its connections; use --transport tls", "no_ring")
+    return tuple(outgoing[0]), tuple(incoming[0]) if is_local_ip(incoming[0][0]) else None
+
+
+def _digest(address: object) -> bytes:
+    return hashlib.sha256(repr(address).encode()).digest()
 
 
 def _all_gather(group: mx.distributed.Group, data: bytes) -> list[bytes]:

@@ -41,7 +41,6 @@ class Cipher:
         from cryptography.exceptions import InvalidTag  # Slow to import, and every CPU runner loads this module.
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        assert connection.session_key is not None
         self._aead = AESGCM(connection.session_key.key)
         self._invalid_tag = InvalidTag
         self.key = connection.session_key

@@ -285,7 +285,7 @@ def test_rank_exits_after_ring_timeout(folders, monkeypatch):
 @pytest.mark.long
 def test_ring_connection_failure_fails_runner():
     with RunnerProcess() as child:
-        child.send(Assign(instance=make_instance("mlx", ranks=2), runner_id="i-1-0", threads=1))
+        child.send(Assign(instance=make_instance("mlx", ranks=2, transport="tcp"), runner_id="i-1-0", threads=1))
         child.send(Connect(ring=("127.0.0.1:1", "256.0.0.1:1")))
         failed = child.wait_for_status("RunnerFailed", 60)
         assert failed.phase == "RunnerConnecting"

@@ -1,6 +1,5 @@
 """Runner processes in float32 give the same text with and without speculation, for each cache type."""
 
-import os
 import random
 import signal
 from contextlib import ExitStack
@@ -8,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.tasks import PartialResponse
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Step
@@ -40,8 +38,7 @@ def start_group(stack, folder, n_ranks, strategy, path, context=CONTEXT, **envir
     environment |= blas_environment(folder.parent, 1)
     child = partial(RunnerProcess, module="tests.support.forced_drafts", env=environment)
     fields = {"strategy": strategy, "model_card": card_from_folder(folder, "m", "folder"), "draft": "lookup"}
-    if path == "cpu":  # The default transport. MLX's ring spins in several threads, which crawls on a busy machine.
-        fields |= {"key": Secret(os.urandom(32)).text, "defaults_to_tls": True}
+    fields |= {"transport": None}  # The default. MLX's ring spins in several threads, which crawls on a busy machine.
     return RunnerGroup(stack, folder, n_ranks, child=child, precisions=["stored"] * n_ranks, context=context, **fields)
 
 

@@ -2,7 +2,9 @@
 
 import json
 import queue
-from contextlib import ExitStack
+import socket
+import threading
+from contextlib import ExitStack, suppress
 from types import SimpleNamespace
 
 import mlx.core as mx
@@ -12,14 +14,17 @@ from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineError, GroupLostError, patches
 from exo_cli.engine.inference.mlx.parallel import tensor
+from exo_cli.engine.inference.mlx.parallel.channels import split_ring_address
 from exo_cli.engine.inference.mlx.parallel.ring import FrameHeader, Op
 from exo_cli.engine.inference.mlx.parallel.tensor_slicing import slice_layer
 from exo_cli.engine.inference.mlx_lm_imports import build_model
 from exo_cli.engine.runner.protocol import Assign, Connect, Memory
+from tests.e2e.cluster import wait_until
 from tests.engine.core.placement.test_tensor_shares import make_cluster, make_node, plan
 from tests.engine.inference import engine_worker
 from tests.engine.inference.fake_ring import FakeRing, FakeStage
 from tests.engine.inference.rank_groups import (
+    KEY,
     RunnerGroup,
     compute_sharded_logits,
     find_free_addresses,
@@ -105,7 +110,34 @@ def test_unencrypted_group_refuses_a_rank_with_another_key():
             child.send(Assign(instance=instance, runner_id=f"i-1-{rank}", threads=1, precision="auto"))
             child.send(Connect(ring=ring, key=Secret(bytes([rank]) * 32).text))
         first.read_to_eof()
-        assert "rank 1 did not prove that it holds the cluster secret" in str(first.reports[-1])
+        assert "rank 1 did not prove that it holds the ring's key" in str(first.reports[-1])
+
+
+@pytest.mark.long
+def test_unencrypted_group_refuses_a_local_relay():
+    """Whoever relays a connection passes on the ranks' proofs, and would then see the activations."""
+
+    def forward(source, sink):
+        with suppress(OSError):
+            while data := source.recv(1 << 16):
+                sink.sendall(data)
+
+    def dial_second_rank():
+        with suppress(ConnectionRefusedError):
+            return socket.create_connection(split_ring_address(ring[1]))
+
+    instance = make_instance("mlx", layers=LAYERS, ranks=2, strategy="tensor", transport="tcp")
+    ring = tuple(find_free_addresses(2))
+    with socket.create_server(("127.0.0.1", 0)) as relay, RunnerProcess() as first, RunnerProcess() as second:
+        relayed_ring = (ring[0], f"127.0.0.1:{relay.getsockname()[1]}")
+        for rank, child in enumerate((first, second)):
+            child.send(Assign(instance=instance, runner_id=f"i-1-{rank}", threads=1, precision="auto"))
+            child.send(Connect(ring=ring if rank else relayed_ring, key=KEY))
+        relay.settimeout(100)
+        with relay.accept()[0] as upstream, wait_until(dial_second_rank, "rank 1") as downstream:
+            for ends in ((upstream, downstream), (downstream, upstream)):
+                threading.Thread(target=forward, args=ends, daemon=True).start()
+            assert "relays the connection to rank 1" in second.wait_for_status("RunnerFailed", 60).error_message
 
 
 def test_rank_holds_only_its_share():

@@ -170,7 +170,7 @@ class SocketAllReduce:
 
     @classmethod
     def connect(
-        cls, addresses: Sequence[str], rank: int, key: Secret | None, all_agree: Callable[[bool], bool]
+        cls, addresses: Sequence[str], rank: int, key: Secret, all_agree: Callable[[bool], bool]
     ) -> Self | None:
         """Connect to both neighbors on the ring's ports, which MLX no longer listens on.
 
@@ -190,7 +190,7 @@ class SocketAllReduce:
             are_all_listening = all_agree(True)
             if not are_all_listening:
                 return None
-            keys = derive_hop_keys(key, addresses, rank) if key else None
+            keys = derive_hop_keys(key, addresses, rank)
             incoming, outgoing = ring_sockets.connect_neighbors(listener, next_address, rank, size, keys)
             return cls(rank, size, incoming.socket, outgoing.socket)
 
