@@ -45,7 +45,7 @@ class Installation:
         self._home = home
         ignored = ("EXO_", "PYTHONDONTWRITEBYTECODE")  # An installer writes bytecode.
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
-        self._environment |= {"EXO_HOME": str(home), **variables}
+        self._environment |= {"EXO_HOME": str(home), "XDG_DATA_HOME": str(home), **variables}
 
     def run(self, *arguments: object) -> str:
         return run_command([self._program, *arguments], self._environment)
