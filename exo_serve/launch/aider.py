@@ -47,7 +47,7 @@ def _build_option_files(backend: Backend, name: str, url: str) -> dict[str, str]
     # As `aider/extra_params`, these override the environment and the settings of every model.
     request_params = {"api_base": url, "base_url": url, "api_key": backend.api_key, "max_tokens": backend.output_tokens}
     # The user's .env files override the environment, so put these in an --env-file, which aider reads last.
-    variables = {"OPENAI_BASE_URL": url, "OPENAI_API_KEY": backend.api_key, **bypass_proxies()}
+    variables = {"OPENAI_BASE_URL": url, "OPENAI_API_KEY": backend.api_key, **bypass_proxies(url)}
     return {
         "model-metadata-file": _dump({name: metadata}),
         "model-settings-file": _dump([model_settings, {"name": "aider/extra_params", "extra_params": request_params}]),

@@ -20,7 +20,7 @@ def _build_routing_env(backend: Backend) -> dict[str, str]:
         "ANTHROPIC_API_KEY": "",
         "ANTHROPIC_UNIX_SOCKET": "",
         **{f"CLAUDE_CODE_USE_{provider}": "" for provider in _PROVIDERS},
-        **bypass_proxies(),
+        **bypass_proxies(backend.url),
         "ANTHROPIC_MODEL": backend.model,
         **{f"ANTHROPIC_DEFAULT_{tier}_MODEL": backend.model for tier in ("FABLE", "OPUS", "SONNET", "HAIKU")},
         "ANTHROPIC_SMALL_FAST_MODEL": backend.model,

@@ -5,6 +5,7 @@ import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from exo_cli.api import ConflictError, Hint, JsonObject
 from exo_serve.launch.settings import LOOPBACK, TIMEOUT_MS, Agent, AgentSettings, Backend
@@ -72,7 +73,7 @@ def _has_proxy(variables: dict[str, str]) -> bool:
     return any(proxy.strip("\"' ") for proxy in proxies)  # A value from a .env file may be just quotes.
 
 
-def _check_saved_proxy() -> None:
+def _check_saved_proxy(host: str) -> None:
     """Raise ConflictError if a proxy is set and Codex's .env file has a `no_proxy` that omits our server.
 
     That file overrides the `no_proxy` that we set, so prompts would go through the proxy.
@@ -88,16 +89,16 @@ def _check_saved_proxy() -> None:
         if name.lower() != "no_proxy":
             continue
         exempt_hosts = re.split(r"[\s,\"']", value)
-        if LOOPBACK not in exempt_hosts and "*" not in exempt_hosts:
+        if host not in exempt_hosts and "*" not in exempt_hosts:
             raise ConflictError(
-                f"{path} sets {name} without {LOOPBACK}, so codex would send prompts through your proxy",
-                Hint.advice(f"add {LOOPBACK} to {name} in that file"),
+                f"{path} sets {name} without {host}, so codex would send prompts through your proxy",
+                Hint.advice(f"add {host} to {name} in that file"),
             )
 
 
 def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> AgentSettings:
     """Point Codex at the backend with `-c` overrides and a catalog file that describes the model."""
-    _check_saved_proxy()
+    _check_saved_proxy(urlsplit(backend.url).hostname or LOOPBACK)
     catalog = directory / "models.json"
     settings = {
         "model": backend.model,

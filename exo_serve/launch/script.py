@@ -20,7 +20,7 @@ def format_script(agent: Agent, backend: Backend, arguments: Sequence[str]) -> l
         return '"$exo_dir"'.join(quoted_parts) or "''"
 
     # Agents name their files only in arguments, never in variables, so the exports can precede `exo_dir=`.
-    variables = {**bypass_proxies(), **settings.variables}
+    variables = {**bypass_proxies(backend.url), **settings.variables}
     lines = [f"export {name}={quote(value)}" for name, value in variables.items()]
     if settings.files:
         lines += ["exo_dir=$(mktemp -d)", """trap 'rm -r "$exo_dir"' EXIT"""]

@@ -80,10 +80,11 @@ async def _run(context: ServerContext, program: str, configure: Callable[[str], 
         try:
             listeners = await trio.open_tcp_listeners(port=0, host=LOOPBACK)  # The system picks a free port.
             _, port = listeners[0].socket.getsockname()
-            settings = configure(f"http://{LOOPBACK}:{port}")
+            url = f"http://{LOOPBACK}:{port}"
+            settings = configure(url)
             for path, content in settings.files.items():
                 await trio.Path(path).write_text(content, encoding="utf-8")
-            environment = {**os.environ, **bypass_proxies(), **settings.variables}
+            environment = {**os.environ, **bypass_proxies(url), **settings.variables}
             process = await trio.lowlevel.open_process([program, *settings.arguments], env=environment)
         except OSError as error:
             return error

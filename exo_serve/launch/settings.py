@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import cast
+from urllib.parse import urlsplit
 
 from exo_cli.api import ConflictError, Hint, JsonObject
 
@@ -94,11 +95,12 @@ def merge_settings(base: JsonObject, overrides: JsonObject) -> JsonObject:
     return merged
 
 
-def bypass_proxies() -> dict[str, str]:
+def bypass_proxies(url: str) -> dict[str, str]:
     """Return variables that exempt the server from the user's HTTP proxy, which would see every prompt."""
+    server_host = urlsplit(url).hostname or LOOPBACK
     hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
     if not hosts:
-        hosts = LOOPBACK
+        hosts = server_host
     elif hosts != "*":
-        hosts = f"{hosts},{LOOPBACK}"
+        hosts = f"{hosts},{server_host}"
     return {"no_proxy": hosts, "NO_PROXY": hosts}

@@ -88,6 +88,19 @@ def test_server_chosen_by_an_administrator_is_refused(tmp_path, agent, file, har
         AGENTS[agent].check_managed_settings(tmp_path)
 
 
+def test_script_exempts_a_server_at_any_address_from_the_proxy(monkeypatch):
+    monkeypatch.setenv("no_proxy", "a.example")
+    lines = format_script(AGENTS["claude"], replace(BACKEND, url="http://192.0.2.7:8000"), ())
+    assert "export no_proxy=a.example,192.0.2.7" in lines
+
+
+@pytest.mark.parametrize("agent", AGENTS.values(), ids=AGENTS)
+def test_key_is_never_an_argument(agent):
+    settings = agent.configure(replace(BACKEND, api_key="random-key"), (), Path("/folder"))
+    assert "random-key" in str((settings.variables, settings.files))
+    assert "random-key" not in str(settings.arguments)
+
+
 def test_script_writes_files_and_removes_them():
     stand_in = 'claude() { cat "$2"; printf "\\n%s\\n" "$2"; return 7; }'
     script = "\n".join([stand_in, *format_script(AGENTS["claude"], replace(BACKEND, api_key="k $1"), ())])
