@@ -83,7 +83,7 @@ def serve(
     from exo_serve.context import ServerContext
     from exo_serve.peer import can_identify_peers
     from exo_serve.server import parse_listen_address, run_server, run_supervised_server
-    from exo_serve.tls import GeneratedCertificates, UserCertificate
+    from exo_serve.tls import load_certificates
 
     listen = require_serve_scheme(ctx, "listen", listen)
     address = parse_listen_address(listen)
@@ -97,13 +97,10 @@ def serve(
         reason = "the server cannot tell this machine's users apart, so a client without this API key is a guest"
         hints.append(Hint(f"cat {quote(api_key_file)}", reason))
     policy = AccessPolicy(keys, frozenset(allow_origin or ()), owner_key, load_or_create_secret(directory / "salt"))
-    certificates: UserCertificate | GeneratedCertificates | None = None
-    if address.scheme == "https" and tls_cert:
-        certificates = UserCertificate(tls_cert, tls_key)
-        certificates.create_context()  # Report unusable files now.
-    elif address.scheme == "https":
-        certificates = GeneratedCertificates(directory, address.host)
-        hints += certificates.build_hints()
+    create_tls_context = None
+    if address.scheme == "https":
+        create_tls_context, trust_hints = load_certificates(directory, address.host, tls_cert, tls_key)
+        hints += trust_hints
     if start is None:  # A service may start before its node, whose place a temporary one would take.
         start = host.is_interactive
     has_temporary_node = False
@@ -115,7 +112,7 @@ def serve(
         admits_others = bool(keys or allow_origin)
         auto_place = supervised or ((host.is_interactive or has_temporary_node) and not admits_others)
     context = ServerContext(host.async_client(), policy, aliases, auto_place, back_up_preset=host.back_up_preset)
-    context.create_tls_context = certificates.create_context if certificates else None
+    context.create_tls_context = create_tls_context
     if supervised:
         run_supervised_server(host, listen, context, hints, api_key_file)
     else:

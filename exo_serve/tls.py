@@ -3,6 +3,7 @@
 import re
 import socket
 import ssl
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -104,6 +105,18 @@ class GeneratedCertificates:
         certificates = filter(None, map(_read_certificate, sorted(self._directory.glob("*.pem"))))
         with open_atomic(self.bundle, replace=True) as file:
             file.writelines(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
+
+
+def load_certificates(
+    directory: Path, listen_host: str, chain_file: Path | None, key_file: Path | None
+) -> tuple[Callable[[str], ssl.SSLContext], list[str]]:
+    """Return `create_context` of the user's certificate or else of generated ones, and hints for clients."""
+    if chain_file is None:
+        generated = GeneratedCertificates(directory, listen_host)
+        return generated.create_context, generated.build_hints()
+    certificate = UserCertificate(chain_file, key_file)
+    certificate.create_context()  # Report unusable files now.
+    return certificate.create_context, []
 
 
 def _read_certificate(path: Path) -> x509.Certificate | None:

@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import socket
+import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -138,6 +139,17 @@ def test_only_an_address_that_is_already_in_a_config_file_may_omit_its_scheme(ex
     assert "http://0.0.0.0:8000 requires API keys" in exo("serve").err
     monkeypatch.setenv("EXO_SERVE_LISTEN", "0.0.0.0:8000")
     assert "needs https:// or http://" in exo("serve").err
+
+
+@pytest.mark.long
+def test_https_server_says_how_to_trust_it(start_program):
+    process = start_program("serve", "--listen", "https://127.0.0.1:0")
+    url = process.stderr.readline().decode().removeprefix("serving ").removesuffix("v1\n")
+    variable, _, file = process.stderr.readline().decode().removeprefix("hint: export ").strip().partition("=")
+    assert url.startswith("https://")
+    assert subprocess.check_output(["curl", "-sS", url], env={variable: file}) == b"exo is running\n"
+    process.terminate()
+    assert wait_for_exit(process)[0] == 0
 
 
 def test_owner_gets_a_key_if_users_cannot_be_told_apart(exo, monkeypatch):
