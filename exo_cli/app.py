@@ -536,7 +536,7 @@ def attach_crash_report(error: InternalError, cause: BaseException) -> InternalE
         path = directory / f"crash-{os.getpid()}.log"
         path.touch(mode=0o600)
         path.write_text("".join(report), errors="backslashreplace")
-        oldest_first = sorted(directory.glob("crash-*.log"), key=lambda file: file.stat().st_mtime)
+        oldest_first = sorted(directory.glob("crash-[0-9]*.log"), key=lambda file: file.stat().st_mtime)
         for old_report in oldest_first[:-MAX_CRASH_REPORTS]:
             old_report.unlink()
     except (OSError, ExoError) as write_error:

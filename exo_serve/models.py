@@ -120,10 +120,14 @@ async def delete_tag(context: ServerContext, exchange: Exchange) -> None:
         raise _read_only_error(context, "delete", name, "exo models rm")
     if preset := await find_preset(context, name):
         await remove_preset(context, preset)
-    elif dependents := (await _remove_download(context, name))["item"].get("needed_by"):
-        _LOG.warning("%s asked to delete %a; kept its files for %a", exchange.author, name, ", ".join(dependents))
-        await exchange.reply(200, {"needed_by": dependents})
-        return
+    else:
+        item = (await _remove_download(context, name))["item"]
+        if dependents := item.get("needed_by"):
+            _LOG.warning("%s asked to delete %a; kept its files for %a", exchange.author, name, ", ".join(dependents))
+            await exchange.reply(200, {"needed_by": dependents})
+            return
+        for path in item.get("remaining") or ():
+            _LOG.warning("kept %a, which exo did not write", path)
     _LOG.warning("%s deleted %a", exchange.author, name)
     await exchange.reply(200, {})
 

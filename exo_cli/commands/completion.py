@@ -16,6 +16,7 @@ from exo_cli.api import FailedError, Host, NotFoundError, UsageError
 from exo_cli.completion.table import load_command_table
 from exo_cli.config.settings import option_source
 from exo_cli.engine.core.hints import quote
+from exo_cli.engine.system.filesystem.files import check_replaceable
 from exo_cli.engine.system.software.installation import reinstall_command
 
 app = typer.Typer(
@@ -87,6 +88,7 @@ def install(
     script = _read_script(shell)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
+        check_replaceable(path, script.encode())
         path.write_text(script)
     except OSError as error:
         raise FailedError(f"cannot write {path}: {error.strerror}", f"exo completion {shell}") from None

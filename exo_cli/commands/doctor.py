@@ -431,9 +431,7 @@ def check_models(host: Host) -> Iterator[CheckResult]:
     writable = [location for location in model_locations(host.paths.models, os.environ) if location.is_writable]
     for model in scan_models(writable):
         if model.warning:
-            yield CheckResult(
-                "models", WARNING, f"{model.name} {model.warning}", "exo models import FILE.gguf NEW_NAME"
-            )
+            yield CheckResult("models", WARNING, f"{model.name} {model.warning}", "exo models import PATH NEW_NAME")
     if size := sum(entry.present_bytes for entry in ConversionCache(host.paths.converted).entries()):
         yield CheckResult("models", OK, f"cached GGUF conversions take {format_bytes(size)} in {host.paths.converted}")
 

@@ -66,7 +66,7 @@ def _link_pages(host: Host, pages: Iterable[Path]) -> None:
         for page in pages:
             link = directory / page.parent.name / page.name
             link.parent.mkdir(parents=True, exist_ok=True)
-            if link.is_symlink() and link != page:
+            if link.is_symlink() and (not link.exists() or b'"exo Manual"' in link.read_bytes()):  # Not another exo.
                 link.unlink()
             if not link.exists():
                 link.symlink_to(page)

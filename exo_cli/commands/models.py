@@ -535,8 +535,8 @@ def import_model(
 ) -> None:
     """Import a model directory or GGUF file and print its new path.
 
-    Files are linked where the filesystem allows it and copied otherwise. The originals stay in place, and GGUF files
-    are not converted. The model can then be placed by name on any machine that has it.
+    Files are cloned where the filesystem allows it and copied otherwise, so later changes to the originals do not
+    affect the import. GGUF files are not converted. The model can then be placed by name on any machine that has it.
     """
     host = Host.of(ctx)
     path = source and os.path.abspath(Path(source).expanduser())  # noqa: PTH100 - do not resolve symlinks
@@ -601,8 +601,8 @@ def rm(
 ) -> None:
     """Delete the files of models, including partial downloads.
 
-    Files that belong to other programs are kept, as are those that a preset or adapter needs. For a preset, only the
-    preset is deleted.
+    Only files that exo wrote are deleted. If a model's files have changed since, or have no record, exo lists them and
+    asks. Files that a preset or adapter needs are kept. For a preset, only the preset is deleted.
     """
     host = Host.of(ctx)
     _for_each_model(ctx, sort_dependents_first(host, model), lambda name: _remove_model(host, name, force=force))
@@ -625,10 +625,19 @@ def sort_dependents_first(host: Host, names: list[str]) -> list[str]:
     return sorted(names, key=rank)
 
 
-def _remove_model(host: Host, model: str, *, force: bool) -> rpc.ItemResult[rpc.Model]:
-    """Delete a model or preset. The node rejects an abbreviation; on a terminal, confirm the full name and retry."""
+def _remove_model(host: Host, model: str, *, force: bool, confirmed: Sequence[str] = ()) -> rpc.ItemResult[rpc.Model]:
+    """Delete a model or preset. The node rejects an abbreviation and unrecorded files; on a terminal, ask and retry."""
     try:
-        reply = call_model_rpc(host, rpc.remove_model(model=model, force=force))
+        reply = call_model_rpc(host, rpc.remove_model(model=model, force=force, confirmed=list(confirmed)))
+    except UsageError as error:
+        files = cast("list[str]", error.details.get("unconfirmed"))
+        if not (files and host.console.can_ask):
+            raise
+        host.console.info("exo has no record of writing these files, or they have changed since:")
+        for file in files:
+            host.console.info(f"  {file}")
+        confirm.require_confirmation(host.console, "Delete them?", subject="to delete them", hint=error.hints[0])
+        return _remove_model(host, model, force=force, confirmed=files)
     except NotFoundError as error:
         name = error.details.get("full_name")
         if not (name and host.console.can_ask):

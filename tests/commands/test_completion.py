@@ -29,6 +29,16 @@ def test_install_writes_only_the_completion_script(exo, data_home, shell):
     assert outcome.out.count("\n") == bool(line)
 
 
+@pytest.mark.parametrize("is_link", [False, True])
+def test_install_replaces_only_its_own_script(exo, data_home, is_link):
+    assert exo("completion", "install", "bash").code == exo("completion", "install", "bash").code == 0
+    path = data_home / SHELL_SCRIPTS[Shell.BASH][1]
+    if is_link:
+        path.symlink_to(path.rename(data_home / "dotfile"))
+    path.write_text("# another program named exo")
+    assert (exo("completion", "install", "bash").code, path.read_text()) == (2, "# another program named exo")
+
+
 def test_install_detects_shell_from_environment(exo, home, monkeypatch):
     monkeypatch.setenv("SHELL", "/opt/bin/fish")
     monkeypatch.setenv("XDG_DATA_HOME", "relative/paths/are/ignored")

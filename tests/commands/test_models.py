@@ -8,7 +8,7 @@ import pytest
 from exo_cli.engine.core.errors import ConflictError
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.cli_fixtures import CommandResult
-from tests.support.fake_hub import write_stub_model
+from tests.support.fake_hub import write_imported_model, write_stub_model
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 
 COMPLETE = {
@@ -108,7 +108,7 @@ def test_models_commands_use_local_store_without_a_node(exo, home, monkeypatch):
     monkeypatch.setenv("EXO_OFFLINE", "1")
     assert exo("models", "show", "org/tiny").code == 3
     assert not home.exists(), "a read-only command must not create EXO_HOME"
-    folder = write_stub_model(home / "models/org--tiny")
+    folder = write_imported_model(home / "models/org--tiny")
     assert f"{folder}\n" in exo("models").out
     assert exo("models", "path", "org/tiny").out == exo("models", "pull", "org/tiny").out == f"{folder}\n"
     document = json.loads(exo("models", "show", "org/tiny", "-o", "json").out)
@@ -212,7 +212,7 @@ def test_cluster_list_requires_a_node(exo):
 
 def test_pull_and_rm_continue_after_a_name_fails(exo, home, monkeypatch):
     monkeypatch.setenv("EXO_OFFLINE", "1")
-    first, second = (write_stub_model(home / f"models/org--{name}") for name in "ab")
+    first, second = (write_imported_model(home / f"models/org--{name}") for name in "ab")
     outcome = exo("models", "pull", "org/a", "smolm2", "org/b")
     assert (outcome.code, outcome.out) == (3, f"{first}\n{second}\n")
     assert outcome.err.splitlines()[-1] == "hint: exo models pull smollm2"

@@ -4,13 +4,13 @@ import json
 
 import pytest
 
-from tests.support.fake_hub import write_stub_model
+from tests.support.fake_hub import write_imported_model
 
 
 @pytest.fixture(autouse=True)
 def offline(home, monkeypatch):
     monkeypatch.setenv("EXO_OFFLINE", "1")
-    write_stub_model(home / "models/org--tiny")
+    write_imported_model(home / "models/org--tiny")
 
 
 def get_preset_settings(exo, name):

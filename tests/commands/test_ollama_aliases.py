@@ -8,7 +8,8 @@ import pytest
 
 from exo_cli.commands.ollama.ps import format_processor
 from exo_cli.engine.core.errors import UsageError
-from tests.support.fake_hub import write_stub_model
+from exo_cli.engine.store.checksums import record_file
+from tests.support.fake_hub import write_imported_model
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat
 
 
@@ -48,7 +49,7 @@ def test_processor_column(gpu_bytes, text):
 
 @pytest.mark.long
 def test_create_says_how_to_restore_the_preset_that_it_replaces(exo, home, tmp_path):
-    write_stub_model(home / "models/org--tiny")
+    write_imported_model(home / "models/org--tiny")
     (file := tmp_path / "Modelfile").write_text("FROM org/tiny\nSYSTEM new")
     assert exo("create", "other", "-f", str(file)).err == ""
     assert exo("models", "add", "cat", "--from", "org/tiny", "--system", "old", "--top-k", "3").code == 0
@@ -61,7 +62,7 @@ def test_create_says_how_to_restore_the_preset_that_it_replaces(exo, home, tmp_p
 
 
 def test_repeated_rm_of_a_preset_keeps_the_model_of_the_same_name(exo, home):
-    folder = write_stub_model(home / "models/org--tiny")
+    folder = write_imported_model(home / "models/org--tiny")
     assert exo("cp", "org/tiny", "tiny").code == 0
     assert [exo("rm", "tiny:latest").code for _ in range(2)] == [0, 3]
     assert folder.exists()
@@ -69,7 +70,7 @@ def test_repeated_rm_of_a_preset_keeps_the_model_of_the_same_name(exo, home):
 
 @pytest.mark.parametrize("command", [("rm", "--force"), ("rm", "mine"), ("models rm", "mine")])
 def test_renaming_keeps_the_weights(exo, home, command):
-    folder = write_stub_model(home / "models/org--tiny")
+    folder = write_imported_model(home / "models/org--tiny")
     assert exo("cp", "org/tiny", "mine").code == 0
     outcome = exo("rm", "org/tiny")
     assert (outcome.code, "needed by mine" in outcome.err) == (0, True)
@@ -80,11 +81,13 @@ def test_renaming_keeps_the_weights(exo, home, command):
 
 
 def test_rm_deletes_a_model_together_with_its_adapter(exo, home):
-    folder = write_stub_model(home / "models/org--tiny")
+    folder = write_imported_model(home / "models/org--tiny")
     (adapter := home / "models/org--lora").mkdir()
     config = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "base_model_name_or_path": "org/tiny"}
     (adapter / "adapter_config.json").write_text(json.dumps(config))
     (adapter / "adapter_model.safetensors").write_bytes(next(folder.glob("*.safetensors")).read_bytes())
+    for file in list(adapter.iterdir()):
+        record_file(file)
     assert "needed by org/lora" in exo("rm", "org/tiny").err
     assert exo("rm", "org/tiny", "org/lora").code == 0
     assert (folder.exists(), adapter.exists()) == (False, False)
@@ -101,6 +104,6 @@ def test_stopping_a_preset_that_is_not_loaded_keeps_its_base_model(exo, node):
 
 
 def test_a_default_table_format_does_not_turn_a_modelfile_into_json(exo, home, monkeypatch):
-    write_stub_model(home / "models/org--tiny")
+    write_imported_model(home / "models/org--tiny")
     monkeypatch.setenv("EXO_OUTPUT", "wide")
     assert exo("show", "org/tiny", "--modelfile").out == "FROM org/tiny\n"

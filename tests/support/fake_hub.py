@@ -15,6 +15,7 @@ from random import Random
 from typing import Any
 
 from exo_cli.engine.core.cards import card_from_config
+from exo_cli.engine.store.checksums import record_file
 
 CONFIG = {
     "model_type": "llama", "num_hidden_layers": 2, "hidden_size": 64, "num_attention_heads": 4, "vocab_size": 100,
@@ -73,6 +74,13 @@ def write_stub_model(folder: Path, **files: bytes) -> Path:
     folder.mkdir(parents=True)
     for name, content in (REQUIRED_FILES | files).items():
         (folder / name).write_bytes(content)
+    return folder
+
+
+def write_imported_model(folder: Path, **files: bytes) -> Path:
+    """Like `write_stub_model`, with the records that let exo delete it."""
+    for file in list(write_stub_model(folder, **files).iterdir()):
+        record_file(file)
     return folder
 
 

@@ -89,8 +89,10 @@ def uninstall(ctx: typer.Context) -> None:
             host.console.info("exo has installed no llama.cpp build")
             return
         check_no_node_running()
-        builds.remove_all()
-        host.console.success(f"deleted the llama.cpp builds in {builds.folder}")
+        remaining = builds.remove_all()
+        host.console.success(f"uninstalled the llama.cpp builds in {builds.folder}")
+        for folder in remaining:
+            host.console.info(f"kept {folder}: exo has no record of writing its files")
 
 
 def _suggest_restart(host: Host) -> None:

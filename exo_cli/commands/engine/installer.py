@@ -15,7 +15,7 @@ from exo_cli.commands.engine.check import UnfitBuildError, check_build
 from exo_cli.engine.client.daemon import check_no_node_running
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.store.llama_builds import InstalledBuilds, unpack_archive
+from exo_cli.engine.store.llama_builds import InstalledBuilds, record_build, unpack_archive
 from exo_cli.engine.store.llama_releases import (
     METADATA_FILE,
     Asset,
@@ -180,7 +180,8 @@ class Installer:
         with open_builds(self._host) as builds:
             program = self.install_first(packages, builds)
             if not is_node_running():  # A running node may still use an older build.
-                builds.remove_unused()
+                for folder in builds.remove_unused():
+                    self._console.info(f"kept {folder}: exo has no record of writing its files")
         return program
 
     def install_first(self, packages: Sequence[Package], builds: InstalledBuilds) -> Path:
@@ -193,6 +194,8 @@ class Installer:
             if failures:  # Say why the previous package was skipped.
                 self._console.info(f"warning: {failures[-1]}")
             folder = builds.folder / package.folder_name
+            if folder.exists() and not (folder / SERVER_NAME).exists():  # Its removal has left other files.
+                raise FailedError(f"{folder} is in the way: it holds no build", f"ls -l {quote(folder)}")
             try:
                 if folder.exists():
                     self._check(package, folder)
@@ -218,6 +221,7 @@ class Installer:
                 self._source.download(asset, ensure_dir(downloads), partial(self._show_download, asset))
                 unpack_archive(downloads / asset.name, folder)
         self._check(package, folder)
+        record_build(folder)
 
     def _show_download(self, asset: Asset, done_bytes: int) -> None:
         percent = "" if self._console.shows_bars else f" {100 * done_bytes // asset.size_bytes}%"

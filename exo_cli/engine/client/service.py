@@ -167,9 +167,12 @@ def install_service(service: Service) -> bool:
 
     A newly created file is removed if the service fails to start. Raises FailedError, UsageError or AuthError.
     """
+    from exo_cli.engine.system.filesystem.files import check_replaceable
+
     file = service.file
     is_new = not file.exists()
     try:
+        check_replaceable(file, service.content)
         changed = is_new or file.read_bytes() != service.content
         if changed:
             ensure_dir(service.spec.output.parent)
@@ -190,10 +193,13 @@ def install_service(service: Service) -> bool:
 
 def uninstall_service(service: Service) -> bool:
     """Stop and remove the service, and return whether it existed. Raises FailedError, UsageError or AuthError."""
+    from exo_cli.engine.system.filesystem.files import check_replaceable
+
     if not service.file.exists():
         return False
-    service.stop()
     try:
+        check_replaceable(service.file, service.content)
+        service.stop()
         service.remove_file()
     except OSError as error:
         raise path_error(service.file, error, "cannot remove") from None

@@ -21,6 +21,7 @@ from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.inference.fallbacks import clear_fallback, report_fallback
 from exo_cli.engine.system.filesystem.files import atomic_path
+from exo_cli.engine.system.home.paths import PREFIX_FILE_NAME
 
 _CHECKSUM_BYTES = 4
 _MAX_QUEUED_BYTES = 256 << 20
@@ -54,7 +55,8 @@ class CacheFiles:
 
     def list_names(self) -> list[str]:
         with suppress(OSError):
-            return [name for name in os.listdir(self._directory) if not name.startswith(".")]  # noqa: PTH208  # faster
+            names = os.listdir(self._directory)  # noqa: PTH208  # faster
+            return [name for name in names if PREFIX_FILE_NAME.fullmatch(name) and not name.startswith(".")]
         return []
 
     def contains(self, name: str) -> bool:
@@ -207,6 +209,6 @@ def _list_files(folder: Path) -> list[_FileInfo]:
     for file in folder.glob("*/*"):
         with suppress(FileNotFoundError):
             status = file.stat()
-            if stat.S_ISREG(status.st_mode):
+            if stat.S_ISREG(status.st_mode) and PREFIX_FILE_NAME.fullmatch(file.name) and not file.parent.is_symlink():
                 files.append(_FileInfo(status.st_mtime_ns, status.st_size, file))
     return sorted(files)

@@ -3,7 +3,6 @@
 import ctypes
 import logging
 import resource
-import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -31,9 +30,9 @@ from exo_cli.engine.net.addresses import parse_address_option as parse_address_o
 from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.runner.launch import RUNNER_ARGV
-from exo_cli.engine.system.filesystem.files import atomic_write
+from exo_cli.engine.system.filesystem.files import atomic_write, remove_files
 from exo_cli.engine.system.home.known_peers import read_peer_addresses
-from exo_cli.engine.system.home.paths import Paths
+from exo_cli.engine.system.home.paths import PREFIX_FILE_NAME, Paths
 from exo_cli.engine.system.node_options import NodeOptions
 
 SOLO_ADDRESS = "127.0.0.1:1"
@@ -251,5 +250,6 @@ def runner_command(options: NodeOptions, paths: Paths) -> tuple[str, ...]:
     The cache is deleted because it holds the user's conversations. A solo node is temporary, so it deletes nothing.
     """
     if not options.prefix_cache_bytes and not options.solo:
-        shutil.rmtree(paths.prefixes, ignore_errors=True)
+        with suppress(OSError):
+            remove_files(paths.prefixes, lambda file: PREFIX_FILE_NAME.fullmatch(file.name))
     return (*RUNNER_ARGV, *options.runner_argv(paths.prefixes))

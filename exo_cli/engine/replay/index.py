@@ -38,6 +38,7 @@ VERSION = 16
 BLOCK_ROWS = 256
 MAX_SIDECARS = 8
 _SQLITE_MAX_INTEGER = (1 << 63) - 1
+_NAME_GLOB = "[0-9a-f]" * 32
 _STALE_TEMP_SECONDS = 3600.0  # older temporary files are considered abandoned
 _SCHEMA = """
 CREATE TABLE fact (name TEXT PRIMARY KEY, value TEXT);
@@ -194,10 +195,10 @@ def prune_sidecars(directory: Path) -> None:
     """Delete stale temporary files and the least recently used sidecars beyond MAX_SIDECARS."""
     with suppress(OSError):
         now = time.clock_gettime(time.CLOCK_REALTIME)  # mtimes use the wall clock
-        for temp_path in directory.glob("*.tmp"):
+        for temp_path in directory.glob(f"{_NAME_GLOB}.*.tmp"):
             if now - temp_path.stat().st_mtime > _STALE_TEMP_SECONDS:
                 temp_path.unlink()  # left by a process killed while indexing
-        sidecars = sorted(directory.glob("*.sqlite"), key=lambda path: path.stat().st_mtime, reverse=True)
+        sidecars = sorted(directory.glob(f"{_NAME_GLOB}.sqlite"), key=lambda path: path.stat().st_mtime, reverse=True)
         for path in sidecars[MAX_SIDECARS:]:
             path.unlink()
 

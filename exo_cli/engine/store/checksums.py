@@ -1,15 +1,19 @@
-"""A persistent cache of file SHA-256 checksums, so that unchanged weights are hashed only once.
+"""File checksums: the records of the model files that exo wrote, and a cache so that weights are hashed only once.
 
-An entry is valid while the file keeps its `FileIdentity`. The hub subprocess imports this module.
+Each downloaded, imported or converted file has a *record* beside it, `.NAME.sha256`, which shows that exo may delete
+it. A record or cache entry gives the checksum while the file keeps its `FileIdentity`. The hub subprocess imports this
+module.
 """
 
 import hashlib
 import os
+import re
 import threading
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from exo_cli.engine.system.filesystem.file_identity import FileIdentity, identify_file
 from exo_cli.engine.system.filesystem.files import atomic_write
@@ -17,15 +21,41 @@ from exo_cli.engine.system.filesystem.files import atomic_write
 SMALL_FILE_BYTES = 1 << 21
 """Files up to this size are hashed on every use."""
 _MAX_THREADS = 4
+_ENTRY = re.compile(r"[0-9]+:([0-9]+):(-?[0-9]+):-?[0-9]+ ([0-9a-f]{64})?")
 
 
-def record_download(file: Path, sha256: str) -> None:
-    """Cache the checksum of a file that was verified while it was downloaded. The entry is stored next to it."""
-    if (identity := identify_file(file)).size_bytes > SMALL_FILE_BYTES:
-        _write_entry(_sidecar_path(file), identity, sha256)
+class FileRecord(NamedTuple):
+    """A file as exo wrote it. `sha256` is empty for a file that a download found in place, which remains the user's."""
+
+    size_bytes: int
+    mtime_ns: int
+    sha256: str
 
 
-def _sidecar_path(file: Path) -> Path:
+def record_file(file: Path, sha256: str | None = None) -> None:
+    """Record that exo has written `file`, hashing it unless `sha256` is given. Raises OSError."""
+    if sha256 is None:
+        with file.open("rb") as stream:
+            sha256 = hashlib.file_digest(stream, "sha256").hexdigest()
+    _write_entry(record_path(file), identify_file(file), sha256)
+
+
+def read_record(file: Path) -> FileRecord | None:
+    """Return the record of `file`, which need not exist, or None if it has none."""
+    with suppress(OSError, ValueError):
+        if match := _ENTRY.fullmatch(record_path(file).read_text()):
+            return FileRecord(int(match[1]), int(match[2]), match[3] or "")
+    return None
+
+
+def list_records(folder: Path, names: Iterable[str]) -> list[str]:
+    """Return the names of the files whose records are among the entries `names` of `folder`."""
+    matches = filter(None, (re.fullmatch(r"(.*/)?\.([^.].*)\.sha256", name) for name in names))
+    return [name for match in matches if read_record(folder / (name := match.expand(r"\1\2")))]
+
+
+def record_path(file: Path) -> Path:
+    """Return where the record of `file` is stored."""
     return file.with_name(f".{file.name}.sha256")
 
 
@@ -35,9 +65,8 @@ def _format_identity(identity: FileIdentity) -> str:
 
 
 def _write_entry(entry: Path, identity: FileIdentity, sha256: str) -> None:
-    with suppress(OSError):  # A lost entry only costs time.
-        entry.parent.mkdir(parents=True, exist_ok=True)
-        atomic_write(entry, f"{_format_identity(identity)} {sha256}".encode())
+    entry.parent.mkdir(parents=True, exist_ok=True)
+    atomic_write(entry, f"{_format_identity(identity)} {sha256}".encode())
 
 
 @dataclass(slots=True)
@@ -75,7 +104,7 @@ class ChecksumCache:
         job = self._jobs.get(file)
         if job and job.identity == identity and isinstance(job.result, str):
             return job.result
-        for entry in (_sidecar_path(file), self._central_path(file)):
+        for entry in (record_path(file), self._central_path(file)):
             with suppress(OSError, ValueError):
                 recorded_identity, sha256 = entry.read_text().split()
                 if recorded_identity == _format_identity(identity) and len(sha256) == 64:
@@ -111,7 +140,8 @@ class ChecksumCache:
         if not is_unchanged:
             job.result = OSError(f"{file} changed while it was read")
             return
-        _write_entry(self._central_path(file), job.identity, digest.hexdigest())
+        with suppress(OSError):  # A lost entry only costs time.
+            _write_entry(self._central_path(file), job.identity, digest.hexdigest())
         job.result = digest.hexdigest()
 
     def _central_path(self, file: Path) -> Path:

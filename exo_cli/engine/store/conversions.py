@@ -3,11 +3,10 @@
 They can be listed and deleted like models, because they take as much disk space, but cannot be placed by name.
 """
 
-import shutil
 from pathlib import Path
 
 from exo_cli.engine.store.files import CONFIG, gguf_parts
-from exo_cli.engine.store.gguf_cache import cache_names
+from exo_cli.engine.store.gguf_cache import FOLDER_NAME, cache_names, remove_conversion
 from exo_cli.engine.store.inventory import StoredModel
 from exo_cli.engine.store.locations import ModelLocation
 from exo_cli.engine.store.manifest import file_size
@@ -35,7 +34,7 @@ class ConversionCache:
         location = ModelLocation(self._root, kind="cache", layout="flat")
         entries = list[StoredModel]()
         for folder in sorted(config.parent for config in self._root.glob(f"*/{CONFIG}")):
-            if name in (None, folder.name) and not folder.is_symlink():
+            if name in (None, folder.name) and FOLDER_NAME.fullmatch(folder.name) and not folder.is_symlink():
                 size = sum(file_size(file) for file in folder.rglob("*") if file.is_file())
                 entry = StoredModel(
                     folder.name, folder, location, commit=None, present_bytes=size, total_bytes=size, missing=()
@@ -47,5 +46,5 @@ class ConversionCache:
         """Delete the conversion called `name`, if there is one, and return the deleted directories."""
         folders = [entry.folder for entry in self.entries(name)]
         for folder in folders:
-            shutil.rmtree(folder)
+            remove_conversion(folder)
         return folders

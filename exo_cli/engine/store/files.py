@@ -1,12 +1,17 @@
-"""The files of a model directory: completeness checks on untrusted content, and import by hard link or copy.
+"""The files of a model directory: completeness checks on untrusted content, and import by clone or copy.
 
 A directory that exo downloads has a manifest, which lists every file of the model with its size. The hub subprocess
 imports this module too.
 """
 
+import ctypes
+import fcntl
+import hashlib
 import os
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 
@@ -16,6 +21,7 @@ from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG, is_adapter
 from exo_cli.engine.core.models.config_fields import as_mapping
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file, requires_remote_code
 from exo_cli.engine.store import diffusers_layout
+from exo_cli.engine.store.checksums import record_file
 from exo_cli.engine.system.filesystem.file_identity import FileIdentity, identify_file
 from exo_cli.engine.system.filesystem.files import create_once, parse_json_object, read_json
 
@@ -25,7 +31,7 @@ INDEX = "model.safetensors.index.json"
 MANIFEST = ".exo-files.json"
 # A model needs one of these. Other programs' caches may hold weights without a vocabulary.
 VOCAB_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "qwen.tiktoken", "tiktoken.model")
-_AUXILIARY_FILE = re.compile(r".*\.(json|txt|jinja|model|tiktoken)")
+_AUXILIARY_FILE = re.compile(r"[^.].*\.(json|txt|jinja|model|tiktoken)")
 _SHARD = re.compile(r"model-(?P<number>[0-9]+)-of-(?P<count>[0-9]+)\.safetensors")
 MAX_HEADER_BYTES = 1 << 27
 _PARAMETER_COUNT_LIMIT = 1 << 60
@@ -295,6 +301,7 @@ def gguf_parts(file: Path) -> list[Path]:
 
 
 _CHUNK_BYTES = 1 << 24
+_FICLONE = 0x40049409  # `fcntl` has this constant only from Python 3.12.
 
 
 def import_model_files(
@@ -310,7 +317,7 @@ def import_model_files(
     `on_progress(copied, total)` may raise to abort.
 
     Raises:
-        BadDataError: the result is incomplete because the source changed.
+        BadDataError: the source changed meanwhile.
         FailedError: a file cannot be read or written.
     """
 
@@ -323,8 +330,7 @@ def import_model_files(
         for name, file in files.items():
             copy = staging / name
             copy.parent.mkdir(exist_ok=True)
-            # Resolve symlinks, which would dangle once the Hugging Face cache is cleared.
-            for n_bytes in _link_or_copy(file.resolve(), copy):
+            for n_bytes in _import_file(file, copy):
                 copied_bytes += n_bytes
                 on_progress(copied_bytes, total_bytes)
         if not is_gguf and (missing := missing_files(staging)):
@@ -338,7 +344,7 @@ def import_model_files(
 
 def _list_gguf_imports(source: Path, projector: Path | None) -> dict[str, Path]:
     """Return the parts and projector of a GGUF model, by their name after the import."""
-    files = {f"{part.name.removesuffix('.gguf')}.gguf": part for part in gguf_parts(source)}
+    files = {f"{part.name.removesuffix('.gguf').lstrip('.')}.gguf": part for part in gguf_parts(source)}
     if projector:
         first_part = min(files)
         files[f"mmproj-{first_part}"] = projector
@@ -355,17 +361,30 @@ def _list_folder_imports(source: Path, selection: FileSelection) -> dict[str, Pa
     return {relative_name(source, file): file for file in files}
 
 
-def _link_or_copy(source: Path, target: Path) -> Iterable[int]:
-    """Hard-link a file, or else copy it as the result is iterated. Return the progress increments in bytes."""
-    try:
-        target.hardlink_to(source)
-    except OSError:
-        return _copy_chunks(source, target)
-    return [source.stat().st_size]
+def _import_file(source: Path, target: Path) -> Iterator[int]:
+    """Clone a file, or else copy it, and record the result. Yield the progress increments in bytes.
 
-
-def _copy_chunks(source: Path, target: Path) -> Iterator[int]:
-    with source.open("rb") as reader, target.open("xb") as writer:
+    A hard link would change whenever the source is overwritten. Raises BadDataError if that happens meanwhile.
+    """
+    identity = identify_file(source)
+    is_cloned = _clone(source, target)
+    digest = hashlib.sha256()
+    with source.open("rb") as reader, Path(os.devnull if is_cloned else target).open("wb") as writer:
+        target.chmod(source.stat().st_mode & 0o644 | 0o600)  # Private weights stay private.
         while chunk := reader.read(_CHUNK_BYTES):
             writer.write(chunk)
+            digest.update(chunk)
             yield len(chunk)
+    if identify_file(source) != identity:
+        raise BadDataError(f"{source} changed while it was copied", f"ls -l {quote(source)}")
+    record_file(target, digest.hexdigest())
+
+
+def _clone(source: Path, target: Path) -> bool:
+    """Make a copy-on-write clone, as APFS, Btrfs, XFS and ZFS can. Return whether that succeeded."""
+    if sys.platform == "darwin":
+        return not ctypes.CDLL(None).clonefile(os.fsencode(source), os.fsencode(target), 0)
+    with suppress(OSError), source.open("rb") as reader, target.open("xb") as writer:
+        fcntl.ioctl(writer, _FICLONE, reader.fileno())
+        return True
+    return False

@@ -1,13 +1,24 @@
-"""Directory names of cached GGUF conversions. Runners write these directories and the store deletes them."""
+"""The directory and file names of cached GGUF conversions, which runners write."""
 
 import hashlib
 import re
 from pathlib import Path
 
 from exo_cli.engine.system.filesystem.file_identity import identify_file
+from exo_cli.engine.system.filesystem.files import remove_files
 
 _FORMAT_VERSION = 3
 """Part of the cache key. Increment it when the converter's output changes."""
+FOLDER_NAME = re.compile(r".*-[0-9a-f]{16}(-native)?")
+_FILE_NAME = r"(config|tokenizer|tokenizer_config|model\.safetensors\.index)\.json|model(-layers-[-0-9]*)?\.safetensors"
+_ENTRY_NAME = re.compile(rf"{_FILE_NAME}|\.({_FILE_NAME})\.(lock|draft-.*)|\.replaced\.json|\.[0-9]+\.tmp")
+"""What the converter of any release writes, including the leftovers of an interruption."""
+
+
+def remove_conversion(folder: Path) -> None:
+    """Delete a conversion's files, and its directory unless the user has put something there. Raises OSError."""
+    if not folder.is_symlink():
+        remove_files(folder, lambda file: _ENTRY_NAME.fullmatch(file.relative_to(folder).parts[0]))
 
 
 def cache_names(parts: list[Path]) -> list[str]:

@@ -13,9 +13,9 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import PERMANENT, BadDataError, UnavailableError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.store import integrity
-from exo_cli.engine.store.files import is_weight_file
+from exo_cli.engine.store.files import is_weight_file, relative_name
 from exo_cli.engine.store.lookup import ModelLookup, file_selection
-from exo_cli.engine.store.manifest import read_manifest
+from exo_cli.engine.store.manifest import clear_path, read_manifest
 from exo_cli.engine.store.pinned import list_pinned_files, stored_name
 from exo_cli.engine.system.filesystem.files import quote_path
 
@@ -56,7 +56,7 @@ async def pin(lookup: ModelLookup, card: ModelCard, wait_seconds: float) -> Mode
 async def check_files(
     lookup: ModelLookup, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None
 ) -> None:
-    """Hash the files for `layers` that are new or changed, and delete the damaged ones that exo downloaded.
+    """Hash the files for `layers` that are new or changed, and set aside the damaged ones of a download.
 
     For exo's own downloads, also save the checksums that the manifest lacked.
 
@@ -82,7 +82,8 @@ async def check_files(
         damaged = integrity.find_damaged(lookup.checksums, folder, manifest, files)
         is_own_download = folder in lookup.own_folders(stored_name(card)) and read_manifest(folder) is not None
         if is_own_download:
-            integrity.discard_damaged(damaged)
+            for file in damaged:
+                clear_path(folder, relative_name(folder, file), manifest)
             integrity.fill_checksums(lookup.checksums, folder, manifest, save=True)
         elif damaged:
             hint = Hint(f"rm {quote_path(damaged[0].resolve())}", "then place the model again")

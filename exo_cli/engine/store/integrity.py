@@ -3,7 +3,6 @@
 Only `hash_files` reads large files. The other functions use the checksums that it cached, and block on disk I/O.
 """
 
-import logging
 import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -52,7 +51,6 @@ _METADATA_FILE = re.compile(
     r"|(vocab|merges)\.txt|(tokenizer|tiktoken|spiece|sentencepiece\.bpe)\.model|chat_template\.jinja|.*\.tiktoken"
 )
 _POLL_SECONDS = 0.05
-_LOG = logging.getLogger(__name__)
 
 
 async def hash_files(
@@ -196,10 +194,3 @@ def find_damaged(checksums: ChecksumCache, folder: Path, manifest: Manifest, fil
         return not is_intact(file, expected)  # The file is small enough to hash now.
 
     return [file for file in files if file.is_file() and is_damaged(file)]
-
-
-def discard_damaged(files: Collection[Path]) -> None:
-    """Delete damaged files from the store, so that they are fetched again. Raises OSError."""
-    for file in files:
-        _LOG.warning("%s does not match its checksum; fetching it again", file)
-        file.unlink(missing_ok=True)

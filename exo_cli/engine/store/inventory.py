@@ -1,4 +1,4 @@
-"""Local model inventory: build cards (model metadata), list models, verify checksums and delete models.
+"""Local model inventory: build cards (model metadata), list models and verify checksums.
 
 These functions block on disk I/O, so call them in a thread. Other programs' files are never modified.
 """
@@ -6,9 +6,8 @@ These functions block on disk I/O, so call them in a thread. Other programs' fil
 import base64
 import os
 import re
-import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -16,7 +15,7 @@ from pathlib import Path
 from typing import cast
 
 from exo_cli.engine.core.cards import ModelCard, card_from_config
-from exo_cli.engine.core.errors import PERMANENT, AuthError, BadDataError, ConflictError, NotFoundError
+from exo_cli.engine.core.errors import PERMANENT, AuthError, BadDataError, NotFoundError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.ids import derive_id, validate_model_name
 from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG
@@ -29,6 +28,7 @@ from exo_cli.engine.core.models.gguf_projector import add_projector
 from exo_cli.engine.core.models.weight_files import LayerRanges
 from exo_cli.engine.store import legacy_imports
 from exo_cli.engine.store.adapters import card_from_adapter_config
+from exo_cli.engine.store.checksums import read_record
 from exo_cli.engine.store.diagnosis import diagnose_file, diagnose_folder, diagnose_path, permission_error
 from exo_cli.engine.store.files import (
     CONFIG,
@@ -52,7 +52,6 @@ from exo_cli.engine.store.locations import (
     find_sole_gguf,
     load_path,
     read_commit,
-    writable_folders,
 )
 from exo_cli.engine.store.manifest import (
     Manifest,
@@ -61,7 +60,6 @@ from exo_cli.engine.store.manifest import (
     is_checksum,
     is_commit,
     is_intact,
-    lock_model_folder,
     read_manifest,
     total_weight_bytes,
 )
@@ -71,6 +69,7 @@ _GGUF_NOT_CAUSAL = b".attention.causal\x07\0\0\0\0"
 """The end of a GGUF key, the boolean type and the value false. It precedes the vocabulary, which is slow to parse."""
 _GGUF_POOLING = b".pooling_type"
 _MAX_DERIVED_NAME_LENGTH = 95
+_LINKED = "is a hard link, and changes if its original is overwritten; import it again to get a copy"
 
 
 def card_from_path(path: Path) -> ModelCard:
@@ -331,9 +330,18 @@ def _list_gguf_files(file: Path) -> list[Path]:
     return [*gguf_parts(file), *filter(None, [find_projector(file)])]
 
 
+def _has_linked_weights(path: Path) -> bool:
+    """Return whether a model without records shares its weights with another path, as imports did up to 0.7.0."""
+    with suppress(OSError):
+        files = [path] if path.is_file() else path.glob("*.safetensors")
+        return any(file.lstat().st_nlink > 1 and not read_record(file) for file in files)
+    return False
+
+
 def _inspect_model(name: str, path: Path, location: ModelLocation) -> StoredModel:
     """Return the size and missing files of a copy: a GGUF file, a download with a manifest, or a plain directory."""
-    build_model = partial(StoredModel, name=name, folder=path, location=location)
+    warning = _LINKED if location.is_writable and _has_linked_weights(path) else None
+    build_model = partial(StoredModel, name=name, folder=path, location=location, warning=warning)
     if path.is_file():
         parts = _list_gguf_files(path)
         present_bytes = sum(map(file_size, parts))
@@ -354,11 +362,10 @@ def _inspect_model(name: str, path: Path, location: ModelLocation) -> StoredMode
         )
 
     present_bytes = sum(file_size(path / file) for file in list_file_names(path))
-    warning = legacy_imports.WARNING if legacy_imports.may_be_corrupt(path) else None
+    if legacy_imports.may_be_corrupt(path):
+        build_model = partial(build_model, warning=legacy_imports.WARNING)
     total_bytes = None if missing else present_bytes
-    return build_model(
-        commit=read_commit(path), present_bytes=present_bytes, total_bytes=total_bytes, missing=missing, warning=warning
-    )
+    return build_model(commit=read_commit(path), present_bytes=present_bytes, total_bytes=total_bytes, missing=missing)
 
 
 def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]) -> Verification:
@@ -393,7 +400,7 @@ def verify_checksums(model: StoredModel, on_progress: Callable[[int, int], None]
 
 
 def _find_expected_hash(file: Path, name: str, manifest: Manifest | None, location: ModelLocation) -> str:
-    """Return a file's expected hash, from its name (Ollama), the manifest or its link target (Hugging Face cache).
+    """Return a file's expected hash, from its name (Ollama), the manifest, its record or its link's target.
 
     The result may be empty, an ETag or an ordinary file name, so test it with `is_checksum`.
     """
@@ -401,6 +408,8 @@ def _find_expected_hash(file: Path, name: str, manifest: Manifest | None, locati
         return file.name.removeprefix("sha256-")
     if manifest:
         return manifest.hashes.get(name, "")
+    if record := read_record(file):
+        return record.sha256
     # Hugging Face cache entries are symlinks to blobs named by their hash.
     return file.resolve().name if file.is_symlink() else ""
 
@@ -415,28 +424,6 @@ def is_hub_download(folder: Path, name: str) -> bool:
         return False
     files = (path for path in folder.rglob("*") if not path.is_dir() and not path.name.startswith("."))
     return all(manifest.files.get(relative_name(folder, file)) == file_size(file) for file in files)
-
-
-def remove_model(locations: Sequence[ModelLocation], name: str) -> list[Path]:
-    """Delete a model from the writable locations and return the deleted paths. Symlink targets are kept.
-
-    Raises:
-        ConflictError: the model is being downloaded.
-    """
-    models = {model.folder if model.folder.is_dir() else model.folder.parent for model in scan_models(locations)}
-    folders = [folder for folder in writable_folders(locations, name) if folder in models or folder.is_symlink()]
-    with ExitStack() as locks:
-        try:
-            for folder in {folder.resolve() for folder in folders if not folder.is_symlink()}:
-                locks.enter_context(lock_model_folder(folder))
-        except BlockingIOError:
-            raise ConflictError(f"{name} is being downloaded", "exo runners") from None
-        for folder in folders:
-            if folder.is_symlink():
-                folder.unlink()
-            elif folder.exists():  # Two locations may be the same directory.
-                shutil.rmtree(folder)
-    return folders
 
 
 def not_stored_error(name: str, copies: Sequence[StoredModel] = ()) -> NotFoundError:

@@ -1,19 +1,27 @@
 """List, verify, name and delete the models on this machine, as `exo models` does."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from exo_cli.engine.core.errors import PERMANENT, ConflictError, ExoError, UsageError
+from exo_cli.engine.core.errors import PERMANENT, ConflictError, ExoError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.models.adapter_config import ADAPTER_CONFIG
 from exo_cli.engine.store import inventory
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
 from exo_cli.engine.store.conversions import ConversionCache, conversion_names
 from exo_cli.engine.store.inventory import StoredModel, Verification
-from exo_cli.engine.store.locations import choose_download_folder, find_gguf_file, load_path, writable_folders
+from exo_cli.engine.store.locations import (
+    choose_download_folder,
+    find_gguf_file,
+    find_sole_gguf,
+    load_path,
+    writable_folders,
+)
 from exo_cli.engine.store.lookup import ModelLookup, is_path
+from exo_cli.engine.store.removal import remove_model
+from exo_cli.engine.system.filesystem.files import list_staging_dirs
 
 
 def _validate_and_inspect_path(path: str) -> StoredModel:
@@ -101,10 +109,11 @@ class ModelLibrary(ModelLookup):
             )
         if (repository := resolve_short_name(name)) != name:
             raise UsageError(f"{name} is the short name of {repository}", "exo models search", details=PERMANENT)
-        if existing := find_gguf_file(self.locations, name) or next(self.find_folders(name), None):
-            raise ConflictError(
-                f"{name} already exists in {existing}", f"exo models rm {quote(name)}", details=PERMANENT
-            )
+        paths = [find_gguf_file(self.locations, name), *self.find_folders(name)]
+        paths += writable_folders(self.locations, name)  # A file or a broken link may be in the way.
+        if existing := next((path for path in paths if path and os.path.lexists(path)), None):
+            hints = (f"exo models rm {quote(name)}", f"ls -l {quote(existing)}")
+            raise ConflictError(f"{name} already exists in {existing}", *hints, details=PERMANENT)
 
     def is_download(self, name: str) -> bool:
         """Return whether the model has writable copies, and all are hub downloads that could be fetched again."""
@@ -122,7 +131,8 @@ class ModelLibrary(ModelLookup):
         if self.conversions.entries(name):  # A conversion is made again on demand.
             return []
         self.check_name(name)
-        folders = list(filter(os.path.lexists, writable_folders(self.locations, self.expand_name(name))))
+        folders = writable_folders(self.locations, self.expand_name(name))
+        folders = [folder for folder in folders if os.path.lexists(folder) or list_staging_dirs(folder)]
         folders = folders or list(self.pinned.list_replicas(name).values())
         if not folders:
             raise inventory.not_stored_error(name, self.models(name))
@@ -152,31 +162,25 @@ class ModelLibrary(ModelLookup):
                         dependents.add(preset.name)
         return sorted(dependents)
 
-    def remove(self, name: str) -> list[Path]:
-        """Delete a model from the writable locations and return the deleted paths. Symlink targets are kept.
+    def remove(self, name: str, confirmed: Collection[Path] = ()) -> list[Path]:
+        """Delete a model from the writable locations. Returns and raises as `remove_model`.
 
         A GGUF model is deleted with its cached conversion. `name` may also be that of a conversion.
 
         Raises:
             NotFoundError: the model is in no writable location.
-            ConflictError: the model is being downloaded.
         """
         if deleted := self.conversions.remove(name):
             return deleted
 
         self.check_name(name)
-        conversions = conversion_names(self._find_writable_gguf(name))  # This needs the file, so it must come first.
-        if deleted := inventory.remove_model(self.locations, self.expand_name(name)):
-            for conversion in conversions:
-                deleted += self.conversions.remove(conversion)
-            return deleted
-
-        if replicas := self.pinned.list_replicas(name):  # The only copies may be replicas, named NAME@local-DIGEST.
-            return [folder for replica in replicas for folder in self.remove(replica)]
+        folders = writable_folders(self.locations, self.expand_name(name))
+        replicas = [path for each in self.pinned.list_replicas(name) for path in writable_folders(self.locations, each)]
+        for copies in (folders, replicas):
+            gguf_files = [find_sole_gguf(folder) or load_path(folder) for folder in copies]
+            conversions = [each for file in gguf_files for each in conversion_names(file)]  # This needs the files.
+            if deleted := remove_model(name, copies, confirmed):
+                return deleted + [folder for each in conversions for folder in self.conversions.remove(each)]
+        if path := next(filter(os.path.lexists, folders), None):
+            raise NotFoundError(f"exo did not store {path}, and does not delete it", f"ls -l {quote(path)}")
         raise inventory.not_stored_error(name, self.models(name))
-
-    def _find_writable_gguf(self, name: str) -> Path | None:
-        """Return a model's GGUF file in the writable locations, whether it stands alone or is in a download folder."""
-        writable = [location for location in self.locations if location.is_writable]
-        download_paths = map(load_path, writable_folders(writable, self.expand_name(name)))
-        return find_gguf_file(writable, self.expand_name(name)) or next(filter(Path.is_file, download_paths), None)

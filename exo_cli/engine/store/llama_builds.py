@@ -6,6 +6,7 @@ the link when it starts, so an installation cannot disturb a running node.
 
 import gzip
 import os
+import re
 import shutil
 import tarfile
 import zlib
@@ -13,11 +14,15 @@ from pathlib import Path, PurePosixPath
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.system.filesystem.files import atomic_path
+from exo_cli.engine.system.filesystem.files import atomic_path, remove_files
 from exo_cli.engine.system.home.paths import Paths, PidLock, ensure_dir
 from exo_cli.engine.system.software.llama_server import CURRENT_LINK
 
 _PREVIOUS_LINK = "previous"
+_RECORD = ".exo-unpacked"
+_UNRECORDED_FILE = re.compile(r"llama|(llama|ggml|rpc)-[-a-z0-9]+|lib[^/]+\.(dylib|so[.0-9]*)|LICENSE[^/]*")
+"""The programs and libraries of a build that exo installed up to 0.7.0, which kept no record."""
+_ARCHIVE_PATH = re.compile(r"[^/]+-[0-9a-f]{8}/[^/]*llama-[^/]+\.tar\.gz")
 _ARCHIVE_HINT = Hint.advice("download the archive from llama.cpp's own release page")
 
 
@@ -43,19 +48,23 @@ class InstalledBuilds(PidLock):
             self._write_link(_PREVIOUS_LINK, self.current)
             self._write_link(CURRENT_LINK, name)
 
-    def remove_unused(self) -> None:
-        """Delete all but the current and the previous build, and what an interrupted installation has left."""
-        for entry in self.folder.iterdir():
-            if entry.is_dir() and not entry.is_symlink() and entry.name not in (self.current, self.previous):
-                shutil.rmtree(entry)
+    def remove_unused(self) -> list[Path]:
+        """Delete all but the current and the previous build, and return the directories that hold other files."""
+        for staging_dir in self.folder.glob(".*.draft-*"):  # An interrupted installation has left it.
+            shutil.rmtree(staging_dir, ignore_errors=True)
+        in_use = (self.current, self.previous)
+        builds = [path for path in self.folder.glob("*/") if not path.is_symlink() and path.name not in in_use]
+        for build in builds:
+            _remove_build(build)
+        return sorted(filter(Path.is_dir, builds))
 
     def remove_downloads(self) -> None:
-        shutil.rmtree(self.downloads, ignore_errors=True)
+        remove_files(self.downloads, lambda file: _ARCHIVE_PATH.fullmatch(str(file.relative_to(self.downloads))))
 
-    def remove_all(self) -> None:
+    def remove_all(self) -> list[Path]:
         self._write_link(CURRENT_LINK, None)
         self._write_link(_PREVIOUS_LINK, None)
-        self.remove_unused()
+        return self.remove_unused()
 
     def _read_link(self, link: str) -> str | None:
         path = self.folder / link
@@ -67,6 +76,19 @@ class InstalledBuilds(PidLock):
             return
         with atomic_path(self.folder / link, self.folder / f".{link}.{os.getpid()}") as temporary:
             temporary.symlink_to(name)
+
+
+def record_build(folder: Path) -> None:
+    """List the files of a new build, so that removing it spares whatever the user adds, such as a model."""
+    (folder / _RECORD).write_text("\n".join(str(path.relative_to(folder)) for path in folder.rglob("*")))
+
+
+def _remove_build(folder: Path) -> None:
+    if (record := folder / _RECORD).is_file():
+        files = {record, *(folder / name for name in record.read_text().splitlines())}
+        remove_files(folder, files.__contains__)
+    elif re.fullmatch(r".+-[0-9a-f]{8}", folder.name):
+        remove_files(folder, lambda file: _UNRECORDED_FILE.fullmatch(str(file.relative_to(folder))))
 
 
 def unpack_archive(archive: Path, folder: Path) -> None:

@@ -5,7 +5,9 @@ The manifest is written before any data. It pins the commit for resumed download
 
 import errno
 import hashlib
+import itertools
 import json
+import logging
 import os
 import re
 from collections.abc import Callable, Collection, Mapping
@@ -16,7 +18,7 @@ from typing import Protocol
 
 from exo_cli.engine.core.models.hub_names import is_projector_file
 from exo_cli.engine.core.models.weight_files import FileSelection, LayerRanges, is_code_file, to_layer_ranges
-from exo_cli.engine.store.checksums import record_download
+from exo_cli.engine.store.checksums import SMALL_FILE_BYTES, read_record, record_file, record_path
 from exo_cli.engine.store.files import (
     INDEX,
     MANIFEST,
@@ -30,6 +32,8 @@ from exo_cli.engine.system.filesystem.files import atomic_write, exclusive_lock,
 
 _SAFE_FILENAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
 _SHA256_DIGITS = 64
+LOCK = ".lock"
+_LOG = logging.getLogger(__name__)
 
 
 class Digest(Protocol):
@@ -151,10 +155,45 @@ def runnable_layers(folder: Path) -> LayerRanges:
     return manifest.layers_without(missing_files(folder)) if manifest else ()
 
 
+def read_written_checksum(folder: Path, file: str, manifest: Manifest | None) -> str:
+    """Return the checksum that a file had when exo wrote it, or an empty string if exo did not write it."""
+    if record := read_record(folder / file):
+        return record.sha256
+    return manifest.hashes.get(file, "") if manifest else ""  # Up to 0.7.0, only large files had a record.
+
+
+def is_own_file(folder: Path, file: str, manifest: Manifest | None) -> bool:
+    """Return whether exo wrote a file and nobody has changed it since. Only such a file may be deleted or replaced."""
+    path = folder / file
+    checksum = read_written_checksum(folder, file, manifest)
+    if not checksum or path.is_symlink() or not path.is_file() or is_in_linked_subfolder(folder, file):
+        return False
+    record = read_record(path)
+    status = path.stat()
+    is_untouched = record and (record.size_bytes, record.mtime_ns) == (status.st_size, status.st_mtime_ns)
+    return bool(is_untouched and status.st_size > SMALL_FILE_BYTES) or is_intact(path, checksum)
+
+
+def clear_path(folder: Path, file: str, manifest: Manifest | None) -> None:
+    """Make way for the download of a file: delete exo's own copy, and rename anything else. Raises OSError."""
+    path = folder / file
+    create_subfolder(folder, file)  # This refuses a link.
+    if is_own_file(folder, file, manifest):
+        path.unlink()
+    elif os.path.lexists(path):
+        backups = (path.with_name(f"{path.name}.changed-{number}") for number in itertools.count(1))
+        backup = path.rename(next(itertools.filterfalse(os.path.lexists, backups)))
+        _LOG.warning("%s is not as exo downloaded it; kept it as %s", path, backup.name)
+    record_path(path).unlink(missing_ok=True)
+
+
 def prepare_download(manifest: Manifest, folder: Path, on_read: Callable[[int], None] = lambda _n_bytes: None) -> None:
-    """Delete the files in `folder` that do not match `manifest`, then write the manifest there.
+    """Clear `folder` of the files that do not match `manifest`, then write the manifest there.
 
     This order ensures that the manifest never lists a file with the wrong content.
+
+    Raises:
+        OSError: the directory cannot be written, or a file that exo did not write is in the way.
     """
     previous = read_manifest(folder)
 
@@ -167,33 +206,35 @@ def prepare_download(manifest: Manifest, folder: Path, on_read: Callable[[int], 
             return True
         return is_intact(folder / file, expected_hash, on_read)
 
-    for path in folder.iterdir():
-        if is_model_subfolder(path.name) and path.is_symlink():
-            path.unlink()  # Never delete or write files outside the store.
-
-    names = list_file_names(folder)
-    # Check any weights that an earlier download has left, and the manifest's own files.
-    candidates = [name for name in names if name.endswith((".safetensors", INDEX))]
-    if previous and previous.gguf_file:
-        candidates.extend(previous.files)
-    candidates.extend(manifest.files)
-    for file in dict.fromkeys(candidates):  # each file once
-        if os.path.lexists(folder / file) and not matches_manifest(file):
-            (folder / file).unlink()
-    _delete_stale_partials(folder, names, previous, manifest)
+    # Other weights matter too, because a runner could load them instead.
+    weights = [name for name in list_file_names(folder) if name.endswith((".safetensors", INDEX))]
+    candidates = {*weights, *manifest.files, *(previous.files if previous else ())}
+    present = sorted(file for file in candidates if os.path.lexists(folder / file))
+    foreign = [file for file in present if not read_written_checksum(folder, file, previous)]
+    outdated = [file for file in present if not matches_manifest(file)]
+    for file in foreign:
+        if file in outdated or is_in_linked_subfolder(folder, file):
+            raise FileExistsError(errno.EEXIST, "exo did not write it, and does not replace it", str(folder / file))
+    for file in foreign:
+        record_file(folder / file, sha256="")
+    for file in outdated:
+        clear_path(folder, file, previous)
+    if previous:
+        _delete_partials(folder, previous, kept_hashes=manifest.hashes)
     manifest.write(folder)
 
 
-def _delete_stale_partials(folder: Path, names: list[str], previous: Manifest | None, manifest: Manifest) -> None:
-    """Delete the partial files among `names`, except those that have the same hash in both manifests."""
-    for name in names:
-        partial = folder / name
-        if not partial.match(".*.partial"):
-            continue
-        final_name = partial.name.removeprefix(".").removesuffix(".partial")
-        file = relative_name(folder, partial.parent / final_name)
-        if previous is None or file not in manifest.files or previous.hashes.get(file) != manifest.hashes.get(file):
-            partial.unlink()
+def discard_manifest(folder: Path) -> None:
+    """Give up a download's commit. Its complete files stay, for the next download to reuse."""
+    if manifest := read_manifest(folder):
+        _delete_partials(folder, manifest, kept_hashes={})
+        (folder / MANIFEST).unlink()
+
+
+def _delete_partials(folder: Path, manifest: Manifest, kept_hashes: Mapping[str, str]) -> None:
+    for file in manifest.files:
+        if kept_hashes.get(file) != manifest.hashes.get(file) and not is_in_linked_subfolder(folder, file):
+            partial_path(folder, file).unlink(missing_ok=True)
 
 
 def is_safe_filename(name: str) -> bool:
@@ -263,7 +304,7 @@ def etag_conflicts(expected_hash: str, etag: str) -> bool:
 
 def lock_model_folder(folder: Path) -> AbstractContextManager[None]:
     """Hold the lock that guards changes to a model directory. Raises BlockingIOError if it is already held."""
-    return exclusive_lock(folder / ".lock")
+    return exclusive_lock(folder / LOCK)
 
 
 def partial_path(folder: Path, file: str) -> Path:
@@ -307,7 +348,9 @@ class PartialFile:
         """
         self.size = manifest.files[file]
         self._hash = manifest.hashes.get(file, "")
-        self._path = folder / file
+        self._manifest = manifest
+        self._folder = folder
+        self._file = file
         self._partial = partial_path(folder, file)
         create_subfolder(folder, file)
         fd = os.open(self._partial, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
@@ -355,7 +398,7 @@ class PartialFile:
             self._partial.unlink()
             return False
         self.flush()
-        self._partial.replace(self._path)
-        if checksum is not None and len(checksum) == _SHA256_DIGITS:
-            record_download(self._path, checksum)
+        clear_path(self._folder, self._file, self._manifest)
+        path = self._partial.replace(self._folder / self._file)
+        record_file(path, checksum if len(self._hash) == _SHA256_DIGITS else None)
         return True

@@ -17,7 +17,7 @@ from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.models.weight_files import FileSelection, LayerRanges
 from exo_cli.engine.store import inventory
-from exo_cli.engine.store.checksums import ChecksumCache, record_download
+from exo_cli.engine.store.checksums import ChecksumCache, record_file
 from exo_cli.engine.store.file_faults import FileFault, check_readable, identify_model_files
 from exo_cli.engine.store.files import missing_files
 from exo_cli.engine.store.integrity import build_manifest, list_model_files
@@ -28,7 +28,7 @@ from exo_cli.engine.store.locations import (
     find_model_folders,
     load_path,
 )
-from exo_cli.engine.store.manifest import Manifest, create_subfolder, read_manifest, total_weight_bytes
+from exo_cli.engine.store.manifest import Manifest, create_subfolder, is_own_file, read_manifest, total_weight_bytes
 
 _REPLICA_NAME = re.compile(r"(?P<model>[^@]+)@local-[0-9a-f]{12}")
 _SOURCE_FOUND_BY_NAME = "hub"  # Nodes find a model of this source by its name, so its card has no path.
@@ -203,10 +203,12 @@ class PinnedModels:
                 if link.exists() or self._checksums.get(source) != manifest.hashes[name]:
                     continue
                 with suppress(OSError):
+                    if not is_own_file(source_folder, name, read_manifest(source_folder)):
+                        continue
                     create_subfolder(folder, name)
                     link.hardlink_to(source)
                     for file in (link, source):  # Linking changes the ctime, which invalidates cached checksums.
-                        record_download(file, manifest.hashes[name])
+                        record_file(file, manifest.hashes[name])
 
     def _unverified_files(self, folder: Path, manifest: Manifest) -> list[str]:
         return [name for name in manifest.files if self._checksums.get(folder / name) != manifest.hashes[name]]

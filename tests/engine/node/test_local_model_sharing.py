@@ -239,7 +239,8 @@ async def test_pipeline_rank_fetches_and_repairs_only_its_files(cluster, tmp_pat
     assert cluster.take_transferred_files() == set(select_sharded_files(2, 3))
     assert cluster.reports["b"].layers == ((2, 4),)
     corrupt(replica / "model-3.safetensors")
-    assert read_files(await cluster.load("b")) == select_sharded_files(2, 3)
+    backup = {"model-3.safetensors.changed-1": (replica / "model-3.safetensors").read_bytes()}
+    assert read_files(await cluster.load("b")) == select_sharded_files(2, 3) | backup
     assert cluster.take_transferred_files() == {"model-3.safetensors"}
 
 
@@ -349,7 +350,8 @@ async def test_damaged_download_is_fetched_again(cluster):
         write_files(cluster.folder(node_id), manifest=MANIFEST)
         assert await cluster.load(node_id)
     corrupt(cluster.folder("b") / WEIGHTS_FILE)
-    assert read_files(await cluster.load("b")) == REQUIRED_FILES
+    backup = {f"{WEIGHTS_FILE}.changed-1": (cluster.folder("b") / WEIGHTS_FILE).read_bytes()}
+    assert read_files(await cluster.load("b")) == REQUIRED_FILES | backup
 
 
 async def test_damaged_file_of_another_program_is_refused_and_kept(cluster):

@@ -19,7 +19,7 @@ from exo_cli.engine.store.manifest import Manifest
 from tests.engine.store.test_external_gguf import GGUF, write_file
 from tests.engine.store.test_locations import make_store
 from tests.support.builders import make_state
-from tests.support.fake_hub import COMMIT, sha256, write_stub_model
+from tests.support.fake_hub import COMMIT, sha256, write_imported_model, write_stub_model
 from tests.support.machines import make_card_device, make_machine, make_unified_machine
 from tests.support.real_width_ggufs import read_real_width_model
 
@@ -128,7 +128,7 @@ def store_gguf(tmp_path):
 
 
 def store_mlx(tmp_path):
-    return write_stub_model(tmp_path / "models/mlx-community--Qwen3-8B-4bit")
+    return write_imported_model(tmp_path / "models/mlx-community--Qwen3-8B-4bit")
 
 
 async def test_model_commands_agree_on_the_gguf_file(tmp_path):

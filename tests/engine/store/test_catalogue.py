@@ -11,7 +11,7 @@ from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.inference.mlx_lm_imports import build_model
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
-from tests.support.fake_hub import write_stub_model
+from tests.support.fake_hub import write_imported_model, write_stub_model
 
 # Fields that mlx-lm requires but that do not affect size.
 _CONFIG_DEFAULTS = {
@@ -95,7 +95,7 @@ def test_short_name_resolves_to_repository(name, repository):
 
 
 async def test_model_imported_before_its_name_entered_the_catalog_keeps_it(tmp_path):
-    folder = write_stub_model(tmp_path / "models/gpt-oss-20b")
+    folder = write_imported_model(tmp_path / "models/gpt-oss-20b")
     store = ModelStore(tmp_path / "models", {"HOME": str(tmp_path), "EXO_OFFLINE": "1"})
     assert store.find(await store.resolve("gpt-oss-20b")) == folder
     assert store.remove("gpt-oss-20b") == [folder]

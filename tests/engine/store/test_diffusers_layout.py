@@ -102,5 +102,6 @@ def test_linked_subfolder_is_not_followed(tmp_path):
     assert TransferSource(store, manifest).read("vae/a.json", 0) == b""
     with pytest.raises(OSError, match="symlink"):
         PartialFile(manifest, "vae/a.json", store)
-    prepare_download(manifest, store)
+    with pytest.raises(FileExistsError):
+        prepare_download(manifest, store)
     assert read(outside) == {"a.json": b"x"}

@@ -13,7 +13,7 @@ def ignore_progress(_done, _total):
 
 
 def read_files(folder):
-    return {file.name: file.read_bytes() for file in folder.iterdir()}
+    return {file.name: file.read_bytes() for file in folder.glob("[!.]*")}
 
 
 @pytest.fixture
@@ -21,10 +21,17 @@ def source(tmp_path):
     return write_stub_model(tmp_path / "other/tiny", **{"evil.py": b"raise SystemExit", "notes.md": b"#"})
 
 
-def test_import_hard_links_required_files(tmp_path, source):
+def test_import_copies_required_files(tmp_path, source):
     store_files.import_model_files(source, tmp_path / "models/tiny", ignore_progress)
     assert read_files(tmp_path / "models/tiny") == REQUIRED_FILES
-    assert (tmp_path / "models/tiny" / WEIGHTS_FILE).samefile(source / WEIGHTS_FILE)
+    (source / WEIGHTS_FILE).write_bytes(b"retrained")
+    assert read_files(tmp_path / "models/tiny") == REQUIRED_FILES
+
+
+def test_import_of_private_weights_is_private(tmp_path, source):
+    (source / WEIGHTS_FILE).chmod(0o600)
+    store_files.import_model_files(source, tmp_path / "models/tiny", ignore_progress)
+    assert (tmp_path / "models/tiny" / WEIGHTS_FILE).stat().st_mode & 0o777 == 0o600
 
 
 def test_import_resolves_symlinks(tmp_path):
@@ -35,7 +42,7 @@ def test_import_resolves_symlinks(tmp_path):
 
 def test_copy_fallback_works_in_chunks(tmp_path, source, monkeypatch):
     monkeypatch.setattr(store_files, "_CHUNK_BYTES", 1 << 19)
-    assert len(list(store_files._copy_chunks(source / WEIGHTS_FILE, tmp_path / "copy"))) == 3
+    assert len(list(store_files._import_file(source / WEIGHTS_FILE, tmp_path / "copy"))) == 3
     assert (tmp_path / "copy").read_bytes() == REQUIRED_FILES[WEIGHTS_FILE]
 
 

@@ -20,6 +20,7 @@ from tests.support.fake_hub import (
     WEIGHTS_FILE,
     git_blob_id,
     sha256,
+    write_imported_model,
     write_stub_model,
 )
 
@@ -266,7 +267,7 @@ def test_verify_checks_file_hashes(home, location):
 
 def test_remove_deletes_all_copies_unless_downloading(home):
     store = make_store(home, EXO_MODELS_DIRS=str(home / "b"))
-    folders = [write_stub_model(home / "models/org--tiny"), write_stub_model(home / "b/org--tiny")]
+    folders = [write_imported_model(home / "models/org--tiny"), write_imported_model(home / "b/org--tiny")]
     unrelated = write_stub_model(home / "models/org--other")
     with (folders[0] / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -278,19 +279,6 @@ def test_remove_deletes_all_copies_unless_downloading(home):
         store.remove("org/tiny")
     with pytest.raises(errors.NotFoundError, match="org/tiny is not on this machine"):
         store.verify("org/tiny", lambda *_: None)
-
-
-def test_remove_deletes_symlinks_but_not_targets(home):
-    precious = write_stub_model(home / "precious")
-    (home / "models").mkdir()
-    (home / "models/org--tiny").symlink_to(precious)
-    inner = write_stub_model(home / "models/org--b")
-    (inner / "more").symlink_to(precious)
-    store = make_store(home)
-    assert store.remove("org/tiny") == [home / "models/org--tiny"]
-    store.remove("org/b")
-    assert {path.name for path in precious.iterdir()} == set(REQUIRED_FILES)
-    assert list((home / "models").iterdir()) == []
 
 
 @pytest.mark.parametrize("name", INVALID_MODEL_NAMES)

@@ -34,7 +34,7 @@ def jobs(monkeypatch):
 
 
 def read_files(folder):
-    return {file.name: file.read_bytes() for file in folder.iterdir()}
+    return {file.name: file.read_bytes() for file in folder.glob("[!.]*")}
 
 
 def edit_config(folder, **changes):

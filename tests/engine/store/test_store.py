@@ -213,9 +213,9 @@ async def test_resolve_fetches_metadata_and_fetch_downloads_files(home, hub):
     progress = []
     folder = await store.fetch(card, lambda *update: progress.append(update))
     assert folder == home / "models" / "org--tiny" == store.model_path(card)
-    assert list_files(home) == sorted(
-        f"models/org--tiny/{name}" for name in (".exo-files.json", ".lock", *REQUIRED_FILES)
-    )
+    records = [f".{name}.sha256" for name in REQUIRED_FILES]
+    names = (".exo-files.json", ".lock", *REQUIRED_FILES, *records)
+    assert list_files(home) == sorted(f"models/org--tiny/{name}" for name in names)
     assert {name: (folder / name).read_bytes() for name in REQUIRED_FILES} == REQUIRED_FILES
     assert progress == sorted(set(progress))
     total = sum(map(len, REQUIRED_FILES.values()))

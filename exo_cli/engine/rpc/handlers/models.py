@@ -183,6 +183,7 @@ class LocalModelHandlers:
         """Delete `model` and return the `deleted` paths. For a preset, `kept` names its base model if that is stored.
 
         Without `force`, files stay while presets or adapters need them, and `needed_by` names those.
+        `remaining` lists what exo did not write, and has left in the `deleted` directories or in another copy.
 
         An abbreviation raises NotFoundError with the `full_name` in its details: it could be the name of a preset or
         import that is already deleted, and repeating that command must not delete a similarly named download.
@@ -202,13 +203,15 @@ class LocalModelHandlers:
             raise ConflictError(f"{name} is placed on this node", hint, details={"full_name": name})
         if dependents and not params.get("force"):
             return {"revision": self._node.state.index, "item": {"model": name, "deleted": [], "needed_by": dependents}}
-        directories = await trio.to_thread.run_sync(self._node.store.remove, name)
+        confirmed = [Path(path) for path in params.get("confirmed") or ()]
+        directories = await trio.to_thread.run_sync(self._node.store.remove, name, confirmed)
         if self._on_removed:
             await self._on_removed(name)
-        return {
-            "revision": self._node.state.index,
-            "item": {"model": name, "deleted": [str(path) for path in directories]},
-        }
+        item = {"model": name, "deleted": [str(path) for path in directories]}
+        folders = {*directories, *self._node.store.own_folders(name)}
+        if remaining := await trio.to_thread.run_sync(lambda: [str(path) for f in folders for path in f.glob("*")]):
+            item["remaining"] = sorted(remaining)
+        return {"revision": self._node.state.index, "item": item}
 
     async def remove_download(self, params: rpc.ModelParams, emit: object) -> rpc.ItemResult[rpc.Model]:
         """Like `remove_model`, but refuse whatever the hub cannot supply again, such as an import or a preset."""

@@ -16,6 +16,7 @@ or `{"error": ...}`. The process exits when stdin closes.
 
 import errno
 import json
+import logging
 import os
 import sys
 import threading
@@ -27,12 +28,12 @@ from pathlib import Path
 from exo_cli.engine.core.errors import PERMANENT, ExoError, FailedError, InternalError, NotFoundError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.models.weight_files import FileSelection, parse_file_selection
-from exo_cli.engine.store.files import MANIFEST
 from exo_cli.engine.store.hub.download import download_model, no_space_error
 from exo_cli.engine.store.hub.endpoint import default_hub
 from exo_cli.engine.store.hub.metadata import fetch_card_metadata, search_models
 from exo_cli.engine.store.hub.retry import RetryPolicy
 from exo_cli.engine.store.hub.skeleton import download_skeleton
+from exo_cli.engine.store.manifest import discard_manifest
 
 # Short enough to report an unresponsive hub within the CLI's one-minute request timeout.
 INTERACTIVE_RETRY_POLICY = RetryPolicy(
@@ -47,7 +48,7 @@ def handle_files(name: str, selection: FileSelection, folder: Path, copies: list
         download_model(hub, name, folder, copies, lambda *counts: _emit({"progress": counts}), selection)
     except NotFoundError:
         # The pinned commit no longer exists. Unpin it so that the next download resolves the revision again.
-        (folder / MANIFEST).unlink(missing_ok=True)
+        discard_manifest(folder)
         raise
     except OSError as error:  # Retrying cannot fix a full or unwritable disk.
         if error.errno in {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}:
@@ -62,6 +63,13 @@ _STDOUT_LOCK = threading.Lock()
 
 def _emit_log(message: str) -> None:
     _emit({"note": message})
+
+
+class _NoteHandler(logging.Handler):
+    """Passes log messages to the parent, which discards this process's stderr."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        _emit_log(record.getMessage())
 
 
 def _emit(value: dict[str, object]) -> None:
@@ -79,6 +87,7 @@ def _exit_with_parent() -> None:
 def main(name: str, operation: Callable[[], dict[str, object]]) -> int:
     """Run `operation`, emit its result or error, and return the exit code."""
     threading.Thread(target=_exit_with_parent, daemon=True).start()
+    logging.getLogger("exo_cli").addHandler(_NoteHandler())
     try:
         _emit({"answer": operation()})
     except ExoError as error:

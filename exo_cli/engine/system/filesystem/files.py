@@ -129,10 +129,12 @@ def create_once(target: Path, create: Callable[[Path], None]) -> Path:
     return target
 
 
-def clean_up_partial(target: Path) -> None:
-    """Remove the leftovers of a killed `create_once`, unless another process is building `target` now."""
+def clean_up_partial(target: Path) -> bool:
+    """Remove the leftovers of a killed `create_once`. Return False if there are none, or `target` is being built."""
     with suppress(OSError), lock_target(target, "r", fcntl.LOCK_EX | fcntl.LOCK_NB):
         _remove_staging_dirs(target)
+        return True
+    return False
 
 
 @contextmanager
@@ -161,10 +163,32 @@ def _is_same_file(fd: int, path: Path) -> bool:
         return False
 
 
+def list_staging_dirs(target: Path) -> list[Path]:
+    """Return the directories in which `create_once` builds `target`, or did until it was killed."""
+    return list(target.parent.glob(f".{target.name}.draft-*"))
+
+
 def _remove_staging_dirs(target: Path) -> None:
     """Remove the staging directories of `target`. The caller holds its lock, so all of them are stale."""
-    for stale in target.parent.glob(f".{target.name}.draft-*"):
+    for stale in list_staging_dirs(target):
         shutil.rmtree(stale, ignore_errors=True)
+
+
+def remove_files(folder: Path, is_own: Callable[[Path], object]) -> None:
+    """Delete the files and links under `folder` that `is_own` accepts, and the directories that this empties.
+
+    Use this instead of `rmtree` wherever a user can put files. It follows no link in `folder`. Raises OSError.
+    """
+    emptied = {folder}
+    for parent, subfolders, files in os.walk(folder, topdown=False):
+        directory = Path(parent)
+        for path in (directory / name for name in (*subfolders, *files)):
+            if (path.is_symlink() or not path.is_dir()) and is_own(path):
+                path.unlink(missing_ok=True)
+                emptied.update(path.parents)
+        if directory in emptied:
+            with suppress(OSError):  # Something else is in it.
+                directory.rmdir()
 
 
 _MAX_JSON_BYTES = 1 << 26
@@ -201,6 +225,15 @@ def check_new_file(path: Path, hint: str, detail: str = "") -> None:
         raise UsageError(f"{quote_path(path)} already exists{detail}; not overwriting it", hint)
     if not os.path.isdir(path.absolute().parent):  # noqa: PTH112 - Path.is_dir raises PermissionError
         raise write_error(path, "no such directory")
+
+
+def check_replaceable(path: Path, content: bytes) -> None:
+    """Raise UsageError unless `path` is absent or, like every version that exo wrote, has the first line of `content`.
+
+    Raises OSError if the file cannot be read.
+    """
+    if path.is_symlink() or (path.is_file() and path.read_bytes().splitlines()[:1] != content.splitlines()[:1]):
+        raise UsageError(f"exo did not write {quote_path(path)}, and leaves it unchanged", f"ls -l {quote_path(path)}")
 
 
 def quote_path(path: Path | str) -> str:

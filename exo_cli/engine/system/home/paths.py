@@ -125,6 +125,8 @@ def _write_new_node_id(path: Path) -> None:
 
 
 APP_NAME = "exo-cli"
+PREFIX_FILE_NAME = re.compile(r"([a-z]+-[0-9]+-)?[0-9a-f]{32}(\.[0-9a-f]+|\.safetensors)?|\.[0-9]+\.tmp")
+"""The names that the engines of all releases write under `Paths.prefixes`. Any other file there is the user's."""
 # Socket paths are limited to 108 bytes on Linux and 104 on macOS, including the terminating NUL.
 _MAX_SOCKET_PATH_BYTES = 100
 

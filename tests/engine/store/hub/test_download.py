@@ -98,7 +98,8 @@ def fetch(hub, tmp_path, monkeypatch):
 def test_download_fetches_only_required_files(hub, fetch):
     fetch()
     assert fetch.files() == REQUIRED_FILES
-    assert {path.name for path in fetch.folder.iterdir()} == {*REQUIRED_FILES, MANIFEST, ".lock"}
+    records = {f".{name}.sha256" for name in REQUIRED_FILES}
+    assert {path.name for path in fetch.folder.iterdir()} == {*REQUIRED_FILES, *records, MANIFEST, ".lock"}
     total = sum(map(len, REQUIRED_FILES.values()))
     assert fetch.progress == sorted(set(fetch.progress))
     assert (fetch.progress[0], fetch.progress[-1]) == ((0, total), (total, total))
@@ -351,6 +352,10 @@ def test_manually_copied_files_are_kept_if_valid(hub, fetch):
     fetch.folder.mkdir()
     (fetch.folder / WEIGHTS_FILE).write_bytes(WEIGHTS)
     (fetch.folder / "tokenizer.json").write_bytes(OTHER_TOKENIZER)
+    with pytest.raises(FileExistsError, match=r"did not write it.*tokenizer\.json"):
+        fetch()
+    assert fetch.files() == {WEIGHTS_FILE: WEIGHTS, "tokenizer.json": OTHER_TOKENIZER}
+    (fetch.folder / "tokenizer.json").unlink()
     fetch()
     assert fetch.files() == REQUIRED_FILES
     assert hub.requested_ranges() == []
@@ -374,7 +379,7 @@ def test_download_never_writes_through_symlinks(hub, fetch, tmp_path):
     (fetch.folder / "config.json").unlink()
     (fetch.folder / "config.json").symlink_to(tmp_path / "precious")
     fetch()
-    assert fetch.files() == REQUIRED_FILES
+    assert fetch.files() == REQUIRED_FILES | {"config.json.changed-1": b"precious"}
     assert (tmp_path / "precious").read_bytes() == b"precious"
     assert not any((tmp_path / "outside").iterdir())
 

@@ -85,7 +85,7 @@ CHANGES = {
     "pull_model": Call("Download a model to this node.", ("model",)),
     "verify_model": Call("Check a model's files against their checksums.", ("model",)),
     "remove_model": Call(
-        "Delete a preset or a model's files; with `force`, even if others need them.", ("model", "force")
+        "Delete a preset or a model's files; with `force`, even if others need them.", ("model", "force", "confirmed")
     ),
     "remove_download": Call("Delete the files of a downloaded model.", ("model",)),
     "import_model": Call("Import the absolute `path` under the name `model`.", ("path", "model")),

@@ -605,6 +605,7 @@ class Model(ModelCopy, BaseModelName, total=False):
     deleted: list[str]
     kept: str
     needed_by: list[str]
+    remaining: list[str]
     format_note: str
 
 

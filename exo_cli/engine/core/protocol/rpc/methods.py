@@ -218,11 +218,13 @@ class ModelParams(TypedDict, total=False):
     """A model. `presets: false` omits presets from a list, and `local` keeps the node from asking a peer.
 
     With `brief`, `model_info` omits the capabilities, which are slow to read. `details` is for the lists.
-    With `force`, `remove_model` also deletes files that a preset or adapter needs.
+    With `force`, `remove_model` also deletes files that a preset or adapter needs. It deletes files that exo has no
+    record of writing only if they are `confirmed`: the error `unconfirmed` lists them.
     """
 
     model: str | None
     force: bool
+    confirmed: list[str]
     presets: bool
     local: bool
     brief: bool

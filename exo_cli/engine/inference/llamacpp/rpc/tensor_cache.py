@@ -13,6 +13,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.inference.fallbacks import report_fallback
+from exo_cli.engine.system.filesystem.files import remove_files
 
 DIGEST_BYTES, BLOCK_BYTES = 32, 4 << 20
 MAX_CACHE_BYTES = 100 << 30
@@ -44,7 +45,7 @@ class TensorCache:
             self._lock = os.open(self._folder, os.O_RDONLY)
             fcntl.flock(self._lock, fcntl.LOCK_SH)
             os.utime(self._folder)  # Mark it as the most recently used.
-            folders = sorted(root.iterdir(), key=os.path.getmtime)
+            folders = sorted(filter(_is_model_folder, root.iterdir()), key=os.path.getmtime)
             self._evictable = [folder for folder in folders if folder != self._folder]
             used_bytes = sum(map(_count_bytes, folders))
             free_bytes_without_cache = used_bytes + shutil.disk_usage(root).free
@@ -65,7 +66,8 @@ class TensorCache:
             block = (self._folder / digest.hex()).read_bytes()
             if digest_block(block) == digest:
                 return block
-        shutil.rmtree(self._folder, ignore_errors=True)
+        with suppress(OSError):
+            remove_files(self._folder, _is_block)
         return None
 
     def store(self, digest: bytes, block: bytes) -> None:
@@ -103,14 +105,22 @@ class TensorCache:
             if self._has_stopped_storing:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # It raises if another load is using the folder.
                 for file in self._folder.iterdir():
-                    if file.name not in self._used_by_this_load:  # Such as the layers of an earlier split.
+                    if _is_block(file) and file.name not in self._used_by_this_load:  # Such as an earlier split's.
                         file.unlink()
         os.close(lock)
 
 
+def _is_model_folder(path: Path) -> bool:
+    return bool(re.fullmatch(r"[0-9a-f]{16}", path.name)) and not path.is_symlink()
+
+
+def _is_block(file: Path) -> bool:
+    return bool(_DIGEST_NAME.fullmatch(file.name) or re.fullmatch(r"[0-9]+\.partial", file.name))
+
+
 def _count_bytes(folder: Path) -> int:
     with suppress(OSError):
-        return sum(file.stat().st_size for file in folder.iterdir())
+        return sum(file.stat().st_size for file in folder.iterdir() if _is_block(file))
     return 0
 
 
@@ -121,7 +131,7 @@ def _evict(folder: Path) -> int:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             size = _count_bytes(folder)
-            shutil.rmtree(folder)
+            remove_files(folder, _is_block)
             return size
         finally:
             os.close(lock)

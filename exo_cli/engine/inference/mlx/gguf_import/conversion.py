@@ -2,9 +2,9 @@
 
 import json
 import os
-import shutil
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ from exo_cli.engine.inference.mlx.device import release_heap
 from exo_cli.engine.inference.mlx.gguf_import.tokenizer import VOCABULARY_KEYS, Vocabulary
 from exo_cli.engine.inference.model_files import load_model_json, read_gguf_headers
 from exo_cli.engine.store.files import CONFIG, INDEX
-from exo_cli.engine.store.gguf_cache import cache_names
+from exo_cli.engine.store.gguf_cache import cache_names, remove_conversion
 from exo_cli.engine.store.gguf_reader import read_header
 from exo_cli.engine.system.filesystem.files import atomic_write, create_once
 from exo_cli.engine.system.machine.resources import usable_cpu_count
@@ -55,8 +55,11 @@ def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | N
     folder = cache_folder / (current_native_name if converter.is_native else current_name)
     outdated_folders = [cache_folder / name for name in outdated_names]
     create_once(folder, lambda temp_dir: converter.write_configs(temp_dir, has_index=True))
+    if not (folder / INDEX).exists():  # The conversion was removed, but a file of the user's kept its folder.
+        converter.write_configs(folder, has_index=True)
     for old_folder in outdated_folders:
-        shutil.rmtree(old_folder, ignore_errors=True)
+        with suppress(OSError):
+            remove_conversion(old_folder)
     _write_missing_files(folder, converter, layers)
     return folder
 
@@ -145,7 +148,7 @@ class _Converter:
                 for weight in weights:
                     weight_map.update({parameter.name: file for parameter in weight.parameters})
             documents[INDEX] = {"weight_map": weight_map}
-        folder.mkdir()
+        folder.mkdir(exist_ok=True)
         for name, document in documents.items():
             (folder / name).write_text(json.dumps(document, indent=1))
 

@@ -18,12 +18,13 @@ from exo_cli.engine.inference.mlx.affine import CHUNK_WEIGHTS, Array, fit_scales
 from exo_cli.engine.inference.mlx.loading.loader import load_with_mlx_lm, open_model_directory
 from exo_cli.engine.inference.mlx.loading.mixed_precision import BASE_FORMAT, choose_formats
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full
-from exo_cli.engine.store.files import CONFIG, INDEX, MANIFEST, is_auxiliary_file
+from exo_cli.engine.store.checksums import record_file
+from exo_cli.engine.store.files import CONFIG, INDEX, is_auxiliary_file
 from exo_cli.engine.system.filesystem.files import create_once
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 # These describe the source's weights, not the quantized ones.
-_NOT_COPIED = (CONFIG, INDEX, MANIFEST)
+_NOT_COPIED = (CONFIG, INDEX)
 
 _Quantizers = dict[str, Callable[[], dict[str, mx.array]]]
 """Functions that compute a module's parameters, by its path."""
@@ -65,6 +66,8 @@ def _write_quantized(source: Path, temp_dir: Path, bits: int | None, on_progress
     for file in folder.path.iterdir():
         if file.is_file() and is_auxiliary_file(file.name) and file.name not in _NOT_COPIED:
             shutil.copyfile(file, temp_dir / file.name)
+    for file in list(temp_dir.iterdir()):
+        record_file(file)
 
 
 def _prepare_mixed_precision(model: Any, config: dict[str, Any]) -> tuple[dict[str, Any], _Quantizers]:

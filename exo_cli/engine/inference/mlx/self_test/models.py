@@ -4,7 +4,6 @@ Head sizes and weight formats are those of published models, and the matrices ar
 """
 
 import copy
-import hashlib
 import json
 from pathlib import Path
 from typing import Any, cast
@@ -17,7 +16,7 @@ from numpy.typing import NDArray
 
 from exo_cli.engine.core.protocol.self_test import CONTEXT_TOKENS, PLAIN_ARCHITECTURE, VOCAB_SIZE, WINDOW_TOKENS
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
-from exo_cli.engine.store.checksums import record_download
+from exo_cli.engine.store.checksums import record_file
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
 
@@ -145,7 +144,7 @@ def write_model(folder: Path, config: dict[str, Any]) -> dict[str, mx.array]:
     file = folder / "model.safetensors"
     mx.save_safetensors(str(file), weights)
     # Put the checksum next to the file, or the model store would keep its own record of this temporary model.
-    record_download(file, hashlib.sha256(file.read_bytes()).hexdigest())
+    record_file(file)
     (folder / "config.json").write_text(json.dumps(config))
     _write_tokenizer(folder)
     return weights
