@@ -142,7 +142,7 @@ class BugReport:
     def _learn_values(self) -> None:
         """Tell the redactor what the nodes and this machine know, before it sees any text that may mention that."""
         learn = self._redactor.learn_names
-        learn({"name": platform.node(), "user": os.environ.get("USER"), "path": os.environ.get("HOME")})
+        learn({"name": platform.node(), "user": os.environ.get("USER")})
         learn(self._known_values)
         with self._tolerate("read the remembered options"):
             learn(read_options(self._host.paths))
@@ -154,11 +154,8 @@ class BugReport:
         for name, value in os.environ.items():
             if name.upper() in _ADDRESS_VARIABLES:
                 learn(value, "address")
-            elif name.startswith(("EXO_", "HF_", "XDG_")):
-                if name.endswith(("_TOKEN", "_KEY", "_SECRET")) and len(value) >= _MIN_SECRET_CHARS:
-                    learn(value, "secret")
-                else:
-                    learn(value.split(os.pathsep), "path")
+            elif name.endswith(("_TOKEN", "_KEY", "_SECRET")) and len(value) >= _MIN_SECRET_CHARS:
+                learn(value, "secret")
 
     def _gather(self, stream: BinaryIO) -> State:
         """Export the event log to `stream`, find and query the nodes, and return the cluster's latest state."""
@@ -242,7 +239,6 @@ class BugReport:
                         node.error = f"another node answers at {endpoint}"
                         continue
                     item = client.call(rpc.node(installed=True))["item"]
-                    self._known_values.append({"log_dir": item.get("log_dir")})
                     node.installed = item.get("installed")
                     node.status = {key: item.get(key) for key in _STATUS_KEYS}
                     faults = client.call(rpc.status())["item"].get("faults", ())
@@ -298,9 +294,7 @@ class BugReport:
         if size_bytes > MAX_READ_BYTES:  # The page may begin inside a traceback.
             lines = [OMITTED, *lines]
         unique_lines = [line for line, _repeats in groupby(mask(lines))]
-        # A value that is cut in two might not be recognized, so the last cut follows the redaction.
-        lines = [line[: 4 * MAX_LINE_CHARS] for line in unique_lines[-MAX_LOG_LINES:]]
-        return [self._redactor.redact_text(line)[:MAX_LINE_CHARS] for line in lines]
+        return [self._redactor.redact_text(line)[:MAX_LINE_CHARS] for line in unique_lines[-MAX_LOG_LINES:]]
 
     @contextmanager
     def _tolerate(self, action: str) -> Iterator[None]:

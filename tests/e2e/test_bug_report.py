@@ -1,6 +1,7 @@
 """`exo doctor --report` on real nodes, some of which are down."""
 
 import json
+import re
 from itertools import repeat
 from random import Random
 
@@ -16,7 +17,7 @@ from tests.support.private_values import PrivateValues
 from tests.support.tiers import sample
 
 pytestmark = pytest.mark.long
-ERROR = "the flux capacitor is cold"
+ERROR = "the attention kernel is cold"
 
 
 def make_report(home, file):
@@ -35,7 +36,11 @@ def test_report_without_a_local_node_has_what_happened_since(new_home, script, t
     engine = script(f"on load print {ERROR} on cellar", f"print {OutputSection.STARTUP}", "print zebra", "abort")
     other.place("org/tuned", engine)
     other.spawn("chat", "--model", "org/tuned", "zebra")
-    wait_until(lambda: "zebra" in str(other.events("RunnerStatusUpdated")), "a crash that quotes the prompt")
+    wait_until(lambda: "SIGABRT" in str(other.events("RunnerStatusUpdated")), "a crash that prints the prompt")
+    assert "zebra" not in str(other.records())
+    [runner_id] = set(re.findall(r"see exo runners logs ([\w-]+)", str(other.records())))
+    assert "zebra" in other.exo("runners", "logs", runner_id).ok().out
+    assert {file.parent for file in other.find_files_containing(b"zebra")} == {other.paths.runner_logs}
 
     file = tmp_path / "report.json"
     report, warnings = make_report(local, file)
@@ -78,7 +83,7 @@ def test_values_planted_in_options_and_errors_stay_out(seed, homes_root, cache, 
     known = f"{name} {token} {folder} {model}"
     scripts = {
         "load": [*(f"on load print {values.message()}" for _ in range(100)), f"on load raise {ERROR} {known}"],
-        "exit": [f"on load print gears jammed: {values.message()} {known}", "on load exit 3"],
+        "exit": [f"on load print driver stuck: {values.message()} {known}", "on load exit 3"],
         "request": [
             *("request 1:", f"raise CUDA error: warp drive offline near {values.ipv6()} {prompt}"),
             *("request 2:", f"token {answer}", "sleep 0.1", f"raise choked on {answer}"),
@@ -115,17 +120,27 @@ def test_values_planted_in_options_and_errors_stay_out(seed, homes_root, cache, 
                 home.spawn("chat", "--model", placed["model"], prompt)
             wait_until(lambda: any(runner["error"] for runner in home.runners()), "a failure")
             home.clear()
-        program.write_text(f'#!/bin/sh\necho "$0 has rusty bolts near {values.host()}" >&2\nexit 1\n')
+        program.write_text(f'#!/bin/sh\necho "$0 has broken links near {values.host()}" >&2\nexit 1\n')
         report, _ = make_report(home, tmp_path / "report.json")
         home.exo("node", "stop").ok()
         home.spawn(
-            "node", "start", "--name", name, "--peer", "[::1]:7101", "--interface", interface, "--prefer-link", link
+            "node",
+            "start",
+            "--reset",
+            "--name",
+            name,
+            "--peer",
+            "[::1]:7101",
+            "--interface",
+            interface,
+            "--prefer-link",
+            link,
         )
         wait_until(lambda: (home.show() or {}).get("peer_errors"), "an unreachable peer")
         later, _ = make_report(home, tmp_path / "later.json")
     text = json.dumps([report, later], ensure_ascii=False)
     assert values.find_leaks(text) == []
-    causes = (ERROR, "gears jammed", "CUDA error: warp drive offline near HOST", "choked on", "DeviceLost", "rusty")
+    causes = (ERROR, "driver stuck", "RuntimeError ... CUDA error", "DeviceLost", "has broken links")
     assert [cause for cause in causes if cause not in text] == []
     assert report["nodes"][0]["name"] == later["nodes"][0]["name"]
 
@@ -169,7 +184,9 @@ def test_values_planted_by_a_hub_and_an_adopted_server_stay_out(seed, homes_root
         assert home.find_files_containing(prompt.encode()) == []
     text = json.dumps(report, ensure_ascii=False)
     assert values.find_leaks(text) == []
-    assert [cause for cause in ("gears jammed", "HTTP 500", "is denied", "does not match") if cause not in text] == []
+    assert [
+        cause for cause in ("failed (bad_request)", "HTTP 500", "is denied", "does not match") if cause not in text
+    ] == []
 
 
 def test_report_of_a_machine_that_never_ran_a_node(new_home, tmp_path):

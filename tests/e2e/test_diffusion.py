@@ -26,6 +26,7 @@ def test_image_command_places_generates_and_cancels(new_home, tmp_path):
         options = ("-m", MODEL, "--size", "64x64", "--steps", 2, "--count", 2, "--seed", 1, "-o", "json")
         result = home.exo("image", *options, *out, stdin="a dog\n", seconds=300).ok()
     assert result.items == [{"path": str(tmp_path / f"dog-{i}.png"), "seed": i, "model": MODEL} for i in (1, 2)]
+    assert (tmp_path / "dog-1.png").stat().st_mode & 0o777 == 0o600
     expected = library_pixels(folder, "a dog", seed=2, width=64, height=64, steps=2).astype(int)
     # The runner uses another BLAS than this process.
     assert np.abs(pixels((tmp_path / "dog-2.png").read_bytes()) - expected).max() <= 1 < expected.std()

@@ -120,7 +120,7 @@ def unknown_pre_tokenizer(pair):
     model.write_bytes(model.read_bytes().replace(b"\0smollm", b"\0tekko9", 1))
     pair.start()
     pair.place(model)
-    return "unknown pre-tokenizer type: 'tekko9'"
+    return "unknown pre-tokenizer type"
 
 
 def no_file_descriptors(pair):
@@ -138,7 +138,6 @@ def segfault_in_wheel(pair):
             pair.ask(json_schema=json.dumps(schema))
     Path(f"/proc/{pair.runner.pid}/fd/2").write_text(f"parse: error parsing grammar: expecting name at\n\n{PROMPT}\n")
     pair.runner.send_signal(signal.SIGSEGV)
-    wait_until(lambda: PROMPT in str(pair.first.records()), "the prompt in the event log")
     return "SIGSEGV"
 
 
@@ -161,6 +160,7 @@ def test_report_has_the_evidence_and_nothing_private(fault, tmp_path_factory, ca
         pair = Pair(root, stack, cache)
         evidence = fault(pair)
         wait_until(lambda: re.search(evidence, json.dumps(pair.first.records())), evidence, WAIT_SECONDS)
+        assert PROMPT not in str(pair.first.records())
         warnings = pair.first.exo("doctor", "--report", file).ok().err
         incidents = pair.first.exo("replay", file, "-o", "json").ok().item["incidents"]
 

@@ -56,7 +56,7 @@ GPU_WATCHDOG = "Impacting Interactivity"
 _SHORTAGES = {
     FailureCause.DEVICE_MEMORY: re.compile(
         r"OutOfDeviceMemory|(?:cuda|hip)Malloc|(?:CUDA|ROCm|HIP) error: out of memory|\[metal::malloc\]"
-        r"|Insufficient Memory|(?:unable|failed) to allocate (?:CUDA|ROCm|Vulkan|MTL|Metal|SYCL)\d* "
+        r"|Insufficient Memory|(?:unable|failed) to allocate (?:CUDA|ROCm|Vulkan|MTL|Metal|SYCL)\d* (?:buffer)?"
         r"|to allocate RPC|CUBLAS_STATUS_ALLOC_FAILED|UR_RESULT_ERROR_OUT_OF_DEVICE_MEMORY"
         r"|CUDA error: the resource allocation failed"
     ),

@@ -27,6 +27,7 @@ from exo_cli.engine.core.protocol.messages import (
     PollResponse,
     StartGeneration,
 )
+from exo_cli.engine.core.replay.scrubbing import extract_error_phrases
 from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import (
@@ -59,8 +60,6 @@ _ADMIT_TIMEOUT_SECONDS, _ADMIT_RETRY_SECONDS = PAUSE_SECONDS + 30.0, 0.5
 _MAX_LOGGED_ERROR_CHARS = 500
 _MAX_REMEMBERED_TASKS = 1024
 """A peer repeats an admission if its link goes silent, and the copy can arrive after the task has ended."""
-_NODE_FIELDS: dict[str, bool | set[str]] = {"client_id": True, "checkpoint": {"request_id", "seed"}}
-"""The parameters that a node adds to a request. They are not private, and can match a number in an error by chance."""
 _LOG = logging.getLogger(__name__)
 
 InputSink = Callable[[Input], Awaitable[None]]
@@ -86,8 +85,6 @@ class RequestManager:
         self.params: dict[str, GenerationParams] = {}
         self._tasks: dict[str, GenerationTask] = {}
         self._streams_for_timing: dict[str, Stream] = {}  # The registry drops a stream when its client leaves.
-        self._output_texts: dict[str, list[str]] = {}  # Kept only to mask them in an error.
-        self._last_engine_error = ""
         self._tasks_with_lost_reader: set[str] = set()
         self._speed_sample_task_id: str | None = None  # The task that has run alone since its admission.
         self._recent_task_ids = deque[str](maxlen=_MAX_REMEMBERED_TASKS)
@@ -209,8 +206,6 @@ class RequestManager:
             if isinstance(output, StepText):
                 if output.prompt_usage is not None:
                     stream.put_prompt_usage(output.prompt_usage)
-                if output.task_id in self.params:
-                    self._output_texts.setdefault(output.task_id, []).append(output.text)
                 stream.count_tokens(output.tokens, trio.current_time())
                 stream.put_text(output.text, output.kind, output.logprobs, output.generated)
                 if output.call is not None:
@@ -234,23 +229,10 @@ class RequestManager:
             # Nobody cancelled the task, so the runner was told to stop.
             await self.abort(EndTask(done.task_id, "runner_failed", "the runner was shut down"))
         else:
-            # An engine error may quote the prompt, so the client gets the message and the event log only the code.
-            self._log_engine_error(done)
+            # An engine error may quote the prompt, so only the client gets all of it.
+            if done.error:
+                _LOG.info("request %s failed (%s): %s", done.task_id, done.code, extract_error_phrases(done.error))
             await self._finish_task(done, logged_error=done.code)
-
-    def _log_engine_error(self, done: Done) -> None:
-        """Write a request's error to the node's log, without the words of any running request or its answer."""
-        # One error can fail a whole batch. Only at its first task are all the requests that it may quote still known.
-        if not done.error or done.error == self._last_engine_error:
-            return
-        self._last_engine_error = done.error
-        if done.task_id not in self.params:
-            return
-        from exo_cli.engine.core.replay.scrubbing import mask_request_error  # Its patterns would slow down the start.
-
-        texts = [params.model_dump_json(exclude=_NODE_FIELDS, exclude_defaults=True) for params in self.params.values()]
-        texts += map("".join, self._output_texts.values())
-        _LOG.info("request %s failed: %s", done.task_id, mask_request_error(done.error, texts))
 
     async def abort(self, end: EndTask) -> None:
         """End a task early, because the replica aborted it or it lost a worker rank, and tell `on_abort`."""
@@ -263,7 +245,6 @@ class RequestManager:
         """Forget a task, finish its stream, and report its outcome and timing to the replica."""
         task = self._tasks.pop(done.task_id, None)
         params = self.params.pop(done.task_id, None)
-        self._output_texts.pop(done.task_id, None)
         stream = self._streams_for_timing.pop(done.task_id, None)  # A worker rank has no stream.
         if done.task_id in self._tasks_with_lost_reader:  # Losing the reader cancels a task, but counts as a failure.
             self._tasks_with_lost_reader.remove(done.task_id)

@@ -36,6 +36,7 @@ from exo_cli.engine.replay.query import resolve_negative_indexes
 from exo_cli.engine.replay.source import STANDARD_OUTPUT, LogSource, SkipPolicy, fold_source
 from exo_cli.engine.store.catalogue import load_builtin_catalog
 from exo_cli.engine.system.filesystem.files import check_new_file, open_atomic, quote_path
+from exo_cli.engine.system.software.vocabulary import load_vocabulary
 
 _MISMATCHED_HASH = "0" * 64
 _DEFAULT_HEADER = SegmentHeader(
@@ -46,7 +47,8 @@ _DEFAULT_HEADER = SegmentHeader(
 def create_redactor(alias_key: str = "") -> Redactor:
     """Return a redactor that keeps the names of models from the catalog's publishers."""
     public_entries = load_builtin_catalog().values()
-    return Redactor({model_id.partition("/")[0] for entry in public_entries for model_id in entry.model_ids}, alias_key)
+    public_owners = {model_id.partition("/")[0] for entry in public_entries for model_id in entry.model_ids}
+    return Redactor(load_vocabulary(), public_owners, alias_key)
 
 
 def export_log(

@@ -70,13 +70,14 @@ class Postmortem:
             for path in filter(None, (load.model_path, load.draft_path, load.adapter_path, load.projector_path)):
                 self._files |= await trio.to_thread.run_sync(identify_model_files, Path(path), abandon_on_cancel=True)
 
-    async def explain(self, status: RunnerFailed, exit_code: int | None) -> RunnerFailed:
+    async def explain(self, status: RunnerFailed, exit_code: int | None, evidence: str = "") -> RunnerFailed:
         """Return a copy of the runner's reported `status`, with the failure's cause and the process's `exit_code`.
 
         The runner may report a failure as permanent, which means that a retry would repeat it. The result keeps that
-        verdict, unless an outside kill or a damaged model file explains the failure.
+        verdict, unless an outside kill or a damaged model file explains the failure. `evidence` is the whole error, if
+        the status has only its summary.
         """
-        message = status.error_message or ""
+        message = evidence or status.error_message or ""
         # Trust only the code in the runner's report, because a library can end the process with any `exit_code`.
         is_permanent = status.exit_code in PERMANENT_EXIT_CODES.values()
         failure = _add_exit_status(status, exit_code)
@@ -89,7 +90,11 @@ class Postmortem:
             return external_kill
         cause = find_stated_cause(message)
         if cause is None and (fault := await self._find_file_fault()):  # A retry can succeed once the file is restored.
-            fields = {"cause": fault.cause, "path": str(fault.path), "error_message": f"{fault}: {message}"}
+            fields = {
+                "cause": fault.cause,
+                "path": str(fault.path),
+                "error_message": f"{fault}: {status.error_message}",
+            }
             return failure.model_copy(update=fields)
         if cause is None and message.startswith(HEALTH_CHECK_FAILED):
             cause = FailureCause.HEALTH_CHECK

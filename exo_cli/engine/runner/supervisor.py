@@ -28,6 +28,7 @@ from pydantic import ValidationError
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.replay.scrubbing import summarize_crash
 from exo_cli.engine.core.runners import OUTPUT_HEADING_PREFIX, OutputSection, RunnerFailed, RunnerShutdown, RunnerStatus
 from exo_cli.engine.runner.launch import RUNNER_ARGV, Launch, StandbyRunner, build_environment, open_runner
 from exo_cli.engine.runner.postmortem import EXTERNAL_SIGNALS, Postmortem, find_stated_cause
@@ -167,7 +168,6 @@ def _sanitize_line(line: bytes) -> str:
     return "".join(character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text)
 
 
-_MAX_MESSAGE_CHARACTERS = 4000
 WATCHDOG_INTERVAL_SECONDS = 0.5
 
 
@@ -231,11 +231,8 @@ class ProcessHost:
         log = RotatingFile(log_path(self._log_dir, assign.runner_id), LOG_FILE_BYTES)
         runner = RunnerSupervisor(process, log, self._shutdown_timeouts, Watchdog(self._stall_timeouts))
         await runner.supervise(assign, on_start, on_report)
-        final_status = await runner.final_status()
-        if isinstance(final_status, RunnerFailed):
-            first_line = f"runner failed: {final_status.error_message}".partition("\n")[0]
-            with closing(log):  # Log the cause, which a killed runner cannot do itself.
-                log.write(f"{OutputSection.EXIT}\n{first_line}\n".encode())
+        with closing(log):
+            final_status = await runner.final_status(assign.runner_id)
         await on_report(StatusReport(status=final_status))
 
     async def _spawn(self, assign: Assign) -> trio.Process:
@@ -273,6 +270,7 @@ class RunnerSupervisor:
         self._stderr = PipeReader(stderr)
         self._tail = OutputTail()
         self._section = OutputSection.STARTUP
+        self._logged_section: OutputSection | None = None
         self._postmortem = Postmortem(process.pid)
         self._outbox, self._commands = trio.open_memory_channel[RunnerCommand](16)
         self._phase: str | None = None
@@ -332,14 +330,29 @@ class RunnerSupervisor:
         finally:
             await self._clean_up()
 
-    async def final_status(self) -> RunnerStatus:
-        """Return the terminal status. The first known cause wins: a stop request, a reported failure or the exit."""
+    async def final_status(self, runner_id: str) -> RunnerStatus:
+        """Return the terminal status. The first known cause wins: a stop request, a reported failure or the exit.
+
+        The status is replicated, so it has only known phrases of the runner's output, and of an error that may quote a
+        request. The runner's log has the rest.
+        """
         code = self._process.returncode
-        status = self._final_status or RunnerFailed(error_message=_describe_exit(code, self._tail.text, self._section))
+        status = self._final_status or RunnerFailed(error_message=_describe_exit(code, self._tail.text))
         if not isinstance(status, RunnerFailed):
             return status
-        status = status.model_copy(update={"phase": status.phase or self._phase})
-        return await self._postmortem.explain(status, code)
+        evidence = message = status.error_message or ""
+        is_reported = self._final_status is not None and status.cause is None  # The node's own errors have a cause.
+        if self._final_status is None or (is_reported and self._section is OutputSection.SERVING):
+            message = summarize_crash(evidence)
+        if message != evidence:
+            message += f"; see exo runners logs {runner_id}"
+            if is_reported:
+                self._write_log(f"{evidence}\n".encode(errors="replace"))
+        status = status.model_copy(update={"error_message": message, "phase": status.phase or self._phase})
+        status = await self._postmortem.explain(status, code, evidence)
+        self._section = OutputSection.EXIT  # Log the cause, which a killed runner cannot do itself.
+        self._write_log(f"runner failed: {status.error_message}\n".encode(errors="replace"))
+        return status
 
     def _request_stop(self) -> None:
         self._final_status = self._final_status or RunnerShutdown()
@@ -443,13 +456,15 @@ class RunnerSupervisor:
             await on_report(report)
 
     async def _read_stderr(self) -> None:
-        logged_section: OutputSection | None = None
         while chunk := await self._stderr.receive():
             self._tail.feed(chunk)
-            heading = "" if self._section is logged_section else f"{self._section}\n"
-            # A prompt may contain a runner's log, whose headings must not count.
-            if self._log.write(heading.encode() + chunk.replace(OUTPUT_HEADING_PREFIX.encode(), b"--- ")):
-                logged_section = self._section
+            self._write_log(chunk)
+
+    def _write_log(self, chunk: bytes) -> None:
+        heading = "" if self._section is self._logged_section else f"{self._section}\n"
+        # A prompt may contain a runner's log, whose headings must not count.
+        if self._log.write(heading.encode() + chunk.replace(OUTPUT_HEADING_PREFIX.encode(), b"--- ")):
+            self._logged_section = self._section
 
     def _kill_process_group(self) -> None:
         # The PID cannot be reused before it is reaped. Kill the whole group to avoid orphans.
@@ -472,7 +487,7 @@ class RunnerSupervisor:
                 await trio.aclose_forcefully(self._stdin)
 
 
-def _describe_exit(code: int | None, stderr_tail: str, section: OutputSection) -> str:
+def _describe_exit(code: int | None, stderr_tail: str) -> str:
     """Describe an unexpected exit, with the tail of stderr unless an external signal caused it."""
     if code is None:
         return "killed, but the process has not exited"
@@ -483,8 +498,7 @@ def _describe_exit(code: int | None, stderr_tail: str, section: OutputSection) -
         cause = f"exited with code {code}"
     if not stderr_tail or signal_number in EXTERNAL_SIGNALS:
         return cause
-    label = "startup output" if section is OutputSection.STARTUP else "last output"  # Redaction masks the latter.
-    return f"{cause}; {label}:\n{stderr_tail[-_MAX_MESSAGE_CHARACTERS:]}"
+    return f"{cause}: \n{stderr_tail}"
 
 
 def _signal_name(number: int) -> str:

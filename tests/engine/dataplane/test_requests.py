@@ -12,7 +12,7 @@ from exo_cli.engine.core.errors import FailedError, UnavailableError
 from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.protocol.messages import Ack, AdmitTask, ErrorResponse, PollRequest, StartGeneration
 from exo_cli.engine.core.replay.scrubbing import OMITTED
-from exo_cli.engine.core.tasks import ChatParams, PartialResponse
+from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.dataplane.streams import (
     CANCEL_GRACE_SECONDS,
@@ -51,16 +51,12 @@ def test_only_the_newest_delivered_streams_are_kept():
     assert [task_id for task_id in ["unread", *task_ids] if registry.find(task_id) is None] == task_ids[:2]
 
 
-def test_logged_error_is_cut_at_a_word_of_the_request_but_not_at_its_random_ids(caplog):
+async def test_logged_error_has_only_known_phrases(caplog):
     manager = RequestManager("a", submit_input=None, send_request=None, state=None, nursery=None)
-    manager.params["t"] = ChatParams(
-        messages=[{"role": "user", "content": "zebra"}],
-        checkpoint=PartialResponse(request_id="q-m6tbvx512x4s", seed=123840960),
-        client_id=("cfb544d00f768207",),
-    )
+    done = Done(task_id="t", reason="error", error="ValueError: zebra CUDA error", code="generation_failed")
     with caplog.at_level("INFO"):
-        manager._log_engine_error(Done(task_id="t", reason="error", error="cannot reshape 4096 by 512 to 768 at zebra"))
-    assert caplog.messages == [f"request t failed: cannot reshape 4096 by 512 to 768 at ... {OMITTED}"]
+        await manager.handle_done(done, rank=0)
+    assert caplog.messages == [f"request t failed (generation_failed): ValueError ... CUDA error ... {OMITTED}"]
 
 
 class NodePair:

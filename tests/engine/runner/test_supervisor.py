@@ -304,7 +304,7 @@ async def test_stop_command_starts_shutdown_escalation(tmp_path):
     assert recorder.final_status == RunnerShutdown()
 
 
-async def test_failure_includes_stderr_tail(tmp_path):
+async def test_output_of_a_crash_stays_in_the_log(tmp_path):
     async with supervise(make_host(tmp_path, "crashes_with_stderr")) as recorder:
         pass
     assert (recorder.final_status.exit_code, recorder.final_status.signal, recorder.final_status.phase) == (
@@ -312,11 +312,8 @@ async def test_failure_includes_stderr_tail(tmp_path):
         None,
         "RunnerLoading",
     )
-    lines = recorder.final_status.error_message.splitlines()
-    assert lines[0] == "exited with code 3; startup output:"
-    assert len(lines) == 21
-    assert lines[1] == "line 12\N{REPLACEMENT CHARACTER}[31m"
-    assert lines[-1] == "MemoryError: out of memory"
+    assert recorder.final_status.error_message == "exited with code 3: MemoryError; see exo runners logs i-1-0"
+    assert recorder.final_status.cause == "host_memory"
     assert b"line 1\x1b" in log_path(tmp_path / "logs", "i-1-0").read_bytes()
 
 

@@ -1,7 +1,7 @@
 """Redaction of records, states and free text, for exports, bug reports and the self-test.
 
-Constants, timestamps, numbers, versions and hardware are preserved, and error messages are scrubbed. Every other string
-is replaced by a consistent alias, so the redacted log yields the same findings.
+Constants, timestamps, numbers, versions and hardware are preserved, and so are the known words of error messages. Every
+other string is replaced by a consistent alias, so the redacted log yields the same findings.
 """
 
 import hmac
@@ -18,8 +18,7 @@ from exo_cli.engine.core.health import MAX_DETAIL_CHARS
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.placement.engines import ADOPTED, ENGINES, LLAMACPP_CPU, LLAMACPP_GPU
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
-from exo_cli.engine.core.replay.private_spans import HOST, PATH, SECRET, Span
-from exo_cli.engine.core.replay.scrubbing import extract_error_phrases, mask_error, scrub_text
+from exo_cli.engine.core.replay.scrubbing import Span, extract_error_phrases, keep_known_words, mask_error
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.strategies import STRATEGIES
 
@@ -73,8 +72,6 @@ _COMMON_NAMES: Final = frozenset({
     "cuda", "rocm", "vulkan", "metal", "nvidia", "runner", "off", "auto", "wheel", "::",
 })  # fmt: skip
 _ADDRESS_FIELDS: Final = frozenset({"address", "addresses", "listen", "advertise", "peer", "serve"})
-_PATH_FIELDS: Final = frozenset({"path", "log_dir", "record", "api_key_file", "llama_server"})
-_HOME_OWNER: Final = re.compile(r"[/\\](?:home|Users)[/\\]([^/\\]+)")
 _ADDRESS: Final = re.compile(r"(?:\w+://)?(?:[^/]*@)?(?:\[(.+?)\]|([^:/#]*))")
 _ID: Final = re.compile(r"(?<![^\W_])[a-z]-[a-z0-9]+(?:-\d+)?(?![^\W_])")
 _ALIAS_DIGITS: Final = 5
@@ -128,11 +125,14 @@ def _fold_case(text: str) -> str:
 class Redactor:
     """Replaces sensitive strings with aliases. Use one redactor per log to keep the aliases consistent."""
 
-    def __init__(self, public_owners: Collection[str] = (), alias_key: str = "") -> None:
-        """Models of the Hugging Face accounts in `public_owners` keep their names.
+    def __init__(
+        self, vocabulary: Collection[str] = (), public_owners: Collection[str] = (), alias_key: str = ""
+    ) -> None:
+        """Messages keep the words in `vocabulary`. Models of the Hub accounts in `public_owners` keep their names.
 
         Aliases count up from 1. With a private `alias_key`, they are keyed hashes, which do not depend on the order.
         """
+        self._vocabulary = vocabulary
         self._alias_key = alias_key
         self._used_aliases: set[str] = set()
         self.aliases: dict[str, str] = {}
@@ -143,7 +143,7 @@ class Redactor:
         self._mask_request: Callable[[str], str] = mask_error
 
     def learn_names(self, value: object, key: str = "") -> None:
-        """Note the hosts, users, models and paths in a JSON value, so that they are also replaced in free text."""
+        """Note the hosts, users and models in a JSON value, so that they get aliases in free text too."""
         if isinstance(value, dict):
             for name, item in value.items():
                 self.learn_names(item, _resolve_field(name, value))
@@ -152,20 +152,15 @@ class Redactor:
                 self.learn_names(item, key)
         elif not isinstance(value, str):
             return
-        elif key in _PATH_FIELDS:
-            # A parser cannot tell where a name with spaces ends, so learn the path up to each such name.
-            for name_match in re.finditer(r"[ ,][^/\\]*?(?=[/\\]|(?:\.gguf)?$)", value):
-                self._learn(value[: name_match.end()], PATH)
-            self.learn_names(_HOME_OWNER.findall(value), "user")
         elif key in _ADDRESS_FIELDS and (address := _ADDRESS.match(value)):
-            self._learn(address[1] or address[2], HOST)
+            self._learn(address[1] or address[2], "HOST")
         elif key in {"interface", "prefer_link"}:  # A VPN's interface is often named after its owner.
             self._learn(value, "INTERFACE")
         elif key == "secret":
-            self._learn(value, SECRET)
+            self._learn(value, "SECRET")
         elif key == "engine":  # Its argument is a path, or an adopted server's URL and model.
             location, _, model = value.partition(":")[2].partition("#")
-            self.learn_names({"address" if "://" in location else "path": location, "model_id": model})
+            self.learn_names({"address": location if "://" in location else None, "model_id": model})
         elif _ALIAS_PREFIXES.get(key) in {"host", "user", "m"}:
             alias = self._redact_string(key, value)
             self._names[_fold_case(value)] = alias
@@ -174,12 +169,8 @@ class Redactor:
                 self._learn(re.split("[.@]" if key == "name" else "[:@]", value)[0].rpartition("/")[2], alias)
 
     def _learn(self, value: str, replacement: str) -> None:
-        """Replace `value` in free text, also as Python, a shell and a URL would quote it."""
-        if value.isdecimal() and replacement != SECRET:
-            return
-        quoted = ascii(value)[1:-1], repr(value)[1:-1], value.replace("'", "'\"'\"'"), value.replace(" ", "%20")
-        for form in (value, *quoted):
-            self._names.setdefault(_fold_case(form), replacement)
+        if not value.isdecimal() or replacement == "SECRET":
+            self._names.setdefault(_fold_case(value), replacement)
 
     def redact_record(self, record: Record) -> Record:
         fields = record.model_dump(mode="json", exclude_none=True)
@@ -216,7 +207,7 @@ class Redactor:
         return load(redacted)
 
     def redact_text(self, text: str) -> str:
-        """Scrub a text that cannot quote a request, and replace the known names and IDs in it."""
+        """Reduce a text that cannot quote a request to its known words, and the aliases of its names and IDs."""
         known = [
             Span(*match.span(), self.aliases[match[0]]) for match in _ID.finditer(text) if match[0] in self.aliases
         ]
@@ -225,10 +216,10 @@ class Redactor:
             if name and name in lowercase_text and name not in _COMMON_NAMES:
                 matches = re.finditer(rf"(?:(?<![^\W_])|(?<=\\n)){re.escape(name)}(?![^\W_])", lowercase_text)
                 known += (Span(*match.span(), replacement) for match in matches)
-        return scrub_text(text, known)
+        return keep_known_words(text, known, self._vocabulary)
 
     def redact_messages(self, value: Any) -> Any:
-        """Treat every string in a JSON value as an error message: mask any quoted request, and scrub the rest."""
+        """Treat every string in a JSON value as an error message: mask any quoted request, and keep known words."""
         if isinstance(value, str):
             return self.redact_text(self._mask_request(value))
         if isinstance(value, list):

@@ -1,27 +1,29 @@
-"""Removal of private details from free text. `Redactor` adds the names that it has learned.
+"""Reduction of free text to what is known to be public. Nothing here looks for private values.
 
-Secrets, paths and addresses have a shape, so `private_spans` parses them. A prompt has none. Wherever text may quote a
-request, only known error phrases are kept.
+A message keeps only the words that occur in exo's source, so an unknown host, path or key is dropped whatever its form.
+A prompt may consist of such words, so wherever text may quote a request, only known error phrases are kept.
 """
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
 
-from exo_cli.engine.core.failure_causes import find_shortage
-from exo_cli.engine.core.replay.private_spans import Span, find_private_spans
+from exo_cli.engine.core.failure_causes import SERVER_UNAVAILABLE, find_shortage
 from exo_cli.engine.core.runners import OutputSection
 
 OMITTED = "[omitted: may quote a request]"
+UNKNOWN_WORD = "***"
 _ERROR_PHRASE = re.compile(
     r"""
     ^Traceback\ \(most\ recent\ call\ last\) | ^\w+(?=,\ message\ redacted,\ at:$)
-    | \b(?:exo_cli|exo_serve|site-packages)/[\w/]+\.py",\ line\ \d+,\ in\ [\w<>]+$
+    | \b(?:exo_cli|exo_serve|site-packages)/[\w/]{1,200}\.py",\ line\ \d+,\ in\ [\w<>]+$
     | \b(?:Assertion|Attribute|Connection|Index|Key|OS|Overflow|Recursion|Runtime|Timeout|Type|Validation|Value)Error\b
     | \b(?:BrokenPipe|FileNotFound|Import|ModuleNotFound|Name|NotImplemented|Permission|ZeroDivision)Error\b
     | ^the\ runner\ handled\ this\ error\ and\ continued$
     | allocat(?:e|ing)\ [\d.]+\ (?:bytes|MiB)(?:\ on\ device\ \d+)? | (?:buffer|allocation)\ of\ size\ \d+
     | \[Errno\ \d+\] | \bstd::(?:(?:runtime|length|logic|system)_error|out_of_range|invalid_argument)
-    | \b(?:ggml[\w/]*-\w+/|ggml|llama|server|mtmd)[\w-]*\.(?:c|cpp|cu|cuh|h|m):\d+
+    | \b(?:ggml[\w/]{0,20}-\w{1,20}/|ggml|llama|server|mtmd)[\w-]{0,40}\.(?:c|cpp|cu|cuh|h|m):\d+
+    | \blib[\w+-]{1,40}\.(?:so|dylib)(?:\.\d+)*(?![\w.])
     | GGML_ASSERT(?:\([^"']{1,120}?\)\ failed)?
     | \bvk::(?:Queue|Device)::\w+ | DeviceLost | \bkIOGPU\w+ | \b(?:CUBLAS_STATUS|UR_RESULT_ERROR)_[A-Z_]+
     | (?:CUDA|ROCm|HIP)\ error | illegal\ (?:memory\ access|instruction) | launch\ (?:failure|timed\ out)
@@ -34,72 +36,92 @@ _ERROR_PHRASE = re.compile(
 # The words with which our errors begin to quote a process that has seen requests, or an exception that may hold one.
 _QUOTATION_START = re.compile(
     r"""
-    last\ (?:output|words): | (?:by\ signal\ \d+(?:\ \([^)]*\))?|exited\ with\ code\ -?\d+):
+    last\ (?:output|words): | (?:by\ signal\ \d+(?:\ \([^)]{0,40}\))?|exited\ with\ code\ -?\d+):
     | validation\ errors?\ for\ \w+ | bug\ in\ exo:
     # A health check has its own prompt, so its error is kept, up to any value that an earlier request may have left.
-    | (?<!health\ check\ failed:\ )llama\.cpp:(?=\ ) | health\ check\ failed:[^;\n]*?(?=\ b?['"`])
+    | (?<!health\ check\ failed:\ )llama\.cpp:(?=\ ) | health\ check\ failed:[^;\n]{0,2000}?(?=\ b?['"`])
     """,
     re.VERBOSE,
 )
 _LOG_RECORD = re.compile(r"\d{4}-\d\d-\d\dT[\d:]{8}Z [A-Z]+ [\w.]+: ")
 _SERVER_RECORD = " INFO exo_cli.engine.node.http_server: "
-_REQUEST_ERROR_RECORD = " INFO exo_cli.engine.dataplane.requests: "
-_VALUE_START = re.compile(r"""[^ -~]|["`\\{<]|(?<![a-z])'|\bb'|\[-?\d""")
-_ERROR_LABEL = re.compile(r"(?i)(?:error|exception|failed|llama\.cpp|\d|\]|\)):$")
-# A long prompt has all of these, so one of them alone is no sign that an error quotes it.
-_ERROR_WORDS = frozenset({
-    "a", "an", "and", "are", "at", "be", "by", "for", "from", "in", "is", "no", "not", "of", "on", "or", "out", "the",
-    "to", "too", "was", "with", "access", "argument", "array", "buffer", "cache", "cannot", "context", "cpp", "cuda",
-    "device", "error", "expected", "failed", "file", "index", "invalid", "kernel", "llama", "memory", "model", "range",
-    "request", "server", "shape", "size", "token", "tokens", "type", "unexpected", "unknown", "unsupported", "value",
-})  # fmt: skip
+_WORD = re.compile(r"""[^\s"'`()\[\]{}<>,;=]+""")
+_PUNCTUATION = ".:!?*-+"
+_NUMBER = re.compile(r"\d{1,13}(?:[./-]\d{1,4}){0,2}(?:%|m?s|[KMG]i?B)?")
+_NAME_BOUNDARY = re.compile(r"[_/-]|::|(?<=[a-z]{2})(?=[A-Z][a-z])")
+_MAX_HYPHENS = 3
+_MAX_CRASH_PHRASES = 3
 
 
-def scrub_text(text: str, known: Iterable[Span]) -> str:
-    """Replace the `known` spans and all parsed ones. Of nested spans the outer applies, and of equal ones the known."""
+class Span(NamedTuple):
+    """A part of a text, and what stands in its place."""
+
+    start: int
+    end: int
+    replacement: str
+
+
+def build_vocabulary(texts: Iterable[str]) -> frozenset[str]:
+    """Return the words of public texts, and the parts of the names among them, in lowercase."""
+    text = " ".join({chunk for text in texts for chunk in text.lower().split()})
+    text = text.replace(r"\b", " ")  # A regular expression may be the only place with a word.
+    return frozenset([*(word.strip(_PUNCTUATION) for word in _WORD.findall(text)), *re.findall("[a-z0-9]+", text)])
+
+
+def keep_known_words(text: str, aliases: Iterable[Span], vocabulary: Collection[str]) -> str:
+    """Apply the `aliases`, and keep only error phrases, numbers and known words of the rest. The outer span applies."""
+
+    def replace(match: re.Match[str]) -> str:
+        word = match[0].strip(_PUNCTUATION)
+        if _is_known(word, vocabulary):
+            return match[0]
+        file_name = word.rpartition("/")[2]
+        return match[0].replace(
+            word, f"{UNKNOWN_WORD}/{file_name}" if _is_known(file_name, vocabulary) else UNKNOWN_WORD
+        )
+
+    phrases = filter(None, (_LOG_RECORD.match(text), *_ERROR_PHRASE.finditer(text)))
+    spans = (*aliases, *(Span(*match.span(), match[0]) for match in phrases))
     pieces: list[str] = []
     position = 0
-    for span in sorted((*known, *find_private_spans(text)), key=lambda span: (span.start, -span.end)):
-        if span.end <= position:
-            continue
-        continues_previous = span.start < position and pieces[-1] == span.replacement
-        if not continues_previous:
-            pieces += (text[position : span.start], span.replacement)
-        position = span.end
-    return "".join(pieces) + text[position:]
+    for span in sorted(spans, key=lambda span: (span.start, -span.end)):
+        if span.end > position:
+            pieces += (_WORD.sub(replace, text[position : span.start]), span.replacement)
+            position = span.end
+    return "".join(pieces) + _WORD.sub(replace, text[position:])
 
 
-def mask_request_error(message: str, request_texts: Sequence[str]) -> str:
-    """Keep an engine's error up to the first value or word of a request, and only known phrases after that."""
-    requests = re.sub(r"\\[nrt]", " ", " ".join(request_texts)).lower()  # A request may be JSON.
-    short_words = set(re.findall(r"\b\w{1,2}\b", requests))  # As substrings, these would match any request.
-    words = message.split()
-    n_kept = 0
-    for word in words:
-        own_parts = set(re.findall(r"[a-z]+|\d{2,}", word.lower())) - _ERROR_WORDS
-        if re.search(r"\d", word):  # A password or a date may have only very short runs of letters and digits.
-            own_parts.update(word[start : start + 4].lower() for start in range(len(word) - 3))
-        if _VALUE_START.search(word) or any(part in (requests if len(part) > 2 else short_words) for part in own_parts):
-            break
-        n_kept += 1
-        is_label = n_kept == 1 or _ERROR_LABEL.search(word)  # The first word may name an adopted server.
-        if word.endswith(":") and not is_label:  # Output that was never sent may follow.
-            break
-    # The quotation may have begun with common words.
-    n_kept = next((start for start in range(n_kept - 1) if " ".join(words[start:n_kept]).lower() in requests), n_kept)
-    kept = " ".join(words[:n_kept])
-    if n_kept == len(words):
-        return kept
-    phrases = [phrase for phrase in extract_error_phrases(message).split(" ... ") if phrase not in kept]
-    return " ... ".join(filter(None, (kept, *phrases)))
+def _is_known(word: str, vocabulary: Collection[str]) -> bool:
+    """Return whether a word is a number, or a name made of known words, such as `ggml_backend_alloc` or `Vulkan1`."""
+    if not word[:1].isalpha():
+        return not word or bool(_NUMBER.fullmatch(word))
+    if word.lower() in vocabulary:
+        return True
+    parts = [part.lower() for part in _NAME_BOUNDARY.split(word)]
+    are_known = (part in vocabulary or (part[-1:].isdecimal() and part[:-1] in vocabulary) for part in parts)
+    return word.count("-") <= _MAX_HYPHENS and all(are_known)
+
+
+def _find_error_phrases(text: str) -> list[str]:
+    phrases: list[str] = _ERROR_PHRASE.findall(text)
+    if shortage := find_shortage(text):
+        phrases.append(shortage.evidence)
+    return list(dict.fromkeys(phrases))
+
+
+def summarize_crash(error: str) -> str:
+    """Return an error up to its first colon, and the last known phrases of what it quotes after that."""
+    for label in ("health check failed: ", f"{SERVER_UNAVAILABLE}: "):  # The cause follows these.
+        if error.startswith(label):
+            return label + summarize_crash(error.removeprefix(label))
+    cause, _, quotation = error.partition(": ")
+    phrases = " ... ".join(_find_error_phrases(quotation)[-_MAX_CRASH_PHRASES:])
+    return f"{cause}: {phrases}" if phrases else cause
 
 
 def extract_error_phrases(text: str) -> str:
     """Return the known error phrases in a text that may quote a request, and a note that the rest is omitted."""
-    phrases: list[str] = _ERROR_PHRASE.findall(text)
-    if shortage := find_shortage(text):
-        phrases.append(shortage.evidence)
-    return " ... ".join([*dict.fromkeys(phrases), OMITTED])
+    return " ... ".join([*_find_error_phrases(text), OMITTED])
 
 
 def mask_error(message: str) -> str:
@@ -136,9 +158,7 @@ def mask_node_log(lines: Iterable[str]) -> Iterator[str]:
         elif line == OMITTED or "Traceback (most recent call last)" in line:
             may_quote_request = True
         prefix = record[0] if record else ""
-        if prefix.endswith(_REQUEST_ERROR_RECORD):  # `mask_request_error` has masked it.
-            yield line
-        elif may_quote_request:
+        if may_quote_request:
             yield prefix + extract_error_phrases(line.removeprefix(prefix))
         else:
             yield mask_error(line)

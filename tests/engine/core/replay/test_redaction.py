@@ -19,6 +19,8 @@ from exo_cli.engine.core.replay.redaction import Redactor
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import Task
+from exo_cli.engine.replay.export import create_redactor
+from exo_cli.engine.system.software.vocabulary import load_vocabulary
 from tests.support.builders import make_instance, make_record
 from tests.support.hypothesis_strategies import LOGS
 from tests.support.private_values import CAUSES, PrivateValues
@@ -112,11 +114,11 @@ def test_only_hardware_and_messages_survive_redaction(event):
 
 @pytest.mark.parametrize("is_upstream", [False, True])
 def test_error_is_scrubbed_unless_upstream_exo_wrote_it(is_upstream):
-    redactor = Redactor()
+    redactor = create_redactor()
     fields = {"version": "1", "cluster_id": "c", "node_id": "n", "base_index": 0, "base_term": 1, "state_hash": ""}
     redactor.redact_header(SegmentHeader(**fields, state={}, timed=not is_upstream), State())
-    expected = "KeyError ... [omitted: may quote a request]" if is_upstream else "KeyError: rope in PATH"
-    assert redactor.redact_field("error_message", "KeyError: rope in /home/jo/x") == expected
+    expected = "KeyError ... [omitted: may quote a request]" if is_upstream else "KeyError: rope in ***"
+    assert redactor.redact_field("error_message", "KeyError: rope in /home/jo/taxes") == expected
 
 
 @pytest.mark.parametrize("seed", sample(range(20), 0, rest=pytest.mark.explore))
@@ -125,21 +127,23 @@ def test_no_part_of_an_unknown_value_survives_but_the_cause_does(seed):
     for _ in range(500):
         values = PrivateValues(rng)
         message = values.message()
-        redacted = Redactor().redact_field(rng.choice(sorted(MESSAGE_FIELDS)), message)
+        redacted = Redactor(load_vocabulary()).redact_field(rng.choice(sorted(MESSAGE_FIELDS)), message)
         assert values.find_leaks(redacted) == [], (message, redacted)
         assert any(cause in redacted for cause in CAUSES), (message, redacted)
 
 
 @pytest.mark.parametrize("option", ["name", "listen", "advertise", "peer", "serve", "interface", "prefer_link"])
 def test_bare_name_in_a_node_option_is_replaced(option):
-    redactor = Redactor()
-    redactor.learn_names({option: ["wg-acme"]})
-    assert "acme" not in redactor.redact_text("cannot use wg-acme")
+    redactor = create_redactor()
+    assert redactor.redact_text("cannot use home-server") == "cannot use home-server"
+    redactor.learn_names({option: ["home-server"]})
+    assert "home" not in redactor.redact_text("cannot use home-server")
 
 
-def test_only_standard_weight_files_keep_their_names():
-    standard = "model-00001-of-00002.safetensors"
-    assert Redactor().redact_text(f"no acme.safetensors or {standard}") == f"no PATH.safetensors or {standard}"
+@pytest.mark.parametrize("part", ["'/a/b ", "ggml-", "exo_cli/", "liba-", "health check failed:", "by signal 1 ("])
+def test_work_is_not_quadratic(part):
+    """With quadratic work, this would outlast any test's time limit."""
+    assert create_redactor().redact_messages(part * (300_000 // len(part)))
 
 
 def test_keyed_aliases_depend_on_the_key_and_not_on_the_order():
@@ -151,7 +155,7 @@ def test_keyed_aliases_depend_on_the_key_and_not_on_the_order():
 
 
 def test_host_named_after_its_gpu_does_not_garble_errors():
-    redactor = Redactor()
+    redactor = create_redactor()
     redactor.learn_names({"name": "cuda.local"})
     assert redactor.redact_text("CUDA error: out of memory") == "CUDA error: out of memory"
 
@@ -175,7 +179,7 @@ def test_redaction_commutes_with_fold(records):
 @settings(max_examples=200, deadline=None)
 @given(LOGS)
 def test_redaction_preserves_findings_up_to_aliases(records):
-    redactor, fold, redacted = Redactor(), LogFold(check=True), LogFold(check=True)
+    redactor, fold, redacted = Redactor(load_vocabulary()), LogFold(check=True), LogFold(check=True)
     for record in records:
         fold.feed(record)
         redacted.feed(redactor.redact_record(record))
@@ -209,41 +213,33 @@ def test_aliases_are_consistent_and_keep_runner_prefix():
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("--api-key word --hf-token word apikey=word", "--api-key SECRET --hf-token SECRET apikey=SECRET"),
-        ("in /usr/lib:/home/jo/lib, /proc/1/root/home/jo", "in PATH, PATH"),
-        ("/mnt/ggml/jo/taxes.gguf, /mnt/exo_cli/jo/taxes.gguf", "PATH.gguf, PATH.gguf"),
-        ("peer 10.0.0.7:7101: retrying", "peer HOST:7101: retrying"),
-        ("at fe80::1c2b:3 and desk.local:7101", "at HOST and HOST:7101"),
-        ("exo-secret-1-q8XrKZP9YPP2KodCZK4lNVvkpZOrm_jFtiTkvXnveKU.", "SECRET."),
-        ("token hf_abcdefghijk, Bearer x.y.z", "token SECRET, Bearer SECRET"),
-        ("https://ann:word@hub/x in /home/ann/models", "https://HOST in PATH"),
-        ("GET https://huggingface.co/ann/x?sig=1 failed", "GET https://huggingface.co failed"),
-        ("at 12:30:45, [2001:db8::7]:7101 and 3c:22:fb:01:02:03", "at 12:30:45, [HOST]:7101 and HOST"),
-        ("mail jo@acme.de, via proxy.acme.com.", "mail HOST, via HOST."),
-        ("HF_TOKEN=hunter22 and {'api_key': 'hunter22'}", "HF_TOKEN=SECRET and {'api_key': 'SECRET'}"),
-        ("cannot open /Volumes/Jo Doe/tax.gguf: Input/output error", "cannot open PATH.gguf: Input/output error"),
-        ("cannot open '/mnt/Jo's disk/a b', acme/tuned or tax.gguf", "cannot open 'PATH', PATH or PATH.gguf"),
-        ("/srv/Client Files is gone", "PATH is gone"),
-        ("Attic, ATTIC.example and kim_2 lost acme/lawyer", "host1, host1 and user1_2 lost m1"),
-        ("/home/jo/ggml/src/ggml-cuda.cu:1234: CUDA error", "PATH/ggml/src/ggml-cuda.cu:1234: CUDA error"),
-        ("/opt/jo/libcublas.so.12: undefined symbol", "PATH/libcublas.so.12: undefined symbol"),
-        ("kv 2: general.name str = Acme Lawyer", "kv 2: general.name str = NAME"),
-        ("open /Users/jo/My tax files: denied to ACME\\tom", "open PATH: denied to PATH"),
-        ("/srv/jo is not writable: disk full", "PATH is not writable: disk full"),
-        ("socket.gaierror in model.layers.0.mlp.gate and blk.0.attn_q.weight", None),
-        ("0.00.123.456 W llama_context: n_ctx_seq (2048)", None),
+        ("--api-key word apikey=word", "--api-key SECRET ***=SECRET"),
+        ("ollama.smithfamily.rs:11434, config.annasmith.de, Annas-MacBook-Pro.Fritz.Box", "***, ***, ***"),
+        ("server.home.lan and /mnt/exo_cli/jo/taxes.gguf", "*** and ***"),
+        ("peer 10.0.0.7:7101: retrying", "peer ***: retrying"),
+        ("at fe80::1c2b:3, [2001:db8::7]:7101 and ab-12-cd-34-ef-56", "at ***, [***]:7101 and ***"),
+        ("exo-secret-1-q8XrKZP9YPP2KodCZK4lNVvkpZOrm_jFtiTkvXnveKU.", "***."),
+        ("HF_TOKEN=hunter22 and {'api_key': 'hunter22'}", "HF_TOKEN=*** and {'api_key': '***'}"),
+        ("cannot open /Volumes/Jo Doe/tax.gguf: Input/output error", "cannot open *** ***: Input/output error"),
+        ("cannot read /home/jo/tuned/config.json", "cannot read ***/config.json"),
+        ("Attic, ATTIC.example and kim lost acme/lawyer", "host1, host1 and user1 lost m1"),
+        ("/home/jo/ggml/src/ggml-cuda.cu:1234: CUDA error", "***/ggml-cuda.cu:1234: CUDA error"),
+        ("/opt/jo/libcublas.so.12: undefined symbol", "***/libcublas.so.12: undefined symbol"),
+        ("kv 2: general.name str = Acme Lawyer", "kv 2: general.name str = *** m1"),
+        ("W llama_context: n_ctx_seq (2048)", None),
+        ("ggml_cuda_init: forward compatibility was attempted on Vulkan7", None),
         ("ggml-vulkan.cpp:1234: vk::Queue::submit: ErrorDeviceLost, std::bad_alloc", None),
-        ("ggml_backend_cuda_buffer_type_alloc_buffer: 3/30 layers at 3 MB/s", None),
+        ("ggml_backend_cuda_buffer_type_alloc_buffer: 3/30 layers at 3 MiB/s", None),
         ("(00000002:kIOGPUCommandBufferCallbackErrorTimeout) UR_RESULT_ERROR_OUT_OF_DEVICE_MEMORY", None),
         ("WARNING exo_cli.engine.net.transport: in hf_hub_download", None),
         (f"{PUBLIC_MODEL} has failed", None),
-        ("2026-01-02T03:04:05Z n-abc lost i-abcdef", "2026-01-02T03:04:05Z n1 lost i-abcdef"),
-        ('File "/usr/lib/python3/dist-packages/trio/_core/_run.py", line 12', None),
+        ("2026-01-02T03:04:05Z INFO a.b: n-abc lost i-abcdef", "2026-01-02T03:04:05Z INFO a.b: n1 lost ***"),
+        ('"/jo/site-packages/trio/_run.py", line 12, in run', '"***/site-packages/trio/_run.py", line 12, in run'),
     ],
 )
-def test_redact_text_removes_only_names_secrets_and_addresses(line, expected):
-    redactor = Redactor(public_owners={"unsloth"})
+def test_redact_text_keeps_only_known_words_and_aliases(line, expected):
+    redactor = create_redactor()
     redactor.aliases["n-abc"] = "n1"
-    redactor.learn_names({"name": "attic.example", "log_dir": "/home/kim/log", "path": "/srv/Client Files"})
+    redactor.learn_names({"name": "attic.example", "user": "kim", "secret": "word"})
     redactor.learn_names({"model_id": ["acme/lawyer", PUBLIC_MODEL]})
     assert redactor.redact_text(line) == (expected or line)

@@ -5,9 +5,10 @@ import sys
 
 import pytest
 
-from exo_cli.engine.core.replay.scrubbing import OMITTED, mask_error, mask_node_log, mask_request_error, mask_runner_log
+from exo_cli.engine.core.replay.scrubbing import OMITTED, mask_error, mask_node_log, mask_runner_log, summarize_crash
 from exo_cli.engine.core.runners import OutputSection
 from exo_cli.engine.inference.llamacpp.process import ServerProcess
+from exo_cli.engine.runner.protocol import HEALTH_CHECK_FAILED
 
 PROMPT = "zebra"
 RECORD = "2026-01-02T03:04:05Z"
@@ -51,23 +52,15 @@ def test_crash_of_llama_server_does_not_quote_a_token(ending):
 @pytest.mark.parametrize(
     ("message", "expected"),
     [
-        ("RuntimeError: CUDA error: an illegal memory access was encountered", None),
-        ("llama.cpp: the flux capacitor is cold", None),
-        ("ValueError: bad role Zebra", "ValueError: bad role"),
-        ("ValueError: bad input is the zebr", "ValueError: bad input"),
-        ("ValueError: bad PIN 4711", "ValueError: bad PIN"),
-        ("ValueError: bad password x7k9q2", "ValueError: bad password"),
-        ("ValueError: bad date 12/03/85", "ValueError: bad date"),
-        ("vllm: the flux capacitor is cold", None),
-        ("KeyError: 'unsent'", "KeyError:"),
-        ("IndexError: bad tokens [17, 4]", "IndexError: bad tokens"),
-        ("llama.cpp: rejected piece: unsent", "llama.cpp: rejected piece:"),
-        ("OSError: zebra CUDA error", "OSError: ... CUDA error"),
+        (f"ValueError: bad role {PROMPT}", "ValueError"),
+        (f"rank 1 failed to run its shard: {PROMPT}: CUDA error", "rank 1 failed to run its shard: CUDA error"),
+        (f"llama.cpp: {PROMPT} failed to allocate CUDA1 buffer", "llama.cpp: failed to allocate CUDA1 buffer"),
+        (f"{HEALTH_CHECK_FAILED}: HTTP 500: {PROMPT}", f"{HEALTH_CHECK_FAILED}: HTTP 500"),
+        ("the memory-mapped weights were overwritten", "the memory-mapped weights were overwritten"),
     ],
 )
-def test_request_error_is_kept_until_it_may_quote_a_request(message, expected):
-    masked = mask_request_error(message, ["Is the zebra out of memory?", "4711 is an error", "x7k9q2 12/03/85"])
-    assert masked == (f"{expected} ... {OMITTED}" if expected else message)
+def test_crash_keeps_its_cause_and_known_phrases(message, expected):
+    assert summarize_crash(message) == expected
 
 
 def test_runner_log_is_masked_unless_a_heading_clears_it():

@@ -93,12 +93,12 @@ class SelfTestHandlers:
             trials = await self._request_llamacpp_trials(node_id)
         except ExoError as error:
             item["status"] = "failed"
-            item["detail"] = f"cannot test llama.cpp: {redact_message(error.message, state)}"
+            item["detail"] = f"cannot test llama.cpp: {await redact_message(error.message, state)}"
             return []
         for trial in trials:
             trial["nodes"] = [item["node"]]
             if trial["detail"]:
-                trial["detail"] = redact_message(trial["detail"], state)
+                trial["detail"] = await redact_message(trial["detail"], state)
         item["status"] = combine_statuses({item["status"], *(trial["status"] for trial in trials)})
         gpus = [f"{device.device_id} {device.name}" for device in facts.devices if device.llamacpp_name]
         item["device"] = ", ".join(filter(None, (item.get("device"), *gpus)))
@@ -166,7 +166,7 @@ class SelfTestHandlers:
         try:
             baseline = await self._measure_baseline(node_id)
         except ExoError as error:
-            item["detail"] = f"cannot time mlx-lm: {redact_message(error.message, self._node.state)}"
+            item["detail"] = f"cannot time mlx-lm: {await redact_message(error.message, self._node.state)}"
             speeds = {}  # The trials still run, without a speed to compare with.
         else:
             item["device"] = baseline["device"]

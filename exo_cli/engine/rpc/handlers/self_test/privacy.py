@@ -2,7 +2,10 @@
 
 import re
 
+import trio
+
 from exo_cli.engine.core.state import State
+from exo_cli.engine.system.software.vocabulary import load_vocabulary
 
 _LABEL_CHARACTERS = 8
 
@@ -12,11 +15,11 @@ def label_node(node_id: str) -> str:
     return node_id[:_LABEL_CHARACTERS]
 
 
-def redact_message(message: str, *states: State) -> str:
-    """Return an error message on one line, without paths, addresses or secrets, and with labels for node names."""
+async def redact_message(message: str, *states: State) -> str:
+    """Return an error message on one line, with only its known words, and with labels for node names."""
     from exo_cli.engine.core.replay.redaction import Redactor  # Its patterns would slow down the start of every node.
 
-    redactor = Redactor()
+    redactor = Redactor(await trio.to_thread.run_sync(load_vocabulary))
     for state in states:
         for node_id, node in state.nodes.items():
             redactor.aliases[node.facts.name] = redactor.aliases[node_id] = label_node(node_id)

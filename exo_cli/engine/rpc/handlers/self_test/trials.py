@@ -139,7 +139,7 @@ class TrialRunner:
             if isinstance(error, WaitTimeoutError):
                 self._timed_out_node_id_groups.add(node_ids)
             trial["status"] = "skipped" if isinstance(error, _RefusedError) else "failed"
-            trial["detail"] = redact_message(error.message, self._initial_state, self._node.state)
+            trial["detail"] = await redact_message(error.message, self._initial_state, self._node.state)
         return trial["status"]
 
     async def remove_replicas(self) -> list[str]:

@@ -1,0 +1,20 @@
+"""The words that a report may contain: those of exo's source, and of the system's error messages."""
+
+import builtins
+import errno
+import os
+import signal
+from functools import cache
+from pathlib import Path
+
+import exo_cli
+from exo_cli.engine.core.replay.scrubbing import build_vocabulary
+
+
+@cache
+def load_vocabulary() -> frozenset[str]:
+    """Read the installed source, which takes a few tenths of a second."""
+    texts = [*dir(builtins), *map(os.strerror, errno.errorcode)]
+    texts += (f"{number.name} {signal.strsignal(number)}" for number in signal.Signals)
+    texts += (file.read_text("utf-8", "replace") for file in Path(exo_cli.__file__).parent.rglob("*.py"))
+    return build_vocabulary(texts)
