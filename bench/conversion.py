@@ -57,7 +57,9 @@ def compare(checkpoint: Path, gguf_file: Path) -> Iterator[Measurement]:
     expected = run_transformers(checkpoint, tokens)
     with tempfile.TemporaryDirectory() as root:
         command = [EXO, "models", "convert", checkpoint, "--to", "m"]
-        output = subprocess.check_output(command, env=os.environ | {"EXO_HOME": f"{root}/home"}, text=True)
+        output = subprocess.check_output(
+            command, env=os.environ | {"EXO_HOME": f"{root}/home", "XDG_DATA_HOME": root}, text=True
+        )
         folder = Path(output.strip())
         size_bytes = sum(file.stat().st_size for file in folder.iterdir())
         environment = os.environ | blas_environment(Path(root), 1)

@@ -241,6 +241,11 @@ def _add_remembered_options(host: Host, *omitted: str, **options: object) -> Jso
 
 def _build_join_options(host: Host, listen: str | None, *, client: bool) -> JsonObject:
     """Return a joining node's options. Drop --trust-remote-code, since other machines could now choose the code."""
+    if (service := find_service(host.paths)) and b"--trust-remote-code" in service.file.read_bytes():
+        raise ConflictError(
+            "the node's service has --trust-remote-code, which would let the other machines run code on this one",
+            Hint("exo node service uninstall", "and install it again after joining"),
+        )
     return _add_remembered_options(host, "trust_remote_code", listen=listen, client=client)
 
 

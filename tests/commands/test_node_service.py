@@ -6,11 +6,13 @@ import sys
 import pytest
 
 from exo_cli.engine.client.service import build_service_spec, create_service
+from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.home.paths import ensure_dir, find_paths
 from exo_cli.engine.system.home.remembered_options import write_options
 from tests.support.fake_gpus import write_llama_server
 from tests.support.fake_rpc_server import FakeNode
 from tests.support.fake_service_manager import FakeServiceManager
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="not run: requires systemd")
 
@@ -128,3 +130,11 @@ def test_service_takes_the_remembered_options_and_then_owns_them(exo, unit_dir, 
     assert "started the service" in exo("node", "restart").err
     refusal = exo("node", "restart", "--max-memory", "2GB")
     assert refusal.err.endswith("hint: exo node service install --max-memory=2GB\n")
+
+
+def test_join_is_refused_while_the_service_would_trust_the_new_peers_code(exo, unit_dir, manager, tmp_path):
+    assert exo("node", "service", "install", "--trust-remote-code").code == 0
+    manager.stop_node()
+    write_secret(file := tmp_path / "secret", generate_secret())
+    refusal = exo("cluster", "join", "--secret-file", str(file), "--peer", f"127.0.0.1:{free_port()}")
+    assert (refusal.code, "--trust-remote-code" in refusal.err, find_paths().secret.exists()) == (11, True, False)

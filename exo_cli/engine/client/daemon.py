@@ -202,7 +202,7 @@ def warn_if_logout_isolates(paths: Paths, report: Callable[[str], None]) -> None
     system = os.uname()
     if system.sysname != "Darwin" or int(system.release.partition(".")[0]) < _MACOS_15_DARWIN_VERSION:
         return
-    if os.environ.get("SSH_CONNECTION") and paths.secret.exists():  # Only a cluster member has a secret.
+    if os.environ.get("SSH_CONNECTION") and paths.secret.exists():  # Only a cluster member needs the network.
         report("warning: macOS will block this node's access to the local network when this SSH session ends")
         for line in format_hint(Hint("exo node stop && exo node service install --system", "before you log out")):
             report(line)

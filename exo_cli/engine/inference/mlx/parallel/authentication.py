@@ -50,9 +50,9 @@ def _find_sources(addresses: Sequence[str], rank: int) -> tuple[object, object]:
     """
     _, own_port = split_ring_address(addresses[rank])
     _, next_port = split_ring_address(addresses[(rank + 1) % len(addresses)])
-    connections = [each for each in psutil.Process().net_connections("tcp") if each.raddr]
+    connections = [each for each in psutil.Process().net_connections("tcp") if each.status != psutil.CONN_LISTEN]
     outgoing = [each.laddr for each in connections if each.raddr[1:] == (next_port,)]
-    incoming = [each.raddr for each in connections if each.laddr[1:] == (own_port,) and each.raddr]
+    incoming = [each.raddr for each in connections if each.laddr[1:] == (own_port,)]
     if len(outgoing) != 1 or len(incoming) != 1:
         raise EngineError(f"rank {rank} cannot identify its connections; use --transport tls", "no_ring")
     return tuple(outgoing[0]), tuple(incoming[0]) if is_local_ip(incoming[0][0]) else None
