@@ -82,6 +82,14 @@ def test_install_and_uninstall_are_idempotent(exo, unit_dir):
     assert "no service" in exo("node", "service", "uninstall").err
 
 
+def test_unit_that_the_user_wrote_stays(exo, unit_dir):
+    exo("node", "service", "install")
+    [unit] = unit_dir.iterdir()
+    unit.write_text("[Unit]\n")
+    assert exo("node", "service", "install").code == exo("node", "service", "uninstall").code == 2
+    assert unit.read_text() == "[Unit]\n"
+
+
 def test_install_warns_if_lingering_is_refused(exo, unit_dir, manager):
     manager.failing.add("enable-linger")
     completed = exo("node", "service", "install")
