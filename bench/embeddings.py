@@ -30,7 +30,7 @@ def make_texts(workload: str) -> list[str]:
 
 
 def request_embeddings(url: str, workload: str) -> None:
-    body = {"model": EMBEDDER, "input": make_texts(workload), "encoding_format": "base64"}
+    body = {"model": EMBEDDER, "input": make_texts(workload), "encoding_format": "base64", "truncate": True}
     with urllib.request.urlopen(f"{url}/v1/embeddings", json.dumps(body).encode(), timeout=600) as response:
         assert len(json.load(response)["data"]) == len(body["input"])
 

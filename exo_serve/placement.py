@@ -45,7 +45,7 @@ async def open_inference(
     `keep_alive` sets the idle timeout: negative means forever, and 0 unloads the model after the block. `num_ctx` is a
     minimum context length: a larger instance is reused, and the node may give a new one more. If all instances are
     smaller, the node places a new one, and the old ones are retired after the block if the new one is ready.
-    A pinned model keeps its context.
+    The node does the same for a prompt that outgrows the context. A pinned model keeps its context.
     """
     request = context.build_node_request(body).with_params(_identify_client(context, exchange, body))
     is_ollama = "keep_alive" in type(body).model_fields
@@ -54,6 +54,8 @@ async def open_inference(
         request = request.with_params(rpc.RoutingParams(stored_only=True))
         if settings.pop("keep_alive", None) is not None:
             warn_ignored("a guest's setting", "keep_alive")
+    if is_ollama and context.may_place(body.model):
+        request = request.with_params(rpc.RoutingParams(placement={"context_is_minimum": True}))
     if not settings or not context.may_place(body.model):
         for name in settings:
             warn_ignored("a setting that needs --auto-place:", name)
@@ -66,9 +68,10 @@ async def open_inference(
     too_small = [item for item in instances if item["context_tokens"] < min_context_tokens]
     large_enough = [item for item in instances if item not in too_small]
     needs_replacement = bool(too_small) and not any(item["status"] == "ready" for item in large_enough)
-    options = _inherit_options(too_small) if too_small else {}
+    options = _inherit_options(too_small)
+    options["context_is_minimum"] = True
     if min_context_tokens:
-        options |= {"context_tokens": min_context_tokens, "context_is_minimum": True}
+        options["context_tokens"] = min_context_tokens
     if keep_alive_seconds := settings.get("keep_alive"):
         options["keep_alive_seconds"] = max(0, keep_alive_seconds)  # For the node, 0 means forever.
         await _set_keep_alive(context, _prefer_non_retiring(large_enough), options["keep_alive_seconds"])
@@ -124,6 +127,8 @@ def _prefer_non_retiring(instances: list[rpc.Instance]) -> list[rpc.Instance]:
 
 def _inherit_options(instances: list[rpc.Instance]) -> JsonObject:
     """Return the placement options that a replacement takes over from the largest of these instances."""
+    if not instances:
+        return {}
     largest = max(_prefer_non_retiring(instances), key=lambda item: item["context_tokens"])
     options: JsonObject = {key: largest.get(key) for key in _INHERITED_OPTIONS if largest.get(key) is not None}
     options["engine"] = largest["engine"]

@@ -120,10 +120,6 @@ async def _generate(
         if not only_counted_tokens:
             context.metrics.record_usage(generation.results)
         for result in generation.results:
-            if n_dropped := result.item.get("dropped_messages"):
-                _LOG.warning(
-                    "warning: %s: dropped the %d oldest messages to fit the context", result.item["model"], n_dropped
-                )
             warning = result.item["usage"].get("warning")
             if warning and (message := f"{result.item['model']}: {warning}") not in context.warnings:
                 context.warnings.append(message)

@@ -52,7 +52,7 @@ def embed(
     truncate: Annotated[
         bool,
         typer.Option("--truncate/--no-truncate", help="Truncate texts that exceed the context instead of failing."),
-    ] = True,
+    ] = False,
     start: Annotated[
         bool, typer.Option("--start/--no-start", help="Start a temporary node if none is running.")
     ] = True,

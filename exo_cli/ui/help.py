@@ -60,7 +60,7 @@ OPTION_GROUPS = {
         "Response options": "--max-tokens --stop --think --reasoning-effort",
         "Structured output options": _STRUCTURED_OUTPUT,
         "Sampling options": f"{_SAMPLING} --seed",
-        "Embedding options": "--embed --prompt-name --dimensions",
+        "Embedding options": "--embed --prompt-name --truncate --dimensions",
     },
     "embed": {
         "Model options": "--model --place --start",

@@ -59,7 +59,8 @@ class EmbeddingBody(RequestModel):
     """Base class for the request bodies of these APIs."""
 
     model: str
-    truncate: bool = True
+    truncate: bool | None = None
+    """Cut an input that exceeds the context, instead of refusing it."""
 
     async def prepare(self) -> None:
         """Do any slow work that `to_node_request` needs."""
@@ -72,8 +73,13 @@ class EmbeddingBody(RequestModel):
     def build_response(self, result: EmbeddingResult) -> JsonObject:
         """Build the response body."""
 
+    def _build_params(self, **options: Unpack[rpc.EmbeddingRequest]) -> JsonObject:
+        if self.truncate is not None:  # Otherwise the option of a batch applies.
+            options["truncate"] = self.truncate
+        return embedding_params(**options)
+
     def _build_embed_rpcs(self, texts: str | Sequence[str], **options: Unpack[rpc.EmbeddingRequest]) -> NodeRequest:
-        params = embedding_params(**options) | embedding_params(truncate=self.truncate)
+        params = self._build_params(**options)
         groups = split_inputs([texts] if isinstance(texts, str) else texts)
         return NodeRequest(rpc.embed, [params | embedding_params(inputs=group) for group in groups])
 
@@ -114,9 +120,7 @@ class EmbeddingRequest(EmbeddingBody):
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         """Split the inputs into groups, with one `embed` RPC each."""
-        params = embedding_params(
-            model=model, dimensions=self.dimensions, prompt_name=self.prompt_name, truncate=self.truncate
-        )
+        params = self._build_params(model=model, dimensions=self.dimensions, prompt_name=self.prompt_name)
         groups: Sequence[list[str] | list[JsonObject]]
         if self.token_inputs:  # The caller has run `prepare`, which converts token IDs to the node's input format.
             groups = self._split_prepared_token_inputs()
@@ -150,6 +154,8 @@ class EmbeddingRequest(EmbeddingBody):
 
 
 class _OllamaBody(EmbeddingBody):
+    truncate: bool | None = True
+    """Cut an input that exceeds the context, as Ollama does."""
     keep_alive: str | float | None = None
     options: dict[str, Any] | None = None
 

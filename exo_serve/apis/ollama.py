@@ -1,13 +1,14 @@
 """The Ollama API (chat and generate): request models and response serialization."""
 
 import json
+import re
 from collections.abc import Sequence
 from itertools import cycle
 from typing import Any, Literal, Unpack
 
 from pydantic import Field, ValidationInfo, field_validator
 
-from exo_cli.api import ExoError, JsonObject, convert_ollama_parameters, rpc
+from exo_cli.api import ExoError, JsonObject, UsageError, convert_ollama_parameters, rpc
 from exo_serve.apis.chat_types import (
     AnyTool,
     Message,
@@ -45,6 +46,8 @@ from exo_serve.validation import (
 API_VERSION = "0.14.0"
 """The Ollama release whose API is emulated. Clients compare it with their minimum version."""
 _NANOSECONDS_PER_SECOND = 1_000_000_000
+_NOTICE = "Note from exo: the context is full, so the model did not see the oldest {} of this conversation."
+_NOTICE_PATTERN = re.compile(r"(?:\n\n)?" + re.escape(_NOTICE).replace(r"\{\}", r"(?:message|\d+ messages)"))
 
 
 class Options(RequestModel):
@@ -90,6 +93,8 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
     system: str | None = None
     keep_alive: float | str | None = None
     """The model's idle timeout, with `--auto-place`."""
+    truncate: bool = True
+    """Drop the oldest turns of a conversation that outgrows the context, and say so in the answer."""
 
     @property
     def num_ctx(self) -> int | None:
@@ -113,6 +118,8 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
         stops = normalize_stops(options.stop) + normalize_stops(self.stop)
         params = chat_params(messages=[*system, *turns], sampling=sampling, stop=stops)
         params |= build_schema_params(response_format)
+        if len(turns) > 1:  # A notice would corrupt JSON.
+            params |= chat_params(truncate=self.truncate and response_format is None)
         if self.logprobs or self.top_logprobs:
             params |= chat_params(top_logprobs=self.top_logprobs or 0)
         params |= build_template_params(self.think, self.chat_template_kwargs)
@@ -155,8 +162,6 @@ class ChatRequest(_BaseRequest):
     messages: list[Message] = Field(default_factory=list)
     tools: list[AnyTool] | None = None
     tool_choice: ToolChoice | None = None
-    truncate: bool = True
-    """Drop the oldest turns of a conversation that outgrows the context."""
 
     @property
     def is_load(self) -> bool:
@@ -165,9 +170,11 @@ class ChatRequest(_BaseRequest):
 
     def to_node_request(self, model: str | None) -> NodeRequest:
         tool_params = convert_tool_params(self.tools or (), self.tool_choice)
-        return self._build_chat_request(
-            convert_messages(self.messages), model=model, truncate=self.truncate, **tool_params
-        )
+        messages = convert_messages(self.messages)
+        for message in messages:
+            if message["role"] == "assistant":  # The model would imitate the notice.
+                message["content"] = _NOTICE_PATTERN.sub("", message["content"])
+        return self._build_chat_request(messages, model=model, **tool_params)
 
 
 class GenerateRequest(_BaseRequest):
@@ -181,8 +188,6 @@ class GenerateRequest(_BaseRequest):
     images: list[Any] | None = None
     context: list[int] | None = None
     """The `context` of an earlier response, to continue its conversation."""
-    truncate: bool = True
-    """Drop the oldest turns of a `context` that no longer fits."""
 
     @property
     def is_completion(self) -> bool:
@@ -210,8 +215,6 @@ class GenerateRequest(_BaseRequest):
         turns = zip(cycle(("user", "assistant")), decode_context(self.context or ()))
         messages = [build_message(role, text) for role, text in turns]
         messages += convert_messages([Message(role="user", content=self.prompt, images=self.images)])
-        if self.context:
-            return self._build_chat_request(messages, model=model, truncate=self.truncate)
         return self._build_chat_request(
             messages, model=model, raw=self.is_completion or None, suffix=self.suffix or None
         )
@@ -230,6 +233,7 @@ class OllamaSerializer(ResponseSerializer):
     def __init__(self, _generation_id: str, body: ChatRequest | GenerateRequest) -> None:
         self._body = body
         self._streamed_texts = list[str]()
+        self._calls = list[ChoiceDelta]()  # These wait for the result, which may refuse them.
 
     def serialize_keep_alive(self) -> bytes:
         """Encode an empty delta, because NDJSON has no comments."""
@@ -239,11 +243,17 @@ class OllamaSerializer(ResponseSerializer):
         return self._encode_line([], done=False, status=reason)
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
+        if piece.event["type"] == "call":
+            self._calls.append(piece)
+            return b""
         self._streamed_texts.append(join_delta_text([piece]))
         return self._encode_line([piece], done=False)
 
     def serialize_result(self, end: ChoiceResult) -> bytes:
-        return self._encode_line([], done=True, **self._summarize(end, "".join(self._streamed_texts)))
+        text = "".join(self._streamed_texts)
+        pieces = [*_create_notice(end, text, self._calls), *self._calls]
+        lines = [self._encode_line([piece], done=False) for piece in pieces]
+        return b"".join([*lines, self._encode_line([], done=True, **self._summarize(end, text))])
 
     def serialize_error(self, error: ExoError) -> bytes:
         """Encode an error, in a chat also as content: Open WebUI ignores `error` here, and would show nothing."""
@@ -255,7 +265,9 @@ class OllamaSerializer(ResponseSerializer):
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         [end] = ends
-        return build_document(self._body, pieces, done=True, **self._summarize(end, join_delta_text(pieces)))
+        text = join_delta_text(pieces)
+        notice = _create_notice(end, text, pieces)
+        return build_document(self._body, [*pieces, *notice], done=True, **self._summarize(end, text))
 
     def _summarize(self, end: ChoiceResult, text: str) -> JsonObject:
         """Return the fields that end a response whose content is `text`."""
@@ -269,6 +281,21 @@ class OllamaSerializer(ResponseSerializer):
 
     def _encode_line(self, pieces: Sequence[ChoiceDelta], **fields: object) -> bytes:
         return json.dumps(build_document(self._body, pieces, **fields)).encode() + b"\n"
+
+
+def _create_notice(end: ChoiceResult, text: str, pieces: Sequence[ChoiceDelta]) -> list[ChoiceDelta]:
+    """Return the delta that tells the reader of `text` about any dropped messages.
+
+    Raises UsageError if the answer has only tool calls, because those would run and nobody would read the notice.
+    """
+    n_dropped = end.item.get("dropped_messages")
+    if not n_dropped:
+        return []
+    if collect_tool_calls(pieces) and not text.strip():
+        message = "the conversation exceeds the context, and a tool call must not rest on a part of it"
+        raise UsageError(f"{message}: shorten it, or raise num_ctx", code="context_overflow")
+    notice = _NOTICE.format("message" if n_dropped == 1 else f"{n_dropped} messages")
+    return [ChoiceDelta(0, {"type": "chunk", "text": f"\n\n{notice}" if text else notice})]
 
 
 def build_document(body: ChatRequest | GenerateRequest, pieces: Sequence[ChoiceDelta], **fields: object) -> JsonObject:

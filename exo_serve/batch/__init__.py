@@ -28,7 +28,7 @@ _CHAT_OPTIONS = (
     *chat_options.SAMPLING_OPTIONS, *chat_options.SCHEMA_OPTIONS, "system", "system_file", "logit_bias", "stop",
     "tools", "think", "reasoning_effort",
 )  # fmt: skip
-_EMBEDDING_OPTIONS = ("dimensions", "prompt_name")
+_EMBEDDING_OPTIONS = ("dimensions", "prompt_name", "truncate")
 
 
 @app.command()
@@ -96,6 +96,9 @@ def batch(
     prompt_name: Annotated[
         str | None, typer.Option(metavar="NAME", help="Prepend one of the model's prompts, such as query.")
     ] = None,
+    truncate: Annotated[
+        bool, typer.Option("--truncate", help="Truncate texts that exceed the context instead of failing their rows.")
+    ] = False,
     system: chat_options.System = None,
     system_file: chat_options.SystemFile = None,
     max_tokens: chat_options.MaxTokens = None,

@@ -182,7 +182,8 @@ class RowRequest(NamedTuple):
         """Return what determines the result, apart from the token limit. Nested keys keep the order the model sees."""
         is_chat = request.method == rpc.chat
         choices = []
-        for choice in request.choices if is_chat else [self.defaults | self.body]:
+        defaults = {name: value for name, value in self.defaults.items() if name != "truncate"}  # It only mends rows.
+        for choice in request.choices if is_chat else [defaults | self.body]:
             params = {**choice, **cast("JsonObject", choice.get("sampling", {}))}
             for name in ("model", "user", "user_id", "sampling", "max_tokens"):
                 params.pop(name, None)

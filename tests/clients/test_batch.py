@@ -36,8 +36,12 @@ def test_schema_and_context_overflow_on_llamacpp(new_home, tmp_path):
 
 def test_embeddings_on_a_temporary_node_equal_those_of_exo_embed(new_home, tmp_path):
     home, text = new_home(), "\n".join(TINY_TEXTS)
-    home.exo("batch", "-", "--out", tmp_path / "out", "--embed", "-m", DATA / "bert", stdin=text).ok()
-    expected = map(json.loads, home.exo("embed", "-m", DATA / "bert", stdin=text).ok().out.splitlines())
+    command = "batch", "-", "--out", tmp_path / "out", "--embed", "-m", DATA / "bert"
+    home.exo(*command, stdin=text).failed(7, "<stdin>:4: ", "--truncate", "1 of 4 rows")
+    kept_ids = [record["id"] for record in read_jsonl(tmp_path / "out")][:3]
+    home.exo(*command, "--truncate", stdin=text).ok()
+    assert [record["id"] for record in read_jsonl(tmp_path / "out")][:3] == kept_ids
+    expected = map(json.loads, home.exo("embed", "--truncate", "-m", DATA / "bert", stdin=text).ok().out.splitlines())
     for record, row in zip(read_jsonl(tmp_path / "out"), expected, strict=True):
         assert record["output"] == pytest.approx(row["embedding"], abs=1e-5)
         assert (record["finish_reason"] == "length") == row["truncated"]

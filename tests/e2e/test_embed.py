@@ -21,7 +21,7 @@ def home(new_home):
 
 
 def test_lines_are_embedded_in_order(home):
-    result = home.exo("embed", stdin="\n\n".join(TINY_TEXTS * 75)).ok()
+    result = home.exo("embed", "--truncate", stdin="\n\n".join(TINY_TEXTS * 75)).ok()
     rows = [json.loads(line) for line in result.out.splitlines()]
     assert [(row["line"], row["text"]) for row in rows] == list(zip(range(1, 600, 2), TINY_TEXTS * 75, strict=True))
     np.testing.assert_allclose([row["embedding"] for row in rows], load_reference("bert") * 75, atol=1e-5)
@@ -31,9 +31,7 @@ def test_lines_are_embedded_in_order(home):
 
 def test_open_pipe_gets_each_result_and_error_at_once(home):
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    with subprocess.Popen(
-        [home.program, "embed", "--no-truncate"], env=home.environment, text=True, **pipes
-    ) as process:
+    with subprocess.Popen([home.program, "embed"], env=home.environment, text=True, **pipes) as process:
         for text in TINY_TEXTS[:3]:
             print(text, file=process.stdin, flush=True)
             assert json.loads(process.stdout.readline())["text"] == text

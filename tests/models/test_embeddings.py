@@ -43,7 +43,9 @@ def assert_matches_reference(vectors):
 
 @pytest.mark.parametrize("options", [{}, {"encoding_format": "float"}], ids=["base64", "float"])
 def test_openai_sdk(client, options):
-    response = client.embeddings.create(model=EMBEDDER, input=list(TEXTS), **options)
+    with pytest.raises(openai.BadRequestError, match="context length of 256"):
+        client.embeddings.create(model=EMBEDDER, input=list(TEXTS), **options)
+    response = client.embeddings.create(model=EMBEDDER, input=list(TEXTS), extra_body={"truncate": True}, **options)
     assert_matches_reference([item.embedding for item in response.data])
     assert response.truncated == [len(TEXTS) - 1]
 
@@ -58,7 +60,7 @@ def test_ollama_sdk(url):
 
 
 def test_rerank(client):
-    body = {"model": RERANKER, "query": QUERY, "documents": TEXTS}
+    body = {"model": RERANKER, "query": QUERY, "documents": TEXTS, "truncate": True}
     results, logits = client.post("/rerank", body=body, cast_to=object)["results"], np.ravel(load_reference(RERANKER))
     order = np.argsort(-logits)
     assert [result["index"] for result in results] == list(order)

@@ -58,7 +58,9 @@ def test_embeddings(node, files, url, client):
     reserved_bytes = node.exo(*place, "--dry-run")["needed_bytes"]
     node.exo(*place)
     with track_peak_memory([node]) as peaks:
-        response = client.embeddings.create(model="embedder", input=list(TEXTS))
+        response = client.embeddings.create(model="embedder", input=list(TEXTS), extra_body={"truncate": True})
+    with pytest.raises(openai.BadRequestError, match="context length of 256"):
+        client.embeddings.create(model="embedder", input=list(TEXTS))
     assert_matches_reference([item.embedding for item in response.data])
     assert response.truncated == [len(TEXTS) - 1]
     assert peaks[node.id] <= reserved_bytes
@@ -72,7 +74,7 @@ def test_rerank(node, files, client):
     node.exo("place", files / "reranker.gguf")
     # llama.cpp takes a quoted [SEP] for text.
     indexes = [index for index, text in enumerate(TEXTS) if "[SEP]" not in text]
-    body = {"model": "reranker", "query": QUERY, "documents": [TEXTS[index] for index in indexes]}
+    body = {"model": "reranker", "query": QUERY, "documents": [TEXTS[index] for index in indexes], "truncate": True}
     results = sorted(client.post("/rerank", body=body, cast_to=object)["results"], key=lambda row: row["index"])
     scores = np.array([result["relevance_score"] for result in results])
     np.testing.assert_allclose(np.log(scores / (1 - scores)), np.ravel(load_reference(RERANKER))[indexes], atol=0.03)

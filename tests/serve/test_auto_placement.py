@@ -123,6 +123,25 @@ async def test_ollama_options_resize_and_unload_an_instance(home, context, api):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("model", "pin", "auto_place"), [("grown", 0, 1), ("fixed", 1, 1), ("unmanaged", 0, 0)])
+async def test_long_conversation_gets_a_longer_context_or_a_notice(home, context, api, model, pin, auto_place):
+    context.node, context.auto_place = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}")), bool(auto_place)
+    home.call("place", model=model, context_tokens=256, keep_alive_seconds=600, pin=bool(pin))
+    messages = [{"role": "user", "content": "word " * 300}, {"role": "assistant", "content": "Yes."}, *MESSAGES]
+    response = await api.request("POST", "/api/chat", {"model": model, "messages": messages, "stream": False})
+
+    def list_instances():
+        return [item for item in home.call("instances")["items"] if item["model"] == model]
+
+    await trio.to_thread.run_sync(wait_until, lambda: len(list_instances()) == 1, "one instance")
+    [instance], content = list_instances(), response.body["message"]["content"]
+    if model == "grown":
+        assert (content, instance["context_tokens"] > 300, instance["keep_alive_seconds"]) == ("hi", True, 600)
+    else:
+        assert ("did not see the oldest 2 messages" in content, instance["context_tokens"]) == (True, 256)
+
+
+@pytest.mark.long
 async def test_pin_fixes_the_context_also_after_an_unload(home, context, api):
     context.node, context.auto_place = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}")), True
     home.call("place", model="pinned", context_tokens=256, pin=True)

@@ -104,7 +104,7 @@ async def test_load_waits_for_the_model_and_sets_its_keep_alive(fake, api):
     assert (await api.request("POST", "/api/chat", {"model": "smollm2", "keep_alive": "1h"})).status == 200
     (_, keep), (_, chat) = list_changes(fake)
     assert keep["keep_alive_seconds"] == 3600
-    assert (chat["place"], chat["count_only"], chat["placement"]) == (True, True, {"keep_alive_seconds": 3600})
+    assert (chat["place"], chat["count_only"], chat["placement"]["keep_alive_seconds"]) == (True, True, 3600)
 
 
 @pytest.mark.parametrize("fits", [True, False])
@@ -220,7 +220,10 @@ async def test_guest_can_only_run_stored_models_on_any_route(fake, context, api)
     stop = {"model": "smollm2", "keep_alive": 0}
     assert (await api.request("POST", "/api/generate", stop, x_api_key="visitor")).status == 403
     assert (await api.request("POST", "/api/generate", stop | {"prompt": "hi"}, x_api_key="visitor")).status == 200
-    changes = {(method, params.get("stored_only"), params.get("placement")) for method, params in list_changes(fake)}
+    changes = {
+        (method, params.get("stored_only"), params.get("placement", {}).get("keep_alive_seconds"))
+        for method, params in list_changes(fake)
+    }
     assert changes == {(method, True, None) for method in ("chat", "embed", "image")}
     assert (await api.request("GET", "/state", x_api_key="guest: visitor")).status == 401
 

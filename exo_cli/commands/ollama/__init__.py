@@ -88,8 +88,8 @@ def _run(call: Call) -> None:
     if has_embedding_options:
         if "--dimensions" in ollama_options:
             exo_options.append(f"--dimensions={ollama_options['--dimensions']}")
-        if ollama_options.get("--truncate") == "false":
-            exo_options.append("--no-truncate")
+        if ollama_options.get("--truncate", "false") != "false":
+            exo_options.append("--truncate")
         texts = [" ".join(prompt)] if prompt else []
         call.run("embed", f"--model={model}", *exo_options, "--", *texts)
         return

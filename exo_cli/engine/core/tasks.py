@@ -461,7 +461,7 @@ class EmbeddingParams(FrozenModel):
 
     inputs: tuple[str | TokenInput, ...] = Field(min_length=1, max_length=MAX_TASK_INPUTS)
     query: str | None = None
-    truncate: bool = True
+    truncate: bool = False
     max_input_tokens: int | None = Field(default=None, ge=1, exclude_if=is_none)
     dimensions: int | None = Field(default=None, ge=1)
     prompt_name: str | None = Field(default=None, max_length=256)

@@ -115,6 +115,15 @@ def test_call_that_the_server_found_in_a_quotation_is_text(engine, server, quest
     assert isinstance(last, ToolCall) if runs else last.text == 'f({"a": "b"})'
 
 
+@pytest.mark.parametrize("kind", ["lm-studio", "openai"])
+def test_prompt_that_the_server_might_cut_is_refused(create_engine, kind):
+    with serve_fake(kind) as server:
+        engine = create_engine(inspect(server))
+        assert generate(engine, messages=(ChatMessage(role="user", content="x=1;" * 500),))[-1].reason == "stop"
+        error = generate(engine, messages=(ChatMessage(role="user", content="x=1;" * 1000),))[-1]
+    assert (error.code, "the context length is 1024" in str(error)) == ("context_overflow", True)
+
+
 def test_silent_request_shows_signs_of_life_and_cancelling_it_hangs_up(engine, server):
     server.events = [make_event(content="a"), HANG]
     engine.warmup(lambda: False)

@@ -5,8 +5,17 @@ import json
 import pytest
 
 from exo_cli.api import UsageError
+from exo_serve.apis.ollama_context import encode_context
 from tests.serve.client import MESSAGES, MODEL_INFO, MODELS
-from tests.support.fake_rpc_server import fail_with, make_chunk_events, reply_with, reply_with_chat, reply_with_events
+from tests.support.fake_rpc_server import (
+    CHAT_RESULT,
+    TOOL_CALL_EVENT,
+    fail_with,
+    make_chunk_events,
+    reply_with,
+    reply_with_chat,
+    reply_with_events,
+)
 
 # As `ollama run` sends it.
 SHOW_REQUEST = {"model": "", "system": "", "template": "", "verbose": False, "options": None, "name": "m:latest"}
@@ -95,6 +104,45 @@ async def test_context_continues_a_generation(fake, api):
         ("assistant", "\xe9!"),
         ("user", "three"),
     ]
+
+
+NOTICE = "Note from exo: the context is full, so the model did not see the oldest 2 messages of this conversation."
+CUT = {"item": CHAT_RESULT | {"dropped_messages": 2}}
+DIALOGUE = [*MESSAGES, {"role": "assistant", "content": "Hello."}, *MESSAGES]
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_dropped_turns_get_a_notice_that_the_model_never_sees(fake, api, stream):
+    async def post(path, **body):
+        response = await api.request("POST", path, {"model": "m", "stream": stream, **body})
+        return [json.loads(line) for line in response.data.splitlines()]
+
+    def get_prompt():
+        return [message["content"] for message in fake.requests[-1]["params"]["messages"]]
+
+    fake.methods["chat"] = reply_with_events(*make_chunk_events("Monthly."), outcome=CUT)
+    answer = "".join(line["message"]["content"] for line in await post("/api/chat", messages=DIALOGUE))
+    assert answer == f"Monthly.\n\n{NOTICE}"
+    await post("/api/chat", messages=[*MESSAGES, {"role": "assistant", "content": answer}, *MESSAGES])
+    assert get_prompt() == ["hi", "Monthly.", "hi"]
+    lines = await post("/api/generate", prompt="b", context=encode_context(["a", "A"]))
+    assert "".join(line["response"] for line in lines) == answer
+    await post("/api/generate", prompt="c", context=lines[-1]["context"])
+    assert get_prompt() == ["b", "Monthly.", "c"]
+
+    fake.methods["chat"] = reply_with_events(TOOL_CALL_EVENT, outcome=CUT)
+    [refusal] = await post("/api/chat", messages=DIALOGUE)
+    assert "prompt is too long" in refusal["error"]
+    assert "tool_calls" not in json.dumps(refusal)
+
+
+@pytest.mark.parametrize(
+    ("fields", "truncate"), [({}, True), ({"truncate": False}, False), ({"format": "json"}, False)]
+)
+async def test_turns_are_dropped_only_if_the_answer_can_carry_a_notice(fake, api, fields, truncate):
+    fake.methods["chat"] = reply_with_chat("{}")
+    await api.request("POST", "/api/chat", {"model": "m", "messages": DIALOGUE, **fields})
+    assert fake.requests[-1]["params"]["truncate"] is truncate
 
 
 async def test_error_in_a_stream_is_also_content(fake, api):

@@ -1,5 +1,6 @@
 """Forward each task to an adopted server. An outage fails the runner, so ordinary recovery and routing apply."""
 
+import json
 import queue
 import socket
 import threading
@@ -11,6 +12,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.adoption import ServerStatus
 from exo_cli.engine.core.failure_causes import SERVER_UNAVAILABLE
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import (
@@ -39,6 +41,8 @@ _STEP_SECONDS = 0.03
 _BUSY_STATUSES = frozenset({429, 502, 503})
 _TRUNCATING_KINDS = frozenset({"lm-studio", "openai"})
 """These may cut a long prompt in silence, so a client would not notice that the context has shrunk."""
+_DENSE_BYTES_PER_TOKEN = 3
+"""As in source code. These servers cannot count a prompt without cutting it first."""
 
 
 @dataclass(slots=True)
@@ -199,6 +203,7 @@ class AdoptedEngine:
         while not task.cancelled():
             task.is_refused = False
             route, body = build_request(self._server, params, task.seed, task.dropped_options)
+            self._reject_prompt_that_may_be_cut(body)
             try:
                 with self._server.request(route, body, task.set_connection) as response:
                     while not parser.has_stopped and (line := response.readline(MAX_REPLY_BYTES)):
@@ -225,6 +230,16 @@ class AdoptedEngine:
                 if error.status not in _BUSY_STATUSES or (are_all_refused and is_overdue):
                     raise
             time.sleep(RETRY_SECONDS)
+
+    def _reject_prompt_that_may_be_cut(self, body: JsonObject) -> None:
+        if self._server.kind not in _TRUNCATING_KINDS:
+            return
+        text = json.dumps([body["messages"], body.get("tools")], ensure_ascii=False)
+        n_tokens = len(text.encode(errors="replace")) // _DENSE_BYTES_PER_TOKEN
+        context_tokens = self._server.context_tokens or self._config.instance.context_tokens
+        if n_tokens > context_tokens:
+            message = f"{self._server.name} might cut a prompt of about {n_tokens} tokens"
+            raise EngineError(f"{message}; the context length is {context_tokens}", "context_overflow")
 
     def _watch_server(self) -> None:
         """Fail the runner once the server is gone or frozen. Until then, tell the node that silent tasks are alive."""

@@ -34,6 +34,16 @@ def check_request(params: GenerationParams, card: ModelCard, dimensions: int) ->
     return params
 
 
+def _describe_text(text: str) -> str:
+    return repr(text) if len(text) <= 40 else f"{text[:40]!r}... ({len(text)} characters)"
+
+
+def _overflow_error(description: str, max_tokens: int) -> EngineError:
+    """Return the error for an input that is too long. Ollama's clients match its first words."""
+    problem = f"the input length exceeds the context length of {max_tokens} tokens: {description}"
+    return EngineError(f'{problem}; split it, or cut it with --truncate or "truncate": true', "context_overflow")
+
+
 class InputEncoder(ABC):
     """Applies a model's prompt and length limit. Its tokenizer puts `first_ids` and `last_ids` around every text."""
 
@@ -49,7 +59,6 @@ class InputEncoder(ABC):
         """Tokenize each input of a request, paired with the query for reranking.
 
         Raises EngineError for an unknown `prompt_name`, an empty input, or a long input that may not be truncated.
-        Ollama's clients match the wording of an overflow.
         """
         instruction_prefix = self._get_prompt(params.prompt_name or self._default_prompt_name)
         query: str | None = None
@@ -74,8 +83,8 @@ class InputEncoder(ABC):
                 encoded = self._cut_token_ids(encoded.token_ids, max_tokens)
             is_truncated = encoded.is_truncated or is_query_cut
             if is_truncated and not params.truncate:
-                message = f"the input length exceeds the context length of {max_tokens} tokens: {text[:40]!r}..."
-                raise EngineError(message, "context_overflow")
+                pair = "" if params.query is None else f" with the query {_describe_text(params.query)}"
+                raise _overflow_error(_describe_text(text) + pair, max_tokens)
             if not encoded.token_ids:
                 raise EngineError(f"the input {text[:40]!r} has no tokens", "bad_request")
             inputs.append(encoded._replace(is_truncated=is_truncated, is_decoded=isinstance(item, TokenInput)))
@@ -145,8 +154,7 @@ class InputEncoder(ABC):
         if params.query is not None or params.prompt_name is not None:
             raise EngineError("the model's own token IDs cannot be combined with a query or prompt", "bad_request")
         if len(ids) > max_tokens and not params.truncate:
-            message = f"an input of {len(ids)} tokens exceeds the context length of {max_tokens} tokens"
-            raise EngineError(message, "context_overflow")
+            raise _overflow_error(f"{len(ids)} token IDs that begin with {ids[:8]}", max_tokens)
         return self._cut_token_ids(ids, max_tokens)
 
     def _cut_token_ids(self, ids: list[int], max_tokens: int) -> TokenizedInput:

@@ -54,6 +54,12 @@ async def fit_conversation(
     return request
 
 
+def estimate_tokens(request: ChatParams) -> int:
+    """Estimate a prompt's tokens from the size of its text."""
+    texts = (request.suffix or "", *(message.content for message in request.messages))
+    return sum(len(text.encode(errors="replace")) for text in texts) // _TYPICAL_BYTES_PER_TOKEN
+
+
 def _keep_messages_from(request: ChatParams, cut: int) -> ChatParams:
     return request.model_copy(update={"messages": drop_messages(request.messages, cut)})
 

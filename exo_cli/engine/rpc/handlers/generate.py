@@ -7,7 +7,7 @@ import itertools
 import math
 import os
 from collections.abc import AsyncIterator, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 from typing import cast
@@ -26,7 +26,14 @@ from exo_cli.engine.core.chunks import (
     TokenLogprob,
 )
 from exo_cli.engine.core.conversations import Turn
-from exo_cli.engine.core.errors import BadStateError, ExoError, UnavailableError, UsageError, WaitTimeoutError
+from exo_cli.engine.core.errors import (
+    BadStateError,
+    ExoError,
+    InfeasibleError,
+    UnavailableError,
+    UsageError,
+    WaitTimeoutError,
+)
 from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, ClientId
 from exo_cli.engine.core.hints import Hint, quote
@@ -60,7 +67,9 @@ from exo_cli.engine.core.tasks import (
 from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
-from exo_cli.engine.rpc.handlers.context_fit import fit_conversation
+from exo_cli.engine.rpc.handlers.context_fit import estimate_tokens, fit_conversation
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.handlers.on_demand_context import plan_longer_context
 from exo_cli.engine.rpc.handlers.placement_resolver import plan_in_thread
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.request_progress import RequestProgress
@@ -229,14 +238,41 @@ class _Generation:
             count_tokens = partial(self._count_tokens, self._router.route_to(route.instance))
             truncated_request = await fit_conversation(request, route.instance.context_tokens, count_tokens)
             n_dropped = len(request.messages) - len(truncated_request.messages)
-            larger_context = self._router.next_larger_context(route.instance)
-            is_pinned = self._model == route.instance.placement_id  # The client named this instance, not its model.
-            can_move = larger_context is not None and not is_pinned
-            if n_dropped == 0 or not can_move:
+            larger_route = await self._route_to_larger_context(route.instance) if n_dropped else None
+            if larger_route is None:
                 self._request = truncated_request
                 return route, n_dropped
+            route = larger_route
+
+    async def _route_to_larger_context(self, instance: Instance) -> Route | None:
+        """Return a route to a replica with a larger context than `instance`, or to a new one that replaces it."""
+        if self._model == instance.placement_id:  # The client named this instance, not its model.
+            return None
+        if larger_context := self._router.next_larger_context(instance):
             self._min_context = larger_context
+            return await self._route()
+        options, min_context = self._auto_place, self._min_context
+        if not (options and options.get("context_is_minimum") and isinstance(self._request, ChatParams)):
+            return None
+        n_tokens = await self._count_tokens(self._router.route_to(instance), self._request)
+        if n_tokens == math.inf:  # A runner does not tokenize a prompt that is far too long.
+            n_tokens = estimate_tokens(self._request)
+        longer = await plan_in_thread(self._node, plan_longer_context, instance, int(n_tokens))
+        if longer is None:
+            return None
+        self._min_context = longer["context_tokens"]
+        self._auto_place = {**longer, **options, "context_tokens": self._min_context}
+        try:
             route = await self._route()
+        except InfeasibleError:  # Another placement has taken the memory.
+            self._auto_place, self._min_context = options, min_context
+            return None
+        retirement = rpc.InstanceParams(
+            instance_id=instance.instance_id, keep_alive_seconds=rpc.UNLOAD_WHEN_IDLE_SECONDS, client=self._client
+        )
+        with suppress(ExoError):  # The new instance may have evicted it.
+            await InstanceHandlers(self._node).set_keep_alive(retirement, discard_event)
+        return route
 
     async def _count_tokens(self, route: Route, request: ChatParams) -> float:
         """Ask a runner for a prompt's token count. Return infinity if it overflows, and 0 after any other error."""
@@ -344,7 +380,7 @@ class _Generation:
     async def _recover(self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker) -> Route:
         """Return the route for the next attempt after `error`, or raise the error that ends the request."""
         if error.code == "context_overflow":
-            return await self._route_to_larger_context(error, policy, response)
+            return await self._recover_from_overflow(error, policy, response)
         is_recoverable = error.code in CAUSE_BY_ERROR_CODE
         if not is_recoverable:
             raise error
@@ -355,19 +391,16 @@ class _Generation:
             self._last_interruption = error
         return await self._migrate(self._last_interruption or error, policy, response)
 
-    async def _route_to_larger_context(
+    async def _recover_from_overflow(
         self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker
     ) -> Route:
         """Return a route to an instance with a larger context after an overflow. Raise `error` if there is none."""
         if response.n_tokens:  # The request has already migrated, but to a context too small for its output so far.
             self._min_context = policy.instance.context_tokens + 1
             return await self._migrate(error, policy, response)
-        # The prompt alone overflowed. Only a runner knows its token count, so try the next larger context.
-        self._min_context = self._router.next_larger_context(policy.instance)
-        is_pinned = self._model == policy.instance.placement_id  # The client named this instance, not its model.
-        if self._min_context is None or is_pinned:
-            raise error
-        return await self._route()
+        if route := await self._route_to_larger_context(policy.instance):  # The prompt alone overflowed.
+            return route
+        raise error
 
     async def _migrate(self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker) -> Route:
         """Wait for an instance on which the request can resume after `error`, and return the route to it.

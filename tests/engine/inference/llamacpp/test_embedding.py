@@ -75,9 +75,9 @@ def test_reranker_that_needs_token_types_is_refused(tmp_path):
 def test_inputs_are_independent_and_truncated_to_the_context(kind, backend, tmp_path):
     options = {"query": "which one? " * 20} if "reranker" in kind else {}
     with start(write_pooled_model(tmp_path / "m.gguf", kind), backend) as (runner, _):
-        together = embed(runner, TEXTS, **options)
-        alone = np.concatenate([read_vectors(embed(runner, (text,), **options)) for text in TEXTS])
-        assert embed(runner, TEXTS, truncate=False, **options).code == "context_overflow"
+        together = embed(runner, TEXTS, truncate=True, **options)
+        alone = np.concatenate([read_vectors(embed(runner, (text,), truncate=True, **options)) for text in TEXTS])
+        assert embed(runner, TEXTS, **options).code == "context_overflow"
         assert embed(runner, (TokenInput(token_ids=(257, 9999, 257)),)).reason == "error"
     assert together.embeddings.truncated == ((0, 1, 2, 3) if options else (2, 3))
     np.testing.assert_allclose(read_vectors(together), alone, atol=0.01)

@@ -78,6 +78,13 @@ def test_progress_cancellation_and_bad_requests(tmp_path):
     assert images(outputs)[0].shape == (64, 80, 3)
 
 
+@pytest.mark.parametrize("is_flux", [False, True])
+def test_prompt_that_the_text_encoder_would_cut_is_refused(tmp_path, monkeypatch, is_flux):
+    with load(write_flux2(tmp_path / "model", monkeypatch) if is_flux else write_z_image(tmp_path / "model")) as engine:
+        error = run(engine, prompt="a cat " * 600)[-1]
+    assert (error.code, "reads at most 512" in str(error)) == ("bad_request", True)
+
+
 def test_tokenizer_code_is_never_run(tmp_path):
     folder = write_z_image(tmp_path / "model")
     (folder / "tokenizer/tokenizer_config.json").write_text(json.dumps({"auto_map": {"AutoTokenizer": ["a.B", None]}}))

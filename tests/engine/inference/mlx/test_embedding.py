@@ -32,7 +32,7 @@ def test_architecture_matches_sentence_transformers(name, has_kernels, blas):
     instance = make_instance("mlx-embedding", layers=2, context=card.context_length).model_copy(
         update={"model_card": card}
     )
-    params = EmbeddingParams(inputs=TINY_TEXTS, query=TINY_QUERY if card.supports("rerank") else None)
+    params = EmbeddingParams(inputs=TINY_TEXTS, query=TINY_QUERY if card.supports("rerank") else None, truncate=True)
     with RunnerProcess(env=blas if has_kernels else {}) as child:
         for command in (Assign(instance=instance, runner_id="i-1-0", threads=2), Load(model_path=card.path), Warmup()):
             child.send(command)
@@ -60,12 +60,14 @@ def test_prompts_and_length_limit():
     def encode(text, **options):
         return InputTokenizer(DATA / "bert", 8, 1 << 20).encode(EmbeddingParams(inputs=(text,), **options))[0]
 
-    assert encode("cc", prompt_name="query", truncate=False).token_ids == [0, 4, 12, 5, 12, 6, 6, 2]
-    assert len(encode("a" * 10**6, query="b" * 10**6).token_ids) == 8
-    with pytest.raises(EngineError, match="context length of 8"):
-        encode("ccc", prompt_name="query", truncate=False)
-    assert encode("ccc", max_input_tokens=5).token_ids == encode("c").token_ids
-    for options in ({"max_input_tokens": 2}, {"max_input_tokens": 3, "truncate": False}):
+    assert encode("cc", prompt_name="query").token_ids == [0, 4, 12, 5, 12, 6, 6, 2]
+    assert len(encode("a" * 10**6, query="b" * 10**6, truncate=True).token_ids) == 8
+    with pytest.raises(EngineError, match=r"context length of 8 tokens: 'ccc'; .* --truncate"):
+        encode("ccc", prompt_name="query")
+    with pytest.raises(EngineError, match=r"'a' with the query 'b+'\.\.\. \(99 characters\)"):
+        encode("a", query="b" * 99)
+    assert encode("ccc", max_input_tokens=5, truncate=True).token_ids == encode("c").token_ids
+    for options in ({"max_input_tokens": 2, "truncate": True}, {"max_input_tokens": 3}):
         with pytest.raises(EngineError, match=r"context length of [23]"):
             encode("ccc", **options)
     with pytest.raises(EngineError, match="no prompt named 'x'"):
@@ -80,12 +82,12 @@ def test_token_ids_are_the_models_only_between_its_special_tokens(tmp_path):
 
     bert = DATA / "bert"
     assert encode(bert, (0, 6, 2), "a") == ([0, 6, 2], False, False)
-    assert encode(bert, (0, *[6] * 9, 2)) == ([0, *[6] * 6, 2], True, False)
+    assert encode(bert, (0, *[6] * 9, 2), truncate=True) == ([0, *[6] * 6, 2], True, False)
     assert encode(bert, (7, 7), "c") == ([0, 11, 12, 6, 2], False, True), "text gets the default prompt"
     with pytest.raises(EngineError, match=r"not the model's \(which start with \[0\] and end with \[2\]\)"):
         encode(bert, (6, 6))
     with pytest.raises(EngineError, match="context length of 8"):
-        encode(bert, (0, *[6] * 9, 2), truncate=False)
+        encode(bert, (0, *[6] * 9, 2))
     document = json.loads((bert / "tokenizer.json").read_text()) | {"post_processor": None}
     (tmp_path / "tokenizer.json").write_text(json.dumps(document))
     assert encode(tmp_path, (6,)) == ([6], False, False)

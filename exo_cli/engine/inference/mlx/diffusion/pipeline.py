@@ -74,6 +74,13 @@ class DiffusionPipeline:
 
     def render(self, params: ImageParams, seed: int, size: tuple[int, int], source: Path | None) -> RenderedImage:
         """Generate one image, or edit `source`. Raises EngineError if the model rejects a parameter."""
+        if self._family == FLUX2:
+            n_tokens: int = self._pipeline.tokenizer.count_tokens(params.prompt)
+        else:
+            n_tokens = self._pipeline.count_prompt_tokens(params.prompt)
+        if n_tokens > MAX_PROMPT_TOKENS:  # mlx-vlm would cut it.
+            message = f"the prompt has {n_tokens} tokens, but the model reads at most {MAX_PROMPT_TOKENS}"
+            raise EngineError(message, "bad_request")
         width, height = size
         options = {"seed": seed, "steps": params.steps, "guidance": params.guidance, "width": width, "height": height}
         if self._family == FLUX2:
@@ -93,7 +100,7 @@ class DiffusionPipeline:
             if is_mlx_error:
                 raise
             raise EngineError(str(error), "bad_request") from error
-        return RenderedImage(result.to_png_bytes(), min(result.prompt_tokens or 0, MAX_PROMPT_TOKENS))
+        return RenderedImage(result.to_png_bytes(), n_tokens)
 
     @contextmanager
     def observe(self, on_block: Callable[[], None], on_step: Callable[[int, int], None]) -> Iterator[None]:
