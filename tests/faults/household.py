@@ -143,6 +143,7 @@ class Household:
                 repository / "snapshots" / ("c" * 40) if setup.source == "hub" else desk.disk / setup.source / "model"
             )
             path.mkdir(parents=True)
+            (path / ".gitattributes").touch()  # It marks a whole repository in the Hugging Face cache.
             for file in [original] if is_gguf else original.iterdir():
                 shutil.copy(file, path / ("model-Q4_K_M.gguf" if is_gguf else file.name))
             name = str(path / "model-Q4_K_M.gguf" if is_gguf else path)

@@ -26,10 +26,12 @@ from exo_cli.engine.store.files import (
     is_adapter_folder,
     is_diffusion_folder,
     missing_files,
+    missing_snapshot_files,
     safetensors_size,
     weight_files,
 )
 from exo_cli.engine.store.manifest import read_manifest
+from exo_cli.engine.store.snapshots import find_repository
 from exo_cli.engine.system.filesystem.files import editor_command, quote_path, read_json
 from exo_cli.engine.system.software.installation import hf_command
 
@@ -65,12 +67,9 @@ def _download_hint(file: Path) -> str:
     folder = file.parent
     if manifest := read_manifest(folder):
         return f"exo models rm {quote(manifest.repository)} && exo models pull {quote(manifest.repository)}"
-    cache_entry = folder.parent.parent.name
-    if folder.parent.name == "snapshots" and cache_entry.startswith("models--"):
-        repository = quote_path(cache_entry.removeprefix("models--").replace("--", "/", 1))
-        return hf_command(
-            f"download {repository} {quote_path(file.name)} --revision {quote_path(folder.name)} --force-download"
-        )
+    if repository := find_repository(folder):
+        download = f"download {quote_path(repository)} {quote_path(file.name)} --revision {quote_path(folder.name)}"
+        return hf_command(f"{download} --force-download")
     return hf_command(f"download ORG/NAME {quote_path(file.name)} --local-dir {quote_path(folder)} --force-download")
 
 
@@ -251,7 +250,10 @@ def _explain_incomplete(folder: Path, missing: Sequence[str]) -> ExoError:
     listed = ", ".join(missing[:3])
     if len(missing) > 3:
         listed += f" and {len(missing) - 3} more"
-    return _bad_data(f"{folder} is incomplete: missing {listed}", _download_hint(folder / missing[0]))
+    hint = _download_hint(folder / missing[0])
+    if missing[0] in missing_snapshot_files(folder):
+        hint = Hint(f"exo place {quote(find_repository(folder))}", "downloads what is missing")
+    return _bad_data(f"{folder} is incomplete: missing {listed}", hint)
 
 
 def _diagnose_tokenizer(folder: Path, names: list[str]) -> ExoError | None:

@@ -22,6 +22,7 @@ from exo_cli.engine.core.models.config_fields import as_mapping
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file, requires_remote_code
 from exo_cli.engine.store import diffusers_layout
 from exo_cli.engine.store.checksums import record_file
+from exo_cli.engine.store.snapshots import find_repository, list_possible_files
 from exo_cli.engine.system.filesystem.file_identity import FileIdentity, identify_file
 from exo_cli.engine.system.filesystem.files import create_once, parse_json_object, read_json
 
@@ -32,6 +33,13 @@ MANIFEST = ".exo-files.json"
 # A model needs one of these. Other programs' caches may hold weights without a vocabulary.
 VOCAB_FILES = ("tokenizer.json", "tokenizer.model", "vocab.json", "vocab.txt", "qwen.tiktoken", "tiktoken.model")
 _AUXILIARY_FILE = re.compile(r"[^.].*\.(json|txt|jinja|model|tiktoken)")
+# An allowlist, because a user's directory may also hold training data, notes or credentials.
+_METADATA_FILE = re.compile(
+    r"((generation|tokenizer|hf_quant|quantize|quantization|processor|preprocessor)_)?config\.json"
+    r"|(tokenizer|vocab|tekken|added_tokens|special_tokens_map|chat_template|model\.safetensors\.index)\.json"
+    r"|(vocab|merges)\.txt|(tokenizer|tiktoken|spiece|sentencepiece\.bpe)\.model|chat_template\.jinja|[^/]*\.tiktoken"
+    r"|(modules|sentence_bert_config|config_sentence_transformers)\.json"
+)
 _SHARD = re.compile(r"model-(?P<number>[0-9]+)-of-(?P<count>[0-9]+)\.safetensors")
 MAX_HEADER_BYTES = 1 << 27
 _PARAMETER_COUNT_LIMIT = 1 << 60
@@ -49,6 +57,11 @@ def is_module_file(name: str) -> bool:
     """Return whether a relative path is the config or the weights of a sentence-transformers module."""
     subfolder, _, file = name.partition("/")
     return file in {CONFIG, "model.safetensors"} and _MODULE_FOLDER.fullmatch(subfolder) is not None
+
+
+def is_metadata_file(name: str) -> bool:
+    """Return whether a runner reads the file with this relative path, other than as weights or code."""
+    return _METADATA_FILE.fullmatch(name) is not None or is_module_file(name)
 
 
 def list_file_names(folder: Path) -> list[str]:
@@ -117,7 +130,14 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
         missing_metadata.append(VOCAB_FILES[0])
     if not weights:
         return [*missing_metadata, "*.safetensors"]
-    return missing_metadata + incomplete_weights
+    return missing_metadata + incomplete_weights or missing_snapshot_files(folder)
+
+
+def missing_snapshot_files(folder: Path) -> list[str]:
+    """Return the settings files that a snapshot in the Hugging Face cache lacks, or may lack."""
+    possible = list_possible_files(folder) if find_repository(folder) else []
+    # A stale index is ignored, and the weights that a current one lists are checked by themselves.
+    return [name for name in possible if is_metadata_file(name) and name != INDEX and not _is_file(folder / name)]
 
 
 def _missing_manifest_files(folder: Path, manifest: Mapping[str, object], selection: FileSelection) -> list[str]:

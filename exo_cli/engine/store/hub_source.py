@@ -1,22 +1,24 @@
 """The hub as a source of model cards and files. Requests run in a subprocess, so that a hung one can be killed."""
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import cast
 
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import PERMANENT, AuthError, BadDataError, NotFoundError, UnavailableError
+from exo_cli.engine.core.errors import PERMANENT, AuthError, BadDataError, ExoError, NotFoundError, UnavailableError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.models.hub_names import parse_hub_name
 from exo_cli.engine.store import inventory
-from exo_cli.engine.store.files import missing_files
+from exo_cli.engine.store.files import missing_files, missing_snapshot_files
 from exo_cli.engine.store.hub import client
 from exo_cli.engine.store.locations import choose_download_folder
 from exo_cli.engine.store.lookup import ModelLookup, file_selection
+from exo_cli.engine.store.snapshots import find_repository, read_listing, save_listing
 
 OFFLINE_VARIABLES = ("EXO_OFFLINE", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE")
 _MAX_FILES_IN_MESSAGE = 3
@@ -43,11 +45,22 @@ class HubSource:
         card, _ = await self._look_up(name, reference=name)
         return card
 
+    async def list_snapshot(self, folder: Path) -> None:
+        """Fetch and save the listing of a snapshot in the Hugging Face cache, if only that can show it to be complete.
+
+        After a failure, the snapshot still counts as incomplete.
+        """
+        if self.is_offline or not await trio.to_thread.run_sync(_needs_listing, folder):
+            return
+        with suppress(ExoError, OSError):
+            metadata = await client.call_hub("config", f"{find_repository(folder)}@{folder.name}", self._environment)
+            await trio.to_thread.run_sync(save_listing, folder, cast("list[str]", metadata["files"]))
+
     async def read_gguf_headers(self, card: ModelCard) -> list[Header]:
         """Return the headers of a GGUF model's parts, reusing those of the last lookup if it gave this card."""
         if self._last_result:
             last_card, last_headers = self._last_result
-            if last_card == card:
+            if (last_card.model_id, last_card.commit) == (card.model_id, card.commit):
                 return last_headers
         repository = card.model_id.partition("@")[0]
         _, headers = await self._look_up(card.model_id, f"{repository}@{card.commit}")
@@ -128,12 +141,21 @@ class HubSource:
         if variable is None:
             return
         folder = choose_download_folder(self._lookup.locations, self._lookup.expand_name(name), needed_bytes=0)
+        if not folder.is_dir():
+            folder = next(filter(missing_snapshot_files, self._lookup.find_folders(name)), folder)
         missing = ", ".join(missing_files(folder)[:_MAX_FILES_IN_MESSAGE])
-        if folder.is_dir():
+        if _needs_listing(folder):
+            reason = f"only the hub can tell whether {folder} is complete without {missing}"
+        elif folder.is_dir():
             reason = f"{folder} is missing {missing}"
         else:
             reason = f"{name} is not in {self._lookup.format_search_paths()}"
         raise UnavailableError(f"offline, and {reason}", f"unset {variable}", details=PERMANENT)
+
+
+def _needs_listing(folder: Path) -> bool:
+    missing = missing_snapshot_files(folder)
+    return bool(missing) and read_listing(folder) is None and missing_files(folder) == missing
 
 
 def is_truthy(value: str | None) -> bool:

@@ -3,7 +3,6 @@
 Only `hash_files` reads large files. The other functions use the checksums that it cached, and block on disk I/O.
 """
 
-import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -26,7 +25,7 @@ from exo_cli.engine.store.files import (
     gguf_parts,
     is_adapter_folder,
     is_diffusion_folder,
-    is_module_file,
+    is_metadata_file,
     is_weight_file,
     list_file_names,
     relative_name,
@@ -44,12 +43,6 @@ from exo_cli.engine.store.manifest import (
 )
 from exo_cli.engine.system.filesystem.files import read_json
 
-# An allowlist, because a user's directory may also hold training data, notes or credentials.
-_METADATA_FILE = re.compile(
-    r"((generation|tokenizer|hf_quant|quantize|quantization|processor|preprocessor)_)?config\.json"
-    r"|(tokenizer|vocab|tekken|added_tokens|special_tokens_map|chat_template|model\.safetensors\.index)\.json"
-    r"|(vocab|merges)\.txt|(tokenizer|tiktoken|spiece|sentencepiece\.bpe)\.model|chat_template\.jinja|.*\.tiktoken"
-)
 _POLL_SECONDS = 0.05
 
 
@@ -90,9 +83,9 @@ def _list_metadata_names(folder: Path, *, code: bool) -> list[str]:
     names = list_file_names(folder)
     if is_diffusion_folder(folder):
         return diffusers_layout.select_metadata(names)
-    top_level = (name for name in names if "/" not in name)
-    metadata_names = [name for name in top_level if _METADATA_FILE.fullmatch(name) or (code and is_code_file(name))]
-    metadata_names += filter(is_module_file, names)
+    metadata_names = [
+        name for name in names if is_metadata_file(name) or (code and "/" not in name and is_code_file(name))
+    ]
     if is_adapter_folder(folder):
         metadata_names.append(ADAPTER_CONFIG)
     return metadata_names

@@ -24,6 +24,7 @@ from exo_cli.engine.store import hashing, inventory, legacy_imports
 from exo_cli.engine.store.file_faults import FileFault
 from exo_cli.engine.store.hub_source import HubSource, is_truthy
 from exo_cli.engine.store.library import ModelLibrary
+from exo_cli.engine.store.locations import find_snapshot
 from exo_cli.engine.store.lookup import is_hub_model, is_path
 from exo_cli.engine.store.model_check import ModelChecker
 from exo_cli.engine.store.name_suggestions import unknown_model_error
@@ -72,9 +73,9 @@ class ModelStore(ModelLibrary):
     async def _load_card(self, name: str) -> ModelCard:
         """Build the card of a preset, path or name. Try local files, then the hub or peers, then a stored replica."""
         name = await trio.to_thread.run_sync(self.resolve_preset, name)
+        await self._list_snapshots(name)
         if is_path(name):
             return await trio.to_thread.run_sync(inventory.card_from_path, Path(name))
-        self.check_name(name)
         if card := await trio.to_thread.run_sync(self.stored_card, name):
             return card
         # Catalogs may differ between nodes, so the cluster always uses the full repository name.
@@ -90,6 +91,15 @@ class ModelStore(ModelLibrary):
             if error.details.get("permanent") and (cause := await trio.to_thread.run_sync(self.diagnose_copy, name)):
                 raise cause from None
             raise
+
+    async def _list_snapshots(self, name: str, commit: str | None = None) -> None:
+        """Find out whether the Hugging Face cache's copy of a name or path is complete. Raises as `check_name`."""
+
+        def find_copies() -> list[Path]:
+            return [find_snapshot(Path(name)) or Path(name)] if is_path(name) else list(self.find_folders(name, commit))
+
+        for folder in await trio.to_thread.run_sync(find_copies):
+            await self._hub.list_snapshot(folder)
 
     async def _remote_card(self, name: str) -> ModelCard:
         """Fetch a card from the hub. Raises NotFoundError at once for a name that cannot be a repository."""
@@ -139,6 +149,7 @@ class ModelStore(ModelLibrary):
         Raises ExoError if the model has untrusted remote code, or if its files cannot be obtained.
         """
         self._check_remote_code(card)
+        await self._list_snapshots(card.model_id, card.commit)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             downloaded_bytes, total_bytes = await trio.to_thread.run_sync(self.download_progress, card, layers)
             on_progress(downloaded_bytes, total_bytes)

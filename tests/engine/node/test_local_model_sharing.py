@@ -113,7 +113,7 @@ def write_hf_cache(home):
     repo = home / ".cache/huggingface/hub/models--org--tiny"
     write_files(repo / "blobs", {HASHES[name]: content for name, content in REQUIRED_FILES.items()})
     write_files(repo / "refs", {"main": COMMIT.encode()})
-    snapshot = write_files(repo / "snapshots" / COMMIT, {})
+    snapshot = write_files(repo / "snapshots" / COMMIT, {".gitattributes": b""})
     for name, blob in HASHES.items():
         (snapshot / name).symlink_to(f"../../blobs/{blob}")
     return snapshot

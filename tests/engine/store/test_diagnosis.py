@@ -156,7 +156,7 @@ def test_hub_cache_folder_uses_its_snapshot(tmp_path):
     cache = tmp_path / "models--org--tiny"
     (cache / "blobs").mkdir(parents=True)
     assert refusal(cache).hints == ("exo place org/tiny  # downloads it",)
-    first = write_stub_model(cache / "snapshots" / COMMIT)
+    first = write_stub_model(cache / "snapshots" / COMMIT, **{".gitattributes": b""})
     assert (card_from_path(cache).model_id, card_from_path(cache).path) == ("tiny", str(first))
     second = shutil.copytree(first, first.with_name("d" * 40))
     assert refusal(cache).hints == (f"exo place {first}", f"exo place {second}")

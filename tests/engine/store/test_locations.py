@@ -27,7 +27,7 @@ from tests.support.fake_hub import (
 OTHER_COMMIT = "d" * 40
 
 
-def write_hub_snapshot(home, commit=COMMIT, ref="main"):
+def write_hub_snapshot(home, commit=COMMIT, ref="main", *, is_whole=True):
     repo = home / ".cache/huggingface/hub/models--org--tiny"
     (repo / "blobs").mkdir(parents=True, exist_ok=True)
     (repo / "refs").mkdir(exist_ok=True)
@@ -38,6 +38,8 @@ def write_hub_snapshot(home, commit=COMMIT, ref="main"):
         blob = sha256(text) if name == WEIGHTS_FILE else git_blob_id(text)
         (repo / "blobs" / blob).write_bytes(text)
         (snapshot / name).symlink_to(f"../../blobs/{blob}")
+    if is_whole:
+        (snapshot / ".gitattributes").touch()
     return snapshot
 
 
