@@ -647,7 +647,7 @@ def decode_text_file(content: bytes, path: Path) -> str:
 
 def convert_ollama_parameters(parameters: JsonObject) -> tuple[JsonObject, list[str]]:
     """Return the preset settings for a Modelfile's parameters, and the names of ignored ones. Raises ValueError."""
-    from exo_cli.config.modelfile import convert_parameters
+    from exo_cli.engine.store.parameters import convert_parameters
 
     return convert_parameters(parameters)
 

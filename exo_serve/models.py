@@ -86,7 +86,7 @@ async def show_tag(context: ServerContext, exchange: Exchange) -> None:
     name = (await exchange.parse_body(ollama_models.ShowRequest)).requested_model
     instance = await find_model(context, name)
     info = await _fetch_model_info(context, name, instance)
-    item = await find_preset(context, name) or {"model": name}
+    item = await find_preset(context, name) or await _find_ollama_model(context, name) or {"model": name}
     definition = describe_ollama_model(item)
     sampling = info.get("sampling", {}) | (item.get("sampling") or {})
     if sampling:
@@ -94,6 +94,15 @@ async def show_tag(context: ServerContext, exchange: Exchange) -> None:
     if exchange.caller.is_guest:  # A preset's base model, adapter and draft may be paths.
         definition = describe_ollama_model({"model": name, "sampling": sampling, "system": item.get("system")})
     await exchange.reply(200, ollama_models.format_model_details(instance, info) | definition)
+
+
+async def _find_ollama_model(context: ServerContext, name: str) -> rpc.Model | None:
+    """Return the list item, with its settings, of the model in Ollama's directory that `name` stands for."""
+    with suppress(ExoError):
+        for item in (await context.node.call(rpc.models(model=context.aliases.get(name, name))))["items"][:1]:
+            if item.get("source") == "ollama":
+                return item
+    return None
 
 
 async def pull_tag(context: ServerContext, exchange: Exchange) -> None:

@@ -27,7 +27,6 @@ from exo_cli.engine.store.parameters import (
     find_parameter,
     parse_value,
 )
-from exo_cli.engine.store.parameters import convert_parameters as convert_parameters
 from exo_cli.engine.system.filesystem.files import editor_command, quote_path
 
 _IGNORED_INSTRUCTIONS = ("TEMPLATE", "LICENSE", "REQUIRES", "RENDERER", "PARSER")

@@ -4,7 +4,6 @@ import base64
 import io
 import json
 import os
-import time
 
 import pytest
 from PIL import Image
@@ -56,12 +55,9 @@ def test_other_weights_repeat_the_rows_and_another_name_does_not(new_home, tmp_p
         return home.exo("batch", "-", "--out", tmp_path / "out", "-m", model, *options, stdin="a", seconds=600)
 
     run(model).ok()
-    time.sleep(2)  # The error of a process's start time.
     with (model / "model.safetensors").open("r+b") as file:
         file.seek(-4, os.SEEK_END)
         file.write(b"\0\0\0\x3f")
-    run(model).failed(11, "changed after it was loaded", "exo stop tiny")
-    home.exo("stop", "tiny").ok()
     assert "already done" not in run(model).ok().err
     assert "already done" in run(model.rename(tmp_path / "renamed")).ok().err
 

@@ -37,6 +37,7 @@ from exo_cli.engine.store.files import CONFIG, is_weight_file
 from exo_cli.engine.store.manifest import is_checksum, read_manifest
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.store.peer_transfer import ExternalSource, TransferSource
+from exo_cli.engine.store.stamps import stamp_card
 
 MAX_LINK_FRACTION = 0.75
 _INVENTORY_WAIT_SECONDS = 1.0
@@ -116,7 +117,8 @@ class ModelServer:
         try:
             card = await trio.to_thread.run_sync(self._store.stored_card, name)
             if card and not card.commit:
-                card = await self._store.pin(card.model_copy(update={"origin": self._node_id}))
+                card = await trio.to_thread.run_sync(stamp_card, self._store.locations, card, self._node_id)
+                card = await self._store.pin(card)
         except (ExoError, OSError) as error:
             if isinstance(error, ExoError) and error.code == "hashing":  # `pin` raises this while it is still hashing.
                 return ModelCardResponse(hashing=error.message)

@@ -76,6 +76,7 @@ from exo_cli.engine.node.stall_monitor import StallMonitor
 from exo_cli.engine.node.version_monitor import watch_package, watch_peer_versions
 from exo_cli.engine.rpc.methods import build_method_table
 from exo_cli.engine.rpc.node_json import hello_item, local_node_item
+from exo_cli.engine.rpc.reloader import Reloader
 from exo_cli.engine.rpc.server import ControlServer, RpcRelay
 from exo_cli.engine.runner.launch import StandbyRunner, runner_environment
 from exo_cli.engine.runner.protocol import Memory
@@ -135,6 +136,7 @@ class Node:
     transport: Transport
     control: ControlServer
     discovery: Discovery
+    reloader: Reloader
     _nursery: trio.Nursery
     _link_prober: LinkProber
     _transfers: PrefixTransfers
@@ -280,6 +282,7 @@ class Node:
             threads=lambda: self.options.threads or default_thread_count(),
             secret=lambda: self.secret,
         )
+        self.reloader = Reloader(self, nursery)
         self._transfers = PrefixTransfers(self, self.executor, enqueue, self._request_data, nursery)
         self.requests.on_abort = self.executor.cancel_aborted_task
         board = self.condition_board

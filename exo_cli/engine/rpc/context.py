@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.tasks import ChatParams, TransferResult
     from exo_cli.engine.dataplane.requests import RequestManager
     from exo_cli.engine.log.contract import EventLog
+    from exo_cli.engine.rpc.reloader import Reloader
     from exo_cli.engine.runner.protocol import Memory
     from exo_cli.engine.store.models import ModelStore
     from exo_cli.engine.system.home.paths import Paths
@@ -75,6 +76,7 @@ class RpcContext(ModelHost, Protocol):
     paths: "Paths"
     secret: "Secret"  # The cluster secret, or else the user's key, which must never leave the machine.
     has_cluster_secret: bool
+    reloader: "Reloader"
     replica: "Replica"
     requests: "RequestManager"
 

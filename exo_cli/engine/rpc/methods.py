@@ -1,5 +1,7 @@
 """The RPC dispatch table."""
 
+from functools import partial
+
 import trio
 
 from exo_cli.engine.core.protocol import rpc
@@ -26,6 +28,7 @@ from exo_cli.engine.rpc.handlers.topology import TopologyHandlers
 from exo_cli.engine.rpc.handlers.tune import TuneHandlers
 from exo_cli.engine.rpc.handlers.watch import WatchHandlers
 from exo_cli.engine.rpc.server import RpcMethod, bind
+from exo_cli.engine.rpc.weights import check_local_weights
 
 
 def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, RpcMethod]:
@@ -68,6 +71,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.forget, instances.forget_runner),
         **bind(rpc.set_keep_alive, instances.set_keep_alive),
         **bind(rpc.restart, instances.restart),
+        **bind(rpc.check_weights, partial(check_local_weights, node)),
         **bind(rpc.chat, generation.chat),
         **bind(rpc.embed, generation.embed),
         **bind(rpc.image, generation.image),

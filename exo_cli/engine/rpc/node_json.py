@@ -2,7 +2,8 @@
 
 import os
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from copy import copy
 from itertools import product
 
 import trio
@@ -170,7 +171,7 @@ def local_node_item(node: RpcContext) -> rpc.Node:
 _ACTIVE_DOWNLOAD_KINDS = {DownloadKind.PENDING, DownloadKind.ONGOING}
 
 
-def cluster_status_item(node: RpcContext) -> rpc.Status:
+def cluster_status_item(node: RpcContext, reloads: Iterable[rpc.Fault] = ()) -> rpc.Status:
     """Summarize the cluster for `exo status`.
 
     `health` is `failed` if a fault needs intervention, `pending` if all faults may resolve on their own, else `ok`.
@@ -180,7 +181,12 @@ def cluster_status_item(node: RpcContext) -> rpc.Status:
     instances = instance_items(state)
     absent = node.discovery.known_peers.missed_names
     hosts = absent | {entry["node_id"]: entry["name"] for entry in nodes}
-    faults = [*_node_faults(node, nodes), *_instance_faults(node, instances), *_server_faults(node)]
+    faults = [
+        *_node_faults(node, nodes),
+        *_instance_faults(node, instances),
+        *map(copy, reloads),
+        *_server_faults(node),
+    ]
     for fault, (node_id, host) in product(faults, hosts.items()):
         if list(hosts.values()).count(host) == 1:
             fault["what"] = fault["what"].replace(f"{node_id} ({host})", host).replace(node_id, host)

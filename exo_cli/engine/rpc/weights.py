@@ -1,46 +1,133 @@
-"""Identify what produces an answer and what ends it, so that a client can tell when its saved answers are stale."""
+"""Identify what produces an answer and what ends it, and find the instances whose files have changed."""
 
+import hashlib
+from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from typing import cast
 
-import psutil
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.chunks import Finish
-from exo_cli.engine.core.errors import ConflictError, ExoError
+from exo_cli.engine.core.errors import BadStateError, ConflictError, ExoError
+from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.limits import REASONING_CUT_WARNING
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.rpc.context import RpcContext
-from exo_cli.engine.rpc.peers import PEER_TIMEOUT_SECONDS, call_peer, peer_address
-from exo_cli.engine.store.pinned import list_pinned_files
+from exo_cli.engine.rpc.node_json import node_items
+from exo_cli.engine.rpc.peers import PEER_TIMEOUT_SECONDS, call_peer, gather_items, peer_address
+from exo_cli.engine.store.hashing import hashing_error
+from exo_cli.engine.store.stamps import read_version
 from exo_cli.engine.system.remote_server import RemoteServer
 from exo_cli.engine.system.server_probe import poll_model
 
-_START_TIME_ERROR_SECONDS = 2
+POLL_SECONDS = 0.5
+
+
+async def check_weights(node: RpcContext, instances: Iterable[Instance]) -> dict[str, rpc.Fault]:
+    """Return the instances whose files have changed, by ID, and have them reloaded. They must get no new request.
+
+    The nodes that stamped the cards are asked. One that does not respond cannot supply newer files either.
+    """
+    instance_ids = list[str]()
+    holder_ids = set[str | None]()
+    for instance in instances:
+        instance_ids.append(instance.instance_id)
+        for card in _list_cards(instance):
+            # A hub model is rarely pulled again, so its requests do not wait for a node that they would not involve.
+            if not card.commit or _find_holder(card) in {node.node_id, *instance.node_ids}:
+                holder_ids.add(_find_holder(card))
+    request = rpc.check_weights(instance_ids=instance_ids)
+    faults = list[rpc.Fault]()
+    if node.node_id in holder_ids:
+        faults += (await check_local_weights(node, {"instance_ids": instance_ids}, None))["items"]
+    if peer_ids := holder_ids - {None, node.node_id}:
+        peers = [peer for peer in node_items(node) if peer["node_id"] in peer_ids and peer["state"] == "alive"]
+        for items in (await gather_items(node, peers, request, partial(check_local_weights, node), rpc.Fault)).values():
+            faults += items
+    return {fault["id"]: fault for fault in faults}
+
+
+async def check_local_weights(node: RpcContext, params: rpc.WeightsParams, _emit: object) -> rpc.ListResult[rpc.Fault]:
+    """List those of `instance_ids` whose files have changed on this node, and begin to reload them."""
+    faults = list[rpc.Fault]()
+    for instance_id in params.get("instance_ids", ()):
+        if instance := node.state.instances.get(instance_id):
+            if changes := await find_changes(node, instance):
+                faults.append(node.reloader.start(instance, changes))
+        elif (ending := node.state.endings.get(instance_id)) and ending.reason is DeleteReason.MOVED:
+            # The caller has yet to learn of a reload.
+            faults.append({"id": instance_id, "what": f"({ending.model_id}) is being replaced", "fatal": False})
+    return {"revision": node.state.index, "items": faults}
+
+
+async def require_current_weights(node: RpcContext, instances: Iterable[Instance]) -> None:
+    """Raise if an instance's files have changed: an error with code `hashing` while it is reloaded, so call again."""
+    for fault in (await check_weights(node, instances)).values():
+        require_reloadable(fault)
+        await trio.sleep(POLL_SECONDS)  # Clients repeat their call at once.
+        raise hashing_error(f"{fault['id']} {fault['what']}")
+
+
+def require_reloadable(fault: rpc.Fault) -> None:
+    """Raise BadStateError if the reload that `fault` describes has failed."""
+    if fault["fatal"]:
+        hint = Hint(f"exo delete {quote(fault['id'])}", "or restore the files")
+        raise BadStateError(f"{fault['id']} {fault['what']}", hint, code="not_ready")
+
+
+def describe_reload(instance: Instance, progress: str = "reloading it", *, is_fatal: bool = False) -> rpc.Fault:
+    """Build the fault of an instance whose files have changed."""
+    what = f"({instance.served_card.model_id}) has changed on disk; {progress}"
+    fault: rpc.Fault = {"id": instance.instance_id, "what": what, "fatal": is_fatal}
+    return {**fault, "remedy": f"exo delete {instance.instance_id}"} if is_fatal else fault
+
+
+async def find_changes(node: RpcContext, instance: Instance) -> dict[ModelCard, str]:
+    """Return the current version of each of an instance's models that has changed on this node.
+
+    A model that is gone has not changed, and neither has one on a disk that does not respond.
+    """
+    changes = dict[ModelCard, str]()
+    for card in _list_cards(instance):
+        if _find_holder(card) != node.node_id:
+            continue
+        with trio.move_on_after(PEER_TIMEOUT_SECONDS):
+            version = await trio.to_thread.run_sync(read_version, node.store.locations, card, abandon_on_cancel=True)
+            if version and not (card.stamp and card.stamp.version == version):
+                changes[card] = version
+    return changes
+
+
+def _list_cards(instance: Instance) -> list[ModelCard]:
+    return [component.model_card for component in instance.components]
+
+
+def _find_holder(card: ModelCard) -> str | None:
+    """Return the node that can tell whether a model has changed. Cards from before format 9 have only an origin."""
+    return card.stamp.node_id if card.stamp else card.origin
 
 
 async def identify_weights(node: RpcContext, instance: Instance) -> str:
-    """Return the digest, or the name and commit, of an instance's model and of any adapter.
+    """Return the digest, or the name and commit, of an instance's model, its own settings and any adapter.
 
     Raises:
         UnavailableError: with code `hashing`. Hashing continues, so call again.
         ConflictError: a local model's files are no longer those that were loaded.
     """
-    now = node.now().at.timestamp()
+    if await find_changes(node, instance):
+        raise ConflictError(f"the files of {instance.served_card.model_id} changed after it was loaded")
     parts = []
     for card in filter(None, (instance.model_card, instance.adapter)):
         digest = card.digest
-        # A local model that runs only here is loaded as its files are, whatever they were at placement.
-        if card.origin == node.node_id and instance.node_ids == (node.node_id,):
-            pid = node.runner_pids.get(instance.runner_ids[0])
-            if pid and await trio.to_thread.run_sync(_has_changed_since_start, node, card.unpinned(), pid, now):
-                hint = Hint(f"exo stop {quote(instance.served_card.model_id)}", "then run the command again")
-                raise ConflictError(f"the files of {card.model_id} changed after it was loaded", hint)
-            digest = (await node.store.pin(card.unpinned())).digest
+        if card.origin == node.node_id:  # A node without peers places a local model without hashing it.
+            digest = (await node.store.pin(card)).digest
         parts.append(digest or f"{card.model_id}@{card.commit or ''}")
+        if card.preset:
+            parts.append(hashlib.sha256(card.preset.encode()).hexdigest())
     return "+".join(parts)
 
 
@@ -85,11 +172,3 @@ def find_cut_cause(finish: Finish, max_tokens: int | None, context_tokens: int) 
     if finish.reason == "length":
         return "max_tokens" if max_tokens and finish.usage.tokens >= max_tokens else "context"
     return None
-
-
-def _has_changed_since_start(node: RpcContext, card: ModelCard, pid: int, now: float) -> bool:
-    with suppress(psutil.Error, OSError, ValueError):  # Hashing reports an unreadable file.
-        started_at = psutil.Process(pid).create_time() + _START_TIME_ERROR_SECONDS
-        files = list_pinned_files(card, node.store.model_path(card)).values()
-        return any(started_at < file.stat().st_mtime <= now for file in files)
-    return False

@@ -33,8 +33,7 @@ def test_handoff_waits_until_a_large_local_model_is_hashed(hash_seconds, error):
         node_id="a",
         state=make_state(nodes="a", instances=[instance]),
         now=lambda: Now(0, wall_time(0)),
-        runner_pids={},
-        store=SimpleNamespace(pin=pin),
+        store=SimpleNamespace(pin=pin, locations=()),
     )
     transfers = PrefixTransfers(node, SimpleNamespace(transfer=transfer), enqueue=None, send=None, nursery=None)
     request = TransferRequest(

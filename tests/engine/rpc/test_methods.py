@@ -35,7 +35,7 @@ async def test_image_request_is_not_routed_to_text_engine(engines, code, message
     state = make_state(instances=instances, runners={f"{name}-0": "Ready" for name in engines})
     replica = SimpleNamespace(is_master=True, follower=SimpleNamespace(link=None))
     handlers = GenerationHandlers(
-        SimpleNamespace(state=state, replica=replica, store=ModelStore(tmp_path), list_conditions=list)
+        SimpleNamespace(node_id="a", state=state, replica=replica, store=ModelStore(tmp_path), list_conditions=list)
     )
     with pytest.raises(NotFoundError, match=message) as caught:
         await handlers.image({"model": "writer", "prompt": "a cat"}, None)

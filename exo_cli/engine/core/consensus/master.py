@@ -29,6 +29,7 @@ from exo_cli.engine.core.protocol.commands import (
     PlaceInstance,
     PromoteNode,
     ReconcilePlacement,
+    ReloadInstance,
     ReportDownload,
     ReportLinks,
     ReportNode,
@@ -212,7 +213,7 @@ class MasterRole:
                 # Do not reschedule a model onto a node that no member hears, because that node is about to time out.
                 reachable_state = with_reachable_nodes(state, partial(self._is_heard_by_any_member, now))
                 return decide(reachable_state, command, command_id)
-            case UnloadInstance():
+            case UnloadInstance() | ReloadInstance():
                 return decide(state, command, command_id, self._find_busy_instances())
             case _:
                 return decide(state, command, command_id)

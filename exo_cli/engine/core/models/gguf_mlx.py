@@ -47,6 +47,8 @@ _FIELDS_KEPT_FROM_GGUF_CARD = (
     "commit",
     "digest",
     "origin",
+    "stamp",
+    "preset",
     "bits",
     "group_size",
     "context_length",

@@ -88,6 +88,7 @@ from exo_cli.engine.rpc.names import (
     serves_model,
 )
 from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, no_quorum_error
+from exo_cli.engine.rpc.weights import require_current_weights
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.random_ids import random_id
 from exo_cli.engine.system.software.llama_server import WHEEL
@@ -332,6 +333,8 @@ class InstanceHandlers:
             command = await plan_in_thread(self._node, select_context, resolved.command)
             item = await plan_in_thread(self._node, plan_item, resolved, command)
             return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
+        if existing:
+            await require_current_weights(self._node, [existing])
         try:
             item = await self._create(resolved)
         except InfeasibleError as error:

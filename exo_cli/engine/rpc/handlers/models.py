@@ -18,6 +18,7 @@ from exo_cli.engine.client.wait_subjects import describe_wait
 from exo_cli.engine.core.errors import (
     ConflictError,
     ExoError,
+    InfeasibleError,
     NotFoundError,
     UnavailableError,
     UsageError,
@@ -34,7 +35,7 @@ from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.rpc.catalog_names import resolve_catalog_name, resolve_removed_name, resolve_stored_name
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.handlers.model_search import MeasureSpeeds, ModelSearchHandlers
-from exo_cli.engine.rpc.handlers.presets import PresetHandlers, preset_items, stored_model_item
+from exo_cli.engine.rpc.handlers.presets import PresetHandlers, describe_settings, preset_items, stored_model_item
 from exo_cli.engine.rpc.names import expand_alias, find_preset, resolve_model_source
 from exo_cli.engine.rpc.server import RpcMethod, bind
 from exo_cli.engine.runner import supervisor
@@ -49,6 +50,7 @@ from exo_cli.engine.store.lookup import file_selection, is_hub_model
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.store.name_suggestions import resolve_tagged_name
 from exo_cli.engine.store.ollama_files import read_format_warning
+from exo_cli.engine.store.ollama_settings import read_ollama_settings
 from exo_cli.engine.store.pinned import stored_name
 from exo_cli.engine.store.sampling_defaults import find_sampling_defaults, parse_generation_config, parse_gguf_sampling
 from exo_cli.engine.system.concurrency import run_with_background
@@ -298,7 +300,17 @@ async def _add_file_facts(item: rpc.Model, path: Path, *, with_details: bool) ->
     item["capabilities"] = list(await trio.to_thread.run_sync(read_capabilities, path))
     if warning := await trio.to_thread.run_sync(read_format_warning, item["model"], path):
         item |= {"state": "unsupported", "capabilities": [], "warning": warning}
-    elif with_details:
+        return
+    try:
+        settings = await trio.to_thread.run_sync(read_ollama_settings, path, item["model"])
+    except InfeasibleError as error:
+        item |= {"state": "unsupported", "capabilities": [], "warning": error.message.partition(" ")[2]}
+        return
+    if settings.warning:
+        item["warning"] = settings.warning
+    if settings.preset:
+        item.update(cast("rpc.Model", describe_settings(settings.preset)))
+    if with_details:
         await trio.to_thread.run_sync(_add_details, item, path)
 
 

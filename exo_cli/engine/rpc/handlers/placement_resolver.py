@@ -1,6 +1,6 @@
 """Turn the parameters of a `place` request into a command: resolve its names, read its files and choose its engine."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -41,9 +41,14 @@ from exo_cli.engine.core.placement_options import (
     options_of,
 )
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.commands import PlaceInstance
+from exo_cli.engine.core.protocol.commands import PlaceInstance, ReloadInstance
 from exo_cli.engine.core.scheduler.hosts import without_retired_nodes
-from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions, restore_command
+from exo_cli.engine.core.scheduler.instances import (
+    find_existing_instance,
+    plan_with_evictions,
+    replacement_command,
+    restore_command,
+)
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, Variant, choose_variant, plan_request
 from exo_cli.engine.core.scheduler.tuning import apply_tuning
@@ -65,6 +70,7 @@ from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.ollama_files import check_gguf_format
 from exo_cli.engine.store.presets import Preset
+from exo_cli.engine.store.stamps import find_source, stamp_card
 from exo_cli.engine.system.hardware import supports_architecture
 from exo_cli.engine.system.remote_server import RemoteServer
 from exo_cli.engine.system.software.engine_plugins import is_disabled
@@ -311,6 +317,39 @@ class PlacementResolver:
         name = await resolve_model_source(self._node, format_model_argument(saved.model_card))
         return name, cast("rpc.PlaceParams", merged), is_unchanged
 
+    async def resolve_reload(self, instance: Instance, changed: Collection[ModelCard]) -> ReloadInstance:
+        """Read an instance's `changed` models again, and check them as `place` does. Raises ExoError."""
+        node = self._node
+        params = place_params(replacement_command(instance)) | {"context_tokens": None, "retry_hashing": True}
+        params["force"] = True  # The old instance still holds the memory. The master checks the fit.
+        cards = {"model": instance.model_card, "adapter": instance.adapter, "draft": instance.draft}
+        for key, card in cards.items():
+            if not isinstance(card, ModelCard):
+                continue
+            if card in changed and (source := await trio.to_thread.run_sync(find_source, node.store.locations, card)):
+                params[key], _ = source
+            else:
+                name = params[key] = format_model_argument(card)
+                self._remote_cards[name] = card
+        name = str(params["model"])
+        command = (await self._resolve_files(name, cast("rpc.PlaceParams", params), typed_name=name)).command
+
+        async def renew(old: _T, new: _T) -> _T:
+            if not isinstance(old, ModelCard) or not isinstance(new, ModelCard) or old not in changed:
+                return old
+            card = await node.store.pin(new) if len(node.state.nodes) > 1 else new
+            return cast("_T", card.model_copy(update={"model_id": old.model_id}))
+
+        return ReloadInstance(
+            instance_id=instance.instance_id,
+            model_card=await renew(instance.model_card, command.model_card),
+            adapter=await renew(instance.adapter, command.adapter),
+            draft=await renew(instance.draft, command.draft),
+            context_tokens=min(
+                max(instance.context_tokens, command.context_tokens or 0), command.model_card.context_length
+            ),
+        )
+
     async def _resolve_adopted(self, name: str, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Resolve a model that `exo adopt` has recorded on this node. It has its server's context, and stays placed."""
         server = await trio.to_thread.run_sync(RemoteServer.load, self._node.paths, params["engine"] or "")
@@ -388,6 +427,9 @@ class PlacementResolver:
             if adapter and instance.served_card.model_id == adapter.model_id:
                 await trio.to_thread.run_sync(check_same_files, adapter, instance)
         model_format = await self._read_format(card, engine_or_auto)
+        own_preset = Preset.of_model(card)
+        if own_preset and own_preset.context_tokens and not params.get("context_tokens"):
+            params = {**params, "context_tokens": min(own_preset.context_tokens, card.context_length)}
         file_problem = await warning_field(self._node, card)  # Check the files for problems such as corruption.
         notes: rpc.PlacementNotes = {"warning": file_problem["warning"]} if file_problem else {}
         request = await self._build_request(model_format, adapter, engine_or_auto, params)
@@ -555,6 +597,4 @@ class PlacementResolver:
         if name in self._remote_cards:
             return self._remote_cards[name]
         card = await self._node.store.resolve(name)
-        if card.revision:
-            return card
-        return card.model_copy(update={"origin": self._node.node_id})
+        return await trio.to_thread.run_sync(stamp_card, self._node.store.locations, card, self._node.node_id)

@@ -2,7 +2,7 @@
 
 import math
 import shlex
-from collections.abc import Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import NamedTuple, cast
@@ -53,6 +53,7 @@ from exo_cli.engine.rpc.node_json import diagnose_placement, no_master_error, no
 from exo_cli.engine.rpc.peers import peer_address
 from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.rpc.wait_notices import require_enabled
+from exo_cli.engine.rpc.weights import check_weights, require_reloadable
 from exo_cli.engine.store.catalogue import list_model_ids, resolve_short_name
 from exo_cli.engine.store.presets import Preset
 
@@ -121,7 +122,8 @@ class RequestRouter:
         while True:
             state = self._node.state
             instances, being_rescheduled = _find_candidates(state, request, requirements, auto_place is not None)
-            if (route := self._route_if_ready(model, request, instances, being_rescheduled)) is not None:
+            stale = await check_weights(self._node, instances)
+            if (route := self._route_if_ready(model, request, instances, being_rescheduled, stale)) is not None:
                 return route
             for instance in instances:
                 if instance.instance_id in state.yielding:  # The request found its model placed, so may bring it back.
@@ -132,14 +134,14 @@ class RequestRouter:
 
             # No instance is ready. Wait for one that is starting or being rescheduled, or else place the model.
             require_enabled(self._node)  # Raise if this node no longer gets state updates, as the wait would never end.
-            starting_instances = [each for each in instances if instance_status(state, each)[0] != "failed"]
+            starting_instances = _select_starting(state, instances, stale)
             if not instances and await self._await_successor(awaited_id, awaited_placement_id, request, requirements):
                 awaited_id = awaited_placement_id = ""
                 continue
             if deadline is not None:
                 deadline.observe(state, starting_instances)
             if starting_instances or being_rescheduled:
-                instance, progress = _choose_instance_to_await(self._node, starting_instances, being_rescheduled)
+                instance, progress = _choose_instance_to_await(self._node, starting_instances, being_rescheduled, stale)
                 awaited_id, awaited_placement_id = instance.instance_id, instance.placement_id
                 wait_reason = f"waiting for {awaited_id}: {progress}"
             elif drained_id := self._find_just_drained(requirements.model):
@@ -191,15 +193,21 @@ class RequestRouter:
         raise instance_deleted_error(instance_id)
 
     def _route_if_ready(
-        self, model: str | None, request: GenerationParams, instances: list[Instance], pending: list[PendingPlacement]
+        self,
+        model: str | None,
+        request: GenerationParams,
+        instances: list[Instance],
+        pending: list[PendingPlacement],
+        stale: Container[str],
     ) -> Route | None:
-        """Return the route to one of the ready `instances`, or None if none takes requests.
+        """Return the route to one of the ready `instances` that is not `stale`, or None if none takes requests.
 
         Raises UsageError if the request names no model and several models could be meant.
         """
         ready = [instance for instance in instances if is_serving(self._node.state, instance)]
         if model is None:
             _require_single_model((ready or instances) + [each.instance for each in pending], request.capability)
+        ready = [instance for instance in ready if instance.instance_id not in stale]
         accepting = [instance for instance in ready if not is_closed(self._node.state, instance)]
         # Only a master can delete or reopen a closed instance, so without one it answers.
         if ready and (accepting or self._node.replica.has_working_master(trio.current_time())):
@@ -217,6 +225,8 @@ class RequestRouter:
                 self._node.state, trio.current_time(), self._suspects(), min_context=min_context, has_quorum=has_quorum
             )
             if isinstance(decision, Resume):
+                if await check_weights(self._node, decision.instances):  # A restarted runner has loaded the new files.
+                    return Abort("the model has changed on disk", is_unplaced=True)
                 return self._choose_replica(decision.instances, request)
             require_enabled(self._node)
             if isinstance(decision, Abort):
@@ -413,8 +423,22 @@ def _find_capability_error(state: State, model: str | None, capability: Capabili
     return None
 
 
+def _select_starting(state: State, instances: list[Instance], stale: Mapping[str, rpc.Fault]) -> list[Instance]:
+    """Return the instances that may become ready, such as by a reload. If none may, raise why a reload has failed."""
+    starting = list[Instance]()
+    for instance in instances:
+        fault = stale.get(instance.instance_id)
+        has_failed = fault["fatal"] if fault else instance_status(state, instance)[0] == "failed"
+        if not has_failed:
+            starting.append(instance)
+    if not starting:
+        for fault in stale.values():
+            require_reloadable(fault)
+    return starting
+
+
 def _choose_instance_to_await(
-    node: RpcContext, starting: Sequence[Instance], pending: Sequence[PendingPlacement]
+    node: RpcContext, starting: Sequence[Instance], pending: Sequence[PendingPlacement], stale: Mapping[str, rpc.Fault]
 ) -> tuple[Instance, str]:
     """Return an instance that should serve soon, and its progress. Raises ExoError if there is none."""
     outages = [_find_server_outage(node.state, instance) for instance in starting]
@@ -423,6 +447,8 @@ def _choose_instance_to_await(
         raise next(filter(None, outages))
     if starting:
         starting = prefer_not_draining(node.state, starting)
+        if fault := stale.get(starting[0].instance_id):
+            return starting[0], fault["what"]
         if starting[0].instance_id in node.state.yielding:
             return starting[0], "it yields to a queued model"
         _, progress = instance_status(node.state, starting[0])

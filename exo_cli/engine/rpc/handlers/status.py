@@ -30,7 +30,13 @@ from exo_cli.engine.rpc.node_json import (
     node_items,
 )
 from exo_cli.engine.rpc.peers import gather_items
-from exo_cli.engine.rpc.weights import describe_source, fetch_adopted_digests, identify_weights
+from exo_cli.engine.rpc.weights import (
+    check_weights,
+    describe_source,
+    fetch_adopted_digests,
+    identify_weights,
+    require_current_weights,
+)
 from exo_cli.engine.runner.supervisor import log_path
 from exo_cli.engine.store.catalogue import list_model_ids, short_names
 from exo_cli.engine.store.presets import Preset
@@ -81,7 +87,8 @@ class StatusHandlers:
 
     async def status(self, _params: rpc.Empty, _emit: object) -> rpc.ItemResult[rpc.Status]:
         """Return this node's summary of the cluster."""
-        return {"revision": self._node.state.index, "item": cluster_status_item(self._node)}
+        stale = await check_weights(self._node, self._node.state.instances.values())
+        return {"revision": self._node.state.index, "item": cluster_status_item(self._node, stale.values())}
 
     async def nodes(self, _params: rpc.Empty, _emit: object) -> rpc.ListResult[rpc.Node]:
         """List the cluster's nodes."""
@@ -177,6 +184,8 @@ class StatusHandlers:
             response["matches"] = _find_serving_ids(state, resolved_name, presets)
             if params.get("details"):
                 matches = [each for each in desired_instances(state) if each.instance_id in response["matches"]]
+                if not params.get("local"):
+                    await require_current_weights(self._node, matches)
                 response["weights"] = sorted({await identify_weights(self._node, each) for each in matches})
                 response["sources"] = [describe_source(each) for each in matches]
                 response["adopted_digests"] = await fetch_adopted_digests(

@@ -59,6 +59,7 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
         names=set,
         presets={},
         resolve=resolve,
+        locations=(),
         corruption_warning=no_warning,
         gguf_headers=list_no_headers,
         check_model=pass_check,

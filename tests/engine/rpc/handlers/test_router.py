@@ -68,6 +68,7 @@ class FakeNode(RoutingNode):
             names=set,
             presets={},
             resolve=self.resolve,
+            locations=(),
             corruption_warning=return_none,
             gguf_headers=list_no_headers,
             check_model=pass_check,

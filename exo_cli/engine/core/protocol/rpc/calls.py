@@ -81,6 +81,7 @@ CHANGES = {
     ),
     "keep": Call("Set an instance's idle timeout, or remove it with 0.", ("instance_id", "keep_alive_seconds")),
     "restart": Call("Restart all runners of an instance, given it or one of them.", ("instance_id", "runner_id")),
+    "check_weights": Call("List the instances whose files have changed on this node, and begin to reload them."),
     "forget": Call("Remove a stale runner from the state.", ("runner_id",)),
     "pull_model": Call("Download a model to this node.", ("model",)),
     "verify_model": Call("Check a model's files against their checksums.", ("model",)),

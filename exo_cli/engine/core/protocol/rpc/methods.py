@@ -327,6 +327,15 @@ class SpreadStep(TypedDict):
     instance_id: str
 
 
+class WeightsParams(TypedDict, total=False):
+    """The instances to check."""
+
+    instance_ids: list[str]
+
+
+check_weights = Method("check_weights", WeightsParams, ListResult[items.Fault], Never)
+
+
 class InstanceParams(CommandMetadata, Conditional, total=False):
     """An instance or runner. A `keep_alive_seconds` of 0 removes the idle timeout.
 

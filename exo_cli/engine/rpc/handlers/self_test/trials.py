@@ -43,6 +43,7 @@ from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.store.pinned import stored_name
+from exo_cli.engine.store.stamps import stamp_card
 from exo_cli.engine.system.node_options import emulates_gpu
 
 _LOG = logging.getLogger(__name__)
@@ -173,7 +174,7 @@ class TrialRunner:
         """
         node = self._node
         card = await node.store.resolve(str(self._folder / f"{MODEL_PREFIX}{model}"))
-        card = await node.store.pin(card.model_copy(update={"origin": node.node_id}))
+        card = await node.store.pin(await trio.to_thread.run_sync(stamp_card, node.store.locations, card, node.node_id))
         for node_id in {*node_ids} - {node.node_id}:
             self._replicas[node_id].add(stored_name(card))
         options = {

@@ -1,0 +1,68 @@
+"""Reload the instances whose files have changed on this node. `weights.check_weights` asks for that."""
+
+import logging
+
+import trio
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.errors import ExoError, UnavailableError
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.scheduler.drainer import DRAIN_GRACE_SECONDS
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver
+from exo_cli.engine.rpc.weights import POLL_SECONDS, describe_reload, find_changes
+
+_ERROR_SECONDS = 5.0
+"""How long a failed reload is reported, before the next check tries it again."""
+_LOG = logging.getLogger(__name__)
+
+
+class Reloader:
+    """Runs one reload for each version of an instance's files, however many requests wait for it.
+
+    Nothing here is replicated. Until the master has replaced an instance, every check finds it stale again, so it gets
+    no new requests and a reload that was interrupted starts over.
+    """
+
+    def __init__(self, node: RpcContext, nursery: trio.Nursery) -> None:
+        self._node = node
+        self._nursery = nursery
+        self._faults = dict[tuple[str, ...], rpc.Fault]()
+
+    def start(self, instance: Instance, changes: dict[ModelCard, str]) -> rpc.Fault:
+        """Begin to reload an instance unless that is under way, and return how far it is."""
+        key = (instance.instance_id, *changes.values())
+        if key not in self._faults:
+            self._faults[key] = describe_reload(instance)
+            self._nursery.start_soon(self._run, key, instance, changes)
+        return self._faults[key]
+
+    async def _run(self, key: tuple[str, ...], instance: Instance, changes: dict[ModelCard, str]) -> None:
+        try:
+            await self._reload(key, instance, changes)
+        except Exception as error:
+            _LOG.warning("cannot reload %s: %s", instance.instance_id, error, exc_info=not isinstance(error, ExoError))
+            self._faults[key] = describe_reload(instance, f"cannot reload it: {error}", is_fatal=True)
+            await trio.sleep(_ERROR_SECONDS)
+        finally:
+            del self._faults[key]
+
+    async def _reload(self, key: tuple[str, ...], instance: Instance, changes: dict[ModelCard, str]) -> None:
+        """Submit the new files until the instance has drained. Give up if they change again, as while being written."""
+        node = self._node
+        await trio.sleep(DRAIN_GRACE_SECONDS)  # The master also learns of the last requests in this time.
+        command = None
+        while instance.instance_id in node.state.instances and await find_changes(node, instance) == changes:
+            try:
+                command = command or await PlacementResolver(node).resolve_reload(instance, changes)
+            except UnavailableError as error:
+                if error.code != "hashing":
+                    raise
+                self._faults[key] = describe_reload(instance, error.message)
+                continue
+            result = await InstanceHandlers(node).submit(command, {"client": "reload"})
+            if result.changed == "unchanged":
+                self._faults[key] = describe_reload(instance, "reloading it once its running requests have finished")
+            await trio.sleep(POLL_SECONDS)
