@@ -6,6 +6,7 @@ To add a fault, add a row to `FAULTS`. `SLOW_CASES` has the evidence that test_r
 
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -299,7 +300,8 @@ def place_truncated_copy(home: Household) -> Iterator[None]:
     result = home.place()
     if result.code:  # A refusal counts if it names the file, and its hint leads to the intact copy.
         result.failed(12, f"{home.desk.weights}: the GGUF file is truncated")
-        paste(home.desk, re.search("hint: (exo .*)", result.err)[1], "bash")
+        hint = re.search("hint: (exo .*)", result.err)[1]  # It asks on a terminal, because the file has changed.
+        paste(home.desk, f"echo y | script -qec {shlex.quote(hint)} /dev/null", "bash")
         home.place().ok()
     yield
 
