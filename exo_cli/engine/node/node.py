@@ -195,7 +195,8 @@ class Node:
         self.output = stack.enter_context(closing(NodeLogFile(self.paths.output(solo=self.options.solo))))
         standby_pid = self._standby.pid if self._standby else None
         await kill_orphaned_runners(read_home_id(self.paths), standby_pid)
-        shutil.rmtree(self.paths.runner_sockets, ignore_errors=True)  # Stale sockets survive a power cut.
+        for folder in self.paths.runner_sockets.glob("[0-9a-f]" * 16):  # Stale sockets survive a power cut.
+            shutil.rmtree(folder, ignore_errors=True)
         log_dir = None if self.options.solo else self.paths.log
         log, state = open_log(log_dir, self.node_id, fsync=self.options.fsync)
         stack.callback(self._close_log, log)
