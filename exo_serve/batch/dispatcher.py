@@ -61,6 +61,7 @@ class Dispatcher:
         self._index = index
         self._journal: Journal | None = None
         self._n_run = 0
+        self._checked_ids = set[str]()
         self.failures = Counter[str]()
         """The number of failed rows by error code."""
         self.hints = dict[str, str]()
@@ -141,26 +142,10 @@ class Dispatcher:
     async def _monitor(self, model: ServedModel) -> None:
         """Periodically scale the limit on concurrent rows to the ready replicas, show progress and sync the journal."""
         last_reply_at = time.monotonic()
-        checked_ids = set[str]()
         while True:
             try:
                 instances = select_matches(await self._node.call(rpc.instances(model=model.target)))
-                instance_ids = {item["instance_id"] for item in instances}
-                if not instance_ids <= checked_ids:
-                    reply = await self._node.call(rpc.instances(model=model.target, details=True))
-                    new_weights = set(reply.get("weights", ())) - set(model.weights)
-                    if select_pinned(new_weights) and select_pinned(model.weights):
-                        hint = Hint.advice("run the same command to answer all rows with the new ones")
-                        raise ConflictError(f"the weights of {model.name} changed during the job", hint)
-                    if new_weights:
-                        self._warn_once(
-                            f"warning: cannot tell whether a new replica of {model.name} has the same weights"
-                        )
-                    if set(map(identify_source, reply.get("sources", ()))) - set(map(identify_source, model.sources)):
-                        self._warn_once(
-                            f"warning: a new replica of {model.name} has another adopted model or --kv-bits"
-                        )
-                    checked_ids = instance_ids
+                await self._check_replicas(model, {item["instance_id"] for item in instances})
             except UnavailableError:  # Give the node time to restart before failing the job.
                 if time.monotonic() - last_reply_at > MAX_OUTAGE_SECONDS:
                     raise
@@ -176,6 +161,21 @@ class Dispatcher:
             if self._journal:
                 await trio.to_thread.run_sync(self._journal.sync)
             await trio.sleep(_POLL_SECONDS)
+
+    async def _check_replicas(self, model: ServedModel, instance_ids: set[str]) -> None:
+        """Raise ConflictError if a new instance, as after a reload, has other weights than the job started with."""
+        if instance_ids <= self._checked_ids:
+            return
+        reply = await self._node.call(rpc.instances(model=model.target, details=True))
+        new_weights = set(reply.get("weights", ())) - set(model.weights)
+        if select_pinned(new_weights) and select_pinned(model.weights):
+            hint = Hint.advice("run the same command to answer all rows with the new ones")
+            raise ConflictError(f"the weights of {model.name} changed during the job", hint)
+        if new_weights:
+            self._warn_once(f"warning: cannot tell whether a new replica of {model.name} has the same weights")
+        if set(map(identify_source, reply.get("sources", ()))) - set(map(identify_source, model.sources)):
+            self._warn_once(f"warning: a new replica of {model.name} has another adopted model or --kv-bits")
+        self._checked_ids |= instance_ids
 
     def _show_progress(self) -> None:
         """Show the row counts, the estimated time left and, if no row has finished lately, the reason for the wait."""
@@ -256,6 +256,7 @@ class Dispatcher:
                     self._wait_reason = generation.wait_reason or self._wait_reason
         await generation.receive_events()  # Raises the suppressed error, if there was one.
 
+        await self._check_replicas(model, {result.item["instance_id"] for result in generation.results})
         for result in generation.results:
             if result.item.get("cut_by") == "context":
                 cut_at = max(result.item["source"]["context_tokens"], min_context or 0)

@@ -68,7 +68,7 @@ def test_status_and_place_notice_the_change_and_a_half_written_file_is_refused(d
     first_id = desktop.exo("place", folder, "--nodes", "desktop", "-o", "name").ok().out
     weights = (file := folder / "model.safetensors").read_bytes()
     file.write_bytes(weights[: len(weights) // 2])
-    assert "changed on disk" in laptop.exo("status", "--check").err
+    assert "changed on desktop" in laptop.exo("status", "--check").err
     desktop.exo("chat", "-m", "tuned", "hi").failed(7, "cannot reload it", "model.safetensors")
 
     file.write_bytes(weights)
@@ -91,6 +91,21 @@ def test_running_answer_finishes_before_the_reload(desktop, tmp_path):
         runner.resume()
     assert running.wait().ok().item["instance_id"] == old_id
     wait_until(lambda: not is_alive(runner), "the reload")
+
+
+def test_batch_stops_instead_of_mixing_weights(desktop, tmp_path):
+    folder = write_tiny_model(tmp_path / "tuned", "llama", narrow=True)
+    desktop.exo("place", folder, "--nodes", "desktop").ok()
+    [runner] = desktop.runner_processes()
+    runner.suspend()
+    try:
+        rows = "".join(f"row {number}\n" for number in range(200))
+        job = desktop.spawn("batch", "-", "--out", tmp_path / "out", "-m", "tuned", "--max-tokens", 1, stdin=rows)
+        wait_until(lambda: desktop.call("tasks")["items"], "the first rows")
+        retrain(folder)
+    finally:
+        runner.resume()
+    job.wait().failed(11, "changed during the job")
 
 
 def test_changed_adapter_is_reloaded(desktop, tmp_path):

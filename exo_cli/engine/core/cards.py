@@ -48,7 +48,7 @@ class FileStamp(FrozenModel):
     """The version of a model's files when the node `node_id` resolved its name; see `store/stamps.py`."""
 
     node_id: Identifier
-    version: str = Field(max_length=128)
+    value: str = Field(max_length=128)
 
 
 class ModelCard(FrozenModel):
@@ -139,7 +139,7 @@ class ModelCard(FrozenModel):
     @property
     def version(self) -> str | None:
         """What two cards of a model have in common if they stand for the same weights."""
-        return self.revision or (self.stamp.version if self.stamp else None)
+        return self.revision or (self.stamp.value if self.stamp else None)
 
     def supports(self, capability: Capability) -> bool:
         """Return whether the model can serve this kind of request, given a suitable engine."""

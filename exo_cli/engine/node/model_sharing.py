@@ -208,7 +208,7 @@ class SharingStore(ModelStore):
         # Skip the peers if there is no revision to ask them for, or if the model could not run even with their files.
         if card.revision is None or lacks_needed_code:
             return await super().fetch(card, on_progress, layers)
-        await self._list_snapshots(card.model_id, card.commit)
+        await self.list_snapshots(card.model_id, card.commit)
         key = (card.model_id, card.revision)
         on_progress = monotonic_progress(on_progress)
         while key in self._coordinators:  # another local task is downloading this model

@@ -242,6 +242,9 @@ async def require_stored(node: ModelHost, name: str) -> str:
     entry = await find_entry(node, name)
     exact_name = entry.repository if entry else name
     copies = await trio.to_thread.run_sync(node.store.models, exact_name) if name else []
+    if copies and not any(copy.is_complete for copy in copies):
+        await node.store.list_snapshots(copies[0].name)
+        copies = await trio.to_thread.run_sync(node.store.models, exact_name)
     if not any(copy.is_complete for copy in copies):
         raise NotFoundError(f"model {name!a} is neither placed nor stored on this node", "exo models")
     return exact_name

@@ -12,7 +12,7 @@ from exo_cli.engine.core.scheduler.drainer import DRAIN_GRACE_SECONDS
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver
-from exo_cli.engine.rpc.weights import POLL_SECONDS, describe_reload, find_changes
+from exo_cli.engine.rpc.weights import POLL_SECONDS, find_changes
 
 _ERROR_SECONDS = 5.0
 """How long a failed reload is reported, before the next check tries it again."""
@@ -35,16 +35,21 @@ class Reloader:
         """Begin to reload an instance unless that is under way, and return how far it is."""
         key = (instance.instance_id, *changes.values())
         if key not in self._faults:
-            self._faults[key] = describe_reload(instance)
+            self._faults[key] = self._describe(instance, "reloading it")
             self._nursery.start_soon(self._run, key, instance, changes)
         return self._faults[key]
+
+    def _describe(self, instance: Instance, progress: str, *, is_fatal: bool = False) -> rpc.Fault:
+        what = f"({instance.served_card.model_id}) has changed on {self._node.name}; {progress}"
+        fault: rpc.Fault = {"id": instance.instance_id, "what": what, "fatal": is_fatal}
+        return {**fault, "remedy": f"exo delete {instance.instance_id}"} if is_fatal else fault
 
     async def _run(self, key: tuple[str, ...], instance: Instance, changes: dict[ModelCard, str]) -> None:
         try:
             await self._reload(key, instance, changes)
         except Exception as error:
             _LOG.warning("cannot reload %s: %s", instance.instance_id, error, exc_info=not isinstance(error, ExoError))
-            self._faults[key] = describe_reload(instance, f"cannot reload it: {error}", is_fatal=True)
+            self._faults[key] = self._describe(instance, f"cannot reload it: {error}", is_fatal=True)
             await trio.sleep(_ERROR_SECONDS)
         finally:
             del self._faults[key]
@@ -60,9 +65,9 @@ class Reloader:
             except UnavailableError as error:
                 if error.code != "hashing":
                     raise
-                self._faults[key] = describe_reload(instance, error.message)
+                self._faults[key] = self._describe(instance, error.message)
                 continue
             result = await InstanceHandlers(node).submit(command, {"client": "reload"})
             if result.changed == "unchanged":
-                self._faults[key] = describe_reload(instance, "reloading it once its running requests have finished")
+                self._faults[key] = self._describe(instance, "reloading it once its running requests have finished")
             await trio.sleep(POLL_SECONDS)

@@ -79,13 +79,6 @@ def require_reloadable(fault: rpc.Fault) -> None:
         raise BadStateError(f"{fault['id']} {fault['what']}", hint, code="not_ready")
 
 
-def describe_reload(instance: Instance, progress: str = "reloading it", *, is_fatal: bool = False) -> rpc.Fault:
-    """Build the fault of an instance whose files have changed."""
-    what = f"({instance.served_card.model_id}) has changed on disk; {progress}"
-    fault: rpc.Fault = {"id": instance.instance_id, "what": what, "fatal": is_fatal}
-    return {**fault, "remedy": f"exo delete {instance.instance_id}"} if is_fatal else fault
-
-
 async def find_changes(node: RpcContext, instance: Instance) -> dict[ModelCard, str]:
     """Return the current version of each of an instance's models that has changed on this node.
 
@@ -97,7 +90,7 @@ async def find_changes(node: RpcContext, instance: Instance) -> dict[ModelCard, 
             continue
         with trio.move_on_after(PEER_TIMEOUT_SECONDS):
             version = await trio.to_thread.run_sync(read_version, node.store.locations, card, abandon_on_cancel=True)
-            if version and not (card.stamp and card.stamp.version == version):
+            if version and not (card.stamp and card.stamp.value == version):
                 changes[card] = version
     return changes
 

@@ -73,7 +73,7 @@ class ModelStore(ModelLibrary):
     async def _load_card(self, name: str) -> ModelCard:
         """Build the card of a preset, path or name. Try local files, then the hub or peers, then a stored replica."""
         name = await trio.to_thread.run_sync(self.resolve_preset, name)
-        await self._list_snapshots(name)
+        await self.list_snapshots(name)
         if is_path(name):
             return await trio.to_thread.run_sync(inventory.card_from_path, Path(name))
         if card := await trio.to_thread.run_sync(self.stored_card, name):
@@ -92,7 +92,7 @@ class ModelStore(ModelLibrary):
                 raise cause from None
             raise
 
-    async def _list_snapshots(self, name: str, commit: str | None = None) -> None:
+    async def list_snapshots(self, name: str, commit: str | None = None) -> None:
         """Find out whether the Hugging Face cache's copy of a name or path is complete. Raises as `check_name`."""
 
         def find_copies() -> list[Path]:
@@ -149,7 +149,7 @@ class ModelStore(ModelLibrary):
         Raises ExoError if the model has untrusted remote code, or if its files cannot be obtained.
         """
         self._check_remote_code(card)
-        await self._list_snapshots(card.model_id, card.commit)
+        await self.list_snapshots(card.model_id, card.commit)
         if path := await trio.to_thread.run_sync(self.find, card, layers):
             downloaded_bytes, total_bytes = await trio.to_thread.run_sync(self.download_progress, card, layers)
             on_progress(downloaded_bytes, total_bytes)

@@ -22,7 +22,7 @@ def stamp_card(locations: Sequence[ModelLocation], card: ModelCard, node_id: str
     """Return a card that the node `node_id` has resolved with its stamp and, for a local model, its origin."""
     if card.digest:  # It describes another node's model.
         return card
-    stamp = FileStamp(node_id=node_id, version=read_version(locations, card) or card.commit or "")
+    stamp = FileStamp(node_id=node_id, value=read_version(locations, card) or card.commit or "")
     return card.model_copy(update={"stamp": stamp, "origin": None if card.commit else node_id})
 
 

@@ -1,10 +1,12 @@
 """Another program's partial download in the Hugging Face cache is completed or refused."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
 from exo_cli.engine.core.errors import BadDataError, UnavailableError
+from exo_cli.engine.rpc.catalog_names import require_stored
 from exo_cli.engine.store.integrity import list_model_files
 from tests.engine.store.test_locations import make_store, snapshot_mtimes, write_hub_snapshot
 from tests.support.fake_hub import COMMIT, CONFIG, REQUIRED_FILES, FakeHub, serve_hub, write_stub_model
@@ -61,12 +63,13 @@ async def test_complete_snapshot_is_usable_offline_once_the_cache_shows_that(tmp
 
 
 @pytest.mark.long
-async def test_listing_is_fetched_once(tmp_path, snapshot):
+@pytest.mark.parametrize("is_on_demand", [False, True])
+async def test_listing_is_fetched_once(tmp_path, snapshot, is_on_demand):
     with serve_hub(FakeHub(files=REQUIRED_FILES | UNUSED_FILES)) as hub:
-        card = await connect(tmp_path, hub).resolve("org/tiny")
+        store = connect(tmp_path, hub)
+        await (require_stored(SimpleNamespace(store=store), "org/tiny") if is_on_demand else store.resolve("org/tiny"))
     offline = make_store(tmp_path)
-    assert await offline.resolve("org/tiny") == card
-    assert offline.model_path(card) == snapshot
+    assert offline.model_path(await offline.resolve("org/tiny")) == snapshot
 
 
 @pytest.mark.long

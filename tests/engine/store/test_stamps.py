@@ -19,7 +19,7 @@ async def watch(home, name):
     store = make_store(home)
     card = stamp_card(store.locations, await store.resolve(str(name)), "a")
     await trio.sleep(0.02)  # File times advance once per timer tick.
-    return lambda: read_version(store.locations, card) not in {None, card.stamp.version}
+    return lambda: read_version(store.locations, card) not in {None, card.stamp.value}
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
