@@ -23,6 +23,7 @@ def call_place(
     `on_progress` receives notices of delays, the GGUF file that a catalog name stands for, and any tuned options.
     """
     require_option_support(client, request.params)
+    last_message = ""
     while True:
         delay_notices = _report_delay(on_progress) if on_progress else nullcontext()
         try:
@@ -32,8 +33,9 @@ def call_place(
         except UnavailableError as error:
             if error.code != "hashing":
                 raise
-            if on_progress is not None:
+            if on_progress is not None and error.message != last_message:
                 on_progress(error.message)
+            last_message = error.message
     item = reply.get("item", {})
     for note in (item.get("format_note"), item.get("tuning_note")):
         if note and on_progress is not None:

@@ -388,6 +388,7 @@ def test_card_metadata_needs_no_weight_download(hub):
     hub.error_statuses = [500] * 99
     metadata = fetch_card_metadata(HubEndpoint(hub.url, None, FAST_RETRIES, print), "org/tiny")
     expected = {"config": CONFIG, "weight_bytes": len(WEIGHTS), "commit": hub.commit}
+    assert sorted(metadata.pop("files")) == ["config.json", "model.safetensors", "modeling_evil.py", "tokenizer.json"]
     assert metadata == expected | {"own_code": False, "has_unused_adapter": False}
     assert hub.requested_ranges() == []
 
