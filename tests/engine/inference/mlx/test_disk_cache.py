@@ -6,13 +6,14 @@ from contextlib import ExitStack
 from functools import partial
 
 import mlx.core as mx
+import numpy as np
 import pytest
 
 from exo_cli.engine.core.strategies import tensor
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
 from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.mlx.disk_cache import coordinator, keys
-from exo_cli.engine.inference.mlx.disk_cache.codec import decode_tree, encode_tree, to_device
+from exo_cli.engine.inference.mlx.disk_cache.codec import decode_tree, encode_tree, to_device, view_on_host
 from exo_cli.engine.inference.mlx.loading.shard_loader import ShardLoader
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import LimitCache, Memory, Step
@@ -292,3 +293,12 @@ def test_idle_rank_gives_memory_back_and_the_group_catches_up(tmp_path):
         assert follower.until(lambda report: isinstance(report, Memory)).cache_bytes < before / 2
         assert [cluster.count_cached(group, conversations[index]) > 400 for index in (2, 0)] == [True, False]
         group.stop()
+
+
+@pytest.mark.parametrize("is_cuda", [False, True])
+def test_cuda_reads_a_copy_so_that_the_live_cache_stays_on_the_device(monkeypatch, is_cuda):
+    monkeypatch.setattr(mx.cuda, "is_available", lambda: is_cuda)
+    cache = mx.arange(64, dtype=mx.float16).reshape(8, 8)
+    [host] = view_on_host([cache[:4]])
+    assert host.bits.tobytes() == np.asarray(cache[:4]).tobytes()
+    assert np.shares_memory(host.bits, np.asarray(cache)) != is_cuda

@@ -23,11 +23,18 @@ class HostArray:
 
 
 def view_on_host(tree: Any) -> Any:
-    """Replace each MLX array of a tree with a `HostArray` that shares its memory."""
+    """Replace each MLX array of a tree with a `HostArray` that shares its memory, or on CUDA holds a copy."""
 
     def view(array: mx.array) -> HostArray:
         dtype = "bool_" if array.dtype == mx.bool_ else str(array.dtype).rpartition(".")[2]
-        return HostArray(np.asarray(array.view(_UNSIGNED_DTYPES[array.dtype.size])), dtype)
+        bits = array.view(_UNSIGNED_DTYPES[array.dtype.size])
+        if not mx.cuda.is_available():
+            return HostArray(np.asarray(bits), dtype)
+        # Reading an array moves its whole buffer out of device memory for good. So read a copy, and keep the copy's
+        # buffer out of MLX's pool, where a live cache would get it.
+        host_bits = np.array(bits | 0)
+        mx.clear_cache()
+        return HostArray(host_bits, dtype)
 
     return tree_map(lambda leaf: view(leaf) if isinstance(leaf, mx.array) else leaf, tree)
 
