@@ -312,8 +312,8 @@ def _on_runner_status_updated(state: State, event: RunnerStatusUpdated, index: i
     status_fields = vars(status)
     if server := status_fields.get("server"):
         _update_adopted_instance(state, runner_id, server)
-    elif not status_fields.get("fallbacks"):  # To save memory, intern the statuses that carry no data.
-        status = _INTERNED_STATUSES.get(type(status), status)
+    elif not status_fields.get("fallbacks") and not status_fields.get("cache_format"):
+        status = _INTERNED_STATUSES.get(type(status), status)  # It carries no data, so interning it saves memory.
 
     # While the runner's process (`attempt`) stays the same, keep what that process reported earlier.
     previous = state.runners.get(runner_id)

@@ -69,11 +69,12 @@ class RunnerWarmingUp(FrozenModel):
 
 
 class RunnerReady(FrozenModel):
-    """The runner is ready to serve requests."""
+    """The runner is ready to serve requests. Runners with the same `cache_format`, a digest, can exchange prefixes."""
 
     type: Literal["RunnerReady"] = "RunnerReady"
     fallbacks: tuple[Fallback, ...] = Field(default=(), max_length=len(FallbackKind), exclude_if=not_)
     server: ServerStatus | None = Field(default=None, exclude_if=is_none)
+    cache_format: str = omitted_if_unset("")
 
 
 class RunnerRunning(FrozenModel):
@@ -85,6 +86,7 @@ class RunnerRunning(FrozenModel):
     type: Literal["RunnerRunning"] = "RunnerRunning"
     fallbacks: tuple[Fallback, ...] = Field(default=(), max_length=len(FallbackKind), exclude_if=not_)
     server: ServerStatus | None = Field(default=None, exclude_if=is_none)
+    cache_format: str = omitted_if_unset("")
 
 
 class RunnerShuttingDown(FrozenModel):

@@ -16,6 +16,7 @@ only; the message goes to the client in Done.
 
 import argparse
 import gc
+import hashlib
 import os
 import signal
 import sys
@@ -48,6 +49,7 @@ from exo_cli.engine.inference import (
     ElasticCache,
     Engine,
     EngineConfig,
+    EngineError,
     GroupLostError,
     OperationCancelledError,
     ParentEngine,
@@ -59,6 +61,7 @@ from exo_cli.engine.inference import (
     import_engine,
 )
 from exo_cli.engine.inference.fallbacks import list_fallbacks
+from exo_cli.engine.inference.prefixes import PortableEngine
 from exo_cli.engine.runner import oneshot
 from exo_cli.engine.runner.protocol import (
     Assign,
@@ -119,6 +122,7 @@ class RunnerLoop:
         self._server_status: ServerStatus | None = None
         self._model_bytes = 0
         self._precision_note: str | None = None
+        self._cache_format = ""
         self._ring_probe: RingProbe | None = None
         self._import_lock = threading.Lock()
         inbox.on_ping = self._answer_ping
@@ -300,8 +304,20 @@ class RunnerLoop:
             self._writer,
             reports_prefill=self._reports_prefill,
         )
+        self._cache_format = self._digest_cache_format()
         self._report_status(RunnerReady())
         self._report_memory()
+
+    def _digest_cache_format(self) -> str:
+        """Return a digest of the format in which this runner would send or receive prefixes."""
+        shard, engine = self._engine_config.shard, self._engine
+        if shard.world_size > 1 or not isinstance(engine, PortableEngine):
+            return ""
+        try:
+            _, cache_format = engine.get_portable_cache()
+        except EngineError:  # It cannot copy its cache, so it must match no other runner.
+            cache_format = shard.runner_id
+        return hashlib.sha256(cache_format.encode()).hexdigest()[:8]
 
     def _start_request(self, command: Generate) -> None:
         if self._worker is None:
@@ -389,7 +405,9 @@ class RunnerLoop:
     def _report_status(self, status: RunnerStatus) -> None:
         """Set the status and send it. A ready or running status also carries the fallbacks and any adopted server."""
         if self._reports_fallbacks and isinstance(status, RunnerReady | RunnerRunning):
-            status = type(status)(fallbacks=list_fallbacks(), server=self._server_status)
+            status = type(status)(
+                fallbacks=list_fallbacks(), server=self._server_status, cache_format=self._cache_format
+            )
         self._status = status
         self._writer.send(StatusReport(status=status))
 

@@ -12,6 +12,7 @@ from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.runtime_memory import RuntimeMemory
 from exo_cli.engine.core.placement.workloads import RequestSize
+from exo_cli.engine.core.runners import RunnerReady, RunnerRunning
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import PrefixTransfer
 from exo_cli.engine.core.topology import address_host
@@ -26,14 +27,17 @@ _COPY_BYTES_PER_SECOND = 500e6
 """The rate of copying a cache out of one engine and into the other, besides its time on the link."""
 
 
-def can_exchange(source: Instance, target: Instance) -> bool:
-    """Return whether two unsplit instances compute the same cache. Their runners also compare files and builds."""
+def can_exchange(state: State, source: Instance, target: Instance) -> bool:
+    """Return whether two unsplit instances compute the same cache. Their runners also compare the files."""
 
     def describe_cache(instance: Instance) -> tuple[object, ...]:
         cards = [(card.model_id, card.version) for card in (instance.model_card, instance.adapter) if card]
         # llama.cpp's states include those of a draft head or model.
         has_draft_state = instance.engine == "llamacpp" and instance.effective_draft not in ("none", "lookup")
-        return instance.engine, cards, instance.kv_bits, has_draft_state and instance.effective_draft
+        runner = state.runners.get(instance.shards[0].runner_id)
+        status = runner.status if runner else None
+        cache_format = status.cache_format if isinstance(status, RunnerReady | RunnerRunning) else ""
+        return instance.engine, cards, instance.kv_bits, cache_format, has_draft_state and instance.effective_draft
 
     is_unsplit = len(source.shards) == len(target.shards) == 1
     has_cache = source.engine in ("mlx", "llamacpp") and source.model_card.supports("completion")
@@ -61,7 +65,7 @@ def find_transfer_link(state: State, source: Instance, target: Instance) -> Tran
 
 def estimate_transfer_seconds(state: State, source: Instance, target: Instance, n_tokens: int) -> float:
     """Return the time to copy a prefix, which is infinite without equal caches and a link."""
-    if not can_exchange(source, target) or (link := find_transfer_link(state, source, target)) is None:
+    if not can_exchange(state, source, target) or (link := find_transfer_link(state, source, target)) is None:
         return math.inf
     card = source.model_card
     if card.gguf_layout and (plan := source.shards[0].offload):
@@ -92,7 +96,7 @@ def find_successor(state: State, instance: Instance) -> Instance | None:
     typical = RequestSize(new_tokens=instance.context_tokens // 2, output_tokens=0)
     for other in candidates:
         is_available = is_serving(state, other) and not is_draining(state, other) and other.node_ids[0] in state.nodes
-        if is_available and can_exchange(instance, other):
+        if is_available and can_exchange(state, instance, other):
             prefill_seconds, _ = create_speed_model(state, other).estimate(other.shards, typical)
             if estimate_transfer_seconds(state, instance, other, typical.new_tokens) < prefill_seconds:
                 return other

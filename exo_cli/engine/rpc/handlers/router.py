@@ -364,7 +364,7 @@ class RequestRouter:
         holders = [
             each
             for each in serving
-            if suspects.isdisjoint(each.node_ids) and any(can_exchange(each, replica) for replica in ready)
+            if suspects.isdisjoint(each.node_ids) and any(can_exchange(state, each, replica) for replica in ready)
         ]
         digest_key = node.secret.key  # With plain hashes of prompts, a reader of the log could confirm a guess.
         instance, routing = node.routing_table.choose(state, ready, request, node.now().at, digest_key, holders)

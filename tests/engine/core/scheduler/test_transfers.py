@@ -112,6 +112,15 @@ def test_remote_prefill_is_chosen_exactly_when_it_wins(i, j, rate, expected):
     assert route(cluster, FIRST) == expected
 
 
+def test_no_remote_prefill_between_different_cache_formats():
+    cluster = connect((10, 30), (60, 5))
+    for runner_id in cluster.state.runners:
+        cluster.state.runners[runner_id] = Runner(status=RunnerReady(cache_format="b1"))
+    assert route(cluster, FIRST) == ("j", "i")
+    cluster.state.runners["j-0"] = Runner(status=RunnerReady(cache_format="b2"))
+    assert route(cluster, FIRST) == ("i", None)
+
+
 def test_prefix_that_is_still_being_prefilled_is_not_copied():
     cluster = connect()
     assert route(cluster, FIRST) == ("i", None)
