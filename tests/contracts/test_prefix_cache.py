@@ -128,8 +128,9 @@ def test_accounts_reuse_only_their_own_prefixes(runner):
 
 
 def test_accounts_in_flight_share_nothing(runner):
+    """They outnumber llama.cpp's slots, so some get a slot that still holds the same prompt."""
     [request] = invent_conversation("F", invent_text("in flight", 400), (0,), step_characters=40)
-    assert count_cached(runner, *(send_as(account, request) for account in "abc")) == [0] * 3
+    assert count_cached(runner, *(send_as(account, request) for account in "abcdefghij")) == [0] * 10
 
 
 def test_saved_prefix_serves_only_its_account(start, tmp_path):
