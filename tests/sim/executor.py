@@ -239,6 +239,8 @@ class SimExecutor:
             }
         if world.head_fault == "crash" and process.instance.defaults_to_mtp:
             return {"error_message": "failed to create MTP context", "cause": "engine_error", "is_permanent": True}
+        if world.overflows_float16 and process.instance.shards[process.rank].precision is None:
+            return {"error_message": "overflow", "cause": "kv_overflow"}
         if name in world.load_faults:
             return {"error_message": world.load_faults[name], "cause": world.load_faults[name]}
         if name not in world.gpu_fractions:

@@ -55,8 +55,8 @@ def check_deleted_never_return(world: World, state: State) -> None:
 
 
 def check_options_are_kept(world: World, events: list[Event]) -> None:
-    """Check that all instances of a placement differ only in identity, layout and a shortened default context."""
-    first_options: dict[str, object] = {}
+    """Check that all instances of a placement differ only in identity, layout and what recovery must change."""
+    first_options: dict[str, dict[str, object]] = {}
     for instance in (event.instance for event in events if isinstance(event, InstanceCreated)):
         options = instance.model_dump(exclude={"instance_id", "shards", "replaces", "placement", "is_resumed"})
         if instance.engine == "mlx" and instance.transport is None and not instance.prefers_tls:
@@ -65,6 +65,9 @@ def check_options_are_kept(world: World, events: list[Event]) -> None:
             options["context_tokens"] = max(default_tokens, instance.context_tokens)
         if instance.placement and instance.placement.is_auto:
             del options["strategy"]
+        if instance.has_float32_cache:
+            first_options.get(instance.placement_id, {}).pop("kv_bits", None)
+            options.pop("kv_bits", None)
         if instance.replaces and instance.placement_id in world.tuned_placements:
             first_options[instance.placement_id] = options
         if first_options.setdefault(instance.placement_id, options) != options:

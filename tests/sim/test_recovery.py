@@ -2,12 +2,14 @@
 
 import pytest
 
+from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.sim.test_devices import make_cluster, place
 from tests.sim.test_placements import Cluster
 from tests.support.builders import make_adopted_card
 from tests.support.machines import make_mtp_card
+from tests.support.stand_in_node import find_catalog_card
 
 pytestmark = pytest.mark.long
 
@@ -82,6 +84,30 @@ def test_default_head_is_dropped_once_and_stays_off_on_another_node(tmp_path, fa
     for recorder in cluster.world.recorders:
         recorder.close()
     assert [rerun_recording(str(file))["exit_code"] for file in tmp_path.iterdir()] == [0, 0]
+
+
+@pytest.mark.parametrize("options", [{}, {"force": True}, {"kv_bits": 8}, {"min_nodes": 2}])
+def test_overflow_reserves_a_float32_cache_that_stays_on_other_nodes(options):
+    cluster = Cluster(3)
+    for node in cluster.nodes:
+        node.facts = node.facts.model_copy(update={"fast_kernels": True, "engines": ("mlx",), "backends": ("mlx_cpu",)})
+        node.deliver(FactsChanged(node.facts))
+    cluster.run(5)
+    card = find_catalog_card("mlx-community/Llama-3.2-1B-Instruct-4bit").model_copy(update={"model_id": "good"})
+    cluster.place(card, engine="mlx", context_tokens=256, **options)
+    [narrow] = cluster.settle()
+    cluster.world.overflows_float16 = True
+    for node in cluster.nodes:
+        for process in list(node.executor.processes.values()):
+            node.executor.report_status(process, "Failed", phase="Running", error_message="x", cause="kv_overflow")
+    [wide] = cluster.settle()
+    assert (wide.placement_id, wide.has_float32_cache, wide.kv_bits) == (narrow.placement_id, True, None)
+    assert wide.shards[0].memory_bytes > narrow.shards[0].memory_bytes
+    cluster.world.nodes[wide.node_ids[0]].kill()
+    cluster.run(400)
+    state = next(node for node in cluster.nodes if node.name != wide.node_ids[0]).replica.state
+    [moved] = state.instances.values()
+    assert (is_serving(state, moved), moved.has_float32_cache) == (True, True)
 
 
 def test_cause_that_passes_heals_unaided_after_a_change_of_master():

@@ -77,6 +77,8 @@ class World:
         """The cause with which every load fails on some nodes."""
         self.head_fault: str | None = None
         """What a default MTP head does wrong: "crash" or "loss"."""
+        self.overflows_float16 = False
+        """Whether every model fails unless its plan dictates a precision."""
         self.recording_dir: Path | None = None
         self.recorders: list[Recorder] = []
         self._queue: list[tuple[float, int, Callable[[], None]]] = []

@@ -21,6 +21,7 @@ class FailureCause(StrEnum):
         SIGNAL: Another process killed it, and the kernel counted no kill for memory.
         STALL: It stopped making progress, and its node killed it; or macOS ended a GPU step that took too long.
         HEALTH_CHECK: A request failed, and so did the runner's own minimal request.
+        KV_OVERFLOW: A key or value was too large for its float16 KV cache.
         ENGINE_ERROR: The engine reported any other error, or crashed.
     """
 
@@ -36,6 +37,7 @@ class FailureCause(StrEnum):
     SIGNAL = "signal"
     STALL = "stall"
     HEALTH_CHECK = "health_check"
+    KV_OVERFLOW = "kv_overflow"
     ENGINE_ERROR = "engine_error"
 
 
@@ -49,6 +51,7 @@ PASSING_CAUSES = FILE_CAUSES | {
 }
 """The causes that can end without a change in the cluster's state, so that only another try can tell."""
 NON_FINITE_LOGITS = "the model produced NaN or infinite logits"
+KV_OVERFLOW = "a key or value exceeded the range of float16"
 NEEDS_NEWER_LLAMACPP = "a newer llama.cpp may support it"
 SERVER_UNAVAILABLE = "the adopted server is unavailable"
 GPU_WATCHDOG = "Impacting Interactivity"

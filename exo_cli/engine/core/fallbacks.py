@@ -1,8 +1,8 @@
 """Fallbacks: the ways in which a runner serves with less speed or accuracy than its placement assumed.
 
 A serving runner's status lists its fallbacks, so they reach every node no later than its readiness. A mode that the
-user chose is not a fallback, and neither is one that concerns a single request. `DRAFT_HEAD` outlasts its runner, so
-the placement holds it instead.
+user chose is not a fallback, and neither is one that concerns a single request. `DRAFT_HEAD` and `FLOAT16_CACHE`
+outlast their runner, so the placement holds them instead. Only the logs of earlier releases have `KV_RANGE`.
 """
 
 from collections.abc import Mapping
@@ -36,6 +36,7 @@ class FallbackKind(StrEnum):
     PREFILL_CHUNKS = "prefill_chunks"
     DRAFT_SPEEDUP = "draft_speedup"
     DRAFT_HEAD = "draft_head"
+    FLOAT16_CACHE = "float16_cache"
 
 
 class Fallback(FrozenModel):
@@ -125,5 +126,9 @@ FALLBACK_TYPES: Final[Mapping[FallbackKind, FallbackType]] = {
     FallbackKind.DRAFT_HEAD: FallbackType(
         Diagnostic("runs without its MTP head", _TUNE_DRAFTS),
         "new text is decoded one token at a time",
+    ),
+    FallbackKind.FLOAT16_CACHE: FallbackType(
+        Diagnostic("keeps its KV cache in float32", Hint.advice("another conversion of this model may not overflow")),
+        "the cache takes more memory, and it runs without its fastest CPU kernels",
     ),
 }

@@ -187,6 +187,7 @@ class Placement(FrozenModel):
         is_trial: Whether `exo bench --tune` is trying the instance's options. A failure then corrects no plan.
         is_saved: Whether an owner chose the options, so that the model returns with them after an unload.
         dropped_head: Why recovery turned off the default MTP head, which no later instance of the placement gets.
+        has_float32_cache: Whether its KV cache has overflowed float16, so that its CPUs compute as stored from then on.
         is_terminating: Whether a user has deleted it, and it only finishes its running requests.
     """
 
@@ -207,6 +208,7 @@ class Placement(FrozenModel):
     pin: bool = omitted_if_unset(False)
     dropped_head: Fallback | None = omitted_if_unset(None)
     is_terminating: bool = omitted_if_unset(False)
+    has_float32_cache: bool = omitted_if_unset(False)
 
 
 class _InstanceFields(FrozenModel):
@@ -255,6 +257,10 @@ class Instance(ResolvedOptions, _InstanceFields):
     def dropped_head(self) -> Fallback | None:
         """Why it lacks its default MTP head, unless `--draft` has overridden the default since."""
         return self.placement.dropped_head if self.placement and self.draft is None else None
+
+    @property
+    def has_float32_cache(self) -> bool:
+        return self.placement is not None and self.placement.has_float32_cache
 
     @property
     def is_adopted(self) -> bool:

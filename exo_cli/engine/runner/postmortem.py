@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from exo_cli.engine.core.failure_causes import SERVER_UNAVAILABLE, FailureCause, find_shortage
+from exo_cli.engine.core.failure_causes import KV_OVERFLOW, SERVER_UNAVAILABLE, FailureCause, find_shortage
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.runner.protocol import HEALTH_CHECK_FAILED, PERMANENT_EXIT_CODES, Load
 from exo_cli.engine.store.file_faults import FileFault, find_file_fault, identify_model_files
@@ -36,9 +36,11 @@ _KILL_SIGNAL = re.compile(r"killed by signal (\d+)")
 
 
 def find_stated_cause(message: str) -> FailureCause | None:
-    """Return the cause that an error states itself: a server's outage, a shortage, or a missing program or library."""
+    """Return the cause that an error states itself: an outage, an overflow, a shortage or a broken installation."""
     if message.removeprefix(f"{HEALTH_CHECK_FAILED}: ").startswith(SERVER_UNAVAILABLE):
         return FailureCause.SERVER
+    if KV_OVERFLOW in message:
+        return FailureCause.KV_OVERFLOW
     if shortage := find_shortage(message):
         return shortage.cause
     return FailureCause.INSTALLATION if _BROKEN_INSTALLATION.search(message) else None

@@ -62,6 +62,7 @@ async def test_kill_is_for_memory_only_if_the_kernel_counted_one_recently(
         ("--llama-server: '/opt/v1/llama-server' does not exist", "installation"),
         ("health check failed: the model produced NaN or infinite logits", "health_check"),
         ("llama-server was killed by signal 11 (Segmentation fault)", "engine_error"),
+        ("rank 1 failed to keep its KV caches in sync: a key or value exceeded the range of float16", "kv_overflow"),
         ("rank 1 lost its connection to rank 0", None),
     ],
 )

@@ -33,12 +33,13 @@ def create_speed_model(state: State, instance: Instance) -> SpeedModel:
 def sample_speed(state: State, instance: Instance, timing: RequestTiming, usage: Usage) -> SpeedSample | None:
     """Return how much slower than predicted the prefill and decode of a request were, given that it ran alone.
 
-    Return None if the instance has lost a node or pages weights from disk, or if neither phase can be timed reliably.
+    Return None if the instance has lost a node, pages weights from disk or has left the fast kernels, or if neither
+    phase can be timed reliably.
     """
     ranks = instance.shards
     has_lost_node = any(node_id not in state.nodes for node_id in instance.node_ids)
     reads_disk = any(rank.offload and rank.offload.mapped_bytes for rank in ranks)
-    if has_lost_node or reads_disk:
+    if has_lost_node or reads_disk or instance.has_float32_cache:
         return None
     model = create_speed_model(state, instance)
     basis = model.find_basis(ranks)

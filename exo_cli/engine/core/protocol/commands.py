@@ -34,6 +34,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
         is_default_context: Whether the receiving node chose `context_tokens`, and not the user.
         is_saved: See `Placement`.
         dropped_head: See `Placement`.
+        has_float32_cache: See `Placement`.
         takes_turns: See `scheduler.turns`.
         amends: The placement to reuse. It takes over the node constraints of this command.
     """
@@ -52,6 +53,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     takes_turns: bool = omitted_if_unset(False)
     amends: Identifier | None = omitted_if_unset(None)
     dropped_head: Fallback | None = omitted_if_unset(None)
+    has_float32_cache: bool = omitted_if_unset(False)
 
 
 class DeleteInstance(FrozenModel):

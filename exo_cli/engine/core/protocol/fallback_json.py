@@ -1,6 +1,7 @@
 """The JSON view of runners' fallbacks: the features, such as a GPU or batching, that a runner has to do without."""
 
-from exo_cli.engine.core.fallbacks import FALLBACK_TYPES
+from exo_cli.engine.core.failure_causes import KV_OVERFLOW
+from exo_cli.engine.core.fallbacks import FALLBACK_TYPES, Fallback, FallbackKind
 from exo_cli.engine.core.hints import Hint, split_hint
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.protocol import rpc
@@ -19,6 +20,8 @@ def fallback_items(state: State, instance: Instance, shard: Shard) -> list[rpc.F
     fallbacks = get_fallbacks(runner.status)
     if instance.dropped_head and shard.rank == 0:
         fallbacks += (instance.dropped_head,)
+    if instance.has_float32_cache and shard.rank == 0:
+        fallbacks += (Fallback(kind=FallbackKind.FLOAT16_CACHE, cause=KV_OVERFLOW),)
     for fallback in fallbacks:
         fallback_type = FALLBACK_TYPES[fallback.kind]
         diagnostic = fallback_type.template.fill(runner=shard.runner_id, model=model)

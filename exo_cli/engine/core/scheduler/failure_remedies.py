@@ -38,6 +38,7 @@ _HINT_BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
     FailureCause.SERVER: Hint(
         _RESTART, "first start the server; if its model, context or key changed, repeat exo adopt"
     ),
+    FailureCause.KV_OVERFLOW: Hint(_RESTART, f"first free memory on {{host}} for a float32 cache; {_SHORTEN}"),
     FailureCause.SIGNAL: Hint(_RESTART, "first stop the program that kills runners on {host}, such as earlyoom"),
 }
 # For the errors that a retry would repeat.

@@ -105,6 +105,7 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
         is_saved=command.is_saved,
         pin=bool(command.pin),
         dropped_head=command.dropped_head,
+        has_float32_cache=command.has_float32_cache,
     )
     placement = copy_with(placement, read_constraints(state, command))
     return (*evictions, *creation_events(state, copy_with(instance, {"placement": placement})))
@@ -173,6 +174,7 @@ def replacement_command(instance: Instance) -> PlaceInstance:
             "context_tokens": instance.context_tokens,
             "keep_alive_seconds": instance.keep_alive_seconds,
             "dropped_head": instance.dropped_head,
+            "has_float32_cache": instance.has_float32_cache,
             "new": True,
         }
     )

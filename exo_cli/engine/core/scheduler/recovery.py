@@ -2,8 +2,8 @@
 
 After a failure with a known cause, an instance is *held*: it cannot restart until the master has logged a
 `RecoveryDecided`. The instance then restarts, stops, or is replaced: by a smaller plan if it ran out of memory, by
-one without its default MTP head if it has one, and otherwise by a plan on other nodes. docs/reference/recovery.md has
-the rules.
+one with a float32 KV cache if float16 overflowed, by one without its default MTP head if it has one, and otherwise by
+a plan on other nodes. docs/reference/recovery.md has the rules.
 
 - An instance's `placement` has the options with which it is planned again. Only instances from old logs have none.
 - `Failures.n_own` counts an instance's consecutive failures other than network errors.
@@ -101,6 +101,8 @@ def decide_recovery(state: State, instance: Instance, replan: Replanner, *, is_r
         reason = f"it failed with the head: {failures.last_error}"
         if recovery := _drop_head(state, instance, replan, reason, failures.cause):
             return recovery
+    if failures.cause is FailureCause.KV_OVERFLOW and (recovery := _widen_cache(state, instance, shard, replan)):
+        return recovery
     handler = _FailureHandler(state, instance, shard, runner.status, failures, replan)
     if failures.is_held:
         return handler.decide()
@@ -143,6 +145,29 @@ def _drop_head(
     return Recovery(event, plan)
 
 
+def _widen_cache(state: State, instance: Instance, shard: Shard, replan: Replanner) -> Recovery | None:
+    """Plan an instance again with a float32 KV cache. Return None if it has one, or nothing fits.
+
+    A quantized cache has float16 scales, so the replacement is not quantized. This applies even with `--force`.
+    """
+    placement = instance.placement
+    if placement is None or placement.is_trial or (placement.has_float32_cache and not instance.kv_bits):
+        return None
+    if find_replacement(state, instance.instance_id) is not None:
+        return None
+    widened = copy_with(instance, {"kv_bits": None, "placement": copy_with(placement, {"has_float32_cache": True})})
+    plan = replan(without_instances(state, [instance]), widened, _list_failed_nodes(instance))
+    if plan is None:
+        return None
+    event = RecoveryDecided(
+        instance_id=instance.instance_id,
+        node_id=shard.node_id,
+        cause=FailureCause.KV_OVERFLOW,
+        action=RecoveryAction.REPLACE,
+    )
+    return Recovery(event, plan)
+
+
 class _FailureHandler:
     """The decision about one failure. `shard` is that of the runner that failed."""
 
@@ -165,7 +190,7 @@ class _FailureHandler:
         self._exhausted_pools = _list_exhausted_pools(state, instance, shard, status)
         # A permanent failure is the fault of the engine or the model. A faulty model would fail on other nodes too.
         is_engine_unavailable = status.exit_code == ExitCode.UNAVAILABLE
-        is_model_fault = status.is_permanent and not is_engine_unavailable
+        is_model_fault = self._cause is FailureCause.KV_OVERFLOW or (status.is_permanent and not is_engine_unavailable)
         self._is_replaceable = _is_replaceable(state, instance) and not is_model_fault
 
     def decide(self) -> Recovery:

@@ -30,6 +30,7 @@ from exo_cli.engine.core.events import (
     PlacementBlocked,
     PlacementDeleted,
 )
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.instance import FailedPlan, Instance, Placement, Shard, split_counts
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, Scope, choose_plan, without_instances
@@ -94,6 +95,8 @@ def _recovery_events(state: State, instance: Instance, recovery: Recovery, comma
     placement = _get_placement(instance)
     if event.dropped_head:  # The head takes the blame, so later plans need not avoid the node.
         placement = copy_with(placement, {"dropped_head": event.dropped_head})
+    elif event.cause is FailureCause.KV_OVERFLOW:
+        placement = copy_with(placement, {"has_float32_cache": True})
     elif event.cause:
         failed_plans = (*instance.failed_plans, FailedPlan(node_id=event.node_id, cause=event.cause))
         placement = copy_with(placement, {"failed_plans": failed_plans})

@@ -26,8 +26,9 @@ from exo_cli.engine.inference import (
 from exo_cli.engine.inference.cache_salt import use_salt
 from exo_cli.engine.inference.health_check import MINIMAL_CHAT, is_suspect, run_request
 from exo_cli.engine.inference.mlx import device
+from exo_cli.engine.inference.mlx.cpu.codegen.saturation import check_kv_range
 from exo_cli.engine.inference.mlx.cpu.gemm.huge_pages import wait_for_huge_pages
-from exo_cli.engine.inference.mlx.mode_checks import check_device, check_kv_range
+from exo_cli.engine.inference.mlx.mode_checks import check_device
 from exo_cli.engine.inference.prefixes import PortableCache
 from exo_cli.engine.inference.text.structured_output import GrammarQueue
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
@@ -198,7 +199,7 @@ class MlxEngine:
         if can_batch(model_runner, loaded.supports_batching):
             self.max_concurrent_requests = MLX_SEATS  # A seat is a slot in the batch, for one running request.
             self.spare_seats = 1  # One extra request may run if its client has no other request running.
-        check_kv_range()  # Warns if a key or value has overflowed the float16 KV cache.
+        check_kv_range()
         self._scheduler = Scheduler(model_runner, loaded.tokenizer, loaded.scheduler_config)
         self._scheduler.set_spare_bytes(self._spare_bytes)
 
@@ -234,7 +235,7 @@ class MlxEngine:
             if is_suspect(output):  # The output is an error of unknown cause, so the engine itself may be broken.
                 self._is_health_check_due = True  # This keeps the followers available for a later `check_health`.
             yield task_id, output
-        check_kv_range()  # Warns if a key or value has overflowed the float16 KV cache.
+        check_kv_range()  # The worker sends nothing from a step that fails.
         self._release_ranks_if_idle()
 
     def _step_tasks(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -282,7 +283,7 @@ class MlxEngine:
         while self._tasks_finished < self._tasks_received:
             # This executes commands until rank 0 goes idle and sends its count of finished tasks.
             self._tasks_finished, failure = self._follower.follow()
-            check_kv_range()  # Warns if a key or value has overflowed the float16 KV cache.
+            check_kv_range()
             if failure is not None:
                 raise failure
 

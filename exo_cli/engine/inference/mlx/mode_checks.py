@@ -9,7 +9,6 @@ from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.inference import EngineConfig
 from exo_cli.engine.inference.fallbacks import report_fallback
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.cpu.codegen import saturation
 from exo_cli.engine.system.software.installation import cpu_kernels_install_command
 
 _MIN_MISSED_FRACTION = 0.02
@@ -67,10 +66,3 @@ def check_instruction_set() -> None:
         report_fallback(
             FallbackKind.MATMUL_KERNELS, cause, Hint("lscpu", "in a virtual machine, pass the host's CPU through")
         )
-
-
-def check_kv_range() -> None:
-    """Report if a float16 cache has clamped a key or value."""
-    if saturation.has_saturated.value:
-        cause = f"they exceed {saturation.MAX_FLOAT16:,.0f}, the limit of its float16 KV cache"
-        report_fallback(FallbackKind.KV_RANGE, cause)

@@ -284,7 +284,9 @@ class PlacementResolver:
         if self.saved and not find_existing_instance(self._node.state, tuned_command):
             command_line = format_place_command(restore_command(without_retired_nodes(self._node.state, self.saved)))
             resolved.notes["format_note"] = f"using the saved placement: {command_line}"
-        remembered = {"is_saved": is_saved, "dropped_head": self.saved.dropped_head if self.saved else None}
+        remembered: dict[str, object] = {"is_saved": is_saved}
+        if self.saved:
+            remembered |= {"dropped_head": self.saved.dropped_head, "has_float32_cache": self.saved.has_float32_cache}
         return resolved._replace(command=tuned_command.model_copy(update=remembered), preset=preset)
 
     async def _restore(self, saved: Instance, params: rpc.PlaceParams) -> tuple[str, rpc.PlaceParams, bool]:

@@ -123,6 +123,8 @@ class SinglePoolProposer:
         engine = problem.command.engine
         self._cpu_ids = {node_id for node_id, facts in self._facts.items() if runs_on_cpu(engine, facts)}
         self._slow_cpu_ids = {node_id for node_id in self._cpu_ids if not have_fast_kernels(problem.state, [node_id])}
+        if problem.command.has_float32_cache:  # The fast kernels need a float16 cache.
+            self._slow_cpu_ids = self._cpu_ids
         self._vision_ids = set[str]()
         if self._card.supports("vision"):
             self._vision_ids = {node_id for node_id, facts in self._facts.items() if has_multimodal(facts)}
@@ -310,6 +312,8 @@ class SinglePoolProposer:
         precision: Precision | None = None  # By default, the plan does not dictate a precision.
         if prefers_float32_weights:  # If float32 weights do not fit, the node must keep the weights' stored dtype.
             precision = "float32" if count_bytes("float32") <= member.usable_bytes else "stored"
+        elif member.runner.on_cpu and self._problem.command.has_float32_cache:
+            precision = "stored"
         memory_bytes = count_bytes(precision)
         devices = list[DeviceReservation]()
         if device := default_device(engine, facts):

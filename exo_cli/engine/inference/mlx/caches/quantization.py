@@ -14,7 +14,6 @@ import mlx.core as mx
 import numpy as np
 
 from exo_cli.engine.core.models.layout import KV_GROUP_SIZE
-from exo_cli.engine.inference.mlx.cpu.codegen.saturation import MAX_FLOAT16
 
 EXTREME_LEVELS = {4: (-7.0, -7.5, -8.0, -8.5), 8: (-125.0, -126.0, -127.0, -128.0)}
 """By bits: where a group's feature of largest magnitude may fall. The choice with the least squared error wins."""
@@ -88,8 +87,8 @@ def _choose_scales(groups: mx.array, extreme_levels: Sequence[float], zero_point
     lowest = groups.min(axis=-1, keepdims=True)
     highest = groups.max(axis=-1, keepdims=True)
     extremes = mx.where(highest < -lowest, lowest, highest)  # The feature of largest magnitude, with its sign.
-    # Each candidate [N, C] puts that feature at one of the extreme levels.
-    candidates = mx.clip(extremes / mx.array(list(extreme_levels)), -MAX_FLOAT16, MAX_FLOAT16).astype(mx.float16)
+    # Each candidate [N, C] puts that feature at one of the extreme levels. One that overflows decodes to NaN.
+    candidates = (extremes / mx.array(list(extreme_levels))).astype(mx.float16)
     steps = candidates[..., None]
     dequantized = steps * _round_to_levels(groups[:, None], steps, zero_point)  # [N, C, G]
     errors = mx.square(groups[:, None] - dequantized).sum(axis=-1)

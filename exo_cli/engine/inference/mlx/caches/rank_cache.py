@@ -25,6 +25,7 @@ from exo_cli.engine.inference.mlx.caches.kv_cache import (
     keeps_all_positions,
 )
 from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache
+from exo_cli.engine.inference.mlx.cpu.codegen.saturation import check_kv_range
 from exo_cli.engine.inference.mlx.device import release_heap
 from exo_cli.engine.inference.mlx.disk_cache.layers import Layers, find_files, load_layers, save_layers
 
@@ -150,6 +151,7 @@ class RankCache:
     def save(self, cache_id: int, keys: Sequence[str], n_saved: int) -> None:
         """Start saving a detached cache; see `save_layers`."""
         assert self.files is not None, "the disk tier is enabled on all ranks or none"
+        check_kv_range()
         with _report_errors("saving"):
             save_layers(self.files, self._select_layers(self._store.get(cache_id)), keys, n_saved)
 

@@ -31,6 +31,7 @@ from exo_cli.engine.inference import GroupLostError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore, PromptCache
 from exo_cli.engine.inference.mlx.caches.rank_cache import RankCache, RankMethod
+from exo_cli.engine.inference.mlx.cpu.codegen.saturation import check_kv_range
 from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, Stage, positions_to_rows, release_prefill_buffers
 from exo_cli.engine.inference.mlx.parallel.channels import Channel, MlxChannel, init_tcp_group
 from exo_cli.engine.inference.mlx.parallel.rank_timer import rank_timer
@@ -170,6 +171,7 @@ class Ring:
             parts.append(hidden)
             # Evaluate before sending the header, so that a rank that fails here can still send FAILED.
             mx.eval(parts)
+            check_kv_range()
         with self.guard_communication(self._next):
             self.channel.send([mx.array(header.to_ints(), mx.int32), *parts], blocking=blocking)
 

@@ -1,8 +1,21 @@
-"""Records that a key or value was too large for a float16 cache, and so was clamped."""
+"""Records that a key or value was too large for a float16 cache, and so was clamped.
+
+All that a rank computes from then on is wrong. It must call `check_kv_range` before any result leaves the process: as
+output, as a message to another rank, or as a file.
+"""
 
 import ctypes
+
+from exo_cli.engine.core.failure_causes import KV_OVERFLOW
+from exo_cli.engine.inference import GroupLostError
 
 MAX_FLOAT16 = 65504.0
 SYMBOL = "exo_has_saturated"
 has_saturated = ctypes.c_int32()
 """Set by any thread and never cleared. Kernels know it as `SYMBOL`."""
+
+
+def check_kv_range() -> None:
+    """Fail the runner if it has clamped a key or value. Recovery then loads the model with a float32 cache."""
+    if has_saturated.value:
+        raise GroupLostError(KV_OVERFLOW)

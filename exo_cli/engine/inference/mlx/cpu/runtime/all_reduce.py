@@ -24,6 +24,7 @@ from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference.fallbacks import report_fallback
+from exo_cli.engine.inference.mlx.cpu.codegen import saturation
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import (
     Array,
     TaskFunction,
@@ -48,6 +49,7 @@ declare i32 @poll(ptr, i64, i32)
 declare i32 @sched_yield()
 declare i32 @clock_gettime(i32, ptr)
 declare ptr @__errno_location()
+@{saturation.SYMBOL} = external global i32
 
 define internal i64 @now() {{
   %timespec = alloca [2 x i64]
@@ -97,7 +99,8 @@ define internal void @watch(ptr %pollfd, i64 %socket, i64 %events, i64 %left) {{
 
 ; Send and receive together, since the ranks would deadlock on a buffer that is larger than the socket's.
 ; Arguments: status, outgoing and incoming socket, end of the source and of the target, size in bytes, and the
-; nanoseconds to poll before sleeping. After a failure nothing is sent, or the other ranks would accept wrong sums.
+; nanoseconds to poll before sleeping. After a failure or an overflow of the KV cache nothing is sent, or the other
+; ranks would accept wrong sums.
 %Args = type {{ptr, i64, i64, ptr, ptr, i64, i64}}
 define void @task(ptr %args_ptr, ptr %scratch) {{
 entry:
@@ -112,7 +115,10 @@ entry:
   %spin_time = extractvalue %Args %args, 6
   %start = call i64 @now()
   %earlier_error = load i64, ptr %status
-  %is_intact = icmp eq i64 %earlier_error, 0
+  %flag = load i32, ptr @{saturation.SYMBOL}
+  %has_saturated = zext i32 %flag to i64
+  %faults = or i64 %earlier_error, %has_saturated
+  %is_intact = icmp eq i64 %faults, 0
   br i1 %is_intact, label %loop, label %skip
 skip:
   ret void
@@ -320,6 +326,7 @@ class _AllSum(Operation):
         return [raise_earlier_errors, sum_with_mlx]
 
     def finish(self) -> None:
+        saturation.check_kv_range()
         if self._all_reduce is not None:
             rank_timer.add_wait(self._all_reduce.finish())
 
