@@ -9,9 +9,13 @@ import pytest
 from tokenizers import Tokenizer
 
 from exo_cli.engine.core.failure_causes import KV_OVERFLOW
+from exo_cli.engine.inference import GroupLostError
+from exo_cli.engine.inference.mlx.cpu.codegen.saturation import has_saturated
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import Stop
 from exo_cli.engine.system.node_options import emulates_gpu
+from tests.engine.inference.mlx.test_checkpoints import Server, write_model
+from tests.engine.inference.mlx.test_disk_cache import LONG
 from tests.engine.inference.rank_groups import ENCRYPTED, RunnerGroup
 from tests.engine.runner.child_harness import RunnerProcess, count_tokens
 from tests.support.tiny_architectures import write_tiny_model
@@ -43,17 +47,23 @@ def write_overflowing_model(folder):
     [(1, {}), (2, ENCRYPTED), (2, {"strategy": "tensor"}), (2, {"strategy": "tensor", **ENCRYPTED})],
     ids=["alone", "pipeline", "tensor", "encrypted tensor"],
 )
-def test_overflow_on_the_last_rank_yields_no_token_and_no_file(tmp_path, size, options):
-    model, saved = write_overflowing_model(tmp_path / "m"), tmp_path / "saved"
-    env = blas_environment(tmp_path / "cache", 1)
-    child = partial(RunnerProcess, "--prefixes", str(saved), str(1 << 30), env=env)
+def test_overflow_on_the_last_rank_yields_no_token(tmp_path, size, options):
+    model = write_overflowing_model(tmp_path / "m")
+    child = partial(RunnerProcess, env=blas_environment(tmp_path / "cache", 1))
     with ExitStack() as stack:
         group = RunnerGroup(stack, model, size, child=child, **options)
-        group.submit("t-1", "a ~ " * 70, max_tokens=1, seed=0)
+        group.submit("t-1", "~", max_tokens=1, seed=0)
         assert KV_OVERFLOW in group.children[-1].wait_for_status("RunnerFailed").error_message
         if options is ENCRYPTED:  # A pipeline waits for a lost rank until its node intervenes.
             group.children[0].send(Stop())
         assert group.children[0].wait_for_done("t-1").code == "group_lost"
         assert sum(map(count_tokens, group.children[0].reports)) == 0
-    masks = [int(file.suffix[1:], 16) for file in saved.glob("*/[!.]*")]
-    assert not any(mask >> 5 for mask in masks), "no file has the last layer"
+
+
+def test_clamped_cache_is_not_saved(monkeypatch, tmp_path):
+    server = Server(write_model(tmp_path / "m", "llama"), disk=tmp_path / "saved")
+    monkeypatch.setattr(has_saturated, "value", 1)
+    with pytest.raises(GroupLostError, match=KV_OVERFLOW):
+        server.run(LONG)
+    server.runner.rank_cache.flush()
+    assert not list(tmp_path.glob("saved/**/block-*"))
