@@ -4,6 +4,7 @@ import mlx.core as mx
 import pytest
 
 from exo_cli.engine.inference.mlx.cpu import ops
+from exo_cli.engine.inference.mlx.cpu.codegen.saturation import has_saturated
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -17,3 +18,10 @@ def disable_cpu_ops():
 def disable_compile():
     """On a CPU, `mx.compile` runs a C++ compiler for each function."""
     mx.disable_compile()
+
+
+@pytest.fixture(autouse=True)
+def forget_overflow():
+    """A runner exits after it has clamped a value, but this process goes on."""
+    yield
+    has_saturated.value = 0

@@ -12,6 +12,7 @@ from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray
 from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache
 from exo_cli.engine.inference.mlx.cpu.codegen import strided
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import host_features
+from exo_cli.engine.inference.mlx.cpu.codegen.saturation import has_saturated
 from exo_cli.engine.inference.mlx.cpu.sdpa import attention_blocks, decode_attention, prefill_attention
 from exo_cli.engine.inference.mlx.cpu.sdpa.attention import quantized_attention
 from exo_cli.engine.inference.mlx.cpu.sdpa.cached_attention import cached_attention
@@ -26,8 +27,11 @@ pytestmark = pytest.mark.long
 def test_kernel_rounds_like_the_mlx_operations(bits, width):
     x = normal(2, 50, 3, width).swapaxes(1, 2) * np.geomspace(0.01, 1000, 50, dtype=np.float32)[:, None]
     x[0, 0, :3, 0], x[0, 0, :3, 1:] = (0, 1e-12, 1e12), 0
-    actual, expected = (decode_features(*function(mx.array(x), bits)) for function in (quantize, quantization.quantize))
+    actual = decode_features(*quantize(mx.array(x), bits))
+    with np.errstate(invalid="ignore"):  # MLX's operations give NaN where the kernel clamps and says so.
+        expected = decode_features(*quantization.quantize(mx.array(x), bits))
     assert np.isfinite(actual).all()
+    assert has_saturated.value
     assert (actual == expected).all(axis=-1).mean() > 0.9  # The others have a near tie.
     assert relative_error(actual[1], x[1]) == pytest.approx(relative_error(expected[1], x[1]), rel=0.01)
 
