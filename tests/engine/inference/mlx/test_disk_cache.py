@@ -54,12 +54,13 @@ def test_files_are_private(tmp_path):
 
 def test_limit_covers_all_models_and_keeps_the_start_of_a_prefix(tmp_path):
     old, new = (CacheFiles(tmp_path / name, 3100) for name in ("old", "new"))
-    save(old, "a", "b", "c")
-    save(new, "huge", size=4000)
-    save(new, "d")
-    assert (sorted(old.list_names()), new.list_names()) == (["a", "b"], ["d"])
-    save(new, "e", "f", "g", "h")
-    assert (old.list_names(), sorted(new.list_names())) == ([], ["e", "f", "g"])
+    a, b, c, huge, d, e, f, g, h = (f"{number:032x}" for number in range(9))
+    save(old, a, b, c)
+    save(new, huge, size=4000)
+    save(new, d)
+    assert (sorted(old.list_names()), new.list_names()) == ([a, b], [d])
+    save(new, e, f, g, h)
+    assert (old.list_names(), sorted(new.list_names())) == ([], [e, f, g])
 
 
 def test_directory_is_keyed_by_weights_and_precision(tmp_path):
@@ -148,8 +149,8 @@ def test_unusable_disk_is_reported_once_and_skipped(tmp_path, monkeypatch, capsy
         monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     else:
         (tmp_path / "p").touch()
-    save(files := CacheFiles(tmp_path / "p" / "model", 1 << 20), "a", "b")
-    assert (files.list_names(), files.read("a"), files.wait_for_room(0)) == ([], None, False)
+    save(files := CacheFiles(tmp_path / "p" / "model", 1 << 20), "a" * 32, "b" * 32)
+    assert (files.list_names(), files.read("a" * 32), files.wait_for_room(0)) == ([], None, False)
     assert capsys.readouterr().err.count("does not save its prefix cache") == 1
 
 
