@@ -425,7 +425,9 @@ def _is_forced(placement: Placement, lost: Instance, plan: Plan) -> bool:
 
 def _build_file_location_hint(lost: Instance) -> Scope:
     """Tell placement which shards the instance had at first and last, since their nodes should still have the files."""
-    return Scope(former=(_get_placement(lost).original_shards or lost.shards, lost.shards))
+    layouts = (_get_placement(lost).original_shards or lost.shards, lost.shards)
+    n_layers = lost.model_card.n_layers  # A reload can change it.
+    return Scope(former=tuple(shards for shards in layouts if shards[0].n_layers == n_layers))
 
 
 def _plan_same_layout(state: State, lost: Instance, shards: Sequence[Shard]) -> Plan | Rejection:

@@ -43,6 +43,7 @@ from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.hardware import describe_installation
 
 _REMOTE_MEMORY_SECONDS = 1.0
+_WEIGHTS_SECONDS = 1.5
 
 
 def runner_items_with_logs(node: RpcContext, state: State | None = None) -> list[rpc.Runner]:
@@ -87,7 +88,9 @@ class StatusHandlers:
 
     async def status(self, _params: rpc.Empty, _emit: object) -> rpc.ItemResult[rpc.Status]:
         """Return this node's summary of the cluster."""
-        stale = await check_weights(self._node, self._node.state.instances.values())
+        stale = dict[str, rpc.Fault]()
+        with trio.move_on_after(_WEIGHTS_SECONDS):  # The status must arrive while a peer or a disk hangs.
+            stale = await check_weights(self._node, self._node.state.instances.values())
         return {"revision": self._node.state.index, "item": cluster_status_item(self._node, stale.values())}
 
     async def nodes(self, _params: rpc.Empty, _emit: object) -> rpc.ListResult[rpc.Node]:
