@@ -28,7 +28,6 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import DeviceMatrix
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.core.tools import ToolCall
-from exo_cli.engine.system.home.cluster_files import generate_secret
 from exo_cli.engine.system.software.engine_plugins import discover_engine_plugins, is_disabled
 from exo_cli.engine.system.software.llama_server import locate_program
 
@@ -114,7 +113,7 @@ class EngineResources:
         on_server_status: Tells the cluster how an adopted server runs the model. Any thread may call it.
     """
 
-    ring_key: Secret = field(default_factory=generate_secret)  # Until it is set, no other rank can join.
+    ring_key: Secret | None = None
     rdma_devices: DeviceMatrix | None = None
     draft_path: Path | None = None
     adapter_path: Path | None = None
@@ -124,6 +123,11 @@ class EngineResources:
     has_reserved_gpu: bool = False
     n_gpu_timeouts: int = 0
     on_server_status: Callable[[ServerStatus], None] = lambda _: None
+
+    def require_ring_key(self) -> Secret:
+        """Return `ring_key`, without which no rank may connect to another."""
+        assert self.ring_key is not None, "the node gives every ring a key"
+        return self.ring_key
 
 
 @dataclass(frozen=True, slots=True)

@@ -240,8 +240,7 @@ class RunnerLoop:
         self._report_status(RunnerConnecting())
         setting = self._engine_config
         ring = command.ring
-        if command.key is not None:
-            setting.resources.ring_key = parse_secret(command.key)
+        setting.resources.ring_key = None if command.key is None else parse_secret(command.key)
         setting.resources.rdma_devices = command.rdma_devices
         self._engine.connect(ring, setting.shard.rank)
         uses_tcp_ring = len(ring) > 1 and not command.rdma_devices

@@ -34,7 +34,7 @@ def run_case(folder, strategy, rank, size, ring):
     config = EngineConfig(instance, instance.shards[rank], 1, precision, folder)
     config.resources.adapter_path = folder / "adapter"
     engine = MlxEngine(config, "")
-    engine._ring = ring
+    config.resources.ring_key, engine._ring = Secret(bytes(32)), ring
     assert HAS_KERNELS or device.on_gpu(), "run this with the environment of a runner"
     device.has_cpu_kernels = loader.has_cpu_kernels = lambda: HAS_KERNELS and mode != "mlx"
     engine.load(folder / "base", lambda *_: None, lambda: False)

@@ -150,7 +150,7 @@ class LlamaCppEngine:
         """
         resources = self._config.resources
         for other in reversed(range(1, len(ring))):
-            tunnel = open_tunnel(ring, rank, other, resources.ring_key, resources.is_interrupted)
+            tunnel = open_tunnel(ring, rank, other, resources.require_ring_key(), resources.is_interrupted)
             self._tunnels[other] = self._open_resources.enter_context(closing(tunnel))
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:

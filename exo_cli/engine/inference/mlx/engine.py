@@ -103,7 +103,7 @@ class MlxEngine:
             self._ring = Ring(ring, rank, channel=channel)
         # Only MLX's own TCP and RDMA backends have a `group`. They accept any peer, so the key is checked here.
         if self._ring.group is not None:
-            authenticate_group(self._ring.group, self._config.resources.ring_key, () if channel else ring)
+            authenticate_group(self._ring.group, self._config.resources.require_ring_key(), () if channel else ring)
 
     def _open_channel(self, ring: Sequence[str], rank: int) -> "Channel | None":
         """Connect over the instance's transport. Return None to use MLX's TCP."""
@@ -115,8 +115,8 @@ class MlxEngine:
         resources = self._config.resources
         if instance.prefers_tls:
             if instance.shares:  # Only tensor parallelism has `shares`.
-                return TensorChannel(ring, rank, resources.ring_key, resources.is_interrupted)
-            self._tls_channel = TlsChannel(ring, rank, resources.ring_key, resources.is_interrupted)
+                return TensorChannel(ring, rank, resources.require_ring_key(), resources.is_interrupted)
+            self._tls_channel = TlsChannel(ring, rank, resources.require_ring_key(), resources.is_interrupted)
             return self._tls_channel
         if resources.rdma_devices:
             return JacclChannel(ring[0], resources.rdma_devices, rank)

@@ -50,7 +50,9 @@ class RpcServerEngine:
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Wait for rank 0. The port closes once that has authenticated."""
         resources = self._config.resources
-        tunnel = open_tunnel(ring, own_rank=rank, rank=rank, key=resources.ring_key, cancelled=resources.is_interrupted)
+        tunnel = open_tunnel(
+            ring, own_rank=rank, rank=rank, key=resources.require_ring_key(), cancelled=resources.is_interrupted
+        )
         self._tunnel = self._resources.enter_context(closing(tunnel))
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:

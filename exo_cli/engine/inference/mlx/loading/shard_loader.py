@@ -223,7 +223,9 @@ class ShardLoader:
         if not (self._ring and self._is_tensor_parallel and all_have_cpu_kernels):
             return None
         # Only the fast kernels can use the sockets. The ranks vote on `is_usable`, so every rank must make this call.
-        return self._ring.open_all_reduce(is_usable=self.precision.fast_kernels, key=self._config.resources.ring_key)
+        return self._ring.open_all_reduce(
+            is_usable=self.precision.fast_kernels, key=self._config.resources.require_ring_key()
+        )
 
     def _quantize_kv_cache_if_requested(self) -> None:
         if kv_bits := self._config.instance.kv_bits:
