@@ -20,7 +20,7 @@ from exo_cli.engine.core.protocol import messages
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.net.blocking import BlockingRequester
-from tests.e2e.cluster import USER_KEY, wait_until
+from tests.e2e.cluster import USER_KEY, give_user_key, wait_until
 from tests.engine.inference import tiny_models
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
 
@@ -136,7 +136,8 @@ def cluster(new_home, script):
 
 
 @pytest.fixture(params=["socket", "relay", "forwarded"])
-def client(request, cluster):
+def client(request, cluster, isolated_home):
+    give_user_key(isolated_home)
     owner, forwarder = cluster
     connect = {"socket": owner.client, "relay": lambda: Client(Endpoint(owner.address)), "forwarded": forwarder.client}
     runner = owner.runner_processes()[0]

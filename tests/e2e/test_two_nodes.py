@@ -6,7 +6,7 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core.images import MAX_IMAGE_CHARS
 from exo_cli.engine.dataplane.streams import READER_TIMEOUT_SECONDS
-from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
+from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, give_user_key, wait_until
 
 CANCEL_SECONDS = READER_TIMEOUT_SECONDS - 2
 """A lost cancellation takes longer: the stream then ends only because nobody reads it."""
@@ -91,8 +91,9 @@ def test_instance_can_be_used_and_deleted_from_other_node(pair):
 
 
 @pytest.mark.long
-def test_sharded_instance_streams_images_through_either_node(pair, script):
+def test_sharded_instance_streams_images_through_either_node(pair, script, isolated_home):
     """Uses TCP endpoints and the maximum image size."""
+    give_user_key(isolated_home)
     image = "A" * MAX_IMAGE_CHARS
     pair[0].place("painter", script("echo", "image TEFTVA==", "block"), min_nodes=2)
     for home in pair:

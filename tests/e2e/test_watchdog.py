@@ -82,7 +82,8 @@ def test_suspended_rank_restarts_all_ranks_and_chat_resumes(new_home, rank, patt
     homes = new_home(), new_home()
     homes[0].start(name="first", core=0)
     homes[1].start(name="second", peer=homes[0], core=1)
-    homes[0].exo("place", "smollm2", "--min-nodes", 2, "--strategy", "pipeline").ok()
+    # Over TLS, the other rank would keep its process.
+    homes[0].exo("place", "smollm2", "--min-nodes", 2, "--strategy", "pipeline", "--transport", "tcp").ok()
     [suspended] = [runner for runner in homes[0].runners() if runner["rank"] == rank]
     [process] = next(home for home in homes if home.show()["node_id"] == suspended["node_id"]).runner_processes()
     old_pids = [runner.pid for home in homes for runner in home.runner_processes()]
