@@ -15,7 +15,7 @@ import psutil
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.software.llama_server import find_rpc_server
 from tests.e2e import disk_faults
-from tests.e2e.cluster import Home
+from tests.e2e.cluster import Home, give_user_key
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.engine.inference.smollm import QUESTION
 from tests.faults.desk import HOST, MODELS, ONE_THREAD, Desk, ask
@@ -106,6 +106,7 @@ class Household:
             (self.desk.disk / folder).mkdir()
         self.lap.hidden_dir = self.desk.disk / "local"
         self.desk.paths.runner_logs.mkdir(parents=True)
+        give_user_key(self.desk.path)
         stack.enter_context(closing(self.lap)).start(*ONE_THREAD, name="lap")
         stack.enter_context(closing(self.desk)).start(*ONE_THREAD, name=HOST, peer=self.lap)
 
