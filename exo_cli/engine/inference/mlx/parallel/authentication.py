@@ -12,7 +12,6 @@ import psutil
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.parallel.channels import split_ring_address
-from exo_cli.engine.net.addresses import is_local_ip
 
 _NONCE_BYTES = 32
 
@@ -55,7 +54,10 @@ def _find_sources(addresses: Sequence[str], rank: int) -> tuple[object, object]:
     incoming = [each.raddr for each in connections if each.laddr[1:] == (own_port,)]
     if len(outgoing) != 1 or len(incoming) != 1:
         raise EngineError(f"rank {rank} cannot identify its connections; use --transport tls", "no_ring")
-    return tuple(outgoing[0]), tuple(incoming[0]) if is_local_ip(incoming[0][0]) else None
+    host = incoming[0][0]
+    own_hosts = {entry.address for entries in psutil.net_if_addrs().values() for entry in entries}
+    is_local = host in own_hosts or host.startswith("127.")
+    return tuple(outgoing[0]), tuple(incoming[0]) if is_local else None
 
 
 def _digest(address: object) -> bytes:
