@@ -48,8 +48,8 @@ _SERVER_RECORD = " INFO exo_cli.engine.node.http_server: "
 _WORD = re.compile(r"""[^\s"'`()\[\]{}<>,;=]+""")
 _PUNCTUATION = ".:!?*-+"
 _NUMBER = re.compile(r"\d{1,13}(?:[./-]\d{1,4}){0,2}(?:%|m?s|[KMG]i?B)?")
-_NAME_BOUNDARY = re.compile(r"[_/-]|::|(?<=[a-z]{2})(?=[A-Z][a-z])")
-_MAX_HYPHENS = 3
+_NAME_BOUNDARY = re.compile(r"_|::|/(?=s$)|(?<=[a-z]{2})(?=[A-Z][a-z])")
+"""A hyphen is none, nor is a slash except in a rate, because hosts and paths are often made of common words."""
 _MAX_CRASH_PHRASES = 3
 
 
@@ -98,8 +98,7 @@ def _is_known(word: str, vocabulary: Collection[str]) -> bool:
     if word.lower() in vocabulary:
         return True
     parts = [part.lower() for part in _NAME_BOUNDARY.split(word)]
-    are_known = (part in vocabulary or (part[-1:].isdecimal() and part[:-1] in vocabulary) for part in parts)
-    return word.count("-") <= _MAX_HYPHENS and all(are_known)
+    return all(part in vocabulary or (part[-1:].isdecimal() and part[:-1] in vocabulary) for part in parts)
 
 
 def _find_error_phrases(text: str) -> list[str]:

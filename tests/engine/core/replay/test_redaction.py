@@ -135,9 +135,9 @@ def test_no_part_of_an_unknown_value_survives_but_the_cause_does(seed):
 @pytest.mark.parametrize("option", ["name", "listen", "advertise", "peer", "serve", "interface", "prefer_link"])
 def test_bare_name_in_a_node_option_is_replaced(option):
     redactor = create_redactor()
-    assert redactor.redact_text("cannot use home-server") == "cannot use home-server"
-    redactor.learn_names({option: ["home-server"]})
-    assert "home" not in redactor.redact_text("cannot use home-server")
+    assert redactor.redact_text("cannot use home_server") == "cannot use home_server"
+    redactor.learn_names({option: ["home_server"]})
+    assert "home" not in redactor.redact_text("cannot use home_server")
 
 
 @pytest.mark.parametrize("part", ["'/a/b ", "ggml-", "exo_cli/", "liba-", "health check failed:", "by signal 1 ("])

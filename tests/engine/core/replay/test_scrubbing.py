@@ -5,7 +5,15 @@ import sys
 
 import pytest
 
-from exo_cli.engine.core.replay.scrubbing import OMITTED, mask_error, mask_node_log, mask_runner_log, summarize_crash
+from exo_cli.engine.core.replay.scrubbing import (
+    OMITTED,
+    build_vocabulary,
+    keep_known_words,
+    mask_error,
+    mask_node_log,
+    mask_runner_log,
+    summarize_crash,
+)
 from exo_cli.engine.core.runners import OutputSection
 from exo_cli.engine.inference.llamacpp.process import ServerProcess
 from exo_cli.engine.runner.protocol import HEALTH_CHECK_FAILED
@@ -61,6 +69,12 @@ def test_crash_of_llama_server_does_not_quote_a_token(ending):
 )
 def test_crash_keeps_its_cause_and_known_phrases(message, expected):
     assert summarize_crash(message) == expected
+
+
+def test_host_or_path_made_of_known_words_is_dropped():
+    vocabulary = build_vocabulary(["build a read-only server for private data"])
+    text = "build-server-2 data/private/build read-only build_server"
+    assert keep_known_words(text, [], vocabulary) == "*** ***/build read-only build_server"
 
 
 def test_runner_log_is_masked_unless_a_heading_clears_it():
