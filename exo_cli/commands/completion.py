@@ -88,7 +88,7 @@ def install(
     script = _read_script(shell)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        check_replaceable(path, script.encode())
+        check_replaceable(path, script.encode().splitlines(keepends=True)[0])
         path.write_text(script)
     except OSError as error:
         raise FailedError(f"cannot write {path}: {error.strerror}", f"exo completion {shell}") from None

@@ -598,6 +598,9 @@ def rm(
     output: OutputOption = None,
     endpoint: EndpointOption = None,
     force: Annotated[bool, typer.Option("--force", help="Also delete files that a preset or adapter needs.")] = False,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Delete changed or unrecorded files without asking.")
+    ] = False,
 ) -> None:
     """Delete the files of models, including partial downloads.
 
@@ -605,7 +608,8 @@ def rm(
     asks. Files that a preset or adapter needs are kept. For a preset, only the preset is deleted.
     """
     host = Host.of(ctx)
-    _for_each_model(ctx, sort_dependents_first(host, model), lambda name: _remove_model(host, name, force=force))
+    names = sort_dependents_first(host, model)
+    _for_each_model(ctx, names, lambda name: _remove_model(host, name, force=force, yes=yes))
 
 
 def sort_dependents_first(host: Host, names: list[str]) -> list[str]:
@@ -625,25 +629,28 @@ def sort_dependents_first(host: Host, names: list[str]) -> list[str]:
     return sorted(names, key=rank)
 
 
-def _remove_model(host: Host, model: str, *, force: bool, confirmed: Sequence[str] = ()) -> rpc.ItemResult[rpc.Model]:
+def _remove_model(
+    host: Host, model: str, *, force: bool, yes: bool = False, confirmed: Sequence[str] = ()
+) -> rpc.ItemResult[rpc.Model]:
     """Delete a model or preset. The node rejects an abbreviation and unrecorded files; on a terminal, ask and retry."""
     try:
         reply = call_model_rpc(host, rpc.remove_model(model=model, force=force, confirmed=list(confirmed)))
     except UsageError as error:
         files = cast("list[str]", error.details.get("unconfirmed"))
-        if not (files and host.console.can_ask):
+        if not (files and (yes or host.console.can_ask)):
             raise
         host.console.info("exo has no record of writing these files, or they have changed since:")
         for file in files:
             host.console.info(f"  {file}")
-        confirm.require_confirmation(host.console, "Delete them?", subject="to delete them", hint=error.hints[0])
+        if not yes:
+            confirm.require_confirmation(host.console, "Delete them?", subject="to delete them", hint=error.hints[0])
         return _remove_model(host, model, force=force, confirmed=files)
     except NotFoundError as error:
         name = error.details.get("full_name")
         if not (name and host.console.can_ask):
             raise
         confirm.require_confirmation(host.console, f"Delete {name}?", subject=f"to delete {name}", hint=error.hints[0])
-        return _remove_model(host, str(name), force=force)
+        return _remove_model(host, str(name), force=force, yes=yes)
     if dependents := reply["item"].get("needed_by"):
         hint = Hint(f"exo models rm --force {quote(model)}", "deletes them anyway")
         host.console.warning(f"kept the files of {model}: they are needed by {', '.join(dependents)}", hint)

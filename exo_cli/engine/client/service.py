@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import ClassVar
 
 from exo_cli.engine.client.daemon import NODE_ARGV, START_TIMEOUT_SECONDS, build_startup_error, try_connect
 from exo_cli.engine.client.endpoint import local_endpoint
@@ -119,6 +120,8 @@ class Service(ABC):
     """A node service under a platform's service manager. Its methods raise OSError or FailedError."""
 
     spec: ServiceSpec
+    signature: ClassVar[bytes]
+    """What the file of every release contains, and one written by hand does not."""
 
     @property
     @abstractmethod
@@ -172,7 +175,7 @@ def install_service(service: Service) -> bool:
     file = service.file
     is_new = not file.exists()
     try:
-        check_replaceable(file, service.content)
+        check_replaceable(file, service.signature)
         changed = is_new or file.read_bytes() != service.content
         if changed:
             ensure_dir(service.spec.output.parent)
@@ -198,7 +201,7 @@ def uninstall_service(service: Service) -> bool:
     if not service.file.exists():
         return False
     try:
-        check_replaceable(service.file, service.content)
+        check_replaceable(service.file, service.signature)
         service.stop()
         service.remove_file()
     except OSError as error:
@@ -232,6 +235,7 @@ class SystemdService(Service):
     """A systemd user unit. `config` is the XDG_CONFIG_HOME directory."""
 
     config: Path
+    signature = b"# Written by exo node service install."
 
     @property
     def unit(self) -> str:
@@ -249,7 +253,7 @@ class SystemdService(Service):
         command = " ".join([_quote_systemd_argument(program), *arguments])
         assignments = [_quote_systemd_argument(f"{key}={value}") for key, value in self.spec.environment.items()]
         lines = [
-            "# Written by exo node service install.",
+            self.signature.decode(),
             "[Unit]",
             "Description=exo node",
             "Documentation=man:exo-node(1)",
@@ -312,6 +316,7 @@ class LaunchdService(Service):
     """A launchd user agent. `library` is the ~/Library directory."""
 
     library: Path
+    signature = b"<string>exo_cli</string>"
 
     @property
     def label(self) -> str:

@@ -390,7 +390,8 @@ def _import_file(source: Path, target: Path) -> Iterator[int]:
     is_cloned = _clone(source, target)
     digest = hashlib.sha256()
     with source.open("rb") as reader, Path(os.devnull if is_cloned else target).open("wb") as writer:
-        target.chmod(source.stat().st_mode & 0o644 | 0o600)  # Private weights stay private.
+        with suppress(OSError):  # The file system has no modes.
+            target.chmod(source.stat().st_mode & 0o644 | 0o600)  # Private weights stay private.
         while chunk := reader.read(_CHUNK_BYTES):
             writer.write(chunk)
             digest.update(chunk)

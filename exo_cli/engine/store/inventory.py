@@ -69,7 +69,6 @@ _GGUF_NOT_CAUSAL = b".attention.causal\x07\0\0\0\0"
 """The end of a GGUF key, the boolean type and the value false. It precedes the vocabulary, which is slow to parse."""
 _GGUF_POOLING = b".pooling_type"
 _MAX_DERIVED_NAME_LENGTH = 95
-_LINKED = "is a hard link, and changes if its original is overwritten; import it again to get a copy"
 
 
 def card_from_path(path: Path) -> ModelCard:
@@ -330,17 +329,10 @@ def _list_gguf_files(file: Path) -> list[Path]:
     return [*gguf_parts(file), *filter(None, [find_projector(file)])]
 
 
-def _has_linked_weights(path: Path) -> bool:
-    """Return whether a model without records shares its weights with another path, as imports did up to 0.7.0."""
-    with suppress(OSError):
-        files = [path] if path.is_file() else path.glob("*.safetensors")
-        return any(file.lstat().st_nlink > 1 and not read_record(file) for file in files)
-    return False
-
-
 def _inspect_model(name: str, path: Path, location: ModelLocation) -> StoredModel:
     """Return the size and missing files of a copy: a GGUF file, a download with a manifest, or a plain directory."""
-    warning = _LINKED if location.is_writable and _has_linked_weights(path) else None
+    is_linked = location.is_writable and legacy_imports.list_linked_weights(path)
+    warning = legacy_imports.LINK_WARNING if is_linked else None
     build_model = partial(StoredModel, name=name, folder=path, location=location, warning=warning)
     if path.is_file():
         parts = _list_gguf_files(path)

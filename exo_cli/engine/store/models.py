@@ -63,6 +63,10 @@ class ModelStore(ModelLibrary):
     def is_offline(self) -> bool:
         return self._hub.is_offline
 
+    @property
+    def _skips_checks(self) -> bool:
+        return is_truthy(self._environment.get(SKIP_CHECK_VARIABLE))
+
     # Metadata
 
     async def resolve(self, name: str) -> ModelCard:
@@ -223,24 +227,27 @@ class ModelStore(ModelLibrary):
 
         A model that this node neither stores nor has found on the hub, such as a peer's, is not checked until it loads.
         """
-        is_skipped = is_truthy(self._environment.get(SKIP_CHECK_VARIABLE))
         is_safetensors = card.source in {"hub", "folder"}
-        if is_skipped or not is_safetensors or not card.supports("completion"):
+        if self._skips_checks or not is_safetensors or not card.supports("completion"):
             return card
         folder = await trio.to_thread.run_sync(self.find, card)
         if folder or self._hub.has_supplied(card):
             return await self._checker.check(card, folder)
         return card
 
-    async def corruption_warning(self, card: ModelCard) -> str | None:
-        if card.commit or card.source not in {"hub", "folder"}:
-            return None  # Only a safetensors folder without a hub commit can be a corrupt GGUF import of exo 0.1.0.
+    async def check_import(self, card: ModelCard) -> None:
+        """Raise BadDataError for an earlier release's import that may not hold the weights that the user imported."""
+        if card.commit or card.source not in {"hub", "folder", "gguf"} or self._skips_checks:
+            return
 
-        def is_suspect() -> bool:
-            folder = self.find(card)
-            return folder is not None and legacy_imports.may_be_corrupt(folder)
+        def find_problem() -> str | None:
+            folder = Path(card.path or "").parent if card.source == "gguf" else self.find(card)
+            if folder in self.own_folders(card.model_id) and legacy_imports.is_overwritten(folder):
+                return "was imported as a hard link, and its original has been overwritten since"
+            return legacy_imports.WARNING if folder and legacy_imports.may_be_corrupt(folder) else None
 
-        return legacy_imports.WARNING if await trio.to_thread.run_sync(is_suspect) else None
+        if problem := await trio.to_thread.run_sync(find_problem):
+            raise BadDataError(f"{card.model_id} {problem}", "exo models import PATH NEW_NAME", details=PERMANENT)
 
     async def pin(self, card: ModelCard) -> ModelCard:
         return await hashing.pin(self, card, HASH_WAIT_SECONDS)

@@ -25,6 +25,7 @@ from exo_cli.engine.store.manifest import (
     PartialFile,
     file_size,
     is_checksum,
+    is_commit,
     is_in_linked_subfolder,
     lock_model_folder,
     partial_path,
@@ -133,7 +134,8 @@ class TransferSink:
         """
         if folder.is_symlink():
             raise OSError(f"{folder} is a symlink")
-        folder.mkdir(parents=True, exist_ok=True)
+        is_from_hub = is_commit(full_manifest.commit)  # Any other model may be private.
+        folder.mkdir(0o777 if is_from_hub else 0o700, parents=True, exist_ok=True)
         manifest = full_manifest.select(selection)
         self._folder = folder
         self._manifest = manifest

@@ -56,7 +56,7 @@ def remove_model(name: str, folders: Sequence[Path], confirmed: Collection[Path]
         if not set(unproven).issubset(confirmed):
             raise UsageError(
                 f"exo has no record of writing {format_count(len(unproven), 'file')} of {name}, such as {unproven[0]}",
-                Hint(f"exo models rm {quote(name)}", "on a terminal, lists them and asks"),
+                Hint(f"exo models rm {quote(name)}", "on a terminal, lists them and asks; --yes does not ask"),
                 code="unconfirmed",
                 details={"unconfirmed": [str(file) for file in unproven]},
             )

@@ -17,7 +17,7 @@ from exo_cli.engine.client.service import (
     uninstall_service,
     withheld_variables,
 )
-from exo_cli.engine.core.errors import FailedError
+from exo_cli.engine.core.errors import FailedError, UsageError
 from exo_cli.engine.system.home.paths import find_paths
 from tests.support.fake_service_manager import FakeServiceManager
 
@@ -96,6 +96,18 @@ def test_launchd_reloads_only_when_service_changes(tmp_path, manager):
     assert uninstall_service(other)
     assert not manager.is_running
     assert not service.file.exists()
+
+
+@pytest.mark.usefixtures("manager")
+def test_plist_that_the_user_wrote_stays(tmp_path):
+    service = LaunchdService(make_spec(tmp_path), tmp_path)
+    content = plistlib.dumps({"ProgramArguments": ["exo", "node", "start"]})
+    service.file.parent.mkdir()
+    service.file.write_bytes(content)
+    for action in (install_service, uninstall_service):
+        with pytest.raises(UsageError, match="exo did not write"):
+            action(service)
+    assert service.file.read_bytes() == content
 
 
 def test_launchd_starts_a_loaded_job_whose_node_was_stopped(tmp_path, manager):

@@ -12,7 +12,7 @@ import trio
 
 from exo_cli.engine.client.async_client import AsyncClient
 from exo_cli.engine.client.endpoint import Endpoint
-from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.inference.cache_files import CacheFiles
 from exo_cli.engine.inference.llamacpp.rpc.tensor_cache import TensorCache, digest_block
@@ -20,12 +20,13 @@ from exo_cli.engine.node.bootstrap import runner_command
 from exo_cli.engine.replay import index
 from exo_cli.engine.rpc.handlers.models import call_without_node
 from exo_cli.engine.store import ModelStore
+from exo_cli.engine.store.files import CONFIG
 from exo_cli.engine.store.gguf_cache import cache_names
 from exo_cli.engine.store.hub.download import download_model
 from exo_cli.engine.store.hub.endpoint import HubEndpoint
 from exo_cli.engine.store.hub.metadata import fetch_manifest
 from exo_cli.engine.store.llama_builds import record_build
-from exo_cli.engine.store.manifest import discard_manifest
+from exo_cli.engine.store.manifest import Manifest, discard_manifest
 from exo_cli.engine.store.peer_transfer import TransferSink
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.node_options import NodeOptions
@@ -146,6 +147,30 @@ def test_hard_linked_import_is_reported(exo, disk, tmp_path):
     assert "v1 is a hard link" in exo("models").err
     exo("models", "import", str(disk / "v1"), "v2")
     assert "v2 is a hard link" not in exo("models").err
+
+
+async def test_hard_linked_import_is_refused_once_its_original_is_overwritten(disk, tmp_path):
+    source = write_stub_model(tmp_path / "source")
+    shutil.copytree(source, disk / "v1", copy_function=os.link)
+    for path in (source / WEIGHTS_FILE, disk / "v1"):
+        os.utime(path, (1, 1))
+    store = ModelStore(tmp_path / "models")
+    await store.check_import(await store.resolve("v1"))
+    (source / WEIGHTS_FILE).write_bytes(RETRAINED)
+    with pytest.raises(BadDataError, match="has been overwritten"):
+        await store.check_import(await store.resolve("v1"))
+    await store.check_import(await store.resolve(str(source)))
+
+
+def test_script_confirms_with_yes(exo, disk):
+    folder = write_stub_model(disk / "tuned", **{"train.json": b"[]"})
+    assert "--yes" in exo("rm", "tuned").err
+    assert (exo("rm", "--yes", "tuned").code, list_names(folder)) == (0, ["train.json"])
+
+
+def test_copy_of_a_peers_local_model_is_private(tmp_path):
+    TransferSink(tmp_path / "copy", Manifest("mine", "d" * 64, {CONFIG: 2}, {CONFIG: "e" * 64})).close()
+    assert (tmp_path / "copy").stat().st_mode & 0o777 == 0o700
 
 
 def test_interrupted_work_can_be_removed(exo, hub, disk):

@@ -476,8 +476,9 @@ class _Generation:
     ) -> rpc.ItemResult[rpc.Generation]:
         """Run one attempt as a task, emit its output and return its result. Cancel the task if this ends early."""
         instance = route.instance
+        await self._node.store.check_import(instance.model_card)  # An earlier release may have placed it.
         self._progress.start_task(task_id, instance)
-        model_warning = await warning_field(self._node, instance.model_card)  # {"warning": TEXT}, or empty.
+        model_warning = warning_field(instance.model_card)  # {"warning": TEXT}, or empty.
         request_with_checkpoint = response.start_attempt(instance.engine)  # The checkpoint is the output so far.
         request = self._omit_unreadable_images(request_with_checkpoint, instance)
         turn = self._start_turn(request, instance)

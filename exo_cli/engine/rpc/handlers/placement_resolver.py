@@ -432,7 +432,8 @@ class PlacementResolver:
         own_preset = Preset.of_model(card)
         if own_preset and own_preset.context_tokens and not params.get("context_tokens"):
             params = {**params, "context_tokens": min(own_preset.context_tokens, card.context_length)}
-        file_problem = await warning_field(self._node, card)  # Check the files for problems such as corruption.
+        await self._node.store.check_import(card)
+        file_problem = warning_field(card)
         notes: rpc.PlacementNotes = {"warning": file_problem["warning"]} if file_problem else {}
         request = await self._build_request(model_format, adapter, engine_or_auto, params)
         if params.get("stored_only") and not self.saved and (adapter or request.command.draft):

@@ -188,12 +188,10 @@ def describe_settings(preset: Preset) -> rpc.Empty:
     return cast("rpc.Empty", settings)
 
 
-async def warning_field(node: ModelHost, card: ModelCard) -> rpc.Warned:
-    """Return the `warning` key for a model that may be corrupt or has an unused adapter, or an empty item."""
-    warning = await node.store.corruption_warning(card)
-    if card.has_unused_adapter:
-        warning = "has a LoRA adapter beside its weights, which is not applied; see --adapter in exo place --help"
-    return {"warning": warning} if warning else {}
+def warning_field(card: ModelCard) -> rpc.Warned:
+    """Return the `warning` key for a model that has an unused adapter, or an empty item."""
+    warning = "has a LoRA adapter beside its weights, which is not applied; see --adapter in exo place --help"
+    return {"warning": warning} if card.has_unused_adapter else {}
 
 
 def stored_model_item(stored: "StoredModel") -> rpc.Model:

@@ -81,13 +81,15 @@ def open_private(path: Path, mode: str) -> io.FileIO:
     An input's own mode would be no guide: its folder or group may be what protects it, and a prompt or a pipe has none.
     """
     file = io.FileIO(path, mode, opener=partial(os.open, mode=0o600))
+    status = os.fstat(file.fileno())
     try:
-        file_mode = os.fstat(file.fileno()).st_mode
-        if stat.S_ISREG(file_mode) and file_mode & 0o077:
+        if stat.S_ISREG(status.st_mode) and status.st_mode & 0o077:
             os.fchmod(file.fileno(), 0o600)
     except OSError:
-        file.close()
-        raise
+        # A file system without modes, such as exFAT, gives all files one owner. Otherwise it is another user's file.
+        if status.st_uid != path.parent.stat().st_uid:
+            file.close()
+            raise
     return file
 
 
@@ -119,7 +121,8 @@ def create_once(target: Path, create: Callable[[Path], None]) -> Path:
         try:
             staged = staging_dir / target.name
             create(staged)
-            staged.chmod(staged.stat().st_mode & 0o700)
+            with suppress(OSError):  # The file system has no modes.
+                staged.chmod(staged.stat().st_mode & 0o700)
             for path in staging_dir.rglob("*"):
                 if not path.is_symlink():
                     sync_path(path)
@@ -227,12 +230,12 @@ def check_new_file(path: Path, hint: str, detail: str = "") -> None:
         raise write_error(path, "no such directory")
 
 
-def check_replaceable(path: Path, content: bytes) -> None:
-    """Raise UsageError unless `path` is absent or, like every version that exo wrote, has the first line of `content`.
+def check_replaceable(path: Path, signature: bytes) -> None:
+    """Raise UsageError unless `path` is absent or, like every version that exo wrote, contains `signature`.
 
     Raises OSError if the file cannot be read.
     """
-    if path.is_symlink() or (path.is_file() and path.read_bytes().splitlines()[:1] != content.splitlines()[:1]):
+    if path.is_symlink() or (path.is_file() and signature not in path.read_bytes()):
         raise UsageError(f"exo did not write {quote_path(path)}, and leaves it unchanged", f"ls -l {quote_path(path)}")
 
 

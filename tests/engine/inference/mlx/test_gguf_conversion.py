@@ -222,7 +222,7 @@ async def plan_placement(monkeypatch, card, headers, engine, **facts):
         names=set,
         presets={},
         resolve=returning(card),
-        corruption_warning=returning(None),
+        check_import=returning(None),
         gguf_headers=returning(headers),
         check_model=pass_check,
     )

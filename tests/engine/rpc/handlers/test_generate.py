@@ -41,7 +41,7 @@ async def no_warning(_card):
 class FakeNode(RoutingNode):
     """A node with one instance that applies one queued event per `wait_changed` call."""
 
-    node_id, store = "a", SimpleNamespace(names=set, presets={}, corruption_warning=no_warning)
+    node_id, store = "a", SimpleNamespace(names=set, presets={}, check_import=no_warning)
 
     def __init__(self, status, *events, streams=()):
         self.state = make_state(nodes="a", instances=[make_instance("i", ("a",))], runners={"i-0": status})

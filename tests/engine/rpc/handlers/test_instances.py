@@ -60,7 +60,7 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
         presets={},
         resolve=resolve,
         locations=(),
-        corruption_warning=no_warning,
+        check_import=no_warning,
         gguf_headers=list_no_headers,
         check_model=pass_check,
         describe_download_fallback=lambda _card: None,

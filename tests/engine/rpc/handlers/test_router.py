@@ -69,7 +69,7 @@ class FakeNode(RoutingNode):
             presets={},
             resolve=self.resolve,
             locations=(),
-            corruption_warning=return_none,
+            check_import=return_none,
             gguf_headers=list_no_headers,
             check_model=pass_check,
             describe_download_fallback=lambda _card: None,

@@ -1,23 +1,41 @@
 """Atomic writes, file locks and create-once under concurrency."""
 
 import fcntl
+import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from exo_cli.engine.store.files import import_model_files
 from exo_cli.engine.system.filesystem.files import (
     atomic_write,
     clean_up_partial,
     create_once,
     exclusive_lock,
     lock_target,
+    open_private,
 )
+from tests.support.fake_hub import write_stub_model
 
 
 @pytest.mark.parametrize(("create", "mode"), [(Path.mkdir, 0o700), (Path.touch, 0o600)])
 def test_converted_or_imported_weights_are_owner_only(tmp_path, create, mode):
     assert create_once(tmp_path / "m", create).stat().st_mode & 0o777 == mode
+
+
+def test_file_system_without_modes_takes_outputs_and_imports(tmp_path, monkeypatch):
+    def refuse(*_arguments, **_options):
+        raise PermissionError
+
+    (tmp_path / "out").touch()
+    (tmp_path / "out").chmod(0o777)
+    monkeypatch.setattr(os, "fchmod", refuse)
+    monkeypatch.setattr(Path, "chmod", refuse)
+    with open_private(tmp_path / "out", "w") as file:
+        assert file.write(b"a") == 1
+    import_model_files(write_stub_model(tmp_path / "source"), tmp_path / "m", lambda *_: None)
+    assert (tmp_path / "m/config.json").exists()
 
 
 def test_create_once_runs_once_and_removes_lock(tmp_path):
