@@ -68,8 +68,10 @@ class GeneratedCertificates:
         """Return how clients trust the bundle."""
         file = quote(self.bundle)
         return [
-            Hint(f"export CURL_CA_BUNDLE={file}", "to trust this server in curl; copy the file to each client"),
-            Hint(f"export SSL_CERT_FILE={file}", "in Python"),
+            Hint(
+                f"export CURL_CA_BUNDLE={file}", "to trust this server in curl and Requests; copy the file to clients"
+            ),
+            Hint(f"export SSL_CERT_FILE={file}", "in other Python clients"),
             Hint(f"export NODE_EXTRA_CA_CERTS={file}", "in Node.js"),
         ]
 

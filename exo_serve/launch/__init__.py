@@ -215,6 +215,9 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
     else:
         url = _get_local_url(report.server)
         api_key = api_key or _read_full_key(host, report.server)
+        if url.startswith("https:"):  # The agent must trust the server's certificate.
+            for hint in report.server.get("hints", ()):
+                host.console.hint(hint)
 
     setup_commands = list[str]()
     if report.instance is None:

@@ -7,6 +7,7 @@ import pytest
 from exo_cli.api import ExoError
 from exo_cli.engine.core.errors import Rejection, rejection_to_error
 from exo_cli.engine.rpc.handlers.placement_resolver import build_place_command
+from exo_serve.launch import _NodeReport
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import ModelRequest, prepare_instance
 from tests.engine.core.placement.test_context_limits import CARD, make_cluster
@@ -85,3 +86,12 @@ def test_print_knows_that_a_catalog_model_is_too_small_before_its_download(exo, 
 def test_hint_keeps_print_and_the_agents_arguments(exo):
     outcome = exo("launch", "claude", "-m", "qwen3.5-4b", "--print", "--context", "4096", "--", "-p", "a b")
     assert "hint: exo launch claude -m qwen3.5-4b --context 40960 --print -- -p 'a b'\n" in outcome.err
+
+
+@pytest.mark.parametrize(("host", "url"), [("0.0.0.0", "http://127.0.0.1:8000"), ("desk", "https://desk:8000")])
+def test_print_says_how_to_trust_an_https_server(exo, monkeypatch, host, url):
+    server = {"state": "running", "url": f"https://{host}:8000", "hints": ["export NODE_EXTRA_CA_CERTS=/a.pem"]}
+    monkeypatch.setattr("exo_serve.launch._query_node", lambda *_: _NodeReport("qwen3.5-4b", None, {}, server))
+    outcome = exo("launch", "claude", "-m", "qwen3.5-4b", "--print")
+    assert f"ANTHROPIC_BASE_URL={url}\n" in outcome.out
+    assert ("hint: export NODE_EXTRA_CA_CERTS=/a.pem\n" in outcome.err) == url.startswith("https")
