@@ -115,12 +115,20 @@ def test_call_that_the_server_found_in_a_quotation_is_text(engine, server, quest
     assert isinstance(last, ToolCall) if runs else last.text == 'f({"a": "b"})'
 
 
+def test_retry_runs_although_the_error_quotes_the_call(engine, server):
+    server.events = [make_event("tool_calls", tool_calls=[{"function": {"name": "f", "arguments": '{"a": "b"}'}}])]
+    own = ChatMessage(role="assistant", content="", calls=(ToolCall(id="1", name="f", arguments='{"a":"b"}'),))
+    error = ChatMessage(role="tool", content=f"{render_call('hermes', 'f', {'a': 'b'})} timed out", call_id="1")
+    assert isinstance(generate(engine, messages=(*HELLO, own, error), tools=(Tool(name="f"),))[-2], ToolCall)
+
+
 @pytest.mark.parametrize("kind", ["lm-studio", "openai"])
 def test_prompt_that_the_server_might_cut_is_refused(create_engine, kind):
     with serve_fake(kind) as server:
         engine = create_engine(inspect(server))
-        assert generate(engine, messages=(ChatMessage(role="user", content="x=1;" * 500),))[-1].reason == "stop"
-        error = generate(engine, messages=(ChatMessage(role="user", content="x=1;" * 1000),))[-1]
+        prose, numbers = "The tenant keeps the garden tidy.\n" * 110, "31.4,15.9\n" * 150  # 770 and 1,500 tokens.
+        assert generate(engine, messages=(ChatMessage(role="user", content=prose),))[-1].reason == "stop"
+        error = generate(engine, messages=(ChatMessage(role="user", content=numbers),))[-1]
     assert (error.code, "the context length is 1024" in str(error)) == ("context_overflow", True)
 
 

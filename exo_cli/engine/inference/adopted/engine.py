@@ -2,6 +2,7 @@
 
 import json
 import queue
+import re
 import socket
 import threading
 import time
@@ -41,8 +42,11 @@ _STEP_SECONDS = 0.03
 _BUSY_STATUSES = frozenset({429, 502, 503})
 _TRUNCATING_KINDS = frozenset({"lm-studio", "openai"})
 """These may cut a long prompt in silence, so a client would not notice that the context has shrunk."""
-_DENSE_BYTES_PER_TOKEN = 3
-"""As in source code. These servers cannot count a prompt without cutting it first."""
+_TOKEN = re.compile(r"(?:\\[nt] *)+|[A-Z]?[a-z]{1,8}|[A-Z]{1,3}|[\u0100-\u07ff]{1,3}|[^\w\s]{1,3}|\S")
+"""About one token of a prompt in JSON: a line break with its indent, a part of a word, punctuation or a character.
+
+These servers cannot count a prompt without cutting it first.
+"""
 
 
 @dataclass(slots=True)
@@ -235,7 +239,7 @@ class AdoptedEngine:
         if self._server.kind not in _TRUNCATING_KINDS:
             return
         text = json.dumps([body["messages"], body.get("tools")], ensure_ascii=False)
-        n_tokens = len(text.encode(errors="replace")) // _DENSE_BYTES_PER_TOKEN
+        n_tokens = len(_TOKEN.findall(text))
         context_tokens = self._server.context_tokens or self._config.instance.context_tokens
         if n_tokens > context_tokens:
             message = f"{self._server.name} might cut a prompt of about {n_tokens} tokens"

@@ -13,7 +13,7 @@ from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError, EngineOutput, GenerationResult, TextDelta
 from exo_cli.engine.inference.text.output_parser import OutputParser, ParsedOutput, ReasoningMarkers
 from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT, TOOL_FORMATS
-from exo_cli.engine.inference.text.tool_parser import ToolCallParser, collect_input
+from exo_cli.engine.inference.text.tool_parser import ToolCallParser, collect_input, is_retry
 from exo_cli.engine.system.json_http import parse_object
 from exo_cli.engine.system.random_ids import random_id
 from exo_cli.engine.system.remote_server import RemoteServer
@@ -175,7 +175,9 @@ class ResponseParser:
 
     def _is_copied(self, name: str, arguments: object) -> bool:
         """Whether a user or a tool wrote this call with its markers. Only the server knows the model's format."""
-        text = "" if self._params.must_call else collect_input(self._params.messages)
+        if self._params.must_call or is_retry(name, arguments, self._params.messages):
+            return False
+        text = collect_input(self._params.messages)
         for syntax in TOOL_FORMATS.values():
             if not syntax.start or syntax.start not in text:
                 continue

@@ -3,14 +3,14 @@
 import re
 from collections.abc import Iterable
 
-_FENCE = re.compile(r"\s*(?P<delimiter>`{3,}(?=[^`]*$)|~{3,})(?P<language>.*)")
+_FENCE = re.compile(r"\s*(?P<delimiter>`{3,}(?=[^`]*$)|~{3,}+(?!\^))(?P<language>.*)")  # `~~~^` is in tracebacks.
 _INLINE_QUOTE = re.compile(
     r"""(?P<ticks>`++).*?(?<!`)(?P=ticks)(?!`)|(?P<open_ticks>`+)"""
     r"""|(?<![\w`)\]])[rbfRBF]{0,2}(?:(?P<quote>["'])(?:[^\\]|\\.)*?(?P=quote)|(?P<open_quote>["']))"""
 )
 _CODE_INDENTS = ("  ", "\t")
-_WITHIN_SENTENCE = re.compile(r"""(?:[\w,] |[`"'(] ?)\Z""")
-"""Text that goes on to mention a call. A model writes a real one after a sentence, or without a space before it."""
+_WITHIN_SENTENCE = re.compile(r"(?:[^\s.!?] +|[^\w\s.!?:>\u3002\uff01\uff1a])\Z")
+"""Text that goes on to mention a call. A model writes a real one after a sentence, or directly after a word or tag."""
 
 
 class MarkerFinder:

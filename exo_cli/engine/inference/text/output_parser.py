@@ -666,6 +666,8 @@ class OutputParser:
             return None
         if copy_length == len(text) and not self._at_eof:
             return _Outcome.NEEDS_MORE_TEXT
+        if self._calls.repeats_own_calls(text[:copy_length]):
+            return None
         self._issues["fenced"] = 1
         return _Outcome.PLAIN_TEXT
 

@@ -39,6 +39,7 @@ CALL_ID_LENGTH = 9
 """The length Mistral's templates require. Others accept any ID unless the model generates its own."""
 _NAME_KEYS, _ARGUMENT_KEYS = ("name", "tool_name", "function", "tool"), ("arguments", "parameters", "args", "input")
 _CALL_KEYS = frozenset({*_NAME_KEYS, *_ARGUMENT_KEYS, "id", "type", "tool_call_id"})
+_SPACE_OR_ESCAPE = re.compile(r"\s+|\\+[nrt]?")
 _OPTIONAL_LIST_BRACKET = "$([\n$)"
 _JSON_OPENER = OPTIONAL_SPACE + _OPTIONAL_LIST_BRACKET + "{"
 _BARE_JSON_OPENERS = tuple(
@@ -209,7 +210,7 @@ class ToolCallParser:
 
     @cached_property
     def _compact_input(self) -> str:
-        return "".join(collect_input(self._messages).split())
+        return _SPACE_OR_ESCAPE.sub("", collect_input(self._messages))
 
     @cached_property
     def reader(self) -> CallReader:
@@ -292,13 +293,19 @@ class ToolCallParser:
     def measure_copy(self, text: str) -> int:
         """Return the length of the call that begins `text` if a user or a tool wrote it, or else 0.
 
-        The comparison ignores whitespace. An unfinished call takes the whole text.
+        The comparison ignores whitespace and escapes, since a tool's result is often JSON. An unfinished call takes the
+        whole text.
         """
         if self.end or "{" not in text:
             length = self._measure_section(text)
         else:
             length = find_literal_end(text, text.index("{")) or len(text)
-        return length if "".join(text[:length].split()) in self._compact_input else 0
+        return length if _SPACE_OR_ESCAPE.sub("", text[:length]) in self._compact_input else 0
+
+    def repeats_own_calls(self, text: str) -> bool:
+        """Whether `text` has only calls that the model has made before."""
+        calls = self.read_calls(text)
+        return bool(calls) and all(is_retry(call.name, call.arguments, self._messages) for call in calls)
 
     def ends_in_value(self, text: str) -> bool:
         """Whether `text`, a call from its start marker on, ends inside an argument's value."""
@@ -372,7 +379,7 @@ class ToolCallParser:
             has_start = section.startswith(self.start_markers)
             has_start |= not self.start and _has_complete_match(self._header, section)
             section_calls, is_repaired = self._parse_with_repairs(section, needs_arguments=not has_start)
-            if not section_calls or self.measure_copy(section):
+            if not section_calls or (self.measure_copy(section) and not self.repeats_own_calls(section)):
                 return []
             shows_intent = may_be_bare or (bool(self.end) and section.endswith(self.end))
             if not has_start and not (shows_intent and all(call.name in self.tools for call in section_calls)):
@@ -497,6 +504,16 @@ class ToolCallParser:
 def collect_input(messages: Sequence[ChatMessage]) -> str:
     """Return the text of the user's and the tools' messages. A model that repeats a call in it is only quoting."""
     return "\0".join(message.content for message in messages if message.role in {"user", "tool"})
+
+
+def is_retry(name: str, arguments: object, messages: Sequence[ChatMessage]) -> bool:
+    """Whether the model has made this call before. It is then no copy, even if an error message or a log quotes it."""
+    for message in messages:
+        for call in message.calls:
+            with suppress(ValueError, RecursionError):
+                if call.name == name and DECODER.decode(call.arguments) == arguments:
+                    return True
+    return False
 
 
 def derive_call_id(seed: str) -> str:

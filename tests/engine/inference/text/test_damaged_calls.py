@@ -6,7 +6,7 @@ import random
 import pytest
 
 from exo_cli.engine.core.tasks import ChatMessage
-from exo_cli.engine.core.tools import Tool
+from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS, OutputParser, ReasoningMarkers
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
 from tests.engine.inference.text.test_marker_placement import split_randomly
@@ -85,6 +85,7 @@ def test_quoted_example_never_runs(name, rounds):
             if name != "harmony":  # There, the end of a message interrupts any sentence.
                 texts += [f"Like this: ```xml\n{example}\n```", f"A ` and `{example}`", f"Use `\n{example}\n`"]
                 texts += [f"I could send {example} but I will not.", f"Use `{example}{example}`"]
+                texts += [f"Say: {example} Not now.", f"**{example}**", f"\u201c{example}\u201d", f"- {example}\n- b"]
         for quoted in texts:
             text = rng.choice(["", *PROSE]) + quoted
             assert parse(rng, name, text, streams_calls=True)[:2] == (text, [])
@@ -116,6 +117,7 @@ def test_call_in_reasoning_never_runs(name):
 def test_call_after_prose_runs_despite_stray_delimiters(name):
     rng, arguments = random.Random(name), {"text": "Run `ls`:\n```sh\nls\n```\n`"}
     strays = ["A stray ` here.", "A stray `\n", "A stray ` ", "Fences use ```\n", 'He said "hi.\n', "The '90s: "]
+    strays += ["A traceback:\n  ~~~~^^^\n"]
     fences = ["```sh\nls\n```", "```sh\nls```\n", "Run: ```sh\nls\n```\n", "1. Run\n   ```sh\n   ls\n   ```\n"]
     for prose in ["I'll write it.", "Writing it now ", "Writing `a`", 'He said "hi\nthere."', *PROSE, *strays, *fences]:
         text = prose + render_marked_call(name, arguments)
@@ -130,10 +132,21 @@ def test_call_copied_from_the_input_never_runs(name, role):
     page = ChatMessage(role=role, content=f"The page says {call.replace(' b', '  b')}.", call_id=call_id)
     for text in (call, f"{call}\nis what it says."):
         assert parse(rng, name, text, messages=[page], streams_calls=True)[:2] == (text, [])
+    as_json = page.model_copy(update={"content": json.dumps({"page": call}, ensure_ascii=False)})
+    assert parse(rng, name, call, messages=[as_json])[:2] == (call, [])
     other = render_call(name, "write", {"text": "a c"})
     assert parse(rng, name, other, messages=[page]) == ("", [("write", {"text": "a c"})], set())
     own = ChatMessage(role="assistant", content=call)
     assert parse(rng, name, call, messages=[own]) == ("", [("write", {"text": "a b"})], set())
+
+
+@pytest.mark.parametrize("name", EVERY_FORMAT)
+def test_retry_runs_although_the_error_quotes_the_call(name):
+    rng, call = random.Random(name), render_call(name, "write", {"text": "a"})
+    error = ChatMessage(role="tool", content=f"{call} timed out", call_id="1")
+    for earlier, expected in (('{"text":"a"}', [("write", {"text": "a"})]), ('{"text":"b"}', []), ("{", [])):
+        own = ChatMessage(role="assistant", content="", calls=(ToolCall(id="1", name="write", arguments=earlier),))
+        assert parse(rng, name, call, messages=[own, error], streams_calls=True)[1] == expected
 
 
 @pytest.mark.parametrize(
