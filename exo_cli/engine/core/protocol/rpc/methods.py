@@ -449,7 +449,8 @@ class RoutingParams(Timeouts, total=False):
     """Where a request runs. With `place`, a model is placed on demand. Timeouts bound the wait for an instance.
 
     `placement` has the options for such a placement. Its `context_tokens` is also the minimum for any instance. With
-    `context_is_minimum` in it, a new instance gets the default context if that is larger, or else room to grow.
+    `context_is_minimum` in it, a new instance gets the default context if that is larger, or else room to grow,
+    and a prompt that outgrows its instance has that replaced by a larger one.
     An instance is shared equally among accounts (`client` and `account_id`), and each account's share among the values
     of `user_id`. The two IDs are never logged, and leave the node only as digests. A `background` request gets a
     seat only when no other request waits, and never the last one. Only requests with the same `account_id` share a
