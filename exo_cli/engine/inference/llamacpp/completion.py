@@ -91,6 +91,8 @@ class Completion:
         self._max_tokens = self._free_context_tokens
         if payload["n_predict"] >= 0:
             self._max_tokens = min(self._max_tokens, payload["n_predict"])
+        if self._max_tokens == 1:  # A single token cannot repeat, so only its logprob can show NaN logits.
+            self._request_template.setdefault("n_probs", 1)
 
         # The output so far.
         self._has_output = self._is_finished = False
@@ -377,6 +379,8 @@ class Completion:
         """
         text = choice["text"]
         logprobs = (choice.get("logprobs") or {}).get("content", ())
+        for entry in logprobs:
+            check_logprob(entry)
         if self._drafts_may_lack_logprobs and not logprobs:  # The server omits logprobs for speculative draft tokens.
             self._must_resample = True
             self._must_avoid_drafts = True
@@ -433,11 +437,12 @@ class Completion:
 
     def _should_check_for_nan(self, finish_reason: str) -> bool:
         """Whether the finished output suggests NaN logits, and an extra request can safely check for them."""
+        if finish_reason == "length":  # NaN logits may have begun anywhere, and repeat one token from there on.
+            return self._n_equal_trailing_tokens >= 2
         is_empty_or_all_same_token = self._n_equal_trailing_tokens == self._n_output_tokens
-        is_too_short_to_tell = finish_reason == "length" and self._n_output_tokens <= 1
         would_resend_same_prompt = self._n_output_tokens == 0
         would_crash_server = would_resend_same_prompt and self._backend.aborts_on_repeat
-        return is_empty_or_all_same_token and not is_too_short_to_tell and not would_crash_server
+        return is_empty_or_all_same_token and not would_crash_server
 
     def _resample_character(self) -> None:
         """Generate and emit the next character again, after its token broke the grammar or lacked logprobs or text.

@@ -24,9 +24,10 @@ class FixedText(FakeBackend):
             return
         for count in range(1, len(tokens) + 1):
             decoded = tokens[:count].decode("utf-8", "replace")
-            if "\N{REPLACEMENT CHARACTER}" not in decoded and on_chunk(
-                make_choice(decoded[-1], count, tokens[count - 1])
-            ):
+            chunk = make_choice(decoded[-1], count, tokens[count - 1])
+            if "n_probs" in payload:
+                chunk["choices"][0]["logprobs"] = {"content": [{"logprob": self.logprob}]}
+            if "\N{REPLACEMENT CHARACTER}" not in decoded and on_chunk(chunk):
                 return
         is_truncated = len(tokens) == payload["n_predict"]
         on_chunk(make_choice("", len(tokens) + (not is_truncated), reason="length" if is_truncated else "stop"))
@@ -56,7 +57,9 @@ def test_penalties_count_only_the_output():
     assert len({payload["seed"] for payload in payloads}) == 6, "retrying a partial character must reuse the seed"
 
 
-@pytest.mark.parametrize(("text", "max_tokens"), [("", -1), ("xxxx", 3), ("ab" + "x" * 40, -1)])
+@pytest.mark.parametrize(
+    ("text", "max_tokens"), [("", -1), ("xx", 1), ("xxxx", 3), ("abxxx", 4), ("ab" + "x" * 40, -1)]
+)
 def test_degenerate_output_fails_only_if_its_logits_are_nan(monkeypatch, text, max_tokens):
     _, deltas, _ = run(text, max_tokens)
     assert "".join(delta for delta, _ in deltas) == (text if max_tokens < 0 else text[:max_tokens])
