@@ -623,7 +623,7 @@ def _start_joining_node(host: Host, options: JsonObject) -> None:
     except ExoError as error:
         # `exo chat` may have started a node meanwhile. The code is spent, so keep the secret for a later start.
         stop_command = "exo node stop && " if error.exit_code is ExitCode.CONFLICT else ""
-        error.hints = (f"{stop_command}exo node start --detach {format_options(options)}", *error.hints)
+        error.hints = (f"{stop_command}exo node start --detach --reset {format_options(options)}", *error.hints)
         raise
     host.interrupt_message = "interrupted; the node is still joining in the background (exo node show)"
 

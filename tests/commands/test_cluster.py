@@ -163,7 +163,7 @@ def test_join_suggests_restart_when_home_is_locked(exo, tmp_path, closed_address
     with HomeLock(find_paths()):
         outcome = exo("cluster", "join", "--secret-file", str(file), "--peer", closed_address)
     assert outcome.code == 11
-    assert f"hint: exo node stop && exo node start --detach --peer={closed_address}\n" in outcome.err
+    assert f"hint: exo node stop && exo node start --detach --reset --peer={closed_address}\n" in outcome.err
 
 
 def test_rotate_requires_a_cluster_secret(exo):
