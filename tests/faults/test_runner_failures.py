@@ -38,6 +38,11 @@ def damage_weights(action: Callable[[Path], object]) -> Callable[[Desk], Abstrac
     return lambda desk: combine(damage(desk, desk.weights, action), kill(desk))
 
 
+def replace_file(source: Path, target: Path) -> None:
+    target.unlink()  # The loaded model keeps its pages.
+    shutil.copy(source, target)
+
+
 def erase_page(file: Path) -> None:
     """Write ones over 4 KiB in the middle of a file, as erased flash memory reads."""
     with file.open("r+b") as stream:
@@ -108,7 +113,13 @@ FAULTS = {
     "file-replaced-and-kill": Fault(
         damage_weights(lambda file: shutil.copy(MODELS.gguf("135m", "F16"), file)),
         "file_(changed|missing)",  # MLX cannot load a GGUF file under the name of its weights.
-        "model.* (differs|has changed|is incomplete)",
+        "model.* (differs|is incomplete)",
+        ("mlx",),
+    ),
+    "file-replaced-by-another-model": Fault(
+        lambda d: damage(d, d.weights, lambda file: replace_file(MODELS.gguf("135m", "Q4_K_M"), file)),
+        None,
+        engines=LLAMACPP,
     ),
     "file-unreadable-and-kill": Fault(
         damage_weights(lambda file: file.chmod(0)), "file_unreadable", "model.* cannot be read .Permission denied"
@@ -129,7 +140,7 @@ SLOW_CASES = {
     ("nan-in-memory", "mlx"),
     ("no-file-descriptors", "llamacpp"),
     ("oom-kills", "mlx"),
-    ("file-replaced-and-kill", "llamacpp"),
+    ("file-replaced-by-another-model", "llamacpp"),
     ("file-unreadable-and-kill", "llama-server"),
     ("disk-unplugged-and-kill", "llama-server"),
     ("program-removed-and-kill", "llama-server"),
