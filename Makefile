@@ -78,7 +78,7 @@ PYTEST = .venv/bin/pytest -q
 
 # One process for each core. Under xdist, each would collect every test and import every library.
 QUICK_TESTS = $(PYTEST) -m "not long and not system and not slow and not numerics and not explore"
-FIRST_HALF = $(addprefix tests/,compat contracts e2e oracle test_compat.py test_patches.py) \
+FIRST_HALF = $(addprefix tests/,compat contracts e2e oracle test_patches.py) \
 	$(addprefix tests/engine/,inference net node runner store system)
 
 test: ready

@@ -15,9 +15,8 @@ RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7 = [
     Path(__file__).parents[1] / "data" / "compat" / commit
     for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d", "b0655c3a")
 ]
-RELEASES_WITH_SURFACE = [release for release in RELEASES if (release / "surface").is_dir()]
 RELEASE = V0_1
-PROGRAMS = RELEASE / "programs"
+PLUGIN_ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).with_name("plugin"))}
 EXO = Path(sys.executable).with_name("exo")
 
 
@@ -49,27 +48,6 @@ def json_entries(value, path=""):
     """Return the path of each scalar, and `path=value` unless the value is prose (contains a space)."""
     leaves = list(json_leaves(value, path))
     return {key for key, _ in leaves} | {f"{key}={leaf}" for key, leaf in leaves if " " not in str(leaf)}
-
-
-def schema_entries(schema, definitions, path, ancestors=()):
-    """Yield the property paths and enum values of a JSON Schema, regardless of the names of its definitions."""
-    if not isinstance(schema, dict):
-        return
-    yield path
-    if (name := schema.get("$ref", "").rpartition("/")[2]) and name not in ancestors:
-        yield from schema_entries(definitions[name], definitions, path, (*ancestors, name))
-    for value in [schema["const"]] if "const" in schema else schema.get("enum", ()):
-        yield f"{path}={value}"
-    children = [(f".{key}", child) for key, child in schema.get("properties", {}).items()]
-    children += [("", child) for key in ("anyOf", "oneOf", "allOf") for child in schema.get(key, ())]
-    children += [("[]", schema.get("items")), (".*", schema.get("additionalProperties"))]
-    for suffix, child in children:
-        yield from schema_entries(child, definitions, path + suffix, ancestors)
-
-
-def plugin_environment(release=V0_1):
-    """Return the variables that make a release's frozen plugins discoverable."""
-    return {"PYTHONPATH": str(release / "programs"), "PATH": f"{release / 'programs'}{os.pathsep}{os.environ['PATH']}"}
 
 
 def run_exo(*args, exit_code=0, **variables):

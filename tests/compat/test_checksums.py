@@ -1,4 +1,4 @@
-"""Compatibility fixtures are append-only: see tests/data/compat/README.md."""
+"""Stored-data fixtures are append-only: see tests/data/compat/README.md."""
 
 import hashlib
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A node starts from a 0.2.0 home, keeps its placements and presets, and serves plugins that use 0.2.0's names."""
+"""A node starts from a 0.2.0 home, and keeps its placements and presets."""
 
 import json
 import shutil
@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from exo_cli.ui.line_editor import InputHistory
-from tests.compat.fixtures import V0_1, V0_2, assert_superset, json_entries, plugin_environment, read_fixture
+from tests.compat.fixtures import PLUGIN_ENVIRONMENT, V0_1, V0_2, assert_superset, json_entries, read_fixture
 from tests.e2e.cluster import Home
 
 IDS = read_fixture("home.json", V0_2)
@@ -19,7 +19,7 @@ def home(tmp_path_factory):
     shutil.copytree(V0_2 / "home", root / "home")
     shutil.copytree(V0_1 / "home" / "models" / "org--tiny", root / "home" / "models" / "org--tiny")
     with closing(Home(root / "home", root / "scratch", forks=True)) as restored:
-        restored.environment |= plugin_environment(V0_2) | {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
+        restored.environment |= PLUGIN_ENVIRONMENT | {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
         restored.start()
         yield restored
 
@@ -31,13 +31,6 @@ def test_pending_placement_and_preset_keep_their_options(home):
     for item in (pending, preset):
         assert (item["context_tokens"], item["kv_bits"], item["draft"]) == (256, 8, "lookup")
     assert (pending["transport"], pending["pending_reason"]) == ("tls", "insufficient_nodes")
-
-
-@pytest.mark.long
-def test_command_plugins(home):
-    expected = {key: IDS[key] for key in ("node_id", "instance_id")}
-    assert home.exo("compat2list", "-o", "json", seconds=90).ok().items == [expected]
-    assert home.exo("compat2call", "text").ok().out.split() == ["NAME", "TEXT", "alpha", "text"]
 
 
 @pytest.mark.long

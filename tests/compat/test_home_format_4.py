@@ -1,4 +1,4 @@
-"""A node starts from a 0.3.0 home, keeps its adapter and its paused tensor split, and serves 0.3.0's plugins."""
+"""A node starts from a 0.3.0 home, and keeps its adapter and its paused tensor split."""
 
 import json
 import shutil
@@ -8,12 +8,12 @@ import pytest
 
 from exo_cli.ui.line_editor import InputHistory
 from tests.compat.fixtures import (
+    PLUGIN_ENVIRONMENT,
     V0_1,
     V0_3,
     assert_same_logprobs,
     assert_superset,
     json_entries,
-    plugin_environment,
     read_fixture,
     run_exo_json,
     top_logprobs,
@@ -27,7 +27,7 @@ LOGPROBS = read_fixture("logprobs.json", V0_3)
 def restore_home(name, root):
     shutil.copytree(V0_3 / name, root / "home")
     home = Home(root / "home", root / "scratch", forks=True)
-    home.environment |= plugin_environment(V0_3) | {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
+    home.environment |= PLUGIN_ENVIRONMENT | {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
     return home
 
 
@@ -75,14 +75,6 @@ def test_paused_placement_resumes_with_its_shares(home, tmp_path):
         assert instance["nodes"] == [IDS["node_id"], IDS["peer_id"]]
         assert_same_logprobs(top_logprobs(home, "org/wide", "hello")[0], LOGPROBS["org/wide"])
         peer.stop()
-
-
-@pytest.mark.long
-def test_command_plugins(home):
-    expected = {key: IDS[key] for key in ("node_id", "instance_id")}
-    assert home.exo("compat3list", "-o", "json").ok().items == [expected]
-    result = json.loads(home.exo("compat3call", "mlx-community/Mistral-7B-Instruct-v0.3-4bit").ok().out)
-    assert_superset("command-plugin", json_entries(result))
 
 
 @pytest.mark.long

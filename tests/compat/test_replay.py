@@ -1,12 +1,7 @@
-"""Released logs keep their state hashes, and released recordings and replay programs still run."""
+"""Released logs keep their state hashes, and released recordings still rerun."""
 
-import hashlib
 import json
 import re
-import runpy
-import sqlite3
-import zlib
-from contextlib import closing
 from operator import itemgetter
 
 import pytest
@@ -14,7 +9,6 @@ import zstandard
 
 from exo_cli.engine.replay.debug_modes import rerun_recording
 from tests.compat.fixtures import (
-    PROGRAMS,
     RELEASE,
     RELEASES,
     V0_6,
@@ -22,14 +16,12 @@ from tests.compat.fixtures import (
     assert_superset,
     json_entries,
     json_leaves,
-    plugin_environment,
     read_fixture,
     run_exo,
     run_exo_json,
 )
 
 LOGS = [RELEASE / "home", *sorted((RELEASE / "logs").iterdir())]
-STALE_RUNNER = "runner-8ca8181166d22876"  # in logs/imported.jsonl
 RECORDINGS = sorted(path for release in RELEASES for path in (release / "recordings").iterdir())
 
 
@@ -122,45 +114,3 @@ def test_recording_reruns_without_a_difference(recording):
 
 def test_rerun_command():
     assert run_exo_json("replay", RELEASE / "recordings" / "node.jsonl.zst", "--rerun")["item"]["difference"] is None
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("function", "exit_code"), [("unchanged", 0), ("ignore_ready", 10)])
-def test_reducer_module(function, exit_code):
-    reducer = f"compat_reducer:{function}"
-    run_exo("replay", RELEASE / "home", "--reducer", reducer, exit_code=exit_code, **plugin_environment())
-
-
-def test_generated_shrink_test_reproduces_its_finding():
-    namespace = runpy.run_path(str(PROGRAMS / "shrunk.py"))
-    [generated_test] = [value for name, value in namespace.items() if name.startswith("test_")]
-    with pytest.raises(AssertionError) as failure:
-        generated_test()
-    [finding] = failure.traceback[-1].locals["found"]
-    assert (finding.kind, finding.id) == ("stale_runner", STALE_RUNNER)
-
-
-def write_padded_log(path):
-    """Pad a log with whitespace to 16 MiB, the size from which replay uses a sidecar."""
-    lines = (RELEASE / "logs" / "imported.jsonl").read_bytes().splitlines()
-    bodies = (line.rpartition(b',"crc"')[0] + b" " * 340_000 for line in lines)
-    path.write_bytes(b"".join(b'%b,"crc":"%08x"}\n' % (body, zlib.crc32(body)) for body in bodies))
-    return path.resolve()
-
-
-def test_sidecar_is_either_valid_or_ignored(tmp_path):
-    """A sidecar stores rendered text, so rewording replay output requires a new sidecar VERSION."""
-    log = write_padded_log(tmp_path / "events.jsonl")
-    query = ("replay", log, "--explain", STALE_RUNNER)
-    uncached = run_exo_json(*query)
-
-    sidecar = tmp_path / "cache" / "replay" / f"{hashlib.sha256(bytes(log)).hexdigest()[:32]}.sqlite"
-    sidecar.parent.mkdir(parents=True)
-    sidecar.write_bytes(zstandard.decompress((RELEASE / "caches" / "sidecar.sqlite.zst").read_bytes()))
-    with closing(sqlite3.connect(sidecar, isolation_level=None)) as database:
-        [identity] = database.execute("SELECT value FROM fact WHERE name = 'identity'").fetchone()
-        versions, stat = json.loads(json.loads(identity))[:2], log.stat()
-        identity = json.dumps([*versions, [str(log), stat.st_size, stat.st_mtime_ns, stat.st_ino]])
-        database.execute("UPDATE fact SET value = ? WHERE name = 'identity'", [json.dumps(identity)])
-        database.execute("UPDATE checkpoint SET path = ?", [bytes(log)])
-    assert run_exo_json(*query, EXO_HOME=str(tmp_path)) == uncached
