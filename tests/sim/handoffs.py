@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import TransfersChanged
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.scheduler.transfers import HandoffTracker
+from exo_cli.engine.core.scheduler.transfers import HandoffTracker, find_successor_ids
 from exo_cli.engine.core.state import is_serving
 
 if TYPE_CHECKING:
@@ -26,7 +26,9 @@ class Handoffs:
         node = self._node
         state, reconciler, now = node.replica.state, node.replica.reconciler, node.world.now
         running_ids = {admitted.task.instance_id for admitted in reconciler.admitted_tasks.values()}
-        for source, target in self._tracker.take_due(state, running_ids, node.routing_table.successor_ids):
+        successor_ids = find_successor_ids(state)
+        node.routing_table.add_successors(successor_ids)
+        for source, target in self._tracker.take_due(state, running_ids, successor_ids):
             node.world.log_trace(node.name, f"hands the prefixes of {source.instance_id} to {target.instance_id}")
             self.sending[source.instance_id] = source, target, now + COPY_SECONDS
         for source, target, ends_at in list(self.sending.values()):

@@ -9,6 +9,7 @@ from exo_cli.engine.core import runners
 from exo_cli.engine.core.adoption import AdoptedServer
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.consensus.effects import Now
+from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.events import By, DownloadKind, DownloadProgress, Event, Record
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.placement.engines import ENGINES
@@ -186,10 +187,20 @@ def make_local_state(node_id: str, state: State, runners: Mapping[str, str | Run
     return local
 
 
+def make_master_replica() -> SimpleNamespace:
+    """Build the members of a working master's `Replica` that the router reads."""
+    return SimpleNamespace(
+        is_master=True,
+        follower=SimpleNamespace(link=None),
+        membership=FailureDetector(),
+        has_working_master=lambda _now: True,
+    )
+
+
 class RoutingNode:
     """The members of a node that the router needs to choose a replica."""
 
-    secret, has_cluster_secret = Secret(bytes(32)), False
+    secret, has_cluster_secret, list_conditions = Secret(bytes(32)), False, list
     discovery = SimpleNamespace(known_peers=SimpleNamespace(missed_names={}))
 
     @cached_property

@@ -20,7 +20,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.messages import TransferRequest, TransferResponse
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
-from exo_cli.engine.core.scheduler.transfers import HandoffTracker, find_transfer_link
+from exo_cli.engine.core.scheduler.transfers import HandoffTracker, find_successor_ids, find_transfer_link
 from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.core.tasks import MAX_TRANSFER_ERROR_CHARS, ChatParams, TransferResult
 from exo_cli.engine.core.topology import RING_PORTS
@@ -66,7 +66,9 @@ class PrefixTransfers:
         """Start the handoff of each draining instance whose last request has ended, and hold its drain meanwhile."""
         node = self._node
         running_ids = {task.instance_id for task, _ in node.requests.running}
-        for source, target in self._handoffs.take_due(node.state, running_ids, node.routing_table.successor_ids):
+        successor_ids = find_successor_ids(node.state)
+        node.routing_table.add_successors(successor_ids)
+        for source, target in self._handoffs.take_due(node.state, running_ids, successor_ids):
             self._nursery.start_soon(self._hand_off, source, target)
         sending_ids = tuple(sorted(self._n_sending))
         if sending_ids != node.replica.reconciler.sending_instances:

@@ -18,6 +18,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_items, runner_items
+from exo_cli.engine.core.scheduler.request_routing import runs_model
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.store.catalogue import is_model_alias, list_model_ids, resolve_short_name
@@ -180,13 +181,12 @@ def serves_model(instance: Instance, model: str | None, context_tokens: int | No
 
     `model` is a name, a path, a placement ID or None for any.
     """
-    card = instance.served_card
-    matches = (
-        model is None
-        or model in {card.path, instance.placement_id}
-        or resolve_short_name(card.model_id) in list_model_ids(model)
-    )
-    return matches and instance.context_tokens >= (context_tokens or 1)
+    return runs_model(instance, model, is_name_of) and instance.context_tokens >= (context_tokens or 1)
+
+
+def is_name_of(name: str, model_id: str) -> bool:
+    """Return whether `name` is a model's ID, its hub URL or its name in the catalog."""
+    return resolve_short_name(model_id) in list_model_ids(name)
 
 
 async def resolve_request_target(node: ModelHost, name: str) -> str:

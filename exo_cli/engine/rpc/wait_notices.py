@@ -96,14 +96,20 @@ def require_enabled(node: RpcContext) -> None:
 
     Its state is then stale, so a request that waits for a change would wait forever.
     """
+    if error := disabled_error(node):
+        raise error
+
+
+def disabled_error(node: RpcContext) -> UnavailableError | None:
+    """Return the error that `require_enabled` raises, or None if the node applies the event log."""
     local_conditions = [condition for condition in node.list_conditions() if condition.node_id == node.node_id]
     disabling = [condition for condition in local_conditions if impact_of(condition) is Impact.DISABLE]
     if not disabling:
-        return
+        return None
     blocker = disabling[0]
     causes = [blocker]
     if blocker.kind is ConditionKind.LOG_LAGGING:  # An impaired link, if any, is the root cause, and so comes first.
         bad_links = [condition for condition in local_conditions if condition.kind in LINK_KINDS]
         causes = [*bad_links, blocker]
     hint = Hint("exo status --check", f"first {diagnose_condition(causes[0]).advice}")
-    raise UnavailableError("; ".join(map(describe_condition, causes)), hint, code="node_impaired")
+    return UnavailableError("; ".join(map(describe_condition, causes)), hint, code="node_impaired")

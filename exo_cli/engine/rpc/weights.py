@@ -10,12 +10,12 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.chunks import Finish
-from exo_cli.engine.core.errors import BadStateError, ConflictError, ExoError
+from exo_cli.engine.core.errors import ConflictError, ExoError
 from exo_cli.engine.core.events import DeleteReason
-from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.limits import REASONING_CUT_WARNING
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.scheduler.request_routing import reload_failed_error
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.peers import PEER_TIMEOUT_SECONDS, call_peer, gather_items, peer_address
@@ -67,16 +67,10 @@ async def check_local_weights(node: RpcContext, params: rpc.WeightsParams, _emit
 async def require_current_weights(node: RpcContext, instances: Iterable[Instance]) -> None:
     """Raise if an instance's files have changed: an error with code `hashing` while it is reloaded, so call again."""
     for fault in (await check_weights(node, instances)).values():
-        require_reloadable(fault)
+        if fault["fatal"]:
+            raise reload_failed_error(fault)
         await trio.sleep(POLL_SECONDS)  # Clients repeat their call at once.
         raise hashing_error(f"{fault['id']} {fault['what']}")
-
-
-def require_reloadable(fault: rpc.Fault) -> None:
-    """Raise BadStateError if the reload that `fault` describes has failed."""
-    if fault["fatal"]:
-        hint = Hint(f"exo delete {quote(fault['id'])}", "or restore the files")
-        raise BadStateError(f"{fault['id']} {fault['what']}", hint, code="not_ready")
 
 
 async def find_changes(node: RpcContext, instance: Instance) -> dict[ModelCard, str]:

@@ -5,17 +5,23 @@ import trio
 
 from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress, NodeDownloadProgress
-from exo_cli.engine.rpc.handlers import router
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.store.hashing import hashing_error
 from tests.engine.rpc.handlers.test_watch import CREATED, INSTANCE, FakeNode, make_status_event, run_wait
+from tests.support.builders import RoutingNode, make_master_replica
 from tests.support.tiers import sample_first
 
 
 class SlowNode(FakeNode):
     """Apply one batch of events every 100 seconds."""
+
+    now = RoutingNode.now
+
+    def __init__(self, *batches):
+        super().__init__(*batches)
+        vars(self.replica).update(vars(make_master_replica()))
 
     async def wait_changed(self, _seconds):
         await trio.sleep(100)
@@ -71,7 +77,6 @@ async def test_hashing_extends_wait_for_on_demand_placement(autojump_clock, monk
         raise hashing_error(f"hashing mine: {min(10, (trio.current_time() - placed_at[0]) // 100):.0f} %")
 
     monkeypatch.setattr(InstanceHandlers, "place", place)
-    monkeypatch.setattr(router, "no_master_error", lambda _node: None)
     params = {"messages": [{"role": "user", "content": "hi"}], "model": "mine", "place": True}
     with pytest.raises(WaitTimeoutError):
         await GenerationHandlers(SlowNode()).chat(params, discard_event)

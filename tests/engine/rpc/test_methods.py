@@ -16,7 +16,14 @@ from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
 from exo_cli.engine.rpc.handlers.router import RequestRouter
 from exo_cli.engine.store import ModelStore
-from tests.support.builders import RoutingNode, make_card, make_instance, make_node_facts, make_state
+from tests.support.builders import (
+    RoutingNode,
+    make_card,
+    make_instance,
+    make_master_replica,
+    make_node_facts,
+    make_state,
+)
 
 
 @pytest.mark.parametrize(
@@ -33,10 +40,9 @@ from tests.support.builders import RoutingNode, make_card, make_instance, make_n
 async def test_image_request_is_not_routed_to_text_engine(engines, code, message, tmp_path):
     instances = [make_instance(name, card=make_card(name), engine=engine) for name, engine in engines.items()]
     state = make_state(instances=instances, runners={f"{name}-0": "Ready" for name in engines})
-    replica = SimpleNamespace(is_master=True, follower=SimpleNamespace(link=None))
-    handlers = GenerationHandlers(
-        SimpleNamespace(node_id="a", state=state, replica=replica, store=ModelStore(tmp_path), list_conditions=list)
-    )
+    node = RoutingNode()
+    node.node_id, node.state, node.replica, node.store = "a", state, make_master_replica(), ModelStore(tmp_path)
+    handlers = GenerationHandlers(node)
     with pytest.raises(NotFoundError, match=message) as caught:
         await handlers.image({"model": "writer", "prompt": "a cat"}, None)
     assert caught.value.code == code
@@ -46,7 +52,7 @@ async def test_router_resolves_short_model_name():
     instance = make_instance("i", card=make_card("mlx-community/Qwen3-4B-4bit"))
     node = RoutingNode()
     node.state, node.node_id = make_state(instances=[instance], runners={"i-0": "Ready"}), "a"
-    node.replica = SimpleNamespace(is_master=True, membership=FailureDetector())
+    node.replica = make_master_replica()
     for name in ("qwen3-4b", "mlx-community/Qwen3-4B-4bit", None):
         rank_0 = await RequestRouter(node).route(name, ChatParams(messages=({"role": "user", "content": "hi"},)), None)
         assert rank_0.instance == instance

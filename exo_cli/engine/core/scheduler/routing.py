@@ -9,7 +9,7 @@ A seat is one of a replica's slots for concurrent requests.
 import hmac
 import math
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -151,7 +151,7 @@ class RoutingTable:
 
     def __init__(self) -> None:
         self._prefixes = OrderedDict[tuple[str, str], None]()
-        self.successor_ids = dict[str, str]()  # For each draining instance, the one that inherits its prefixes.
+        self._successor_ids = dict[str, str]()  # For each draining instance, the one that inherits its prefixes.
         self._transfer_retry_at = dict[tuple[str, str], datetime]()  # By source and target, after a failure.
         self._output_tokens = deque[int](maxlen=_RECENT_OUTPUTS)
         self._prefills = dict[str, _Prefill]()
@@ -169,12 +169,16 @@ class RoutingTable:
                 self._output_tokens.append(event.tokens)
         elif isinstance(event, RunnerStatusUpdated) and event.runner_status.type not in SERVING:
             instance_id = instance_id_from_runner_id(event.runner_id)  # Its prefix cache is gone.
-            successor_id = self.successor_ids.pop(instance_id, None)
+            successor_id = self._successor_ids.pop(instance_id, None)
             for holder_id, digest in list(self._prefixes):
                 if holder_id == instance_id:
                     del self._prefixes[holder_id, digest]
                     if successor_id:
                         self._prefixes[successor_id, digest] = None
+
+    def add_successors(self, successor_ids: Mapping[str, str]) -> None:
+        """Note which instance inherits the prefixes of each draining one. An entry lasts until that one stops."""
+        self._successor_ids.update(successor_ids)
 
     def suspend_transfers(self, source_id: str, target_id: str, now: datetime) -> None:
         """Plan no transfer from one replica to another for a while, because one has failed."""

@@ -1,7 +1,7 @@
 """Which replicas can exchange cached prefixes, how long that takes, and which inherits those of a drained one."""
 
 import math
-from collections.abc import Container
+from collections.abc import Container, Mapping
 from typing import NamedTuple
 
 from exo_cli.engine.core.instance import Instance
@@ -103,6 +103,15 @@ def find_successor(state: State, instance: Instance) -> Instance | None:
     return None
 
 
+def find_successor_ids(state: State) -> dict[str, str]:
+    """Return the ID of each draining instance's successor, by the draining instance's ID."""
+    successor_ids = dict[str, str]()
+    for instance_id, instance in state.instances.items():
+        if successor := find_successor(state, instance):
+            successor_ids[instance_id] = successor.instance_id
+    return successor_ids
+
+
 class HandoffTracker:
     """Decides when a node's draining instances hand over their prefixes."""
 
@@ -111,18 +120,17 @@ class HandoffTracker:
         self._started_ids = set[str]()
 
     def take_due(
-        self, state: State, running_ids: Container[str], successor_ids: dict[str, str]
+        self, state: State, running_ids: Container[str], successor_ids: Mapping[str, str]
     ) -> list[tuple[Instance, Instance]]:
-        """Return the source and target of each handoff to start now, and enter all successors in `successor_ids`.
+        """Return the source and target of each handoff to start now. `successor_ids` is from `find_successor_ids`.
 
         A handoff is due whenever a draining instance's last request has ended. `running_ids` still have requests.
         """
         handoffs = dict[str, tuple[Instance, Instance]]()
-        for instance_id, instance in state.instances.items():
-            if successor := find_successor(state, instance):
-                successor_ids[instance_id] = successor.instance_id
-                if instance.node_ids == (self._node_id,) and instance_id not in running_ids:
-                    handoffs[instance_id] = instance, successor
+        for instance_id, successor_id in successor_ids.items():
+            instance = state.instances[instance_id]
+            if instance.node_ids == (self._node_id,) and instance_id not in running_ids:
+                handoffs[instance_id] = instance, state.instances[successor_id]
         due = [handoff for instance_id, handoff in handoffs.items() if instance_id not in self._started_ids]
         self._started_ids = set(handoffs)
         return due

@@ -53,6 +53,7 @@ from exo_cli.engine.core.scheduler.instances import replacement_command
 from exo_cli.engine.core.scheduler.placement_advice import suggest_context
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import CAUSE_BY_ERROR_CODE, MigrationPolicy
+from exo_cli.engine.core.scheduler.request_routing import instance_deleted_error
 from exo_cli.engine.core.scheduler.transfers import choose_transfer_timeout
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import (
@@ -73,7 +74,7 @@ from exo_cli.engine.rpc.handlers.on_demand_context import plan_longer_context
 from exo_cli.engine.rpc.handlers.placement_resolver import plan_in_thread
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.request_progress import RequestProgress
-from exo_cli.engine.rpc.handlers.router import RequestRouter, Route, instance_deleted_error
+from exo_cli.engine.rpc.handlers.router import RequestRouter, Route
 from exo_cli.engine.rpc.names import find_preset, resolve_request_target
 from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.rpc.weights import describe_source, find_cut_cause
@@ -197,10 +198,12 @@ class _Generation:
         self._reports_progress = bool(params.get("report_progress"))
         self._truncates = bool(cast("rpc.ChatRequest", params).get("truncate"))
         placement = _select_placement_options(params)
-        self._auto_place: rpc.PlaceParams | None = None
         # A batch must survive the turn of another model, but not place a model that a user has deleted.
-        if params.get("place") or (params.get("background") and _was_evicted(node.state, self._model or "")):
-            self._auto_place = {**placement, "client": self._client, "stored_only": bool(params.get("stored_only"))}
+        is_evicted_batch = params.get("background") and _was_evicted(node.state, self._model or "")
+        self._may_place = bool(params.get("place") or is_evicted_batch)
+        self._place_options: rpc.PlaceParams = {}
+        if self._may_place:
+            self._place_options = {**placement, "client": self._client, "stored_only": bool(params.get("stored_only"))}
         self._deadline = WaitDeadline(params)
         preset_context = preset.context_tokens if preset else None
         self._min_context = placement.get("context_tokens") or preset_context
@@ -251,8 +254,8 @@ class _Generation:
         if larger_context := self._router.next_larger_context(instance):
             self._min_context = larger_context
             return await self._route()
-        options, min_context = self._auto_place, self._min_context
-        if not (options and options.get("context_is_minimum") and isinstance(self._request, ChatParams)):
+        options, min_context = self._place_options, self._min_context
+        if not (options.get("context_is_minimum") and isinstance(self._request, ChatParams)):
             return None
         n_tokens = await self._count_tokens(self._router.route_to(instance), self._request)
         if n_tokens == math.inf:  # A runner does not tokenize a prompt that is far too long.
@@ -261,11 +264,11 @@ class _Generation:
         if longer is None:
             return None
         self._min_context = longer["context_tokens"]
-        self._auto_place = {**longer, **options, "context_tokens": self._min_context}
+        self._place_options = {**longer, **options, "context_tokens": self._min_context}
         try:
             route = await self._route()
         except InfeasibleError:  # Another placement has taken the memory.
-            self._auto_place, self._min_context = options, min_context
+            self._place_options, self._min_context = options, min_context
             return None
         retirement = rpc.InstanceParams(
             instance_id=instance.instance_id, keep_alive_seconds=rpc.UNLOAD_WHEN_IDLE_SECONDS, client=self._client
@@ -372,7 +375,8 @@ class _Generation:
                 self._emit,
                 self._preset,
                 context_tokens=self._min_context,
-                auto_place=self._auto_place,
+                may_place=self._may_place,
+                place_options=self._place_options,
                 deadline=self._deadline,
             )
         raise WaitTimeoutError("timed out waiting for a ready instance", "exo runners")

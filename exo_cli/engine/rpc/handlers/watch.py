@@ -43,12 +43,12 @@ from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
+from exo_cli.engine.core.scheduler.request_routing import instance_deleted_error
 from exo_cli.engine.core.scheduler.rescheduler import decide_reconcile
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
-from exo_cli.engine.rpc.handlers.router import instance_deleted_error
 from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
 from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_model_name, resolve_node, serves_model
 from exo_cli.engine.rpc.node_json import node_items

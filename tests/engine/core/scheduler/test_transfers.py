@@ -11,7 +11,7 @@ from exo_cli.engine.core.placement.workloads import RequestSize
 from exo_cli.engine.core.runners import RunnerReady, RunnerShutdown
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.scheduler.routing import TRANSFER_RETRY_DELAY
-from exo_cli.engine.core.scheduler.transfers import find_successor
+from exo_cli.engine.core.scheduler.transfers import find_successor, find_successor_ids
 from exo_cli.engine.core.state import Runner
 from exo_cli.engine.core.topology import Edge
 from tests.engine.core.scheduler.test_routing import LONG_TEXT, NOW, Cluster
@@ -142,6 +142,6 @@ def test_successor_inherits_the_conversations_of_a_drained_replica():
     cluster.log_request("i", FIRST)
     assert find_successor(cluster.state, drained) is None
     amend(cluster, replaces="i")
-    cluster.table.successor_ids["i"] = find_successor(cluster.state, drained).instance_id
+    cluster.table.add_successors(find_successor_ids(cluster.state))
     cluster.table.observe(RunnerStatusUpdated(runner_id=drained.runner_ids[0], runner_status=RunnerShutdown()), NOW)
     assert route(cluster, FOLLOW_UP) == ("j", None)

@@ -24,7 +24,15 @@ from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route
 from exo_cli.engine.rpc.server import discard_event
-from tests.support.builders import RoutingNode, make_card, make_instance, make_node_facts, make_record, make_state
+from tests.support.builders import (
+    RoutingNode,
+    make_card,
+    make_instance,
+    make_master_replica,
+    make_node_facts,
+    make_record,
+    make_state,
+)
 
 CHAT_PARAMS = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}]}
 DELETED = Finish(task_id="t", sequence=9, reason="error", error="instance i was deleted", code="instance_deleted")
@@ -45,7 +53,7 @@ class FakeNode(RoutingNode):
 
     def __init__(self, status, *events, streams=()):
         self.state = make_state(nodes="a", instances=[make_instance("i", ("a",))], runners={"i-0": status})
-        self.replica = SimpleNamespace(is_master=True, follower=SimpleNamespace(link=None))
+        self.replica = make_master_replica()
         self.requests, self.abandoned, self.list_conditions = self, [], list
         self._events, self._streams, self.admitted = list(events), list(streams), []
 
@@ -82,7 +90,7 @@ async def run_chat(node):
 async def test_waiting_request_distinguishes_user_deletion_from_unload(reason, monkeypatch):
     """Clients may place a model again after `no_instance`, but not after `instance_deleted`."""
     node = FakeNode("Loading", InstanceDeleted(instance_id="i", reason=reason))
-    monkeypatch.setattr("exo_cli.engine.rpc.handlers.router.SUCCESSOR_WAIT_SECONDS", 0)
+    monkeypatch.setattr("exo_cli.engine.core.scheduler.request_routing.SUCCESSOR_WAIT_SECONDS", 0)
     code = "instance_deleted" if reason in {DeleteReason.REQUESTED, DeleteReason.DRAINED} else "no_instance"
     assert await run_chat(node) == (["waiting"], code)
 

@@ -53,7 +53,9 @@ def make_node(card, engine="auto", engines=("mlx-embedding", "mlx", "acme"), dec
 
 
 async def route(node, params):
-    return (await RequestRouter(node).route("org/m", params, discard_event, auto_place={"client": "me"})).instance
+    return (
+        await RequestRouter(node).route("org/m", params, discard_event, may_place=True, place_options={"client": "me"})
+    ).instance
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundError, UsageError
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.sampling import Sampling
@@ -19,7 +18,14 @@ from exo_cli.engine.rpc.handlers.status import StatusHandlers
 from exo_cli.engine.rpc.names import serves_model
 from exo_cli.engine.store.presets import Preset, PresetStore
 from tests.engine.store.test_locations import make_store
-from tests.support.builders import INVALID_MODEL_NAMES, RoutingNode, make_card, make_instance, make_state
+from tests.support.builders import (
+    INVALID_MODEL_NAMES,
+    RoutingNode,
+    make_card,
+    make_instance,
+    make_master_replica,
+    make_state,
+)
 from tests.support.fake_hub import CONFIG, write_stub_model
 from tests.support.tiers import sample_first
 
@@ -40,7 +46,7 @@ def node(tmp_path):
     state = make_state(
         instances=[small, make_instance("large", card=card)], runners={"small-0": "Ready", "large-0": "Ready"}
     )
-    replica = SimpleNamespace(is_master=True, membership=FailureDetector())
+    replica = make_master_replica()
     return SimpleNamespace(
         routing_table=RoutingTable(),
         now=RoutingNode().now,

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.consensus.proposals import rejected_result
 from exo_cli.engine.core.errors import ExoError, Rejection
 from exo_cli.engine.core.events import DeleteReason, InstanceDeleted, TaskCreated
@@ -16,9 +15,19 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, ImageParams
 from exo_cli.engine.rpc.handlers.router import RequestRouter
-from tests.support.builders import RoutingNode, make_card, make_instance, make_record, make_state, make_task, wall_time
+from tests.support.builders import (
+    RoutingNode,
+    make_card,
+    make_instance,
+    make_master_replica,
+    make_record,
+    make_state,
+    make_task,
+    wall_time,
+)
 
 LAYER_MIB = 600  # At this layer size, only one model fits on the node.
+PLACING = {"may_place": True, "place_options": {"client": "me"}}
 
 
 def make_chat(*turns, **params):
@@ -58,12 +67,7 @@ class FakeNode(RoutingNode):
 
     def __init__(self, **events):
         self.state = make_state(nodes="a")
-        self.replica = SimpleNamespace(
-            is_master=True,
-            follower=SimpleNamespace(link=None),
-            membership=FailureDetector(),
-            has_working_master=lambda _now: True,
-        )
+        self.replica = make_master_replica()
         self.store = SimpleNamespace(
             names=set,
             presets={},
@@ -123,9 +127,9 @@ async def test_missing_model_is_placed_only_when_allowed():
     node = FakeNode()
     assert await route_request(node) == ("no_instance", [])
     assert (await route_request(node, ImageParams(prompt="a cat")))[0] == "no_image_engine"
-    model, [text] = await route_request(node, auto_place={"client": "me"})
+    model, [text] = await route_request(node, **PLACING)
     assert (model, text.startswith("waiting for i-")) == ("org/m", True)
-    assert await route_request(node, auto_place={"client": "me"}) == ("org/m", [])
+    assert await route_request(node, **PLACING) == ("org/m", [])
     assert {*node.clients} == {"me"}
     assert len(node.state.instances) == 1
 
@@ -135,7 +139,7 @@ async def test_missing_model_is_placed_only_when_allowed():
 )
 async def test_model_is_placed_again_unless_user_deleted_instance(reason, expected):
     node = FakeNode(**{"org/m": lambda instance_id: InstanceDeleted(instance_id=instance_id, reason=reason)})
-    assert (await route_request(node, auto_place={"client": "me"}))[0] == expected
+    assert (await route_request(node, **PLACING))[0] == expected
 
 
 async def test_model_is_not_placed_again_if_the_winner_of_a_partition_deleted_its_placement():
@@ -148,7 +152,7 @@ async def test_model_is_not_placed_again_if_the_winner_of_a_partition_deleted_it
         node.state.ended_placements["p"] = DeleteReason.REQUESTED
 
     node.wait_changed = adopt_the_winners_state
-    assert (await route_request(node, auto_place={"client": "me"}))[0] == "instance_deleted"
+    assert (await route_request(node, **PLACING))[0] == "instance_deleted"
 
 
 async def test_placement_is_queued_while_busy_instance_holds_memory(monkeypatch):
@@ -159,7 +163,7 @@ async def test_placement_is_queued_while_busy_instance_holds_memory(monkeypatch)
     node.state.runners |= make_state(runners={"other-0": "Ready"}).runners
     start_tasks(node.state, "other", 1)
     node.events["org/other"] = lambda _: InstanceDeleted(instance_id="other", reason=DeleteReason.IDLE)
-    model, messages = await route_request(node, auto_place={"client": "me"})
+    model, messages = await route_request(node, **PLACING)
     assert model == "org/m"
     assert messages[0] == "m is queued: waiting for the turn of other to end"
 
@@ -208,7 +212,7 @@ async def test_request_waits_for_the_successor_of_a_terminating_instance(success
             node.state = make_state(nodes="a", instances=[successor], runners={"j-0": "Ready"})
 
     node.wait_changed = wait_changed
-    outcome = await route_request(node, auto_place={"client": "me"})
+    outcome = await route_request(node, **PLACING)
     assert outcome == (expected, ["waiting for i: finishing its requests before it is deleted"])
     assert node.clients == []
 
@@ -232,7 +236,7 @@ async def test_request_that_arrives_after_a_drain_waits_for_a_successor(successo
 async def test_oversized_model_is_rejected():
     node = FakeNode()
     node.resolve = node.store.resolve = lambda _name: make_oversized_card()
-    assert (await route_request(node, auto_place={"client": "me"}))[0] == "infeasible"
+    assert (await route_request(node, **PLACING))[0] == "infeasible"
 
 
 async def make_oversized_card():
