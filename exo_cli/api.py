@@ -383,10 +383,6 @@ class Host(OutputPrinter):
             self._progress_rows[event.get("position")] = build_progress_rows(event, self.console.names)
             self.console.progress_rows([row for rows in self._progress_rows.values() for row in rows])
             return
-        if self.console.err.isatty():
-            label = views.PROGRESS_LABELS.get(str(item.get("status")))
-            if label:
-                item = {**item, "status": label}
         self.console.progress(views.format_instance_progress(_shorten_model(item)))
 
     def _show_wait_notice(self, text: str) -> None:
@@ -556,13 +552,13 @@ def _check_paths_exist(ctx: typer.Context, option: str, paths: Sequence[str]) ->
     else:
         hint = f"exo help {command}"
     source_note = f" (from {setting_source})" if setting_source else ""
-    validate_fields(paths, _available_fields(ctx, deprecated=True), hint, source_note)
+    validate_fields(paths, _available_fields(ctx), hint, source_note)
 
 
-def _available_fields(ctx: typer.Context, *, deprecated: bool = False) -> tuple[str, ...]:
+def _available_fields(ctx: typer.Context) -> tuple[str, ...]:
     from exo_cli.schemas import get_command_fields
 
-    return get_command_fields(_command_name(ctx), deprecated=deprecated)
+    return get_command_fields(_command_name(ctx))
 
 
 def _command_name(ctx: typer.Context) -> str:

@@ -23,7 +23,6 @@ from exo_cli.commands.events import event_types
 from exo_cli.commands.help import MAN_DIRS
 from exo_cli.config.settings import iter_config_options as config_options
 from exo_cli.engine.core.errors import ExitCode
-from exo_cli.engine.core.protocol.rpc.renames import standard_kind
 from exo_cli.engine.system.node_options import CPU_DTYPES
 from exo_cli.plugins.loader import load_bundled_plugins
 from exo_cli.schemas import get_command_fields, list_kinds
@@ -103,7 +102,7 @@ CompletionKind = str | tuple[str, ...] | list[str] | None
 COMPLETION_KINDS: dict[str, CompletionKind] = {
     "INSTANCE": "instance", "NODE": "node", "RUNNER": "runner", "MODEL": "model", "LOG": "file", "FILE": "file",
     "FORMAT": tuple(f"{fmt}=" if fmt is Format.VALUE else fmt.value for fmt in Format),
-    "DTYPE": CPU_DTYPES, "KIND": tuple(map(standard_kind, list_kinds())),
+    "DTYPE": CPU_DTYPES, "KIND": tuple(list_kinds()),
     "KEY": "setting", "TARGET": "instance", "ID": "runner",
     "TASK": "task",
     "WHAT": ("ready", "running", "created", "deleted"),

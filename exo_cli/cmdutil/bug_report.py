@@ -25,7 +25,6 @@ from exo_cli.engine.client.endpoint import CONNECT_TIMEOUT_SECONDS, RESPONSE_TIM
 from exo_cli.engine.core.events import InstanceCreated, NodeGatheredInfo, NodeJoined, Record, RunnerStatusUpdated
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.scrubbing import OMITTED, mask_node_log, mask_runner_log
 from exo_cli.engine.core.runners import RunnerFailed
@@ -132,7 +131,7 @@ class BugReport:
             "installed": describe_installation(),
             "missing": redactor.redact_messages(self._missing),
             "incidents": incidents,
-            "findings": [add_aliases("Finding", redactor.redact_messages(asdict(result))) for result in results],
+            "findings": [redactor.redact_messages(asdict(result)) for result in results],
             "nodes": nodes,
             **local_logs,
             "state": redactor.redact_state(state).dump() if state.index >= 0 else None,

@@ -9,7 +9,6 @@ from exo_cli.engine.client.watch_client import RECONNECT_SECONDS, Delta, ListTra
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.ui import views
 from exo_cli.ui.console import Format
 
@@ -34,8 +33,7 @@ def watch_resource(host: Host, kind: views.Kind, resource: str, reconnect_second
         for event in reconnecting_client.stream(rpc.watch(what=resource)):
             if event.get("type") != "changed":
                 continue
-            snapshot = add_aliases(kind.document, event, within=("items",))  # also has the keys' older names
-            deltas = tracker.update(snapshot)
+            deltas = tracker.update(event)
             if host.format is Format.TABLE and host.console.on_terminal:
                 host.console.clear_screen()
                 host.show_list(kind, event, f"no {resource}")

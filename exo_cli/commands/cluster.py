@@ -49,7 +49,7 @@ from exo_cli.ui import confirm, views
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Table
 
-CLUSTER = views.RenamedKind("Cluster", "cluster", "cluster_id", ())
+CLUSTER = views.Kind("Cluster", "cluster", "cluster_id", ())
 INVITATION = views.Kind("Invitation", "invitation", "address", ())
 
 
@@ -425,7 +425,7 @@ def _notify_departure(host: Host, address: str, node_id: str | None) -> bool:
     return True
 
 
-ROTATION = views.RenamedKind("Rotation", "secret", "fingerprint", ())
+ROTATION = views.Kind("Rotation", "secret", "fingerprint", ())
 ROTATE_TIMEOUT_SECONDS = 60.0
 
 
@@ -643,8 +643,7 @@ def _wait_until_joined(host: Host) -> rpc.ItemResult[rpc.Cluster]:
             check_can_be_reached(client)
             if time.monotonic() > deadline:
                 raise _join_timeout_error(node)
-            phase = node["phase"]
-            label = _JOIN_PHASE_LABELS.get(phase, phase) if host.console.err.isatty() else phase
+            label = _JOIN_PHASE_LABELS.get(node["phase"], node["phase"])
             host.console.progress(f"joining: the node is {label}")
             time.sleep(0.1)
 

@@ -25,7 +25,6 @@ from exo_cli.config.settings import get_settings
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS
 from exo_cli.engine.net.local_network import PRIVACY_NOTE, PRIVACY_SETTING, find_restricted_terminal
 from exo_cli.engine.system.software.installation import upgrade_command
 from exo_cli.engine.system.waits import waiting_for
@@ -40,25 +39,13 @@ def _column(header: str, key: str, role: Role | None = None) -> views.Column:
     return views.Column(header, views.field_formatter(key), role=role)
 
 
-def _status_column(kind: str) -> views.Column:
-    """Build the STATUS column for rows of the type `kind`.
-
-    The cells hold the status names of earlier releases, such as "well", because scripts match those in piped output.
-    Only on a terminal, the table applies `value_labels` to show the current names, such as "ok".
-    """
-    legacy_field = RELEASED_KEYS[kind]["status"]
-    legacy_to_current = legacy_field.standard_values
-    format_cell = views.field_formatter(legacy_field.key)
-    return views.Column("STATUS", format_cell, value_labels=legacy_to_current, role=Role.STATUS)
-
-
-CHECK_RESULT = views.RenamedKind(
+CHECK_RESULT = views.Kind(
     "Finding",
     "finding",
     "check",
     (
         _column("CHECK", "check"),
-        _status_column("Finding"),
+        _column("STATUS", "status", Role.STATUS),
         _column("DETAIL", "detail", Role.MESSAGE),
         _column("REMEDY", "remedy", Role.VERBATIM),
     ),
@@ -86,7 +73,7 @@ _FAILED_LINK_STATUS = {"broken": "unreachable", "one-way": "blocked"} | {
 }
 
 
-PORT_PROBE = views.RenamedKind(
+PORT_PROBE = views.Kind(
     "PortProbe",
     "peer",
     "peer",
@@ -94,7 +81,7 @@ PORT_PROBE = views.RenamedKind(
         _column("PEER", "peer"),
         _column("PORT", "port"),
         _column("SERVICE", "service"),
-        _status_column("PortProbe"),
+        _column("STATUS", "status", Role.STATUS),
         _column("MS", "round_trip_ms"),
         _column("DETAIL", "detail", Role.MESSAGE),
     ),

@@ -18,7 +18,6 @@ from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
 from exo_cli.ui.console import MACHINE_FORMATS
-from exo_cli.ui.output import TABLE_FORMATS
 
 _HELP_HINT = "exo place --help"
 _OPTIONS = options_of(PlacementOptions)
@@ -88,8 +87,10 @@ def load_plan(file: str) -> JsonObject:
         BadDataError: the file is unreadable or is not a plan.
     """
     hint = "exo place MODEL --dry-run -o json > plan.json"
-    match rpc.place.add_aliases(load_json(file, "--plan", hint)):
+    match load_json(file, "--plan", hint):
         case {"revision": int(revision), "item": {"request": {"model": str()} as params}}:
+            return {**cast("Mapping[str, object]", params), "planned_at": revision}
+        case {"revision": int(revision), "item": {"wish": {"model": str()} as params}}:  # Saved by an early release.
             return {**cast("Mapping[str, object]", params), "planned_at": revision}
         case _:
             raise BadDataError(f"--plan: {file} is not a placement plan", hint)
@@ -168,11 +169,6 @@ def place(
 def _show_candidates(host: Host, reply: rpc.Placement, candidates: Sequence[rpc.PlanOption]) -> None:
     """Print the candidate plans of a dry run with --all, and exit with INFEASIBLE if none fits."""
     _print_warnings(host, cast("rpc.Instance", reply))
-    is_default_table = host.format in TABLE_FORMATS and not host.fields
-    if is_default_table and host.console.on_terminal:  # A terminal shows `why_not` as the VERDICT column.
-        reply = {**reply, "items": [{**candidate, "why_not": _format_verdict(candidate)} for candidate in candidates]}
-    elif is_default_table:
-        reply = {**reply, "items": _select_script_rows(candidates)}
     host.show_list(views.PLACEMENT_OPTION, reply)
     is_feasible = any(candidate.get("why_not") is None for candidate in candidates)
     if not is_feasible:
@@ -188,23 +184,6 @@ def _show_chosen_plan(host: Host, reply: rpc.Placement) -> None:
         host.show_list(views.NODE_FIT, {"items": item.get("memory")})
         host.console.info(views.format_dry_run(host.with_names(item), reply.get("revision")))
         _print_pools(host, item)
-
-
-def _format_verdict(option: rpc.PlanOption) -> str | None:
-    """Say that a candidate plan was chosen, or why it does not fit, or why it lost to another that fits."""
-    return "chosen" if option.get("is_chosen") else option.get("why_not") or option.get("lost_because")
-
-
-def _select_script_rows(candidates: Sequence[rpc.PlanOption]) -> list[rpc.PlanOption]:
-    """Return the rows that scripts expect in a pipe: one per strategy and node count, for one model and engine."""
-    first_by_split: dict[object, rpc.PlanOption] = {}
-    for candidate in candidates:
-        has_first_model = candidate.get("model") == candidates[0].get("model")
-        has_first_engine = candidate.get("engine") == candidates[0].get("engine")
-        if has_first_model and has_first_engine:
-            split = (candidate.get("strategy"), candidate.get("n_nodes"))
-            first_by_split.setdefault(split, candidate)
-    return list(first_by_split.values())
 
 
 def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:

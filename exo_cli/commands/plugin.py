@@ -10,7 +10,6 @@ import typer
 from exo_cli.api import HeadersOption, Host, OutputOption, PluginInfo
 from exo_cli.engine.core.errors import InternalError, NotFoundError
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS
 from exo_cli.engine.system.waits import waiting_for
 from exo_cli.schemas.documents import Plugin
 from exo_cli.ui import views
@@ -26,15 +25,7 @@ SLOW_IMPORT_MS = 200.0
 
 
 def _column(header: str, key: str, *, wide: bool = False, may_wrap: bool = False) -> views.Column:
-    """Build the table column for the field `key`.
-
-    Some fields have an old key and old values. For example, `status: active` used to be `standing: runs`.
-    Piped output keeps the old values, because scripts match them. A terminal shows the new values via `value_labels`.
-    """
-    old_field = RELEASED_KEYS["Plugin"].get(key)  # None if the field was never renamed
-    format_value = views.field_formatter(old_field.key if old_field else key)
-    old_to_new_values = old_field.standard_values if old_field else {}
-    return views.Column(header, format_value, wide=wide, elastic=may_wrap, value_labels=old_to_new_values)
+    return views.Column(header, views.field_formatter(key), wide=wide, elastic=may_wrap)
 
 
 COLUMNS = (
@@ -46,8 +37,8 @@ COLUMNS = (
     _column("TARGET", "target", wide=True),
     _column("SUMMARY", "summary", may_wrap=True),
 )
-PLUGIN = views.RenamedKind("Plugin", "plugin", "name", COLUMNS)
-PLUGIN_HEALTH = views.RenamedKind(
+PLUGIN = views.Kind("Plugin", "plugin", "name", COLUMNS)
+PLUGIN_HEALTH = views.Kind(
     "Plugin", "plugin", "name", (*COLUMNS[:4], _column("IMPORT", "import_time"), _column("HEALTH", "import_status"))
 )
 

@@ -16,7 +16,7 @@ from exo_cli.ui.display_names import shorten_model_name
 from exo_cli.ui.table import Role, Table
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-STATUS = views.RenamedKind("Status", "cluster", "cluster_id", ())
+STATUS = views.Kind("Status", "cluster", "cluster_id", ())
 POLL_SECONDS = 1.0
 
 
@@ -72,12 +72,12 @@ def _poll_until_healthy(host: Host, timeout_seconds: float) -> rpc.ItemResult[rp
 
 
 def _humanize_status(item: rpc.Status) -> rpc.Status:
-    """Return the status for a terminal, with short model names and readable reasons for dropped messages."""
+    """Return the status for a terminal, with short model names."""
     downloads: list[rpc.Download] = [
         {**download, "model": shorten_model_name(str(download.get("model")))}
         for download in item.get("downloads") or ()
     ]
-    return {**item, "dropped": views.label_drop_reasons(item, "dropped")["dropped"] or {}, "downloads": downloads}
+    return {**item, "downloads": downloads}
 
 
 def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:

@@ -15,7 +15,7 @@ from exo_cli.ui.table import Role
 IDLE_TIMEOUT_SECONDS = 300.0
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-WAIT_RESULT = views.RenamedKind(
+WAIT_RESULT = views.Kind(
     "WaitTarget",
     "target",
     "target",
@@ -99,5 +99,5 @@ def _check_paths(paths: list[str], targets: list[str]) -> None:
     named_kinds = {target.partition("/")[0].capitalize() for target in targets}
     has_bare_name = not named_kinds.issubset(TARGET_KINDS)  # A target without `KIND/` could be of any kind.
     candidate_kinds = [kind for kind in TARGET_KINDS if has_bare_name or kind in named_kinds]
-    fields = {field: None for kind in candidate_kinds for field in get_kind_fields(kind, deprecated=True)}
+    fields = {field: None for kind in candidate_kinds for field in get_kind_fields(kind)}
     validate_fields(paths, ["target", "status", *fields], "exo wait --help")

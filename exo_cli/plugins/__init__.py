@@ -39,13 +39,6 @@ class Plugin:
         self.summary = summary
         self.status = ACTIVE
 
-    @property
-    def standing(self) -> str:
-        """`status`, with its released name and values."""
-        from exo_cli.engine.core.protocol.rpc.renames import add_aliases
-
-        return str(add_aliases("Plugin", {"status": self.status})["standing"])
-
     def to_cache_row(self) -> tuple[str, ...]:
         """Return the fields stored in the discovery cache."""
         return (self.name, self.source, self.target, self.dist, self.version, self.summary)

@@ -10,8 +10,6 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from exo_cli.engine.core.protocol.rpc.renames import standard_kind
-
 SCHEMA_DIR = Path(__file__).parent
 SCHEMA_SUFFIX = ".schema.json"
 ERROR_KIND = "Error"
@@ -79,7 +77,7 @@ def list_kinds() -> list[str]:
 
 
 def read_schema(kind: str) -> str:
-    """Return the schema of `kind` (its current or older name) with shared definitions inlined. Raises KeyError."""
+    """Return the schema of one of `list_kinds()`, with shared definitions inlined."""
     schema = _load_kind(kind)
     load_file_once = cache(_load_file)
     definitions = schema.get("$defs", {})
@@ -96,8 +94,7 @@ def format_schema(schema: dict[str, Any]) -> str:
 
 
 def _load_kind(kind: str) -> dict[str, Any]:
-    file_kind = {standard_kind(name): name for name in list_kinds()}[standard_kind(kind)]
-    return _load_file(f"{file_kind}{SCHEMA_SUFFIX}")
+    return _load_file(f"{kind}{SCHEMA_SUFFIX}")
 
 
 def _load_file(file_name: str) -> dict[str, Any]:
@@ -105,24 +102,24 @@ def _load_file(file_name: str) -> dict[str, Any]:
     return schema
 
 
-def get_command_fields(command: str, *, deprecated: bool = False) -> tuple[str, ...]:
+def get_command_fields(command: str) -> tuple[str, ...]:
     """Return the field names of the items a command prints, or `()` if any field is allowed."""
-    fields_per_kind = [get_kind_fields(kind, deprecated=deprecated) for kind in KINDS_BY_COMMAND.get(command, ())]
+    fields_per_kind = [get_kind_fields(kind) for kind in KINDS_BY_COMMAND.get(command, ())]
     if not all(fields_per_kind):
         return ()
     return tuple(dict.fromkeys(name for names in fields_per_kind for name in names))
 
 
-def get_kind_fields(kind: str, *, deprecated: bool = False) -> tuple[str, ...]:
-    """Return the field names of a document kind's items, including the deprecated ones only if `deprecated`.
+def get_kind_fields(kind: str) -> tuple[str, ...]:
+    """Return the field names of a document kind's items.
 
     Return `()`, which means that any field is allowed, if the kind is unknown or its items accept additional fields.
     """
-    if standard_kind(kind) not in map(standard_kind, list_kinds()):
+    if kind not in list_kinds():
         return ()
     properties: dict[str, Any] = _load_kind(kind)["properties"]
     # A list document has an array `items`, whose element schema is under JSON Schema's keyword `items`.
     item: dict[str, Any] = properties["items"]["items"] if "items" in properties else properties["item"]
     if item.get("additionalProperties"):
         return ()
-    return tuple(name for name, field in item["properties"].items() if deprecated or not field.get("deprecated"))
+    return tuple(item["properties"])

@@ -1,6 +1,6 @@
 """The JSON output that commands build themselves. The resources that come from a node are in `protocol.rpc`.
 
-Scripts depend on class and key names: add keys, and rename only through `protocol.rpc.renames`.
+Scripts depend on class and key names: add keys, but do not rename them.
 """
 
 from typing import Any, Literal, NotRequired, TypedDict

@@ -12,7 +12,6 @@ from exo_cli.engine.core.instance import OptionsModel
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import InstanceOptions, PresetOptions
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS, kind_fields
 from exo_cli.engine.core.protocol.rpc.validation import to_pydantic
 from exo_cli.engine.core.replay import reports
 from exo_cli.schemas import ERROR_KIND, SCHEMA_SUFFIX, documents, format_schema
@@ -73,8 +72,7 @@ def _build_document_schema(item_type: type, key: str) -> JsonObject:
     name = item_type.__name__
     is_list = key == "items"
     suffix = "List" if is_list else ""
-    kind_properties = {field: {"const": value} for field, value in kind_fields(name, suffix).items()}
-    properties = {**kind_properties, "schema": {"const": 1}, "revision": {"type": ["integer", "null"]}}
+    properties = {"kind": {"const": name + suffix}, "schema": {"const": 1}, "revision": {"type": ["integer", "null"]}}
     return _build_envelope_schema(item_type, properties, key, f"Output of -o json: {name}{suffix}.", is_list=is_list)
 
 
@@ -100,23 +98,7 @@ def _build_item_schema(item_type: type) -> tuple[JsonObject, JsonObject]:
     definitions = item_schema.pop("$defs", {})
     if item_type is rpc.WaitTarget:  # It also has the fields of the resource that was awaited.
         item_schema["additionalProperties"] = True
-    renamed_fields = RELEASED_KEYS.get(item_type.__name__, {})  # The output keeps each field's old name as well.
-    for field_path, old_name in renamed_fields.items():
-        _add_deprecated_key(item_schema, definitions, field_path, old_name.key)
     return item_schema, definitions
-
-
-def _add_deprecated_key(schema: JsonObject, definitions: JsonObject, path: str, old_key: str) -> None:
-    """Add `old_key`, an earlier release's name for the field at the dotted `path`, as a deprecated copy."""
-    *parents, key = path.split(".")
-    for parent in parents:
-        schema = schema["properties"][parent]
-        while "properties" not in schema:  # Unwrap the field's schema down to the object.
-            if "$ref" in schema:
-                schema = definitions[schema["$ref"].removeprefix("#/$defs/")]
-            else:  # It is an array, or an optional value whose first alternative is the one that is not null.
-                schema = schema.get("items") or schema["anyOf"][0]
-    schema["properties"][old_key] = {**schema["properties"][key], "deprecated": True}
 
 
 def _add_schema_header(description: str, schema: JsonObject) -> JsonObject:

@@ -179,7 +179,7 @@ class Console:
     def table(self, table: Table, *, headers: bool = True, plain: bool = False) -> None:
         """Print an aligned table.
 
-        On a terminal, the table's display labels replace its raw headers and values. Unless `plain` is set, host and
+        On a terminal, the table's display labels replace its raw values. Unless `plain` is set, host and
         model names also replace IDs there, and the table is fitted to the terminal's width.
         """
         if self.on_terminal:

@@ -106,7 +106,7 @@ class OutputPrinter:
 
     def show_list(self, kind: views.Kind, reply: views.Item, empty_message: str = "") -> None:
         """Print the reply's items. On a terminal, `empty_message` replaces an empty table."""
-        items = [kind.add_aliases(item) for item in reply.get("items") or ()]
+        items = list(reply.get("items") or ())
         if self.format is Format.JSON:
             self.console.document(views.list_document(kind, reply.get("revision"), items))
         elif self.format not in TABLE_FORMATS:
@@ -126,7 +126,7 @@ class OutputPrinter:
 
     def show_item(self, kind: views.Kind, reply: views.Item) -> None:
         """Print the reply's single item. Table formats print one row per field."""
-        item = kind.add_aliases(reply.get("item") or {})  # Scripts may still read renamed fields by their old names.
+        item = reply.get("item") or {}
         if self.format is Format.JSON:
             self.console.document({**kind.envelope(reply.get("revision")), "item": dict(item)})
         elif self.format not in TABLE_FORMATS:
@@ -135,12 +135,8 @@ class OutputPrinter:
             self._show_item_table(kind, item)
 
     def _show_item_table(self, kind: views.Kind, item: views.Item) -> None:
-        """Print one row per field. Aliases (the old names of renamed fields) are hidden, unless `--fields` is given."""
-        if not self.fields:
-            # Some fields had their values renamed too: `status: whole` became `state: complete`. A script may search
-            # piped output for the old value, so piped output keeps the aliases of those fields.
-            item = kind.hide_aliases(item, keep_values=not self.console.on_terminal)
-        table = views.build_item_table(self.select_fields(item))
+        fields = select_fields(item, self.fields) if self.fields else kind.describe_fields(item)
+        table = views.build_item_table(fields)
         self.console.table(table, headers=False, plain=not self.truncates_lines)  # A plain table is never truncated.
 
     def show_field(self, kind: views.Kind, reply: views.Item, name: str) -> None:
@@ -174,7 +170,7 @@ class OutputPrinter:
         """Raise UsageError if the list schema lacks the `-o value` field. A global `-o` is not validated earlier."""
         from exo_cli.schemas import get_kind_fields
 
-        validate_fields([self.path], get_kind_fields(document, deprecated=True), "exo help output")
+        validate_fields([self.path], get_kind_fields(document), "exo help output")
 
     def select_fields(self, item: views.Item) -> JsonObject:
         """Return the fields selected by `--fields`, or the whole item by default."""

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.display_names import DisplayNames, shorten_model_name
-from exo_cli.ui.views import PROGRESS_LABELS, format_cell, format_phase
+from exo_cli.ui.views import format_cell, format_phase
 
 
 class ProgressRow(NamedTuple):
@@ -19,7 +19,7 @@ class ProgressRow(NamedTuple):
 
 
 def build_progress_rows(event: rpc.ProgressEvent, names: DisplayNames) -> list[ProgressRow]:
-    """Return one row per node, or one row for the whole job if the event lists no nodes, as release 0.1.0 sends it."""
+    """Return one row per node, or one row for the whole job if the event lists no nodes."""
     item = event.get("item") or {}
     model = item.get("model")
     subject = shorten_model_name(str(model)) if model else format_cell(item.get("instance_id") or item.get("target"))
@@ -31,8 +31,7 @@ def build_progress_rows(event: rpc.ProgressEvent, names: DisplayNames) -> list[P
         if item.get("error"):
             rows.append(ProgressRow(names.substitute(f"retrying after: {item['error']}")))
         return rows
-    status = format_cell(item.get("status"))
-    phase = PROGRESS_LABELS.get(status, status)
+    phase = format_cell(item.get("status"))
     if event.get("total"):
         return [_build_row(subject, phase, counts=event)]
     description = format_phase(phase, item.get("progress"))

@@ -15,7 +15,7 @@ from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, UNREPORTED, F
 from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Role, Table
-from exo_cli.ui.views import Column, Kind, RenamedKind, field_formatter, format_cell
+from exo_cli.ui.views import Column, Kind, field_formatter, format_cell
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.protocol.rpc import Reason, Rule
     from exo_cli.engine.core.replay import reports
 
-LOG_ALIGNMENT = RenamedKind(
+LOG_ALIGNMENT = Kind(
     "LogComparison",
     "log",
     "path",

@@ -27,25 +27,23 @@ class Role(Enum):
 class Table:
     """Rows of text with headers.
 
-    `elastic` holds the indices of columns that wrap on a narrow terminal. `labels`, if set, replace `headers` on a
-    terminal; piped output always uses `headers`, which scripts depend on. `value_labels` does the same for cell values,
-    by column index, which is also the key of `roles`.
+    `elastic` holds the indices of columns that wrap on a narrow terminal. `value_labels` replaces cells on a terminal,
+    such as IDs with names. Its key, like that of `roles`, is the column index.
     """
 
     headers: tuple[str, ...]
     rows: tuple[tuple[str, ...], ...]
     elastic: frozenset[int] = field(default=frozenset[int]())
-    labels: tuple[str, ...] = ()
     value_labels: Mapping[int, Mapping[str, str]] = field(default_factory=dict[int, Mapping[str, str]], hash=False)
     roles: Mapping[int, Role] = field(default_factory=dict[int, Role], hash=False)
 
     def with_labels(self) -> "Table":
-        """Return the table as shown on a terminal, with labels in place of headers and values."""
+        """Return the table as shown on a terminal, with labels in place of values."""
         rows = tuple(
             tuple(self.value_labels.get(index, {}).get(cell, cell) for index, cell in enumerate(row))
             for row in self.rows
         )
-        return replace(self, headers=self.labels or self.headers, rows=rows, value_labels={})
+        return replace(self, rows=rows, value_labels={})
 
 
 def display_width(text: str) -> int:

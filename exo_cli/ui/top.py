@@ -11,7 +11,6 @@ from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import Role
 from exo_cli.ui.views import (
     RESERVATIONS,
-    RUNNER_STATUS_LABELS,
     TASK,
     Column,
     Item,
@@ -68,7 +67,7 @@ RUNNER = Kind(
     "runner_id",
     (
         Column("RUNNER", field_formatter("runner_id")),
-        Column("STATUS", format_runner_status, value_labels=RUNNER_STATUS_LABELS, role=Role.STATUS),
+        Column("STATUS", format_runner_status, role=Role.STATUS),
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("NODE", field_formatter("node_id"), elastic=True, role=Role.NODE),
         Column("MEMORY", _format_resident_memory),

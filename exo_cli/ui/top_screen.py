@@ -63,7 +63,7 @@ def _render_tables(
     for kind, items in snapshot.tables:
         if not items:
             continue
-        table = names.apply(build_table(kind, items).with_labels())
+        table = names.apply(build_table(kind, items))
         header, *rows = render_table(console, sanitize_table(table))
         yield from ((line, False) for line in header)
         for item, row in zip(items, rows, strict=True):

@@ -5,7 +5,7 @@ All functions are pure. Items come from nodes, so any field may be missing; `con
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, cast
 
 from exo_cli.engine.core.hints import format_hint
@@ -13,51 +13,25 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bit_rate, format_bytes, format_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_text import describe_device, describe_reservations
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases, kind_fields
 from exo_cli.ui.table import Role, Table
 
 Item = Mapping[str, Any]
 
-# Terminal labels for values that are fixed in JSON and piped output.
-MODEL_STATUS_LABELS = {"whole": "complete"}
-RUNNER_STATUS_LABELS = {"(given up)": "(failed)"}
-PROGRESS_LABELS = {
-    "fetching": "downloading",
-    "reading": "verifying",
-    "packing": "quantizing",
-    "moving": "migrating",
-    "stays": "cannot migrate",
-    "takes over": "becoming master",
-}
 _STARTUP_PROGRESS = r"waiting for runners|(rank \d+ (has started|has loaded|is (connect\w+|ready))(, )?)+"
-_DROP_REASON_LABELS = {
-    "wrong code at the door": "incorrect join code",
-    "used code at the door": "reused join code",
-    "old code at the door": "expired join code",
-    "code after too many wrong ones at the door": "revoked join code",
-    "nonsense at the door": "malformed join request",
-    "no_node": "not an exo node",
-    "silent": "handshake timeout",
-}
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
     """A table column. `cell` formats an item, `wide` limits the column to `-o wide`, and `elastic` lets it wrap.
 
-    On a terminal, `label` replaces `header` and `value_labels` replaces cell values. Piped output keeps the originals,
-    which scripts depend on, and omits `terminal_only` columns. `role` selects further formatting for terminals.
-    `hides_if_empty` omits a column in which no row has a value.
+    On a terminal, `role` selects further formatting, and `hides_if_empty` omits a column in which no row has a value.
     """
 
     header: str
     cell: Callable[[Any], str]
     wide: bool = False
     elastic: bool = False
-    label: str = ""
-    value_labels: Mapping[str, str] = field(default_factory=dict[str, str], hash=False)
     role: Role | None = None
-    terminal_only: bool = False
     hides_if_empty: bool = False
 
 
@@ -70,12 +44,8 @@ class Kind:
     key: str
     columns: tuple[Column, ...]
 
-    def add_aliases(self, item: Item) -> Item:
-        """Add the deprecated names of renamed fields, for JSON output. This kind has none."""
-        return item
-
-    def hide_aliases(self, item: Item, *, keep_values: bool) -> Item:
-        """Remove the deprecated names of renamed fields, for a key-value table. This kind has none."""
+    def describe_fields(self, item: Item) -> Item:
+        """Return the rows of an item's key-value table."""
         return item
 
     def envelope(self, revision: object, suffix: str = "") -> JsonObject:
@@ -83,26 +53,13 @@ class Kind:
         return {"kind": self.document + suffix, "schema": 1, "revision": revision}
 
 
-class RenamedKind(Kind):
-    """A built-in kind with rows in `rpc.renames`. These must not apply to a plugin's kind of the same name."""
-
-    def add_aliases(self, item: Item) -> Item:
-        return cast("Item", add_aliases(self.document, item))
-
-    def hide_aliases(self, item: Item, *, keep_values: bool) -> Item:
-        return cast("Item", hide_aliases(self.document, item, keep_values=keep_values))
-
-    def envelope(self, revision: object, suffix: str = "") -> JsonObject:
-        return {**kind_fields(self.document, suffix), "schema": 1, "revision": revision}
-
-
-class HardwareKind(RenamedKind):
+class HardwareKind(Kind):
     """A kind whose table of fields describes devices and reservations in words."""
 
-    def hide_aliases(self, item: Item, *, keep_values: bool) -> Item:
-        """Remove deprecated field names, and describe each device and the memory reservations in words."""
+    def describe_fields(self, item: Item) -> Item:
+        """Describe each device and the memory reservations in words."""
         fields: JsonObject = {}
-        for key, value in super().hide_aliases(item, keep_values=keep_values).items():
+        for key, value in item.items():
             if key == "devices" and value:
                 fields |= {f"devices.{device['device_id']}": describe_device(device) for device in value}
             elif key == "reservations":
@@ -158,14 +115,10 @@ def _format_reservations(item: rpc.Runner | rpc.Instance) -> str:
     return describe_reservations(item.get("reservations") or ()) or "-"
 
 
-RESERVATIONS = Column(
-    "DEVICES", _format_reservations, elastic=True, role=Role.MESSAGE, terminal_only=True, hides_if_empty=True
-)
+RESERVATIONS = Column("DEVICES", _format_reservations, elastic=True, role=Role.MESSAGE, hides_if_empty=True)
 
 
-SPEED_SOURCE = Column(
-    "SPEED", field_formatter("speed_source"), role=Role.OPTIONAL, terminal_only=True, hides_if_empty=True
-)
+SPEED_SOURCE = Column("SPEED", field_formatter("speed_source"), role=Role.OPTIONAL, hides_if_empty=True)
 
 
 def _format_predicted_speed(item: rpc.PlanOption) -> str:
@@ -173,6 +126,11 @@ def _format_predicted_speed(item: rpc.PlanOption) -> str:
     if not rate:
         return format_cell(None)
     return f"{rate:g} (auto)" if item.get("is_auto") else f"{rate:g}"
+
+
+def _format_verdict(item: rpc.PlanOption) -> str:
+    """Say that a candidate plan was chosen, or why it does not fit, or why it lost to another that fits."""
+    return "chosen" if item.get("is_chosen") else format_cell(item.get("why_not") or item.get("lost_because"))
 
 
 def _format_links(item: rpc.PlanOption | rpc.Instance) -> str:
@@ -233,7 +191,7 @@ def _format_unreported_status(item: rpc.Runner) -> str:
     if item.get("pending_reason"):
         return "(pending)"
     if item.get("given_up"):
-        return "(given up)"
+        return "(failed)"
     return "(restarting)" if item.get("failures") else "(starting)"
 
 
@@ -248,7 +206,7 @@ NODE = HardwareKind(
         Column("MASTER", field_formatter("master")),
         Column("VOTER", field_formatter("voter"), wide=True),
         Column("FREE", _format_free_memory),
-        Column("DEVICES", _format_devices, elastic=True, terminal_only=True, hides_if_empty=True),
+        Column("DEVICES", _format_devices, elastic=True, hides_if_empty=True),
         Column("BACKENDS", field_formatter("backends"), role=Role.OPTIONAL),
         Column("VERSION", field_formatter("version"), wide=True),
         Column("ADDRESSES", field_formatter("addresses"), wide=True, elastic=True),
@@ -261,7 +219,7 @@ RUNNER = Kind(
     "runner_id",
     (
         Column("RUNNER", field_formatter("runner_id")),
-        Column("STATUS", format_runner_status, value_labels=RUNNER_STATUS_LABELS, role=Role.STATUS),
+        Column("STATUS", format_runner_status, role=Role.STATUS),
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("NODE", field_formatter("node_id"), elastic=True, role=Role.NODE),
         Column("RANK", _format_rank, role=Role.OPTIONAL),
@@ -298,13 +256,13 @@ def _format_task_tokens(item: rpc.Task) -> str:
     return format_cell(item.get("tokens"))
 
 
-TASK = RenamedKind(
+TASK = Kind(
     "Task",
     "task",
     "task_id",
     (
         Column("TASK", field_formatter("task_id")),
-        Column("PHASE", field_formatter("phase"), value_labels={"reading": "prefill", "writing": "decode"}),
+        Column("PHASE", field_formatter("stage")),
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("NODE", field_formatter("node"), elastic=True),
         Column("TOKENS", _format_task_tokens),
@@ -330,22 +288,22 @@ NODE_FIT = Kind(
         Column("RESERVED", size_formatter("reserved_bytes")),
     ),
 )
-PLACEMENT_OPTION = RenamedKind(
+PLACEMENT_OPTION = Kind(
     "PlanOption",
     "strategy",
     "strategy",
     (
-        Column("ENGINE", _format_engine, terminal_only=True, hides_if_empty=True),
+        Column("ENGINE", _format_engine, hides_if_empty=True),
         Column("STRATEGY", field_formatter("strategy")),
         Column("NODES", field_formatter("n_nodes"), role=Role.OPTIONAL),
         Column("PLACEMENT", field_formatter("nodes"), elastic=True, role=Role.NODE),
         Column("LAYERS", format_layer_ranges, role=Role.OPTIONAL),
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("REQUIRED", size_formatter("needed_bytes"), role=Role.OPTIONAL),
-        Column("TOKENS/S", _format_predicted_speed, terminal_only=True),
+        Column("TOKENS/S", _format_predicted_speed),
         SPEED_SOURCE,
-        Column("LINKS", _format_links, role=Role.OPTIONAL, terminal_only=True, hides_if_empty=True),
-        Column("BLOCKER", field_formatter("why_not"), elastic=True, label="VERDICT", role=Role.MESSAGE),
+        Column("LINKS", _format_links, role=Role.OPTIONAL, hides_if_empty=True),
+        Column("VERDICT", _format_verdict, elastic=True, role=Role.MESSAGE),
     ),
 )
 
@@ -354,32 +312,21 @@ def _is_shown(column: Column, items: Sequence[Item], *, wide: bool, is_piped: bo
     """Return whether a column appears in a table of `items`, given the output format and destination."""
     if column.wide and not wide:
         return False
-    if column.terminal_only and is_piped:
-        return False
-    if column.hides_if_empty:
+    if column.hides_if_empty and not is_piped:  # A pipe has a fixed set of columns.
         return any(column.cell(item) != "-" for item in items)
     return True
 
 
 def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False, is_piped: bool = False) -> Table:
     """Build a table with the kind's columns and one row per item."""
-    items = [kind.add_aliases(item) for item in items]
+    items = list(items)
     columns = [column for column in kind.columns if _is_shown(column, items, wide=wide, is_piped=is_piped)]
     return Table(
         headers=tuple(column.header for column in columns),
         rows=tuple(tuple(column.cell(item) for column in columns) for item in items),
         elastic=frozenset(index for index, column in enumerate(columns) if column.elastic and not wide),
-        labels=tuple(column.label or column.header for column in columns),
-        value_labels={index: column.value_labels for index, column in enumerate(columns) if column.value_labels},
         roles={index: column.role for index, column in enumerate(columns) if column.role},
     )
-
-
-def label_drop_reasons(item: Item, key: str) -> JsonObject:
-    """Return a copy of an item in which the counters under `key` have their terminal labels."""
-    counts: Item = item.get(key) or {}
-    labeled = {_DROP_REASON_LABELS.get(reason, reason): count for reason, count in counts.items()}
-    return {**item, key: labeled or None}
 
 
 def format_field(key: str, value: object) -> str:
@@ -408,12 +355,12 @@ def format_resource_name(kind: Kind, item: Item) -> str:
 
 def list_document(kind: Kind, revision: object, items: Sequence[Item]) -> JsonObject:
     """Wrap a list of items in the JSON output envelope."""
-    return {**kind.envelope(revision, "List"), "items": [kind.add_aliases(item) for item in items]}
+    return {**kind.envelope(revision, "List"), "items": list(items)}
 
 
 def item_document(kind: str, revision: object, item: Item) -> JsonObject:
     """Wrap one item in the JSON output envelope."""
-    return {**kind_fields(kind), "schema": 1, "revision": revision, "item": add_aliases(kind, dict(item))}
+    return {"kind": kind, "schema": 1, "revision": revision, "item": dict(item)}
 
 
 def format_instance_progress(item: rpc.ProgressItem) -> str:
@@ -567,35 +514,35 @@ def format_chat_stats(item: rpc.Completion) -> str:
     return ", ".join(parts)
 
 
-MODEL = RenamedKind(
+MODEL = Kind(
     "Model",
     "model",
     "model",
     (
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
-        Column("STATUS", field_formatter("status"), value_labels=MODEL_STATUS_LABELS, role=Role.STATUS),
+        Column("STATUS", field_formatter("state"), role=Role.STATUS),
         Column("LAYERS", format_layer_ranges),
         Column("ON DISK", size_formatter("on_disk_bytes")),
         Column("TOTAL", size_formatter("total_bytes"), role=Role.OPTIONAL),
         Column("SOURCE", field_formatter("source")),
-        Column("MODIFIED", lambda item: format_cell(item.get("modified_at"))[:10], terminal_only=True),
+        Column("MODIFIED", lambda item: format_cell(item.get("modified_at"))[:10]),
         Column("INSTANCES", field_formatter("instances"), wide=True),
         Column("COMMIT", field_formatter("commit"), wide=True),
         Column("FROM", field_formatter("from"), wide=True),
         Column("CONTEXT", field_formatter("context_tokens"), wide=True),
         Column("SAMPLING", field_formatter("sampling"), wide=True),
         Column("PATH", field_formatter("path"), elastic=True, role=Role.OPTIONAL),
-        Column("CAPABILITIES", field_formatter("capabilities"), wide=True, terminal_only=True),
+        Column("CAPABILITIES", field_formatter("capabilities"), wide=True),
     ),
 )
-NODE_MODEL = RenamedKind(
+NODE_MODEL = Kind(
     "NodeModel",
     "model",
     "model",
     (
         Column("NODE", lambda item: format_cell(item.get("node") or item.get("node_id")), elastic=True),
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
-        Column("STATUS", field_formatter("status"), value_labels=MODEL_STATUS_LABELS, role=Role.STATUS),
+        Column("STATUS", field_formatter("state"), role=Role.STATUS),
         Column("PROGRESS", field_formatter("progress")),
         Column("ON DISK", size_formatter("on_disk_bytes")),
         Column("TOTAL", size_formatter("total_bytes")),
@@ -605,7 +552,7 @@ NODE_MODEL = RenamedKind(
         Column("PATH", field_formatter("path"), wide=True),
     ),
 )
-MODEL_SEARCH_RESULT = RenamedKind(
+MODEL_SEARCH_RESULT = Kind(
     "SearchResult",
     "model",
     "model",
@@ -616,8 +563,8 @@ MODEL_SEARCH_RESULT = RenamedKind(
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("DOWNLOADS", field_formatter("downloads")),
         Column("LOCAL", field_formatter("local")),
-        Column("RELEASED", field_formatter("released"), terminal_only=True),
-        Column("PURPOSES", field_formatter("purposes"), role=Role.OPTIONAL, terminal_only=True),
+        Column("RELEASED", field_formatter("released")),
+        Column("PURPOSES", field_formatter("purposes"), role=Role.OPTIONAL),
         Column("GATED", field_formatter("gated"), wide=True),
         Column("REPOSITORY", field_formatter("model"), elastic=True, role=Role.OPTIONAL),
     ),
@@ -635,8 +582,8 @@ MODEL_FIT = Kind(
         Column("CONTEXT", field_formatter("context_tokens")),
         Column("TOKENS/S", field_formatter("tokens_per_second")),
         SPEED_SOURCE,
-        Column("RELEASED", field_formatter("released"), role=Role.OPTIONAL, terminal_only=True),
-        Column("PURPOSES", field_formatter("purposes"), role=Role.OPTIONAL, terminal_only=True),
+        Column("RELEASED", field_formatter("released"), role=Role.OPTIONAL),
+        Column("PURPOSES", field_formatter("purposes"), role=Role.OPTIONAL),
         Column("BLOCKER", field_formatter("why_not"), elastic=True, role=Role.MESSAGE),
         Column("REPOSITORY", field_formatter("model"), wide=True, elastic=True),
     ),

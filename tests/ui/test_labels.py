@@ -4,12 +4,12 @@ import json
 from contextlib import suppress
 
 import pytest
+from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS, RELEASED_KINDS
 
 from exo_cli import schemas
 from exo_cli.api import Console, Format, Host
 from exo_cli.commands import bench, cluster, doctor, plugin, status, wait
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.rpc.renames import RELEASED_KEYS, RELEASED_KINDS
 from exo_cli.ui import replay, views
 
 

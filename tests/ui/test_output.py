@@ -3,10 +3,10 @@
 import json
 
 import pytest
+from exo_cli.engine.core.protocol.rpc.renames import standard_kind
 
 from exo_cli import schemas
 from exo_cli.app import READ_ONLY_COMMANDS
-from exo_cli.engine.core.protocol.rpc.renames import standard_kind
 from tests.commands.test_node_runners import NODE, RUNNER
 from tests.support.fake_rpc_server import reply_with
 

@@ -9,7 +9,6 @@ from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.lib.json_values import get_json_path
 from exo_cli.engine.core.lib.units import format_count
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.replay.reports import Diagnosis, EventRow, History, Incident, Replay, Result, TornTail
 from exo_cli.engine.replay import replay
 from exo_cli.engine.replay.incident_report import REPLAY_COMMAND
@@ -106,7 +105,7 @@ def print_event(args: ReplayArgs, row: EventRow, names: Names) -> None:
 
 
 def _print_jsonl_results(args: ReplayArgs, item: Replay) -> None:
-    args.host.show_json_lines(add_aliases("Replay", {name: item[name]}) for name in _QUERY_RESULTS if name in item)
+    args.host.show_json_lines({name: item[name]} for name in _QUERY_RESULTS if name in item)
     args.host.show_json_lines({"finding": finding} for finding in item["findings"] if args.check)
 
 

@@ -190,8 +190,7 @@ class Client:
 
     def _send(self, request: Request[Any, Any], deadline_seconds: float | None) -> Generator[Any, None, Any]:
         events = self._connection.request(request.method.name, request.params, deadline_seconds)
-        result = yield from announce_waits(events, request.method)
-        return request.method.add_aliases(result)
+        return (yield from announce_waits(events, request.method))
 
     def reconnect(self, *, handshake_seconds: float = RESPONSE_TIMEOUT_SECONDS) -> None:
         """Open a new connection, then close the old one, canceling its requests."""

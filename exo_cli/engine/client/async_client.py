@@ -25,7 +25,7 @@ from exo_cli.engine.client.endpoint import (
 )
 from exo_cli.engine.client.keywords import check_request
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT, to_request
+from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT
 
 # Stay below the node's listen backlog: beyond it, connect can appear to succeed without connecting.
 _MAX_CONCURRENT_CONNECTS = 64
@@ -77,8 +77,7 @@ class AsyncClient:
             async with self.stream(method, **params) as events:
                 async for _ in events:
                     pass
-                rpc_method = to_request(method, params).method
-                return rpc_method.add_aliases(events.result)  # This adds the old names of renamed JSON keys.
+                return events.result
         raise unavailable_error(self.endpoint, "the node is not responding", reason="hung")
 
     @overload

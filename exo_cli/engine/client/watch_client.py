@@ -122,7 +122,7 @@ class ReconnectingClient:
                         try:
                             event = next(events)
                         except StopIteration as stop:
-                            return cast("ResultT", request.method.add_aliases(stop.value))
+                            return cast("ResultT", stop.value)
                         disconnected_at = None  # An event shows that the connection works again.
                         backoff = _INITIAL_BACKOFF_SECONDS
                         params |= _resume_params(event)

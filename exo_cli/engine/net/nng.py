@@ -41,8 +41,9 @@ from exo_cli.engine.net.nng_patches import (
 _REBIND_TIMEOUT_SECONDS = 5.0
 
 WRONG_SECRET = "wrong_secret"
+HANDSHAKE_TIMEOUT = "handshake timeout"
 # Rejection reasons by nng listener or dialer statistic. The other statistics count normal disconnects.
-_REJECTION_STATS = {b"auth": WRONG_SECRET, b"proto": "no_node", b"timeout": "silent"}
+_REJECTION_STATS = {b"auth": WRONG_SECRET, b"proto": "not an exo node", b"timeout": HANDSHAKE_TIMEOUT}
 
 
 class NngSocket:

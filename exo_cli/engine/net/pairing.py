@@ -37,12 +37,11 @@ MAX_LINE_BYTES = 1024
 CONNECTION_TIMEOUT_SECONDS = 10.0
 MAX_IDLE_CONNECTIONS = 16
 _MAX_LOGGED_REJECTIONS = 64
-# These strings are part of journal counter names.
 _REJECTION_REASONS = {
-    "wrong": "wrong code",
-    "used": "used code",
-    "old": "old code",
-    "closed": "code after too many wrong ones",
+    "wrong": "incorrect join code",
+    "used": "reused join code",
+    "old": "expired join code",
+    "closed": "revoked join code",
 }
 _LOG = logging.getLogger(__name__)
 _MessageT = TypeVar("_MessageT", bound=FrozenModel)
@@ -114,7 +113,7 @@ class PairingServer:
                 except Exception:
                     _LOG.exception("pairing connection failed")
             if request is None:
-                self._count_rejection("nonsense")
+                self._count_rejection("malformed join request")
 
     async def _receive_request(self, stream: trio.SocketStream, scope: trio.CancelScope) -> PairingRequest:
         """Read the client's first message. Until then the connection is idle, and a newer one may cancel `scope`."""
@@ -169,7 +168,7 @@ class PairingServer:
 
     def _count_rejection(self, reason: str) -> None:
         self.rejection_count += 1
-        self._on_reject(f"{reason} at the door")  # The journal's counter names call the pairing server "the door".
+        self._on_reject(reason)
 
 
 async def _exchange_keys(stream: trio.SocketStream, code: JoinCode, request: PairingRequest) -> SessionKey | None:

@@ -39,6 +39,7 @@ from exo_cli.engine.net.contract import (
 from exo_cli.engine.net.handshakes import HandshakeReaper
 from exo_cli.engine.net.interfaces import default_host
 from exo_cli.engine.net.nng import (
+    HANDSHAKE_TIMEOUT,
     WRONG_SECRET,
     NngSocket,
     Publisher,
@@ -391,7 +392,7 @@ class NngTransport:
         while not self._closed:
             if self._reaper.is_due(trio.current_time()):
                 authenticated_ports = set[int]().union(*(sock.peer_ports for sock in self._listeners))
-                self._rejections["silent"] += self._reaper.reap(authenticated_ports, trio.current_time())
+                self._rejections[HANDSHAKE_TIMEOUT] += self._reaper.reap(authenticated_ports, trio.current_time())
             await trio.sleep(self._reaper.poll_seconds)
 
     async def _reconnect_idle_subscriptions(self) -> None:

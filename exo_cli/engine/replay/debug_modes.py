@@ -23,7 +23,6 @@ from exo_cli.engine.core.invariants.findings import Finding
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.protocol.log_format import MAX_LOG_LINE_BYTES, BadLineError, NewerFormatError
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.log_editing import InMemoryLog, evaluate_edit, find_first_index, minimize_events
 from exo_cli.engine.core.replay.recording import (
@@ -293,15 +292,13 @@ def check_edited_log(path: str, without: Sequence[int], added: Sequence[tuple[in
         )
     edited_events = log.apply_edits(without, [(index, _load_event(Path(file))) for index, file in added])
     result = evaluate_edit(log, edited_events)
-    item: EditCheck = {
+    return {
         "findings": [finding.to_dict() for finding in result.findings.sorted_by_index()],
         "removed": [finding.to_dict() for finding in result.vanished],
         "new": [finding.to_dict() for finding in result.new],
         "hosts": dict(names.hosts),
         "fails_check": result.findings.fails_check,
     }
-    # Programs written against earlier releases read some keys under their old names, so include both names.
-    return cast("EditCheck", add_aliases("EditCheck", item))
 
 
 def _load_event(file: Path) -> Event:

@@ -30,7 +30,6 @@ from exo_cli.engine.core.protocol.device_json import device_item
 from exo_cli.engine.core.protocol.instance_json import instance_items, needed_downloads
 from exo_cli.engine.core.protocol.link_json import link_problem_items
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.quorum import diagnose_no_quorum
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
 from exo_cli.engine.core.scheduler.failure_remedies import find_failure, list_failure_hints
@@ -91,8 +90,7 @@ def no_master_error(node: RpcContext) -> ExoError | None:
         return None
     attempts = "".join(f"\n  {address}: {reason}" for address, reason in link.peer_errors.items())
     message = f"this node has not found a master yet{attempts or ': no peer has responded'}"
-    details = add_aliases("Node", {"peer_errors": dict(link.peer_errors)})
-    return UnavailableError(message, "exo node show", code="no_master", details=details)
+    return UnavailableError(message, "exo node show", code="no_master", details={"peer_errors": dict(link.peer_errors)})
 
 
 def node_items(node: RpcContext, state: State | None = None) -> list[rpc.Node]:

@@ -68,11 +68,11 @@ def bind(
     method: rpc.Method[..., ParamsT, ResultT, EventT],
     handler: Callable[[ParamsT, rpc.Emit[EventT]], Awaitable[ResultT]],
 ) -> dict[str, RpcMethod]:
-    """Return `{method name: wrapper}`. The wrapper validates the params and adds old key names to the result."""
+    """Return `{method name: wrapper}`. The wrapper validates the params."""
 
     async def run(params: JsonObject, emit: rpc.Emit[Any]) -> JsonObject:
         result = await handler(validate_params(method.params, params), emit)
-        return cast("JsonObject", method.add_aliases(result))
+        return cast("JsonObject", result)
 
     return {method.name: run}
 

@@ -1,6 +1,6 @@
 """The JSON reports of `exo replay`, as their builders, the formatters and `exo schema` know them.
 
-Scripts depend on class and key names: add keys, and rename only through `protocol.rpc.renames`.
+Scripts depend on class and key names: add keys, but do not rename them.
 """
 
 from collections.abc import Mapping

@@ -129,9 +129,9 @@ class DrainHandlers:
 def _blocker_item(blocker: DrainBlocker, *, force: bool = False) -> rpc.ProgressItem:
     """Describe an instance that blocks the drain, for a `progress` event."""
     instance = blocker.instance
-    status = "moving"
+    status = "migrating"
     if blocker.is_permanent:
-        status = "to be deleted" if force else "stays"
+        status = "to be deleted" if force else "cannot migrate"
     return {
         "instance_id": instance.instance_id,
         "model": instance.served_card.model_id,
@@ -300,7 +300,7 @@ class LeadershipHandlers:
         was_already_master = target["master"]
         result = await self._commands.submit(PromoteNode(node_id=node_id), params)
         # Progress items are mostly about models, so the key for their subject is "model", even for a node.
-        await emit({"type": "progress", "item": {"model": target["name"], "status": "takes over"}})
+        await emit({"type": "progress", "item": {"model": target["name"], "status": "becoming master"}})
         with trio.move_on_after(timeout):
             while self._node.state.master != node_id:
                 if node_id not in self._node.state.nodes:

@@ -140,7 +140,7 @@ class LocalModelHandlers:
                 is_still_running = error.code == "hashing"
                 if not is_still_running:
                     raise
-                await emit(progress_event(name, "fetching", error.message))
+                await emit(progress_event(name, "downloading", error.message))
 
     async def complete_model_response(self, name: str) -> rpc.ItemResult[rpc.Model]:
         """Build the response for a complete local model. Raises NotFoundError if there is none."""
@@ -168,7 +168,7 @@ class LocalModelHandlers:
         """Verify the checksums of `model` and return its files by outcome. Emits `progress`."""
         source = await resolve_model_source(self._node, params.get("model") or "")
         name = await resolve_stored_name(self._node, source)
-        on_progress = make_progress_callback(emit, name, "reading")
+        on_progress = make_progress_callback(emit, name, "verifying")
         report = await trio.to_thread.run_sync(self._node.store.verify, name, on_progress)
         item: rpc.Model = {
             "model": name,
@@ -400,7 +400,7 @@ class _DownloadMeter:
         if permille != self._last_permille:
             self._last_permille = permille
             self._update_detail(now, permille)
-        return progress_event(self._name, "fetching", self._detail, self._downloaded, self._total)
+        return progress_event(self._name, "downloading", self._detail, self._downloaded, self._total)
 
     def _update_detail(self, now: float, permille: int) -> None:
         """Rebuild the progress text: the percentage, plus the rate and time left once there are two samples."""
@@ -488,7 +488,7 @@ class ModelImportHandlers:
         source = await trio.to_thread.run_sync(self._node.store.model_path, card)
 
         async def report(done_bytes: int, total_bytes: int) -> None:
-            await emit(progress_event(name, "packing", f"to {bits or '4-8'} bits", done_bytes, total_bytes))
+            await emit(progress_event(name, "quantizing", f"to {bits or '4-8'} bits", done_bytes, total_bytes))
 
         await report(done_bytes=0, total_bytes=0)
         await _run_conversion(target, "--pack", source, target, str(bits or ""), on_progress=report)

@@ -39,7 +39,6 @@ from exo_cli.engine.core.protocol.instance_json import (
     instance_items,
     runner_items,
 )
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
@@ -500,8 +499,7 @@ class WatchHandlers:
         """Poll the task list once per second. Tasks that start and end between polls are missed."""
         last_items: object = None
         while True:
-            listing = await self._list_tasks({}, emit)
-            items = [add_aliases("Task", item) for item in listing["items"]]
+            items = (await self._list_tasks({}, emit))["items"]
             if items != last_items:
                 last_items = items
                 await emit(_changed_event(self._node.state, items, gap=False))

@@ -1,13 +1,13 @@
 """The RPC definitions: released names, parameter validation, and agreement with the models that they mirror."""
 
 import pytest
+from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases
 from pydantic import ValidationError
 
 from exo_cli.engine.core import chunks, tasks, topology
 from exo_cli.engine.core.placement import reports
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.benchmark import Workload
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases
 from exo_cli.engine.core.protocol.rpc.validation import validate_params
 from exo_cli.engine.core.scheduler import placement_candidates
 from exo_cli.engine.runner.protocol import Memory

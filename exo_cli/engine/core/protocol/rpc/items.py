@@ -1,6 +1,6 @@
 """The resources in RPC results, which `-o json` prints and `exo schema` describes.
 
-Scripts depend on class and key names: add keys, and rename only through `renames`. Sizes are in bytes, durations in
+Scripts depend on class and key names: add keys, but do not rename them. Sizes are in bytes, durations in
 seconds, times in RFC 3339 and layer ranges [start, end). Instances and presets also have the keys of their
 `placement_options`.
 """

@@ -1,11 +1,10 @@
 """The generic types that tie an RPC method to its parameters, result and events."""
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, cast
 
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.rpc.calls import format_help
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases as add_aliases_for_kind
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -41,17 +40,6 @@ class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
 
     def __call__(self, *args: Keywords.args, **params: Keywords.kwargs) -> "Request[ResultT, EventT]":
         return Request(self, params, has_positional=bool(args))
-
-    def add_aliases(self, result: Any) -> Any:
-        """Return `result` with every renamed JSON key present under both its new and its old name."""
-        # The renames depend on the kind of resource in the result, such as "Node". The result's type tells the kind.
-        if type_args := get_args(self._result):  # A generic type, such as `ListResult[Node]`.
-            resource_type = type_args[0]
-        else:  # A plain TypedDict, which may have a field such as `item: Node`.
-            field_types = getattr(self._result, "__annotations__", {})
-            resource_type = field_types.get("item")
-        kind = getattr(resource_type, "__name__", "")  # Empty if the result has no resource, so nothing is added.
-        return add_aliases_for_kind(kind, result, within=("item", "items"))
 
 
 class Request(Generic[_ResultT_co, _EventT_co]):
