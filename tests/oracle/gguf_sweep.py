@@ -22,7 +22,7 @@ CLASS_NAMES = {
 }
 """The converter's classes that are named neither after the model type nor as in transformers."""
 SAME_FAMILY = {"bailing_moe_v3": "bailing_hybrid", "kimi_vl": "deepseek_v3", "kimi_k25": "deepseek_v3"}
-UNVERIFIED = "transformers has it under another name, and exo has not yet compared the two implementations."
+UNVERIFIED = "transformers has it under another name, and exo has not compared the two implementations."
 REASONS = {
     "apertus": "The parameters of its activation are metadata, which the importer cannot turn into weights.",
     "bailing_hybrid": "Its delta attention has no mapping yet.",
@@ -71,8 +71,8 @@ engines differ after the original context length (8,192 tokens in Mistral Small 
 
 ## Default engine
 
-On a CPU, exo prefers MLX only if every layer of a file is of a kind that it was [measured](performance.md) to run at
-least as fast as llama.cpp:
+On a CPU, exo prefers MLX only if every layer of a file is of a kind that it was [measured](performance.md#layers-of-larger-models)
+to run about as fast as llama.cpp, or faster:
 
 {kinds}
 
