@@ -311,7 +311,7 @@ CRITERIA = (
     Criterion("has a shorter context", _select_agent_contexts),
     Criterion("runs partly on CPUs", _select_wholly_on_gpus),
     Criterion("changes more of the former layout", _least(_measure_change)),
-    Criterion("is slower", _select_enough_nodes),
+    Criterion("is slower than a split", _select_enough_nodes),
     Criterion("uses more nodes for little gain", _least(lambda each: len(each.plan.shards))),
     Criterion("comes later in --nodes", _least(_list_requested_positions)),
     Criterion("is slower", _select_fast),
@@ -322,7 +322,9 @@ CRITERIA = (
     Criterion("has a slower link", _select_fast_links),
     Criterion("is no better than mlx", _least(lambda each: each.plan.problem.command.engine != "mlx")),
     Criterion("is no better on these nodes", _least(_list_positions)),
-    Criterion("is slower", _least(lambda each: each.plan.problem.is_auto and round(each.plan.expected_seconds, 2))),
+    Criterion(
+        "is slightly slower", _least(lambda each: each.plan.problem.is_auto and round(each.plan.expected_seconds, 2))
+    ),
 )
 
 
