@@ -21,7 +21,6 @@ from mlx import nn
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 
-from exo_cli.compat.patches import PATCHES, VERSION_BOUNDS
 from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -31,6 +30,7 @@ from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.inference.mlx.loading.model_check import STORED_DTYPES
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
+from exo_cli.engine.inference.patch_registry import PATCHES, VERSION_BOUNDS
 from exo_cli.engine.net import nng_patches
 from exo_cli.engine.net.transport import NngTransport
 from exo_cli.engine.runner import blas
@@ -98,9 +98,8 @@ def test_only_registered_modules_patch_dependencies():
     words = ("patches.", ".__class__", "sys.modules", "mx.", "__pydantic_")  # much faster to find than the idiom
     modules = [name for patch in PATCHES.values() for name in patch.modules.split()]
     registered = {Path(find_spec(resolve_name(name, "exo_cli.engine")).origin) for name in modules}
-    mechanisms = {Path(patches.__file__), Path(find_spec("exo_cli.compat").origin)}
     files = [path.resolve() for package in ("exo_cli", "exo_serve") for path in (ROOT / package).rglob("*.py")]
-    texts = {path: path.read_text() for path in set(files) - registered - mechanisms}
+    texts = {path: path.read_text() for path in set(files) - registered - {Path(patches.__file__)}}
     assert [path for path, text in texts.items() if any(word in text for word in words) and idiom.search(text)] == []
 
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from exo_cli import columns
 from exo_cli.ui import views
 from exo_cli.ui.display_names import DisplayNames
 from exo_cli.ui.rich_console import RichConsole
@@ -40,10 +39,6 @@ def test_shared_unknown_and_embedded_node_ids_stay_and_are_looked_up_once():
     names = DisplayNames(replies.pop)
     for _ in range(2):
         assert names.substitute(f"{a},{b} {gone} /logs/{a}") == f"desk,{b} {gone} /logs/{a}"
-
-
-def test_released_alignment_function_still_truncates():
-    assert columns.aligned([("x" * 20, "end")], frozenset({0}), 15) == ["xxxxxxxxx…  end"]
 
 
 @pytest.mark.parametrize(

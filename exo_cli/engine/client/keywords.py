@@ -15,7 +15,7 @@ from exo_cli.engine.core.protocol.rpc.calls import CHANGES, METADATA_KEYWORDS, l
 from exo_cli.engine.core.protocol.rpc.request import to_request
 
 _METHODS = {method.name: method for method in vars(rpc).values() if isinstance(method, rpc.Method)}
-_INTERNAL_MODULES = ("exo_cli.api", "exo_cli.compat", "exo_cli.engine.client", "contextlib")
+_INTERNAL_MODULES = ("exo_cli.api", "exo_cli.engine.client", "contextlib")
 _TARGET_WORDS = ("node", "host", "hostname", "machine", "endpoint", "name", "id", "target")
 _GENERIC_WORDS = frozenset({"", "id", "at", "is", "seconds", "tokens"})
 

@@ -10,7 +10,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
-from exo_cli.compat import adapt
 from exo_cli.engine.core.adoption import ServerStatus
 from exo_cli.engine.core.chunks import (
     Embeddings,
@@ -329,15 +328,15 @@ def import_engine(name: str) -> None:
             module.import_libraries()
 
 
-def create_engine(setting: EngineConfig) -> Engine:
-    """Create the engine that the configuration `setting` asks for.
+def create_engine(config: EngineConfig) -> Engine:
+    """Create the engine that `config` asks for.
 
     The configuration's instance names its engine as `name` or `name:argument`. Built-in engines override plugins.
 
     Raises:
         EngineError: The engine is unknown or its argument is invalid.
     """
-    name, _, argument = setting.instance.engine.partition(":")
+    name, _, argument = config.instance.engine.partition(":")
     factory: Factory
     if name in ENGINES and not is_disabled(name):
         module, attribute = ENGINES[name]
@@ -346,6 +345,4 @@ def create_engine(setting: EngineConfig) -> Engine:
         factory = plugin.load()
     else:
         raise EngineError(f"unknown engine {name!a} (available: {', '.join(available_engines())})", "no_engine")
-    engine: Engine = factory(setting, argument)
-    adapt(engine, Engine)  # An older plugin may use old method names. This adds the current names, in place.
-    return engine
+    return factory(config, argument)

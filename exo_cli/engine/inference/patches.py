@@ -1,4 +1,4 @@
-"""The ways in which engines alter MLX, mlx-lm, mlx-vlm and transformers. `exo_cli.compat.patches` lists each use."""
+"""The ways in which engines alter MLX, mlx-lm, mlx-vlm and transformers. `patch_registry` lists each use."""
 
 import sys
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""Workarounds that need the private interfaces of pynng and nng. `exo_cli.compat.patches` lists them."""
+"""Workarounds that need the private interfaces of pynng and nng. `inference.patch_registry` lists them."""
 
 import contextlib
 import ctypes

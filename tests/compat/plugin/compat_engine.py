@@ -4,9 +4,8 @@ import base64
 import json
 import struct
 
-from exo_cli.engine.core.shards import draft_name
-
 from exo_cli.engine.core.chunks import Embeddings, Usage
+from exo_cli.engine.core.instance import display_value
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import EmbeddingParams
 from exo_cli.engine.inference import Engine, GenerationResult, LoadResult, TextDelta
@@ -35,7 +34,7 @@ class EchoEngine(Engine):
             "options": [
                 instance.context_tokens,
                 instance.kv_bits,
-                draft_name(instance.effective_draft),
+                display_value(instance.effective_draft),
                 instance.transport,
             ],
             "messages": {message.role: message.content for message in params.messages},

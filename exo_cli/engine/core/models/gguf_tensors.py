@@ -121,7 +121,6 @@ def _second_scalar_rows(config: Config) -> list[Rows]:
     return _scalar_rows(config, config["linear_num_value_heads"])
 
 
-OUTER_TENSORS = {"token_embd": "model.embed_tokens", "output_norm": "model.norm", "output": "lm_head"}
 INTERLEAVED_QK: Tensors = {
     "attn_q": _deinterleave("self_attn.q_proj", "num_attention_heads"),
     "attn_k": _deinterleave("self_attn.k_proj", "num_key_value_heads"),

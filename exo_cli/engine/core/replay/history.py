@@ -399,11 +399,6 @@ class EntityHistory:
         """The index of the first record after the omitted rows, or None if none were omitted."""
         return self._rows[MAX_HISTORY_ROWS // 4][1]["index"] if self.n_omitted else None
 
-    @property
-    def best_matches(self) -> list[EntityKey]:
-        """The entities whose ID equals the prefix, or all prefix matches if there are none."""
-        return [entity for entity in self.entities if entity[1] == self.id_prefix] or list(self.entities)
-
     def get_rows(self, entity_id: str) -> list[EventRow]:
         return [event_row for entity_ids, event_row in self._rows if entity_id in entity_ids]
 
