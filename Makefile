@@ -125,7 +125,7 @@ bench: llamacpp llama-server
 	@.venv/bin/python -m bench
 
 docs: ready
-	@.venv/bin/python -m exo_cli.manual write
+	@.venv/bin/python -m tools.manual write
 
 site: ready
 	@.venv/bin/zensical build --strict --clean

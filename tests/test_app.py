@@ -13,9 +13,9 @@ import typer
 
 from exo_cli import app as app_module
 from exo_cli.app import main
+from exo_cli.command_table import build_root_command, iter_subcommands
 from exo_cli.config.settings import _iter_parameters
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
-from exo_cli.manual import build_root_command, iter_subcommands
 from exo_cli.plugins.loader import load_bundled_plugins
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat, reply_with_events
 from tests.support.tiers import sample_first

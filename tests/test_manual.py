@@ -9,13 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli import manual
+from exo_cli.command_table import build_root_command, iter_subcommands, visible_options
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.invariants.convergence import CONVERGENCE_RULES
 from exo_cli.engine.core.invariants.findings import PERMANENT_KINDS
 from exo_cli.engine.core.replay.upstream import COUNTED_EVENT_TYPES, TRANSLATORS
 from tests.support.system_requirements import require_programs
 from tests.support.tiers import sample
+from tools.manual import __main__ as manual
+from tools.manual.roff import escape_roff, markdown_to_man
 
 CHECKOUT = Path(__file__).parents[1]
 PAGES = sorted((CHECKOUT / "man").glob("man*/*"))
@@ -32,7 +34,7 @@ def test_generated_pages_are_independent_of_hash_seed(seed):
     """Some option names come from sets, whose order depends on the hash seed."""
     environment = {**os.environ, "PYTHONHASHSEED": seed}
     process = subprocess.run(
-        [sys.executable, "-m", "exo_cli.manual", "check"], capture_output=True, text=True, check=False, env=environment
+        [sys.executable, "-m", "tools.manual", "check"], capture_output=True, text=True, check=False, env=environment
     )
     assert (process.returncode, process.stderr) == (0, "")
 
@@ -49,7 +51,7 @@ def test_check_reports_stale_files_and_write_regenerates_them(tmp_path, monkeypa
     codes.write_text(codes.read_text().replace(".B 6 timeout", ".B 6 late"))
     assert manual.main(["check"]) == 1
     stderr = capsys.readouterr().err
-    assert "man/man1/exo-place.1 is out of date; run: python -m exo_cli.manual write" in stderr
+    assert "man/man1/exo-place.1 is out of date; run: make docs" in stderr
     assert "exo-gone.1" in stderr
     assert "man/man7/exo-exit-codes.7: 6 is late, expected timeout" in stderr
     codes.write_text(codes.read_text().replace(".B 6 late", ".B 6 timeout"))
@@ -62,14 +64,14 @@ def test_generator_without_subcommand_exits_2():
 
 
 def test_every_visible_option_is_documented():
-    root, context = manual.build_root_command()
+    root, context = build_root_command()
 
     def check(command, context, name):
         page_text = (CHECKOUT / f"man/man1/{name}.1").read_text()
-        for option in manual.visible_options(command, context):
+        for option in visible_options(command, context):
             for flag in (*option.opts, *option.secondary_opts):
-                assert manual.escape_roff(flag) in page_text, (name, flag)
-        for child_name, child, child_context in manual.iter_subcommands(command, context):
+                assert escape_roff(flag) in page_text, (name, flag)
+        for child_name, child, child_context in iter_subcommands(command, context):
             check(child, child_context, f"{name}-{child_name}")
 
     check(root, context, "exo")
@@ -91,11 +93,11 @@ def test_every_exit_code_is_documented(code):
     ],
 )
 def test_roff_special_characters_are_escaped(text, escaped):
-    assert manual.escape_roff(text) == escaped
+    assert escape_roff(text) == escaped
 
 
 def test_text_after_a_heading_and_code_starts_a_paragraph():
-    page = manual.markdown_to_man("# Title\n\n## Usage\n\n```sh\nexo\n```\n\nText\n", "exo", ".TH")
+    page = markdown_to_man("# Title\n\n## Usage\n\n```sh\nexo\n```\n\nText\n", "exo", ".TH")
     assert page.endswith(".fi\n.PP\nText\n")
 
 
@@ -103,7 +105,7 @@ def test_text_after_a_heading_and_code_starts_a_paragraph():
 def test_pages_are_plain_ascii_with_a_name_line(page):
     text = page.read_bytes().decode("ascii")
     stem = page.name.rpartition(".")[0]
-    assert f"\n.SH NAME\n{manual.escape_roff(stem)} \\- " in text
+    assert f"\n.SH NAME\n{escape_roff(stem)} \\- " in text
     assert all(len(line) < 200 for line in text.splitlines())
 
 

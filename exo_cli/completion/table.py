@@ -1,6 +1,6 @@
 """The command table: every command's help, subcommands, options and arguments, without importing the commands.
 
-`exo_cli.manual` generates it on first use. Like bytecode, it is cached in `__pycache__` until a source file changes. A
+`exo_cli.command_table` builds it on first use. Like bytecode, it is cached in `__pycache__` until a source changes. A
 read-only installation uses exo's cache directory instead. Shell completion imports this module, so keep it cheap.
 """
 
@@ -20,7 +20,7 @@ _table: "dict[str, Any]" = {}
 
 
 def load_command_table() -> "dict[str, Any]":
-    """Return the root command's entry, as `manual.render_completion_table` describes it. Raises InternalError."""
+    """Return the root command's entry, as `render_completion_table` describes it. Raises InternalError."""
     if not _table:
         _table.update(_read_cached_table() or _generate_table())
     return _table
@@ -46,7 +46,7 @@ def _generate_table() -> "dict[str, Any]":
     from exo_cli.engine.core.errors import InternalError
     from exo_cli.engine.system.software.installation import reinstall_command
 
-    command = [sys.executable, "-m", "exo_cli.manual", "table"]
+    command = [sys.executable, "-m", "exo_cli.command_table"]
     process = subprocess.run(command, cwd=_IMPORT_ROOT, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     if process.returncode != 0:
         reason = process.stderr.decode(errors="replace").strip().rpartition("\n")[2]

@@ -1,6 +1,6 @@
 """JSON Schemas for `-o json` output, one file per document kind.
 
-`protocol.rpc`, `documents` and `replay.reports` define the documents, and `generate` renders the files. This module
+`protocol.rpc`, `documents` and `replay.reports` define the documents, and `make docs` renders the files. This module
 only reads the files, so commands avoid importing pydantic. A definition that several schemas share is stored in one
 file, to which the others refer.
 """

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from exo_cli.command_table import build_root_command, iter_subcommands
 from exo_cli.completion import candidates as complete
 from exo_cli.completion.candidates import find_candidates, split_partial_line
 from exo_cli.engine.system.home.paths import find_paths
-from exo_cli.manual import build_root_command, iter_subcommands
 from tests.support.fake_rpc_server import FakeNode, reply_with
 from tests.support.system_requirements import require_programs
 

@@ -51,6 +51,6 @@ def test_unwritable_installation_uses_the_home_and_repairs_a_damaged_cache(insta
 
 
 def test_failed_generation_is_reported_and_hides_no_other_error(installation):
-    (installation / "exo_cli/manual.py").write_text("import absent_package")
+    (installation / "exo_cli/command_table.py").write_text("import absent_package")
     assert "error: cannot load exo's commands: ModuleNotFoundError" in run(installation, "ls").stderr
     assert run(installation, "node", "list").returncode == 5

@@ -48,8 +48,8 @@ def check_node(params, folder):
     from exo_cli.engine.rpc.handlers.instances import plan_item
     from exo_cli.engine.rpc.handlers.placement_resolver import ResolvedPlacement, build_place_command
     from exo_cli.engine.store.presets import Preset, PresetStore
-    from exo_cli.schemas.generate import render_schema_files
     from tests.support.builders import make_card, make_instance, make_state
+    from tools.manual.schemas import render_schema_files
 
     def build(**changes):
         return build_place_command(params | changes, make_card("tiny"), "mlx", [])

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Mapping
 from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.fallbacks import FALLBACK_TYPES
 from exo_cli.engine.core.health import CONDITION_TYPES, Impact
-from exo_cli.support_table import render_table
-from exo_cli.ui.roff import roff_to_markdown
 from exo_serve.routes import GUEST_ROUTES, ROUTES
+from tools.manual.roff import roff_to_markdown
+from tools.manual.support_table import render_table
 
 # The file name and title of each handwritten man page.
 _TOPICS = {
