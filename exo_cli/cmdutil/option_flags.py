@@ -1,58 +1,14 @@
-"""The command-line form of placement options, derived from `core.placement_options`."""
+"""Parse the values of placement options' flags into RPC parameters."""
 
-import inspect
 import re
-from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Literal, TypeVar, get_args
-
-import typer
+from collections.abc import Mapping
+from typing import Any
 
 from exo_cli.api import UsageError, normalize_model_name, parse_keep_alive
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.placement_options import HelpGroup, Option, PlacementOptions, options_of
+from exo_cli.engine.core.placement_options import Option, PlacementOptions, options_of
 
-_CommandT = TypeVar("_CommandT", bound=Callable[..., None])
 _HELP_HINT = "exo place --help"
-
-
-def with_option_flags(scope: type) -> Callable[[_CommandT], _CommandT]:
-    """Decorate a command with a flag for each option that the class `scope` declares. `**flags` gets the values."""
-
-    def decorate(command: _CommandT) -> _CommandT:
-        parameters = inspect.signature(command).parameters.values()
-        own_parameters = [parameter for parameter in parameters if parameter.kind is not parameter.VAR_KEYWORD]
-        options = options_of(scope)
-        group_order = get_args(HelpGroup)
-        keys_in_help_order = sorted(options, key=lambda key: group_order.index(options[key].group))
-        flag_parameters = [_build_parameter(key, options[key]) for key in keys_in_help_order]
-        vars(command)["__signature__"] = inspect.Signature([*own_parameters, *flag_parameters])  # typer reads it
-        return command
-
-    return decorate
-
-
-def _build_parameter(key: str, option: Option) -> inspect.Parameter:
-    """Build the typer parameter of a placement option. Lists and durations arrive as text, to be parsed later."""
-    is_list = option.value_type is tuple
-    is_duration = option.metavar == "TIME"
-    value_type: Any = str if is_list or is_duration else option.value_type
-    if option.choices:
-        value_type = Literal[option.choices]
-    can_be_negated = option.value_type is bool and option.default is not False  # Off by default needs no --no-... form.
-    declaration = f"{option.flag}/{option.flag_for(False)}" if can_be_negated else option.flag  # --x/--no-x, or --x
-    typer_option = typer.Option(
-        declaration,
-        help=option.help,
-        metavar=option.metavar,
-        min=option.minimum,
-        max=option.maximum,
-        show_default=option.default_help or True,
-        rich_help_panel=f"{option.group} options",
-    )
-    default = None if is_list else option.default
-    return inspect.Parameter(
-        key, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[value_type, typer_option]
-    )
 
 
 def parse_option_flags(flags: Mapping[str, Any]) -> JsonObject:

@@ -21,8 +21,9 @@ from exo_cli.api import (
     call_model_rpc,
     normalize_model_name,
 )
-from exo_cli.cmdutil.option_flags import parse_option_flags, with_option_flags
+from exo_cli.cmdutil.option_flags import parse_option_flags
 from exo_cli.config import chat_options
+from exo_cli.config.flag_parameters import with_option_flags
 from exo_cli.config.input_files import load_json, read_text
 from exo_cli.config.modelfile import Modelfile, parse_modelfile
 from exo_cli.engine.core.hints import Hint, quote
@@ -55,29 +56,15 @@ ModelfileOption = Annotated[
 Replace = Annotated[bool, typer.Option("--replace", help="Overwrite an existing preset with this name.")]
 
 
-@with_option_flags(PresetOptions)
+@with_option_flags(PresetOptions, chat_options.StoredOptions)
 def add(
     ctx: typer.Context,
     name: PresetNameArgument = None,
     source: BaseModelOption = None,
-    system: chat_options.System = None,
-    system_file: chat_options.SystemFile = None,
-    temperature: chat_options.Temperature = None,
-    top_p: chat_options.TopP = None,
-    top_k: chat_options.TopK = None,
-    min_p: chat_options.MinP = None,
-    repetition_penalty: chat_options.RepetitionPenalty = None,
-    repetition_context: chat_options.RepetitionContext = None,
-    presence_penalty: chat_options.PresencePenalty = None,
-    frequency_penalty: chat_options.FrequencyPenalty = None,
-    logit_bias: chat_options.LogitBias = None,
     file: PresetFileOption = None,
     replace: Replace = False,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
-    max_tokens: chat_options.MaxTokens = None,
-    seed: chat_options.Seed = None,
-    stop: chat_options.Stop = None,
     modelfile: ModelfileOption = None,
     **flags: Any,
 ) -> None:
@@ -103,15 +90,15 @@ def add(
     overrides = {
         "name": name,
         "from": normalize_model_name(source) if source else source,
-        "system": chat_options.read_system_prompt(ctx),  # from `system` or `system_file`
-        "stop": stop or None,  # An empty list also counts as not given.
-    } | parse_option_flags(flags)  # `flags` holds the options that the decorator adds, such as --context.
+        "system": chat_options.read_system_prompt(ctx),
+        "stop": flags["stop"] or None,  # An empty list also counts as not given.
+    } | parse_option_flags(flags)
     params |= {key: value for key, value in overrides.items() if value is not None}
-    if logit_bias:
+    if logit_bias := flags["logit_bias"]:
         params["logit_bias"] = [
             chat_options.parse_logit_bias_option(bias, "exo models add NAME") for bias in logit_bias
         ]
-    if sampling := chat_options.build_sampling_params(ctx.params):  # from `temperature`, `top_p` and the like
+    if sampling := chat_options.build_sampling_params(flags):
         params["sampling"] = {**(params.get("sampling") or {}), **sampling}
 
     required_options = {"name": "NAME", "from": "--from"}

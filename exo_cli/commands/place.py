@@ -7,7 +7,8 @@ from typing import Annotated, Any, cast
 import typer
 
 from exo_cli.api import BadDataError, EndpointOption, ExitCode, Host, OutputOption, UsageError, normalize_model_name
-from exo_cli.cmdutil.option_flags import parse_option_flags, with_option_flags
+from exo_cli.cmdutil.option_flags import parse_option_flags
+from exo_cli.config.flag_parameters import with_option_flags
 from exo_cli.config.input_files import load_json
 from exo_cli.config.settings import implicit_options
 from exo_cli.engine.client import Client

@@ -1,6 +1,7 @@
 """The options of commands that generate text, and their conversion to the parameters of a chat request.
 
-The functions read `ctx.params` by name, so a command must name its parameters as `exo chat` does.
+A command takes them all with `@with_option_flags(RequestOptions)`, or some with annotations such as `TopP`.
+The functions read `ctx.params` by name, so a command must then name its parameters as `RequestOptions` does.
 """
 
 import json
@@ -10,12 +11,15 @@ from typing import Annotated, Any, Literal, cast
 
 import typer
 
+from exo_cli.config.flag_parameters import build_annotation
+from exo_cli.config.flag_parameters import with_option_flags as with_option_flags
 from exo_cli.config.settings import implicit_options
 from exo_cli.config.short_schemas import build_field_schema, build_label_schema
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import parse_logit_bias
-from exo_cli.engine.store.parameters import SAMPLING_OPTIONS as SAMPLING_OPTIONS
+from exo_cli.engine.core.sampling_options import SAMPLING_OPTIONS as SAMPLING_OPTIONS
+from exo_cli.engine.core.sampling_options import SamplingOptions
 from exo_cli.engine.store.parameters import WHOLE_CONTEXT as WHOLE_CONTEXT
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 
@@ -27,90 +31,6 @@ ResponseFormat = Annotated[
 ReasoningEffort = Annotated[
     Literal["low", "medium", "high"] | None,
     typer.Option(help="Reasoning effort, for models that have such levels.", show_default="the model's"),
-]
-MaxTokens = Annotated[
-    int | None,
-    typer.Option(
-        min=1,
-        metavar="N",
-        help="Maximum number of tokens to generate, including reasoning.",
-        show_default="the remaining context",
-    ),
-]
-Temperature = Annotated[
-    float | None,
-    typer.Option(
-        min=0,
-        max=10,
-        metavar="T",
-        help="Sampling temperature; 0 is greedy decoding.",
-        show_default="the model's, else 0.7",
-    ),
-]
-TopP = Annotated[
-    float | None,
-    typer.Option(
-        min=0.001,
-        max=1,
-        metavar="P",
-        help="Nucleus sampling threshold; 1 disables it.",
-        show_default="the model's, else 1.0",
-    ),
-]
-TopK = Annotated[
-    int | None,
-    typer.Option(
-        min=0,
-        metavar="N",
-        help="Sample from the N most likely tokens; 0 disables it.",
-        show_default="the model's, else 0",
-    ),
-]
-MinP = Annotated[
-    float | None,
-    typer.Option(
-        min=0,
-        max=1,
-        metavar="P",
-        help="Minimum probability relative to the most likely token; 0 disables it.",
-        show_default="the model's, else 0.0",
-    ),
-]
-RepetitionPenalty = Annotated[
-    float | None,
-    typer.Option(
-        min=0.01,
-        max=10,
-        metavar="P",
-        help="Values above 1 penalize recent prompt and response tokens.",
-        show_default="the model's, else 1.0",
-    ),
-]
-RepetitionContext = Annotated[
-    int | None,
-    typer.Option(
-        min=1, metavar="N", help="Number of recent tokens that the repetition penalty covers.", show_default="64"
-    ),
-]
-PresencePenalty = Annotated[
-    float | None,
-    typer.Option(
-        min=-2,
-        max=2,
-        metavar="P",
-        help="Penalize tokens that already appear in the response.",
-        show_default="the model's, else 0.0",
-    ),
-]
-FrequencyPenalty = Annotated[
-    float | None,
-    typer.Option(
-        min=-2,
-        max=2,
-        metavar="P",
-        help="Penalize tokens by how often they appear in the response.",
-        show_default="the model's, else 0.0",
-    ),
 ]
 LogitBias = Annotated[
     list[str] | None,
@@ -125,12 +45,6 @@ Labels = Annotated[
 ShortSchema = Annotated[
     str | None,
     typer.Option(metavar="FIELDS", help="Answer with these fields, as JSON. Example: 'name, age int, mood happy|sad'."),
-]
-Seed = Annotated[
-    int | None,
-    typer.Option(
-        min=0, max=2**32 - 1, metavar="N", help="Random seed for reproducible sampling.", show_default="random"
-    ),
 ]
 Stop = Annotated[
     list[str] | None, typer.Option(metavar="TEXT", help="Stop sequence, excluded from the response; repeatable.")
@@ -147,6 +61,36 @@ Tools = Annotated[
     str | None,
     typer.Option(metavar="FILE", help="JSON file of tool definitions (- for stdin). Tool calls print as JSON."),
 ]
+
+
+class StoredOptions(SamplingOptions):
+    """The options of a request that a preset can hold."""
+
+    system: System
+    system_file: SystemFile
+    stop: Stop
+    logit_bias: LogitBias
+
+
+class RequestOptions(StoredOptions):
+    """The options of a chat request."""
+
+    think: Think
+    reasoning_effort: ReasoningEffort
+    labels: Labels
+    schema: ShortSchema
+    json_schema: JsonSchema
+    response_format: ResponseFormat
+    tools: Tools
+
+
+def __getattr__(name: str) -> Any:
+    """Return the annotation of one sampling option: `TopP` for `top_p`."""
+    for key, option in SAMPLING_OPTIONS.items():
+        if name == key.title().replace("_", ""):
+            return build_annotation(option)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 _TOOLS_HINT = """echo '[{"name": "weather", "parameters": {"type": "object"}}]' | exo chat --tools - PROMPT"""
 _TOOL_FIELDS = ("name", "description", "parameters")
@@ -202,10 +146,15 @@ JSON_OBJECT_SCHEMA = '{"type": "object"}'
 
 def build_sampling_params(options: Mapping[str, Any]) -> JsonObject:
     """Return the sampling parameters that are set in the command's options."""
-    params = {name: options[name] for name in SAMPLING_OPTIONS if options[name] is not None}
+    params = {name: options[name] for name in SAMPLING_OPTIONS if options.get(name) is not None}
     if options.get("labels"):
         params.setdefault("temperature", 0.0)
     return params
+
+
+def list_input_files(options: Mapping[str, Any]) -> list[str | None]:
+    """Return the values of the options that name a file, or `-` for stdin."""
+    return [options["system_file"], options["json_schema"], options["tools"]]
 
 
 def build_request_options(ctx: typer.Context, warn: Callable[[str], None]) -> JsonObject:

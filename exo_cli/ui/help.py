@@ -30,10 +30,6 @@ COMMAND_GROUPS = {
     },
 }
 
-_SAMPLING = (
-    "--temperature --top-p --top-k --min-p --repetition-penalty --repetition-context --presence-penalty "
-    "--frequency-penalty --logit-bias"
-)
 _NODE_GROUPS = {
     "HTTP server options": "--serve --api-key-file",
     "Network options": "--listen --advertise --peer --beacon --interface --prefer-link --rdma",
@@ -47,19 +43,19 @@ OPTION_GROUPS = {
         "Model options": "--model --place --start --keep-alive --timeout",
         "Input options": "--file --image --system --system-file --stdin --interactive",
         "History options": "--continue --conversation --history",
-        "Response options": "--max-tokens --stop --top-logprobs --raw --stats",
+        "Response options": "--stop --top-logprobs --raw --stats",
         "Structured output options": _STRUCTURED_OUTPUT,
         "Reasoning options": "--think --reasoning-effort --hide-thinking",
-        "Sampling options": f"{_SAMPLING} --seed",
+        "Sampling options": "--logit-bias",
     },
     "batch": {
         "Prompt options": "--template --template-file --system --system-file",
         "Input options": "--input-format --header --quotes --sheet --encoding --skip-bad",
         "Result options": "--out --preview --delimiter",
         "Model options": "--model --spread --place --start",
-        "Response options": "--max-tokens --stop --think --reasoning-effort",
+        "Response options": "--stop --think --reasoning-effort",
         "Structured output options": _STRUCTURED_OUTPUT,
-        "Sampling options": f"{_SAMPLING} --seed",
+        "Sampling options": "--logit-bias",
         "Embedding options": "--embed --prompt-name --truncate --dimensions",
     },
     "embed": {
@@ -83,7 +79,7 @@ OPTION_GROUPS = {
         "Export options": "--export --redact",
         "Log reading options": "--at --from --to --strict --skip-bad --skip-unknown",
     },
-    "models add": {"Sampling options": _SAMPLING},
+    "models add": {"Response options": "--stop", "Sampling options": "--logit-bias"},
     "node start": {**_NODE_GROUPS, "Debugging options": "--record --chaos"},
     "node restart": {**_NODE_GROUPS, "Consistency options": "--vote --fsync", "Debugging options": "--record --chaos"},
     "node service install": {**_NODE_GROUPS, "Debugging options": "--record"},
@@ -294,7 +290,9 @@ def _write_long_help(command: Any, path: str, ctx: Any, formatter: Any) -> None:
         options[flag] = _format_long_row(option)
         if panel := option.rich_help_panel:  # Generated flags and plugins name their own groups.
             panels[panel] = f"{panels.get(panel, '')} {flag}"
-    groups, ungrouped = _group_rows(options, panels | OPTION_GROUPS.get(path, {}) | _SHARED_GROUPS)
+    for title, flags in OPTION_GROUPS.get(path, {}).items():  # A listed group starts with its generated flags.
+        panels[title] = f"{panels.pop(title, '')} {flags}"
+    groups, ungrouped = _group_rows(options, panels | _SHARED_GROUPS)
     _write_groups(formatter, {"Arguments": arguments, "Options": ungrouped})
     _write_groups(formatter, groups)
     _write_examples(formatter, find_examples(path))

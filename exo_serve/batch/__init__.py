@@ -4,7 +4,7 @@ import codecs
 import os
 from functools import cache, partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -24,14 +24,11 @@ from exo_cli.api import (
 from exo_serve.batch.rows import HELP_HINT, MODELS_HINT, InputFormat, RowReader
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-_CHAT_OPTIONS = (
-    *chat_options.SAMPLING_OPTIONS, *chat_options.SCHEMA_OPTIONS, "system", "system_file", "logit_bias", "stop",
-    "tools", "think", "reasoning_effort",
-)  # fmt: skip
 _EMBEDDING_OPTIONS = ("dimensions", "prompt_name", "truncate")
 
 
 @app.command()
+@chat_options.with_option_flags(chat_options.RequestOptions)
 def batch(
     ctx: typer.Context,
     files: Annotated[
@@ -99,35 +96,15 @@ def batch(
     truncate: Annotated[
         bool, typer.Option("--truncate", help="Truncate texts that exceed the context instead of failing their rows.")
     ] = False,
-    system: chat_options.System = None,
-    system_file: chat_options.SystemFile = None,
-    max_tokens: chat_options.MaxTokens = None,
-    temperature: chat_options.Temperature = None,
-    top_p: chat_options.TopP = None,
-    top_k: chat_options.TopK = None,
-    min_p: chat_options.MinP = None,
-    repetition_penalty: chat_options.RepetitionPenalty = None,
-    repetition_context: chat_options.RepetitionContext = None,
-    presence_penalty: chat_options.PresencePenalty = None,
-    frequency_penalty: chat_options.FrequencyPenalty = None,
-    logit_bias: chat_options.LogitBias = None,
-    seed: chat_options.Seed = None,
-    stop: chat_options.Stop = None,
-    response_format: chat_options.ResponseFormat = None,
-    json_schema: chat_options.JsonSchema = None,
-    tools: chat_options.Tools = None,
-    think: chat_options.Think = None,
-    reasoning_effort: chat_options.ReasoningEffort = None,
     start: Annotated[
         bool, typer.Option("--start/--no-start", help="Start a temporary node if none is running.")
     ] = True,
     place: Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")] = True,
     endpoint: EndpointOption = None,
-    labels: chat_options.Labels = None,
-    schema: chat_options.ShortSchema = None,
     skip_bad: Annotated[
         bool, typer.Option("--skip-bad", help="Give a malformed row an error and run the others, instead of none.")
     ] = False,
+    **chat_flags: Any,
 ) -> None:
     """Answer a prompt for each row of a table or file.
 
@@ -138,11 +115,11 @@ def batch(
     Exit with code 12 if the input has a malformed row, and with code 7 if the file is finished but some rows failed.
     """
     host = Host.of(ctx)
-    if [*files, template_file, system_file, json_schema, tools].count("-") > 1:
+    if [*files, template_file, *chat_options.list_input_files(chat_flags)].count("-") > 1:
         raise UsageError("only one argument or option can read stdin (-)", HELP_HINT)
     _check_output(ctx, out, delimiter, preview)
     for param in ctx.command.params:
-        if param.name in (_CHAT_OPTIONS if embed else _EMBEDDING_OPTIONS) and _is_on_command_line(ctx, param.name):
+        if param.name in (chat_flags if embed else _EMBEDDING_OPTIONS) and _is_on_command_line(ctx, param.name):
             flags = "/".join([*param.opts, *param.secondary_opts])
             raise UsageError(f"{flags} {'cannot be used with' if embed else 'requires'} --embed", HELP_HINT)
     if template_file is not None:
@@ -160,7 +137,7 @@ def batch(
     from exo_serve.batch.requests import RequestBuilder
 
     chat_defaults = chat_options.build_request_options(ctx, host.console.info)
-    chat_defaults |= {"sampling": chat_options.build_sampling_params(ctx.params), "stop": [*(stop or ())]}
+    chat_defaults |= {"sampling": chat_options.build_sampling_params(chat_flags), "stop": chat_flags["stop"] or []}
     builder = RequestBuilder(
         model=model,
         find_default_model=cache(partial(_find_placed_model, host, embeds=embed)),

@@ -11,6 +11,7 @@ import typer
 from exo_cli.api import Console
 from exo_cli.commands import ALIASES, COMMANDS
 from exo_cli.completion.table import load_command_table
+from exo_cli.engine.core.sampling_options import SAMPLING_OPTIONS
 from exo_cli.ui.help import COMMAND_GROUPS, COMMON_OPTIONS, EXAMPLES, OPTION_GROUPS, install_help
 from tests.support.tiers import sample_first
 
@@ -41,7 +42,9 @@ def test_options_are_listed_under_their_group(exo, path):
     text = exo(*path.split(), "--help").out
     for title, flags in OPTION_GROUPS[path].items():
         section = text.partition(f"\n{title}:\n")[2].partition("\n\n")[0]
-        assert re.findall(r"^  (?:-\w, )?(--[\w-]+)", section, re.MULTILINE) == flags.split()
+        listed = re.findall(r"^  (?:-\w, )?(--[\w-]+)", section, re.MULTILINE)
+        generated = [option.flag for option in SAMPLING_OPTIONS.values() if f"{option.group} options" == title]
+        assert listed == (generated if path in ("chat", "batch", "models add") else []) + flags.split()
     assert all(flag in text for flag in find_command(path.split())["options"])
 
 

@@ -8,8 +8,8 @@ from pydantic import TypeAdapter, create_model
 from exo_cli.engine.client.port_probe import PortProbe
 from exo_cli.engine.core import state
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.instance import OptionsModel
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.options_model import OptionsModel
 from exo_cli.engine.core.placement_options import InstanceOptions, PresetOptions
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.validation import to_pydantic

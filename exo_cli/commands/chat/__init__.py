@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -109,6 +109,7 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
 
 @app.command()
+@chat_options.with_option_flags(chat_options.RequestOptions)
 def chat(
     ctx: typer.Context,
     prompt: Annotated[
@@ -118,23 +119,7 @@ def chat(
     model: Model = None,
     file: File = None,
     image: ImageFile = None,
-    system: chat_options.System = None,
-    max_tokens: chat_options.MaxTokens = None,
-    temperature: chat_options.Temperature = None,
-    top_p: chat_options.TopP = None,
-    top_k: chat_options.TopK = None,
-    min_p: chat_options.MinP = None,
-    repetition_penalty: chat_options.RepetitionPenalty = None,
-    repetition_context: chat_options.RepetitionContext = None,
-    presence_penalty: chat_options.PresencePenalty = None,
-    frequency_penalty: chat_options.FrequencyPenalty = None,
-    logit_bias: chat_options.LogitBias = None,
-    json_schema: chat_options.JsonSchema = None,
     top_logprobs: TopLogprobs = None,
-    seed: chat_options.Seed = None,
-    stop: chat_options.Stop = None,
-    think: chat_options.Think = None,
-    tools: chat_options.Tools = None,
     timeout: Timeout = None,
     read_stdin: Stdin = True,
     start: Start = True,
@@ -144,16 +129,12 @@ def chat(
     output: Output = AnswerFormat.TEXT,
     endpoint: EndpointOption = None,
     history: History = True,
-    system_file: chat_options.SystemFile = None,
     resume: Continue = False,
     keep_alive: KeepAlive = None,
-    response_format: chat_options.ResponseFormat = None,
-    reasoning_effort: chat_options.ReasoningEffort = None,
     hide_thinking: HideThinking = False,
     interactive: Interactive = False,
-    labels: chat_options.Labels = None,
-    schema: chat_options.ShortSchema = None,
     conversation_id: ConversationId = None,
+    **flags: Any,
 ) -> None:
     """Chat with a model.
 
@@ -174,15 +155,15 @@ def chat(
     prompt_argument = " ".join(prompt) if prompt else None
     files = file or []
     images = image or []
-    is_stdin_free = _is_stdin_free([prompt_argument, tools, json_schema, system_file, *files, *images])
+    is_stdin_free = _is_stdin_free([prompt_argument, *chat_options.list_input_files(flags), *files, *images])
     cli_option_names = ctx.params.keys() - implicit_options(ctx).keys()  # the options on the command line
     requested_model = normalize_model_name(model) if model else model
     conversation = Conversation(
         model=requested_model,  # Placing the model replaces this with the full model ID or the preset's name.
         requested_model=requested_model,  # This keeps the name that the user gave.
         auto_place=place,
-        sampling=chat_options.build_sampling_params(ctx.params),
-        stop=stop or [],
+        sampling=chat_options.build_sampling_params(flags),
+        stop=flags["stop"] or [],
         timeout_seconds=timeout,
         format=host.resolve_format(output, is_given=is_option_set(ctx, "output")),
         stats=stats,

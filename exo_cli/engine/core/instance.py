@@ -7,9 +7,9 @@ every layer with tensor parallelism. Layer ranges are half-open: [start_layer, e
 from collections.abc import Sequence
 from functools import partial
 from operator import eq, not_
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, BaseModel, Field
+from pydantic import AfterValidator, Field
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import MAX_DEVICES, DeviceReservation, OffloadPlan
@@ -18,6 +18,7 @@ from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName, NodeId, RunnerId
 from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 from exo_cli.engine.core.models.tensor_split import MAX_SHARE, WHOLE, TensorSlice
+from exo_cli.engine.core.options_model import OptionsModel
 from exo_cli.engine.core.placement_options import InstanceOptions, ProcessorKind, Transport, option_values, options_of
 from exo_cli.engine.core.strategies import AUTO_STRATEGY, STRATEGIES, load_strategy
 
@@ -36,21 +37,6 @@ RequestedStrategy = Annotated[
 Precision = Literal["stored", "float32"]
 Draft = ModelCard | Literal["lookup", "mtp", "none"]
 """The source of draft tokens for speculative decoding: a draft model, prompt lookup, the MTP head, or none."""
-
-
-class OptionsModel(BaseModel):
-    """Base of pydantic models that inherit options from a mixin of `placement_options`."""
-
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Turn each inherited option into a pydantic field with its default and bounds, unless `cls` redeclares it."""
-        super().__init_subclass__(**kwargs)
-        for key, option in options_of(cls).items():
-            if key in vars(cls):
-                continue
-            is_default = partial(eq, option.default)
-            # An option added after protocol 1 is not serialized at its default, so older states keep their hashes.
-            exclude_if = is_default if option.since_protocol > 1 else None
-            setattr(cls, key, Field(option.default, ge=option.minimum, le=option.maximum, exclude_if=exclude_if))
 
 
 class ResolvedOptions(InstanceOptions, OptionsModel, FrozenModel):

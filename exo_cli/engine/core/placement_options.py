@@ -2,7 +2,7 @@
 
 Flags, RPC parameters, placement file keys, presets, hints, JSON keys and the fields of `PlaceInstance` and `Instance`
 all derive from the classes below. The class that declares an option decides how far it travels. They are plain mixins,
-because short commands cannot afford to import pydantic; `instance.OptionsModel` turns them into validated fields.
+because short commands cannot afford to import pydantic; `OptionsModel` turns them into validated fields.
 """
 
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ ProcessorKind = Literal["cpu", "gpu"]
 DRAFT_KEYWORDS = ("lookup", "mtp", "none")
 UNLOAD_WHEN_IDLE_SECONDS = 1
 """A keep-alive that only unloads an instance after its running requests. Later instances do not inherit it."""
-HelpGroup = Literal["Model", "Sharding", "Scheduling"]
+HelpGroup = Literal["Model", "Sharding", "Scheduling", "Response", "Sampling"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +45,7 @@ class Option:
     choices: tuple[object, ...] = ()
     keywords: tuple[str, ...] = ()
     minimum: int | None = None
+    exclusive_minimum: int | None = None
     maximum: int | None = None
     in_files: bool = True
     since_protocol: int = 1
@@ -52,6 +53,9 @@ class Option:
 
     def is_set(self, value: object) -> bool:
         return value is not None and value != self.default
+
+    def describe_default(self) -> str | None:
+        return self.default_help
 
     def flag_for(self, value: object) -> str:
         return self.flag.replace("--", "--no-") if value is False else self.flag

@@ -7,19 +7,12 @@ from typing import Any, cast
 
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import EngineOptions, options_of
+from exo_cli.engine.core.sampling_options import SAMPLING_OPTIONS
 
-SAMPLING_OPTIONS = (
-    "temperature", "top_p", "top_k", "min_p", "repetition_penalty", "repetition_context", "presence_penalty",
-    "frequency_penalty", "max_tokens", "seed",
-)  # fmt: skip
 WHOLE_CONTEXT = 1 << 30
 """A token count larger than any context length."""
-OLLAMA_NAMES = {
-    "context_tokens": "num_ctx",
-    "max_tokens": "num_predict",
-    "repetition_penalty": "repeat_penalty",
-    "repetition_context": "repeat_last_n",
-}
+OLLAMA_NAMES = {key: option.ollama_name for key, option in SAMPLING_OPTIONS.items() if option.ollama_name}
+OLLAMA_NAMES["context_tokens"] = "num_ctx"
 _ENGINE_PARAMETERS = [key for key in options_of(EngineOptions) if key != "adapter"]  # ADAPTER is an instruction.
 PARAMETERS = ("context_tokens", *SAMPLING_OPTIONS, "stop", "logit_bias", *_ENGINE_PARAMETERS)
 KEYS = {key: key for key in PARAMETERS} | {name: key for key, name in OLLAMA_NAMES.items()}

@@ -16,9 +16,9 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import BadDataError, UsageError, format_validation_error
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.ids import validate_model_name
-from exo_cli.engine.core.instance import OptionsModel
 from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.options_model import OptionsModel
 from exo_cli.engine.core.placement_options import PresetOptions
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import MAX_STOP_STRINGS, Bias, ChatMessage, ChatParams, StopString

@@ -17,6 +17,7 @@ from importlib.resources import files
 from pydantic import ValidationError
 
 from exo_cli.engine.core.sampling import DEFAULT_SAMPLING, Sampling
+from exo_cli.engine.core.sampling_options import SAMPLING_OPTIONS
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.store.catalogue import load_builtin_catalog
 
@@ -24,16 +25,7 @@ MODES = ("chat", "reasoning", "agent")
 """A response without reasoning, one with reasoning, and one with reasoning and tools."""
 _FORMAT_SUFFIX = re.compile(r"(?:[-.](?:gguf|mlx|mtp|dwq|ud|\d+bit|(?:bf|f|fp|mxfp|nvfp)\d+|i?q\d\w*|\d+-of-\d+))+$")
 _MAKER_PREFIX = re.compile(r"^(?:[a-z-]+_|meta-|nvidia-)")
-_CONFIG_KEYS = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "presence_penalty", "frequency_penalty")
 _NO_PENALTIES = {"presence_penalty": None, "repetition_penalty": None}
-_GGUF_KEYS = {
-    "temperature": "temp",
-    "top_p": "top_p",
-    "top_k": "top_k",
-    "min_p": "min_p",
-    "repetition_penalty": "penalty_repeat",
-    "repetition_context": "penalty_last_n",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,13 +94,14 @@ def _strip_packaging(model_id: str) -> str:
 
 def parse_generation_config(config: Mapping[str, object]) -> Sampling:
     """Return the defaults in generation_config.json. `do_sample: false` means greedy decoding."""
-    values = {name: config.get(name) for name in _CONFIG_KEYS}
+    values = {name: config.get(name) for name, option in SAMPLING_OPTIONS.items() if option.in_generation_config}
     return _keep_valid(values | {"temperature": 0.0} if config.get("do_sample") is False else values)
 
 
 def parse_gguf_sampling(metadata: Mapping[str, object]) -> Sampling:
     """Return the defaults that llama.cpp's converter copies from generation_config.json."""
-    return _keep_valid({name: metadata.get(f"general.sampling.{key}") for name, key in _GGUF_KEYS.items()})
+    keys = {name: option.gguf_key for name, option in SAMPLING_OPTIONS.items() if option.gguf_key}
+    return _keep_valid({name: metadata.get(f"general.sampling.{key}") for name, key in keys.items()})
 
 
 def _keep_valid(values: Mapping[str, object]) -> Sampling:

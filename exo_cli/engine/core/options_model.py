@@ -1,0 +1,27 @@
+"""Turn declared options into validated fields."""
+
+from functools import partial
+from operator import eq
+from typing import Any
+
+from pydantic import BaseModel, Field
+
+from exo_cli.engine.core.placement_options import options_of
+
+
+class OptionsModel(BaseModel):
+    """Base of pydantic models that inherit options from a mixin of `placement_options` or `sampling_options`."""
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        """Turn each inherited option into a pydantic field with its default and bounds, unless `cls` redeclares it."""
+        super().__init_subclass__(**kwargs)
+        for key, option in options_of(cls).items():
+            if key in vars(cls):
+                continue
+            is_default = partial(eq, option.default)
+            # An option added after protocol 1 is not serialized at its default, so older states keep their hashes.
+            exclude_if = is_default if option.since_protocol > 1 else None
+            field = Field(
+                option.default, ge=option.minimum, gt=option.exclusive_minimum, le=option.maximum, exclude_if=exclude_if
+            )
+            setattr(cls, key, field)
