@@ -9,7 +9,7 @@ from typing import Annotated, cast
 from pydantic import ConfigDict, Field, WithJsonSchema
 
 from exo_cli import __version__
-from exo_cli.api import ConflictError, ExoError, UsageError, rpc
+from exo_cli.api import ConflictError, ExoError, rpc
 from exo_serve.apis import ollama, openai
 from exo_serve.context import ServerContext
 from exo_serve.generation import ChoiceDelta, NodeRequest
@@ -94,7 +94,7 @@ async def follow_events(context: ServerContext, exchange: Exchange) -> None:
     query = exchange.request.query_params.multi_items()
     if last_event_id := exchange.request.headers.get("last-event-id"):
         query = [(name, value) for name, value in query if name not in EventsQuery.model_fields]
-        query.append(("cursor" if ":" in last_event_id else "after", last_event_id))
+        query.append(("cursor", last_event_id))
     start = parse_query(query, EventsQuery)
     await exchange.read_body()  # Required before a stream can watch for a disconnect.
     if exchange.request.method == "HEAD":  # the stream would never end
@@ -103,26 +103,21 @@ async def follow_events(context: ServerContext, exchange: Exchange) -> None:
         return
     params = cast("rpc.EventsParams", {"follow": True, **start.model_dump(exclude_none=True)})
     with context.open_generation("events-", NodeRequest(rpc.events, [params])) as generation:
-        await stream_generation(exchange, generation, RecordSerializer(has_cursor_ids=start.cursor is not None))
+        await stream_generation(exchange, generation, RecordSerializer())
 
 
 class RecordSerializer(StreamSerializer):
-    """Serializes log records as server-sent events. Their IDs are indexes, or cursors if the client sent one."""
+    """Serializes log records as server-sent events. Their IDs are cursors."""
 
-    def __init__(self, *, has_cursor_ids: bool) -> None:
-        self._has_cursor_ids = has_cursor_ids
+    def __init__(self) -> None:
         self._cursor: str | None = None
 
     def serialize_delta(self, piece: ChoiceDelta) -> bytes:
         """Serialize a log record, or the initial comment that gives the starting index."""
         event = cast("rpc.RecordEvent", piece.event)
-        self._cursor = event.get("cursor")
-        if self._has_cursor_ids and self._cursor is None:
-            raise UsageError("the running node is too old for cursors", "exo node restart")
+        self._cursor = event["cursor"]
         if event["type"] == "record":
-            record = {**event["record"], "cursor": self._cursor} if self._cursor else event["record"]
-            event_id = self._cursor if self._has_cursor_ids else record["index"]
-            return f"id: {event_id}\n".encode() + encode_sse(record)
+            return f"id: {self._cursor}\n".encode() + encode_sse({**event["record"], "cursor": self._cursor})
         warning = f": warning: {event['warning']}\n" if "warning" in event else ""
         return f": after {event['after']}\n{warning}\n".encode()
 

@@ -400,11 +400,9 @@ def search(
 def fit(
     ctx: typer.Context,
     words: KeywordsArgument = None,
-    list_all: Annotated[
-        bool, typer.Option("--all", help="List every model that fits or matches, as in a pipe.")
-    ] = False,
+    list_all: Annotated[bool, typer.Option("--all", help="List every model that fits or matches.")] = False,
     recommended: Annotated[
-        bool, typer.Option("--recommended", help="List the recommendations, in a pipe or any output format too.")
+        bool, typer.Option("--recommended", help="List the recommendations with --output too.")
     ] = False,
     output: OutputOption = None,
     headers: HeadersOption = True,
@@ -412,10 +410,10 @@ def fit(
 ) -> None:
     """Recommend models for your machines, or list all that fit.
 
-    On a terminal, recommends a model for chat, coding agents, vision and embeddings, and says what one more machine
-    would add. With --all, in a pipe or with --output, lists the catalog models that fit now, largest first. With
-    keywords, such as qwen3 or vision, lists the matching models, and why any do not fit. A terminal gets one screen of
-    them, after the recommendation for a purpose.
+    Recommends a model for chat, coding agents, vision and embeddings, and says what one more machine would add. With
+    --all, --output or --fields, lists the catalog models that fit now, largest first. With keywords, such as qwen3 or
+    vision, lists the matching models, and why any do not fit. A terminal gets one screen of them, after the
+    recommendation for a purpose.
 
     Without a running node, checks this machine only. Memory is estimated as in exo place. Speeds are rough estimates
     for one request, from a node's measured speed or else its memory bandwidth.
@@ -431,12 +429,10 @@ def fit(
         _print_fits(host, words or (), only_best_matches=is_terminal_table and not list_all)
         return
 
-    # Without options or keywords, a terminal gets recommendations if possible. Otherwise list every model that fits.
-    if is_terminal_table and _print_recommendations(host, as_prose=True, skip_if_unavailable=True):
+    has_default_output = host.output in {None, Format.TABLE} and not host.fields
+    if has_default_output and _print_recommendations(host, as_prose=is_terminal_table, skip_if_unavailable=True):
         return
     _print_fits(host, words=(), only_best_matches=False)
-    if host.format is Format.PLAIN:
-        host.console.info("for recommendations: exo models fit --recommended")
 
 
 def _print_fits(host: Host, words: Sequence[str], *, only_best_matches: bool) -> None:

@@ -88,32 +88,29 @@ def why(
     ] = "",
     output: OutputOption = None,
     endpoint: EndpointOption = None,
-    rules: Annotated[bool, typer.Option("--rules", help="List every planner rule on a terminal too.")] = False,
+    rules: Annotated[bool, typer.Option("--rules", help="List each planner rule, and what blocks it.")] = False,
 ) -> None:
-    """Explain what each runner is doing or waiting for.
-
-    Piped output also lists each planner rule and the condition that prevents it.
-    """
+    """Explain what each runner is doing or waiting for."""
     host = Host.of(ctx)
     reply = host.call(rpc.why(id=_normalize_selector(subject)))
     if not host.allows_summary:  # JSON, names or --fields
         host.show_list(replay.PLANNER_REASON, reply)
     elif not reply["items"]:
         host.console.info("no model is placed")
-    elif host.format is Format.TABLE and host.console.on_terminal:
-        _print_reasons_on_terminal(host, reply["items"], list_rules=rules)
     else:
-        for line in replay.format_planner_reasons(reply["items"]):
-            host.console.data(line)
+        _print_reasons(host, reply["items"], list_rules=rules)
 
 
-def _print_reasons_on_terminal(host: Host, reasons: list[rpc.Reason], *, list_rules: bool) -> None:
+def _print_reasons(host: Host, reasons: list[rpc.Reason], *, list_rules: bool) -> None:
     if list_rules:
         lines: Iterable[str] = replay.format_planner_reasons(reasons)
     else:
         lines = summarize_runners(reasons, *_fetch_runners_and_instances(host))
     for line in lines:
-        host.console.prose(sanitize(host.console.names.substitute_message(line)))
+        if host.format is Format.TABLE and host.console.on_terminal:
+            host.console.prose(sanitize(host.console.names.substitute_message(line)))
+        else:
+            host.console.data(sanitize(line))
 
 
 def _fetch_runners_and_instances(host: Host) -> tuple[list[rpc.Runner], list[rpc.Instance]]:

@@ -41,7 +41,7 @@ def make_instance_item(instance_id, model):
 
 
 def test_duplicate_model_under_alias_is_rejected(exo, node):
-    node(instances=reply_with({"items": []}), place=reply_with({"item": {"model": "org/a", "fitting": []}}))
+    node(instances=reply_with({"items": []}), place=reply_with({"item": {"model": "org/a", "matching_instances": []}}))
     outcome = exo("apply", "-f", "-", stdin="[models.a]\n[models.'org/a']")
     assert outcome.code == 12
     assert "a and org/a are the same model" in outcome.err
@@ -56,7 +56,7 @@ def full_node(node):
 
         def place(params):
             if params.get("dry_run"):
-                return {"item": {"model": "big", "fitting": []}}
+                return {"item": {"model": "big", "matching_instances": []}}
             if not deleted_ids:
                 raise InfeasibleError("not enough memory", "exo models fit")
             return {"item": make_instance_item("i-3", "big")}
@@ -125,7 +125,7 @@ def test_node_that_cannot_plan_deletes_nothing_early(exo, full_node):
 def test_failed_instance_is_replaced(exo, node):
     node(
         instances=reply_with({"items": [make_instance_item("i-1", "a") | {"status": "failed"}]}),
-        place=reply_with({"item": {"model": "a", "fitting": ["i-1"]}}),
+        place=reply_with({"item": {"model": "a", "matching_instances": ["i-1"]}}),
         plan_rollout=reply_with({"items": [{"delete_first": ["i-1"]}]}),
     )
     created, deleted = json.loads(exo("diff", "-o", "json", "-f", "-", stdin="[models.a]").out)["items"]
@@ -138,7 +138,12 @@ def test_catalog_name_replaces_its_other_format_unless_that_is_listed(exo, node,
 
     def place(params):
         is_mlx = params["model"] == entry.repository
-        return {"item": {"model": entry.repository if is_mlx else entry.gguf, "fitting": ["i-1"] if is_mlx else []}}
+        return {
+            "item": {
+                "model": entry.repository if is_mlx else entry.gguf,
+                "matching_instances": ["i-1"] if is_mlx else [],
+            }
+        }
         yield {}
 
     node(
@@ -158,7 +163,7 @@ def test_placements_that_keep_changing_exit_11(exo, node, monkeypatch):
     monkeypatch.setattr(placement_file, "_MAX_PLANS", 2)
     node(
         instances=reply_with({"items": []}),
-        place=reply_with({"item": {"model": "a", "fitting": []}}),
+        place=reply_with({"item": {"model": "a", "matching_instances": []}}),
         plan_rollout=fail_with(ConflictError("changed", code="placements_changed")),
     ).hello = HELLO | {"protocol": 6}
     outcome = exo("apply", "-f", "-", stdin="[models.a]")

@@ -175,7 +175,11 @@ def test_rotate_requires_a_cluster_secret(exo):
 @pytest.mark.parametrize(("names", "expected"), [(["a"], "on 1 node;"), (["a", "b"], "on 2 nodes;")])
 def test_rotate_prints_only_the_fingerprint_to_stdout(exo, node, names, expected):
     write_secret(find_paths().secret, generate_secret())
-    node(rotate=reply_with({"item": {"fingerprint": "0badcafe", "nodes": names, "late": ["c"], "outside": ["d"]}}))
+    node(
+        rotate=reply_with(
+            {"item": {"fingerprint": "0badcafe", "nodes": names, "unconfirmed": ["c"], "excluded": ["d"]}}
+        )
+    )
     outcome = exo("cluster", "rotate")
     assert (outcome.code, outcome.out) == (0, "0badcafe\n")
     lines = outcome.err.splitlines()

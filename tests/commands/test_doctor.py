@@ -20,8 +20,8 @@ LOCAL_NODE = {
     "name": "fake",
     "read_only": None,
     "phase": "master",
-    "tried": {},
-    "unmet": [],
+    "peer_errors": {},
+    "uncontacted_seeds": [],
     "listen": None,
     "beacon": None,
     "chaos": None,
@@ -126,11 +126,7 @@ def test_report_keeps_diagnostics_and_redacts_secrets_and_names(exo, node, home,
     for private in ("anna", "private", "192.168", "desk", TOKEN, "n-aaaa"):
         assert private not in text, private
     report = json.loads(text)
-    failed_checks = {
-        finding["check"]
-        for finding in report["findings"]
-        if (finding["status"], finding["state"]) == ("failed", "wrong")
-    }
+    failed_checks = {finding["check"] for finding in report["findings"] if finding["status"] == "failed"}
     assert {"versions", "cluster"} <= failed_checks
     assert "2026-01-02T03:04:05Z WARNING exo: peer HOST:7101" in report["log"][0]
     assert len(report["state"]["nodes"]) == 1
@@ -158,6 +154,6 @@ def test_closed_port_has_a_standard_and_a_released_status(exo):
     address = f"127.0.0.1:{free_port()}"
     outcome = exo("doctor", "network", address, "-o", "json")
     document = json.loads(outcome.out)
-    assert (outcome.code, document["kind"], document["type"]) == (1, "ReachedList", "PortProbeList")
-    expected = {"service": "control", "part": "control", "status": "connection refused", "state": "nobody there"}
+    assert (outcome.code, document["kind"]) == (1, "PortProbeList")
+    expected = {"service": "control", "status": "connection refused"}
     assert document["items"][0].items() >= expected.items()

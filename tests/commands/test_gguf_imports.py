@@ -68,7 +68,7 @@ def test_legacy_imports_are_flagged(exo, home, config, dtype, n_weights, flagged
     save_file({f"{i}.weight": np.zeros((2, 2), dtype) for i in range(n_weights)}, folder / "model.safetensors")
     assert ("warning: old may be corrupt" in exo("models").err) is flagged
     item = show_model(exo, "old")
-    assert (item["status"], "warning" in item) == ("whole", flagged)
+    assert (item["state"], "warning" in item) == ("complete", flagged)
 
 
 @pytest.mark.usefixtures("home")
@@ -79,6 +79,6 @@ def test_cached_conversions_are_listed_and_removable(exo):
     assert folder.name in exo("models", "-o", "json").out
     assert folder.name in exo("ls", "-o", "jsonl").out
     item = show_model(exo, folder.name)
-    assert (item["keeper"], item["here_bytes"]) == ("cache", sum(file.stat().st_size for file in folder.iterdir()))
+    assert (item["source"], item["on_disk_bytes"]) == ("cache", sum(file.stat().st_size for file in folder.iterdir()))
     assert exo("models", "rm", folder.name).code == 0
     assert not folder.exists()

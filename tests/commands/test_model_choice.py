@@ -105,12 +105,14 @@ def test_launch_places_the_choice_with_its_options(idle_node, terminal, tmp_path
     assert sent(idle_node, "place")[0].items() >= {"model": "big", "context_tokens": 40960, "kv_bits": 8}.items()
 
 
-def test_fit_recommends_on_a_terminal_and_keeps_its_rows_in_a_pipe(idle_node, terminal, exo):
+def test_fit_recommends_on_a_terminal_and_in_a_pipe(idle_node, terminal, exo):
     idle_node.methods["fit_models"] = reply_with({"items": [{"model": "org/a", "name": "a"}]})
     fit = terminal("models", "fit")
     fit.wait_for_output("exo models fit --all")
     assert "Chat: big (20.0 GiB, 40k context, ~31 tok/s estimated, 2 nodes)\r\n  exo chat -m big\r\n" in fit.output
-    assert [line.split()[0] for line in exo("models", "fit").out.splitlines()] == ["MODEL", "a"]
+    assert "big" in exo("models", "fit").out.split()
+    assert exo("models", "fit").out == exo("models", "fit", "--recommended").out
+    assert [line.split()[0] for line in exo("models", "fit", "--all").out.splitlines()] == ["MODEL", "a"]
     assert json.loads(exo("models", "fit", "-o", "json").out)["kind"] == "ModelFitList"
     assert json.loads(exo("models", "fit", "--recommended", "-o", "json").out)["items"] == [BIG]
     assert exo("models", "fit", "--recommended", "qwen").code == 2

@@ -12,11 +12,11 @@ from tests.support.fake_hub import write_imported_model, write_stub_model
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 
 COMPLETE = {
-    "model": "org/tiny", "status": "whole", "here_bytes": 2048, "total_bytes": 2048, "keeper": "huggingface",
+    "model": "org/tiny", "state": "complete", "on_disk_bytes": 2048, "total_bytes": 2048, "source": "huggingface",
     "commit": "c" * 40, "missing": [], "instances": ["i-abc"], "path": "/cache/tiny",
 }  # fmt: skip
 PARTIAL = {
-    **COMPLETE, "status": "partial", "layers": [[0, 3], [5, 6]], "here_bytes": 1024, "missing": ["model.safetensors"],
+    **COMPLETE, "state": "partial", "layers": [[0, 3], [5, 6]], "on_disk_bytes": 1024, "missing": ["model.safetensors"],
     "path": "/models/org--tiny",
 }  # fmt: skip
 
@@ -72,8 +72,14 @@ def test_path_requires_a_complete_model(exo, node, items, expected):
     ],
 )
 def test_verify_exits_12_for_corrupt_or_missing_files(exo, node, overrides, code, expected):
-    item = {"model": "org/tiny", "path": "/models/org--tiny", "right": ["a"], "damaged": [], "missing": []} | overrides
-    progress = {"type": "progress", "item": {"model": "org/tiny", "status": "reading", "progress": "40 %"}}
+    item = {
+        "model": "org/tiny",
+        "path": "/models/org--tiny",
+        "verified": ["a"],
+        "damaged": [],
+        "missing": [],
+    } | overrides
+    progress = {"type": "progress", "item": {"model": "org/tiny", "status": "verifying", "progress": "40 %"}}
     node(verify_model=reply_with_events(progress, outcome={"item": item}))
     outcome = exo("models", "verify", "org/tiny")
     assert (outcome.code, outcome.err) == (code, f"org/tiny: reading, 40 %\n{expected}")
@@ -171,7 +177,7 @@ def test_import_stores_directory_under_model_name(exo, home, tmp_path, monkeypat
     monkeypatch.chdir(tmp_path)
     assert exo("models", "import", "My Model").out == f"{home}/models/My-Model\n"
     assert exo("models", "import", "My Model", "me/mine").out == f"{home}/models/me--mine\n"
-    assert json.loads(exo("models", "show", "me/mine", "-o", "json").out)["item"]["status"] == "whole"
+    assert json.loads(exo("models", "show", "me/mine", "-o", "json").out)["item"]["state"] == "complete"
     assert exo("models", "import", "My Model", "me/mine").code == 11
     rejected = exo("models", "import", "My Model", "qwen3-4b")
     assert (rejected.code, rejected.err.splitlines()[0]) == (

@@ -33,7 +33,7 @@ def test_convert_saves_quantized_model_under_new_name(models, program):
     assert shown["parameters"] == sum(weight.size for weight in weights.values())
     outcome = program("models", "convert", "org/tiny", "--bits", "8", "--to", "eight", "-o", "json", timeout=100)
     item = json.loads(outcome.out)["item"]
-    assert (item["model"], item["status"], item["path"]) == ("eight", "whole", f"{models}/eight")
+    assert (item["model"], item["state"], item["path"]) == ("eight", "complete", f"{models}/eight")
     assert (
         program("models", "convert", "eight").code == program("models", "convert", "org/tiny", "--bits", "5").code == 2
     )
@@ -63,7 +63,7 @@ def test_convert_accepts_hub_models_and_folders(models, program, monkeypatch, tm
         )
     assert outcome.code == 0, outcome.err
     item = json.loads(outcome.out)["item"]
-    assert (item["model"].removeprefix("org/"), item["status"], item["commit"]) == ("tiny-4bit", "whole", None)
+    assert (item["model"].removeprefix("org/"), item["state"], item["commit"]) == ("tiny-4bit", "complete", None)
 
 
 @pytest.mark.usefixtures("models")

@@ -15,7 +15,6 @@ from exo_cli.engine.core.errors import (
     UnavailableError,
     WaitTimeoutError,
 )
-from exo_cli.ui.console import Console
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 from tests.support.tiers import sample_first
 
@@ -156,7 +155,7 @@ PLANNED = {
             "reserved_bytes": 0,
         }
     ],
-    "wish": {"model": "/a/model", "nodes": ["n-a"], "layers": [30], "engine": "mlx"},
+    "request": {"model": "/a/model", "nodes": ["n-a"], "layers": [30], "engine": "mlx"},
 }
 
 
@@ -228,7 +227,7 @@ def test_place_applies_saved_plan(exo, node, tmp_path):
     (tmp_path / "plan.json").write_text(exo("place", "smollm2", "--dry-run", "-o", "json").out)
     assert exo("place", "--plan", str(tmp_path / "plan.json")).out == "i-abc\n"
     assert exo("place", "--plan", "-", "--dry-run", stdin=(tmp_path / "plan.json").read_text()).code == 0
-    expected = {**PLANNED["wish"], "planned_at": 8}
+    expected = {**PLANNED["request"], "planned_at": 8}
     for request, dry_run in ((requests[1], False), (requests[3], True)):
         params = {key: request["params"][key] for key in (*expected, "dry_run")}
         assert params == {**expected, "dry_run": dry_run}
@@ -385,17 +384,16 @@ def test_delete_exits_1_on_node_failure(exo, node):
     assert exo("delete", "i-a").code == 1
 
 
-def test_dry_run_all_adds_predictions_only_on_a_terminal(exo, node, monkeypatch):
-    default = {"strategy": "pipeline", "n_nodes": 1, "nodes": ["n-a"], "tokens_per_second": 2}
-    fastest = {**default, "nodes": ["n-b"], "tokens_per_second": 7, "is_auto": True}
+def test_dry_run_all_lists_every_plan_in_a_pipe(exo, node):
+    default = {"engine": "mlx", "strategy": "pipeline", "n_nodes": 1, "nodes": ["n-a"], "lost_because": "is slower"}
+    fastest = {**default, "engine": "llamacpp", "tokens_per_second": 7, "is_auto": True, "is_chosen": True}
     node(place=reply_with({"revision": 8, "items": [default, fastest]}))
     argv = ("place", "smollm2", "--dry-run", "--all", "-o", "plain")
     assert [" ".join(line.split()) for line in exo(*argv).out.splitlines()] == [
-        "STRATEGY NODES PLACEMENT LAYERS CONTEXT REQUIRED BLOCKER",
-        "pipeline 1 n-a - - - -",
+        "ENGINE STRATEGY NODES PLACEMENT LAYERS CONTEXT REQUIRED TOKENS/S SPEED LINKS VERDICT",
+        "mlx pipeline 1 n-a - - - - - - is slower",
+        "llamacpp pipeline 1 n-a - - - 7 (auto) - - chosen",
     ]
-    monkeypatch.setattr(Console, "on_terminal", True)
-    assert "7 (auto)" in exo(*argv).out
 
 
 def test_context_accepts_a_k_suffix(exo, node):

@@ -28,7 +28,7 @@ RUNNERS = [
     {"runner_id": f"i-{name}-0", "instance_id": f"i-{name}", "status": "RunnerReady", "model": f"m{name}",
      "node_id": "n-a", "memory": MEMORY} for name in "xy"
 ]  # fmt: skip
-TASKS = [{"task_id": "t-1", "phase": "writing", "model": "mx", "node_id": "n-a", "node": "desk", "tokens": 9,
+TASKS = [{"task_id": "t-1", "stage": "decode", "model": "mx", "node_id": "n-a", "node": "desk", "tokens": 9,
           "tokens_per_second": 41.5, "age_seconds": 2.0}]  # fmt: skip
 REASONS = [{"runner_id": "i-y-0", "node_id": "n-a", "status": "RunnerReady", "stuck": False,
             "rules": [{"rule": "load", "acts": False, "why": "it is ready"}]}]  # fmt: skip

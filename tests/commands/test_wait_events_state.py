@@ -99,8 +99,8 @@ def test_wait_fails_with_the_reason(exo, node, reason, code):
     [
         (["node", "list"], "nodes", {"node_id": "x", "state": "alive", "memory_available_bytes": 1}),
         (["runners"], "runners", {"runner_id": "x", "status": "RunnerReady"}),
-        (["tasks"], "tasks", {"task_id": "x", "phase": "reading", "age_seconds": 1}),
-        (["tasks", "list"], "tasks", {"task_id": "x", "phase": "reading", "age_seconds": 1}),
+        (["tasks"], "tasks", {"task_id": "x", "stage": "prefill", "age_seconds": 1}),
+        (["tasks", "list"], "tasks", {"task_id": "x", "stage": "prefill", "age_seconds": 1}),
     ],
 )
 def test_every_list_command_supports_watch(exo, node, args, resource, item):

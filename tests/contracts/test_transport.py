@@ -496,7 +496,7 @@ async def test_malformed_traffic_is_counted_without_disrupting_peers(garbage: li
         assert await client.request(node.address, b"a", timeout_seconds=60, data=True) == b"A"
         node.publish("events", b"1")
         await listener.wait_until(lambda: listener.numbers() == [1])
-        assert set(node.rejection_counts) & {"no_node", "wrong_secret"}
+        assert set(node.rejection_counts) & {"not an exo node", "wrong_secret"}
         assert client.rejection_counts == {}
         for connection in connections:
             connection.close()

@@ -71,11 +71,15 @@ def test_discovery_is_disabled_without_secret_or_with_no_beacon(new_home):
     homes[0].start()
     homes[1].start("--no-beacon")
     homes[2].start()
-    assert [home.show()["beacon"]["off"] for home in homes] == ["this node has no cluster secret", "--no-beacon", ""]
+    assert [home.show()["beacon"]["disabled_reason"] for home in homes] == [
+        "this node has no cluster secret",
+        "--no-beacon",
+        "",
+    ]
     wait_until(lambda: "no peers found" in homes[2].node.err, "the no-peers warning")
     assert homes[2].node.err.count("no peers found") == 1
-    assert "beacon disabled: --no-beacon" in homes[1].show()["alone"]
-    assert homes[0].show()["alone"] is None
+    assert "beacon disabled: --no-beacon" in homes[1].show()["isolation_warning"]
+    assert homes[0].show()["isolation_warning"] is None
     assert all(is_one_cluster(home) for home in homes)
 
 

@@ -77,11 +77,11 @@ def test_active_download_is_listed_with_progress(new_home):
 
         def list_active_downloads():
             items = home.call("cluster_models")["items"]
-            return [entry for entry in items if entry["status"] == "downloading" and entry["here_bytes"]]
+            return [entry for entry in items if entry["state"] == "downloading" and entry["on_disk_bytes"]]
 
         [item] = wait_until(list_active_downloads, "a download in the list")
         assert item["model"] == "org/tiny"
-        assert item["progress"] == f"{100 * item['here_bytes'] // item['total_bytes']} %"
+        assert item["progress"] == f"{100 * item['on_disk_bytes'] // item['total_bytes']} %"
         home.clear()
 
 

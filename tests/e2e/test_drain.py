@@ -90,5 +90,5 @@ def test_blocked_drain_offers_an_uncordon_and_a_forced_one_names_its_deletion(no
     desk.exo("node", "drain", "desk").ok()
     assert desk.exo("node", "drain", "laptop").failed(9).err.split("hint: ")[1] == "exo node uncordon desk\n"
     messages = desk.exo("node", "drain", "laptop", "--force", "--timeout", 0.5).ok().err
-    assert (f"the drain deleted m ({instance_id})" in messages, "stays" in messages) == (True, False)
+    assert (f"the drain deleted m ({instance_id})" in messages, "cannot migrate" in messages) == (True, False)
     assert "exo node drain laptop --force deleted it" in desk.exo("replay", "--why", instance_id).out

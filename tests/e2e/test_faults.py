@@ -140,7 +140,7 @@ def test_runners_why_explains_blocked_runner(home, scripts):
     with home.client() as client:
         placement = client.call("place", model="m", engine=f"scripted:{scripts['slow']}", new=True)["item"]
     wait_until(lambda: home.runners()[0]["status"] == "RunnerLoading", "a loading runner")
-    output = home.exo("runners", "why", placement["instance_id"]).ok().out
+    output = home.exo("runners", "why", "--rules", placement["instance_id"]).ok().out
     assert "warm up                runner is RunnerLoading" in output
     [row] = home.exo("runners", "why", "-o", "json").ok().items
     assert (row["runner_id"], row["stuck"]) == (placement["runners"][0], False)

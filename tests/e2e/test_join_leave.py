@@ -58,7 +58,7 @@ def test_node_joins_with_code_serves_chats_and_leaves(pair, script):
     wait_until(lambda: len(first.nodes()) == 1, "one node")
     assert [event["reason"] for event in first.events("NodeTimedOut")] == ["left"]
     assert [(row["model"], row["node_id"]) for row in first.runners()] == [("wide", None)], "only a pending placement"
-    assert first.exo("cluster", "rotate", "-o", "json").ok().item["outside"] == [], "a departed node is not locked out"
+    assert first.exo("cluster", "rotate", "-o", "json").ok().item["excluded"] == [], "a departed node is not locked out"
     assert second.exo("cluster", "leave", "--yes").ok().out == ""
 
 
@@ -103,7 +103,7 @@ def test_rejected_init_and_join_attempts_do_not_consume_code(pair, script):
     second.exo("cluster", "join", "-", "--listen", second.address, stdin=f"{new_code}@{address}\n").ok()
     assert first.call("cluster")["item"] | {"invitation": None, "refused": 2} == first.call("cluster")["item"]
     dropped = first.exo("status", "-o", "json").ok().item["dropped"]
-    assert (dropped["old code at the door"], dropped["wrong code at the door"]) == (1, 1)
+    assert (dropped["expired join code"], dropped["incorrect join code"]) == (1, 1)
     second.exo("cluster", "leave", "--yes").ok()
     second.exo("cluster", "join", f"{new_code}@{address}").failed(4, "was already used")
 

@@ -16,7 +16,7 @@ def test_kv_bits_in_place_presets_and_placement_files(new_home, tmp_path):
         assert (refusal.code, "cannot be quantized" in refusal.err) == (9, True), refusal.err
     plain, quantized = (home.call("place", model=str(model), kv_bits=bits, dry_run=True)["item"] for bits in (None, 4))
     assert quantized["needed_bytes"] < plain["needed_bytes"]
-    assert quantized["wish"]["kv_bits"] == 4
+    assert quantized["request"]["kv_bits"] == 4
 
     home.exo("models", "add", "small", "--from", model, "--kv-bits", 4).ok()
     assert home.exo("place", "small", "-o", "json", seconds=200).ok().item["kv_bits"] == 4

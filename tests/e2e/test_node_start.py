@@ -83,7 +83,7 @@ def test_restarted_node_does_not_wait_for_itself(new_home):
     home = new_home()
     for _ in range(2):
         home.start()
-        assert home.show()["unmet"] == []
+        assert home.show()["uncontacted_seeds"] == []
         home.stop()
 
 
@@ -94,7 +94,7 @@ def test_unresponsive_peer_is_reported(new_home):
     first.node.process.send_signal(signal.SIGSTOP)
     try:
         with second.fast_forward():
-            peer_errors = wait_until(lambda: second.show()["tried"], "a peer error")
+            peer_errors = wait_until(lambda: second.show()["peer_errors"], "a peer error")
     finally:
         first.node.process.send_signal(signal.SIGCONT)
     assert peer_errors == {first.address: "no response"}

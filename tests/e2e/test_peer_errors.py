@@ -67,7 +67,7 @@ def test_unreachable_peer_is_reported_and_retried(new_home):
     node = home.spawn("node", "start", "--listen", home.address, "--peer", f"127.0.0.1:{port}")
     wait_until(lambda: f"peer 127.0.0.1:{port}: " in node.err, "a warning")
     item = wait_until(home.show, "the node to respond")
-    assert (item["phase"], list(item["tried"])) == ("seeking", [f"127.0.0.1:{port}"])
+    assert (item["phase"], list(item["peer_errors"])) == ("seeking", [f"127.0.0.1:{port}"])
     assert [entry["state"] for entry in home.nodes()] == ["seeking"]
     home.exo("chat", "hello").failed(5, "not found a master", f"127.0.0.1:{port}", "hint: exo node show")
     home.exo("place", "smollm2").failed(5, "not found a master", f"127.0.0.1:{port}")
@@ -76,7 +76,7 @@ def test_unreachable_peer_is_reported_and_retried(new_home):
     late_peer.port = port
     late_peer.start()
     wait_until(lambda: home.show()["phase"] == "following", "the node to join")
-    assert home.show()["tried"] == {}
+    assert home.show()["peer_errors"] == {}
 
 
 def test_node_cannot_be_its_own_peer(new_home):

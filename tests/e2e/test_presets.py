@@ -40,7 +40,7 @@ def test_preset_applies_to_instance_on_remote_node(new_home, script):
         ann.exo(*argv, "brief").ok()
 
     listing = bob.exo("models", "list", "--cluster", "-o", "json").ok()
-    assert ("ann", "org/tiny", "whole") in [(item["node"], item["model"], item["status"]) for item in listing.items]
+    assert ("ann", "org/tiny", "complete") in [(item["node"], item["model"], item["state"]) for item in listing.items]
     ann.kill()
     with bob.fast_forward():
         listing = bob.exo("models", "list", "--cluster").ok()

@@ -94,12 +94,12 @@ def test_locking_out_unreachable_node_requires_confirmation(nodes):
     nodes[1].exo("cluster", "rotate").failed(11, "n2 (", "leave and rejoin")
     assert get_fingerprints(nodes[:2]) == before
     item = nodes[0].exo("cluster", "rotate", "--yes", "-o", "json").ok().item
-    assert ([name[:2] for name in item["outside"]], item["late"], len(item["nodes"])) == (["n2"], [], 2)
+    assert ([name[:2] for name in item["excluded"]], item["unconfirmed"], len(item["nodes"])) == (["n2"], [], 2)
     assert get_fingerprints(nodes[:2]) == {item["fingerprint"]}
     for home in nodes[:2]:
-        assert home.exo("cluster", "rotate", "-o", "json").ok().item["outside"] == [], "already confirmed"
+        assert home.exo("cluster", "rotate", "-o", "json").ok().item["excluded"] == [], "already confirmed"
     nodes[2].exo("node", "start", "--detach", "--listen", nodes[2].address).ok()
     try:
-        wait_until(lambda: "exo cluster leave" in (nodes[2].show()["alone"] or ""), "the rejoin hint")
+        wait_until(lambda: "exo cluster leave" in (nodes[2].show()["isolation_warning"] or ""), "the rejoin hint")
     finally:
         nodes[2].exo("node", "stop").ok()

@@ -123,7 +123,7 @@ def test_task_can_be_listed_and_cancelled_from_other_node(pair):
     chat.wait_for_output("w5 ")
     for home in pair:
         (task,) = home.exo("tasks", "-o", "json").ok().items
-        assert (task["phase"], task["model"], task["node"]) == ("writing", "m", "second")
+        assert (task["stage"], task["model"], task["node"]) == ("decode", "m", "second")
         assert task["tokens"] > 5
     table = first.exo("tasks").ok().out
     assert "hello" not in table

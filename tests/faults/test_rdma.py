@@ -38,7 +38,7 @@ CHAT = ("chat", "hello", "--max-tokens", 12, "--temperature", 0)
 
 def rdma_check(home):
     [item] = (item for item in json.loads(home.exo("doctor", "-o", "json").out)["items"] if item["check"] == "rdma")
-    return item["state"], item["detail"]
+    return item["status"], item["detail"]
 
 
 def test_place_chat_and_doctor(new_home, tmp_path):
@@ -50,7 +50,7 @@ def test_place_chat_and_doctor(new_home, tmp_path):
         (folder / "tools.json").write_text(json.dumps(tool_outputs(name, [("a1", "b2")])))
         node.environment["PYTHONPATH"] = str(folder)
         node.start("--rdma", name=name, peer=home if node is peer else None)
-    assert rdma_check(home) == ("well", "full mesh of 2 nodes through rdma_en2")
+    assert rdma_check(home) == ("ok", "full mesh of 2 nodes through rdma_en2")
 
     answers = []
     for options in (("--transport", "rdma", "--nodes", "a,b"), ("--nodes", "a")):
@@ -66,4 +66,4 @@ def test_place_chat_and_doctor(new_home, tmp_path):
     (tmp_path / "b/tools.json").write_text(json.dumps(tool_outputs("b", [])))
     wait_until(lambda: not all(node["rdma_devices"] for node in home.nodes()), "the pulled cable")
     home.exo("place", model, "--transport", "rdma").failed(ExitCode.INFEASIBLE, "b: no Thunderbolt cable")
-    assert rdma_check(peer)[0] == "wrong"
+    assert rdma_check(peer)[0] == "failed"

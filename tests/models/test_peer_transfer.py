@@ -77,7 +77,9 @@ def zero_weights(file):
 def test_hub_model_is_placed_from_node_that_lacks_it(nodes):
     _, b = nodes
     run_split(b, REPOS["135m"])
-    assert "model.safetensors" in b.call("verify_model", model=REPOS["135m"], deadline_seconds=SECONDS)["item"]["right"]
+    assert (
+        "model.safetensors" in b.call("verify_model", model=REPOS["135m"], deadline_seconds=SECONDS)["item"]["verified"]
+    )
 
 
 def test_folder_is_transferred_and_damaged_copies_are_not_loaded(nodes, root, model_cache):

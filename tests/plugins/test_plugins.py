@@ -63,7 +63,7 @@ def test_plugins_are_listed_without_being_imported(exo, site):
     document = json.loads(exo("plugin", "list", "-o", "json").out)
     by_name = {item["name"]: item for item in document["items"]}
     assert by_name["hello"]["dist"] == "exo-hello"
-    assert (by_name["hello"]["version"], by_name["hello"]["standing"]) == ("1.2", "runs")
+    assert (by_name["hello"]["version"], by_name["hello"]["status"]) == ("1.2", "active")
     assert by_name["hello"]["status"] == "active"
     assert by_name.pop("serve")["dist"] == "exo-cli", "serve is a bundled plugin"
     assert by_name.keys() == MODULES.keys()
@@ -260,7 +260,7 @@ def test_world_writable_and_relative_path_entries_are_skipped(bin_dir, monkeypat
 def test_entry_point_shadows_executable(site, bin_dir):
     _write_executable(bin_dir, "exo-hello")
     candidates = [(plugin.source, plugin.standing) for plugin in plugins.discover_plugins() if plugin.name == "hello"]
-    assert candidates == [("entry point", "runs"), ("program", "shadowed by exo-hello")]
+    assert candidates == [("entry point", "active"), ("program", "shadowed by exo-hello")]
     assert os.environ["PATH"].startswith(str(bin_dir))
 
 
@@ -279,9 +279,10 @@ def test_plugin_doctor_distinguishes_plugins_with_same_name(exo, site):
     (other / "METADATA").write_text(METADATA.format("another"))
     (other / "entry_points.txt").write_text(f"[{plugins.ENTRY_POINT_GROUP}]\nhello = no_such_module:app\n")
     health_by_dist = {
-        item["dist"]: item["health"] for item in json.loads(exo("plugin", "doctor", "hello", "-o", "json").out)["items"]
+        item["dist"]: item["import_status"]
+        for item in json.loads(exo("plugin", "doctor", "hello", "-o", "json").out)["items"]
     }
-    assert health_by_dist["exo-hello"] in {"well", "slow to import"}
+    assert health_by_dist["exo-hello"] in {"ok", "slow to import"}
     assert "no_such_module" in health_by_dist["another-where"]
 
 

@@ -84,14 +84,15 @@ async def test_concurrent_requests_share_one_auto_placement(home, context, api, 
 @pytest.mark.long
 async def test_event_stream_follows_live_log_and_resumes_without_gaps(home, context, api):
     context.node = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}"))
-    index = (await api.request("GET", "/state")).body["index"]
+    state = (await api.request("GET", "/state")).body
+    index = state["index"]
     async with api.connect() as client:
         await client.request("GET", f"/events?after={index}")
         await client.read_until(f": after {index}")
         await trio.to_thread.run_sync(lambda: home.call("place", model="seen"))
         await client.read_until('"InstanceCreated"')
     async with api.connect() as client:
-        await client.request("GET", "/events", last_event_id=str(index))
+        await client.request("GET", "/events", last_event_id=f"{index}:{state['term']}:{state['cluster_id']}")
         received = b""
         while b"InstanceCreated" not in received:
             received += getattr(await client.next(), "data", b"")

@@ -8,8 +8,11 @@ from exo_cli.api import ConflictError, NotFoundError
 from exo_serve.auth import AccessPolicy
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
 
-STREAM_START = {"type": "begun", "after": 6}
-RECORDS = [{"type": "record", "record": {"index": index, "event": {"type": "TaskDeleted"}}} for index in (7, 8)]
+STREAM_START = {"type": "begun", "after": 6, "cursor": "6:1:c"}
+RECORDS = [
+    {"type": "record", "record": {"index": index, "event": {"type": "TaskDeleted"}}, "cursor": f"{index}:1:c"}
+    for index in (7, 8)
+]
 
 
 async def test_state_endpoint_returns_cluster_state(node, api):
@@ -26,7 +29,7 @@ async def test_event_stream_follows_log_until_server_stops(node, context, api):
     )
     async with api.connect() as client:
         await client.request("GET", "/events?after=6")
-        await client.read_until('id: 8\ndata: {"index":8,"event":{"type":"TaskDeleted"}}\n\n')
+        await client.read_until('id: 8:1:c\ndata: {"index":8,"event":{"type":"TaskDeleted"},"cursor":"8:1:c"}\n\n')
         assert b"exo_running_requests 0.0" in (await api.request("GET", "/metrics")).data
         context.stop()
         last = (await client.read_response()).data.decode()
@@ -40,14 +43,14 @@ async def test_event_stream_follows_log_until_server_stops(node, context, api):
         ("/events", {}, None),
         ("/events?after=-1", {}, -1),
         ("/events?after=2&after=3", {}, 3),
-        ("/events?after=3", {"last_event_id": "8"}, 8),
+        ("/events?after=3", {"last_event_id": "8:1:c"}, None),
     ],
 )
 async def test_event_stream_resumes_from_query_or_last_event_id(node, api, path, headers, after):
     fake = node(events=reply_with_events(STREAM_START, *RECORDS, outcome={"item": {}}))
     response = await api.request("GET", path, **headers)
     assert response.headers["content-type"] == "text/event-stream"
-    assert response.data.startswith(b": after 6\n\nid: 7\ndata: ")
+    assert response.data.startswith(b": after 6\n\nid: 7:1:c\ndata: ")
     assert fake.requests[0]["params"].get("after") == after
 
 
@@ -59,9 +62,9 @@ async def test_invalid_events_query_returns_400(api, query):
 
 async def test_reconnect_after_an_expired_cursor_fails(node, api):
     expired = ConflictError("expired", code="cursor_expired")
-    fake = node(events=reply_with_events({**RECORDS[0], "cursor": "7:1:c"}, outcome=expired))
+    fake = node(events=reply_with_events(RECORDS[0], outcome=expired))
     record, error, *_ = (await api.request("GET", "/events")).data.decode().split("\n\n")
-    assert (record.splitlines()[0], error.splitlines()[0]) == ("id: 7", "id: 7:1:c")
+    assert (record.splitlines()[0], error.splitlines()[0]) == ("id: 7:1:c", "id: 7:1:c")
     assert '"cursor":"7:1:c"' in record
     assert '"code":"cursor_expired"' in error
     response = await api.request("GET", "/events?after=3", last_event_id="6:1:c")

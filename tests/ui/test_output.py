@@ -3,7 +3,6 @@
 import json
 
 import pytest
-from exo_cli.engine.core.protocol.rpc.renames import standard_kind
 
 from exo_cli import schemas
 from exo_cli.app import READ_ONLY_COMMANDS
@@ -11,8 +10,6 @@ from tests.commands.test_node_runners import NODE, RUNNER
 from tests.support.fake_rpc_server import reply_with
 
 RUNNER_WITH_MEMORY = {**RUNNER, "memory": {"model_bytes": 5 << 20, "note": None}}
-
-STANDARD_KINDS = sorted(map(standard_kind, schemas.list_kinds()))
 
 
 @pytest.fixture
@@ -100,14 +97,14 @@ def test_every_command_with_structured_output_declares_its_kinds():
             yield from iter_output_commands(child, (*path, name))
 
     assert {*iter_output_commands(load_command_table(), ())} - {""} == set(schemas.KINDS_BY_COMMAND)
-    assert {kind for kinds in schemas.KINDS_BY_COMMAND.values() for kind in kinds} <= set(STANDARD_KINDS)
+    assert {kind for kinds in schemas.KINDS_BY_COMMAND.values() for kind in kinds} <= set(schemas.list_kinds())
     assert set(schemas.KINDS_BY_COMMAND) >= READ_ONLY_COMMANDS
 
 
 @pytest.mark.long
 def test_schemas_are_listed_and_printed(exo):
-    assert exo("schema").out.splitlines() == STANDARD_KINDS
-    assert exo("schema", "KindOfPlanList").out == exo("schema", "PlanOptionList").out
+    assert exo("schema").out.splitlines() == schemas.list_kinds()
+    assert json.loads(exo("schema", "PlanOptionList").out)["properties"]["kind"] == {"const": "PlanOptionList"}
     assert json.loads(exo("schema", "runnerlist").out)["properties"]["kind"] == {"const": "RunnerList"}
     outcome = exo("schema", "Runer")
     assert (outcome.code, outcome.out) == (3, "")

@@ -157,7 +157,7 @@ def test_timeline_command_renders_recorded_log(exo):
 def test_range_options_clip_timeline_json(exo):
     outcome = exo("replay", STALE, "--timeline", "--from", "-23", "--to", "90", "-o", "json")
     document = json.loads(outcome.out)
-    assert (document["kind"], document["type"]) == ("Lanes", "Timeline")
+    assert document["kind"] == "Timeline"
     assert (document["item"]["first_index"], document["item"]["last_index"]) == (74, 90)
     assert [finding["id"] for finding in document["item"]["findings"]] == ["runner-2217beaddbc496cb"]
     assert json.loads(exo("replay", STALE, "--timeline", "--at", "50", "-o", "json").out)["item"]["last_index"] == 50

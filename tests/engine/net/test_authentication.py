@@ -161,7 +161,7 @@ async def test_idle_connections_do_not_block_requests() -> None:
                     assert await client.request(node.address, b"x", timeout_seconds=8) == b"x"
             # Only the 300 client-side sockets remain open.
             await wait_until(lambda: count_open_files() < before + 350)
-            assert node.rejection_counts["silent"] > 0
+            assert node.rejection_counts["handshake timeout"] > 0
             assert await new_member.request(node.address, b"x", timeout_seconds=8) == b"x"
 
 

@@ -67,7 +67,7 @@ async def test_correct_code_returns_credentials_only_once(server, rejections, ca
     assert await redeem(server, CODE) == CREDENTIALS
     assert server.invitation is None
     await assert_rejected(server, CODE, "was already used")
-    assert (server.rejection_count, rejections) == (1, {"used code at the door": 1})
+    assert (server.rejection_count, rejections) == (1, {"reused join code": 1})
     messages = [record.getMessage() for record in caplog.records]
     assert messages == [
         "admitted the machine at 127.0.0.1 to the cluster",
@@ -91,7 +91,7 @@ async def test_three_failed_attempts_revoke_code(server, rejections, caplog):
             rf"incorrect join code \(attempts left: {attempts_left}\)" if attempts_left else "incorrect join code$",
         )
     await assert_rejected(server, CODE, "too many failed attempts")
-    assert rejections == {"wrong code at the door": 3, "code after too many wrong ones at the door": 1}
+    assert rejections == {"incorrect join code": 3, "revoked join code": 1}
     assert len(caplog.records) == 2, "repeated rejections are logged once"
     assert CODE.text[2:] not in caplog.text
 
@@ -148,7 +148,7 @@ async def test_idle_connections_do_not_block_pairing(server, rejections):
         for stream in idle_streams:
             await stream.aclose()
     with trio.fail_after(60):
-        while rejections["nonsense at the door"] < len(idle_streams):  # noqa: ASYNC110 - a counter has no event
+        while rejections["malformed join request"] < len(idle_streams):  # noqa: ASYNC110 - a counter has no event
             await trio.sleep(0.005)
 
 
@@ -167,7 +167,7 @@ async def test_idle_connections_do_not_block_pairing(server, rejections):
 )
 async def test_malformed_request_closes_connection_and_costs_no_attempt(server, rejections, payload):
     assert await trio.to_thread.run_sync(exchange_lines, server, payload) == []
-    assert (server.invitation.attempts_left, rejections) == (3, {"nonsense at the door": 1})
+    assert (server.invitation.attempts_left, rejections) == (3, {"malformed join request": 1})
     assert await redeem(server, CODE) == CREDENTIALS
 
 

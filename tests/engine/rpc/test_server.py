@@ -228,12 +228,12 @@ async def test_a_bad_request_or_response_leaves_the_connection_open(tmp_path, va
         assert json.loads(await stream.receive_some(4096)) == {"id": 2, "result": {}}
 
 
-async def test_bound_handler_gets_valid_params_and_its_result_gains_released_names():
+async def test_bound_handler_gets_valid_params():
     async def show(params, _emit):
         return {"item": {"task_id": params["task_id"], "stage": "decode"}}
 
     method = bind(rpc.task, show)["task"]
-    result = {"item": {"task_id": "t", "stage": "decode", "phase": "writing"}}
+    result = {"item": {"task_id": "t", "stage": "decode"}}
     assert await invoke_method(method, {"task_id": "t"}, None) == {"result": result}
     error = (await invoke_method(method, {"task_id": 7}, None))["error"]
     assert (error["exit"], error["message"]) == (2, "task_id: input should be a valid string")

@@ -27,7 +27,7 @@ def test_serving_runner_reports_past_failure_only_as_last_error(status, error):
 def test_sibling_rank_reports_terminal_failure():
     state = make_state(instances=[TWO_NODE_INSTANCE], runners={"i-1": make_status("Failed")})
     state.failures["i"] = Failures(count=5, last_index=3, last_error="died", runner_id="i-1", terminal=True)
-    assert [format_runner_status(item) for item in runner_items(state)] == ["(given up)", "RunnerFailed"]
+    assert [format_runner_status(item) for item in runner_items(state)] == ["(failed)", "RunnerFailed"]
     assert "i-1 failed 5 times in a row" in next(
         entry.reason for entry in explain_runner(state, "i-0", None) if entry.rule == "kill runner"
     )

@@ -1,7 +1,6 @@
-"""The RPC definitions: released names, parameter validation, and agreement with the models that they mirror."""
+"""The RPC definitions: parameter validation, and agreement with the models that they mirror."""
 
 import pytest
-from exo_cli.engine.core.protocol.rpc.renames import add_aliases, hide_aliases
 from pydantic import ValidationError
 
 from exo_cli.engine.core import chunks, tasks, topology
@@ -11,25 +10,6 @@ from exo_cli.engine.core.protocol.benchmark import Workload
 from exo_cli.engine.core.protocol.rpc.validation import validate_params
 from exo_cli.engine.core.scheduler import placement_candidates
 from exo_cli.engine.runner.protocol import Memory
-
-
-@pytest.mark.parametrize(
-    ("kind", "standard", "released"),
-    [
-        ("Model", {"state": "complete", "source": "exo"}, {"status": "whole", "keeper": "exo"}),
-        ("Model", {"state": "partial"}, {"status": "partial"}),
-        ("Task", {"stage": "prefill"}, {"phase": "reading"}),
-    ],
-)
-def test_either_name_yields_both(kind, standard, released):
-    assert add_aliases(kind, standard) == add_aliases(kind, released) == standard | released
-    assert hide_aliases(kind, released) == hide_aliases(kind, standard | released) == standard
-
-
-def test_nested_keys_are_aliased_without_changing_the_original():
-    node = {"beacon": {"heard": ["a"]}}
-    assert add_aliases("Node", node) == {"beacon": {"heard": ["a"], "peers": ["a"]}}
-    assert node == {"beacon": {"heard": ["a"]}}
 
 
 def test_validation_drops_nulls_and_keeps_undeclared_keys():
