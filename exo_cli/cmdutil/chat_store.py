@@ -20,6 +20,7 @@ from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.system.home.paths import ensure_dir
+from exo_cli.engine.system.software.installation import upgrade_command
 
 LARGE_STORE_BYTES = 1 << 30
 INPUT_HISTORY_FILE = "chat-history.json"
@@ -27,17 +28,18 @@ _OLD_SESSION_FILE = "last-chat.json"
 _OLD_FILES = (_OLD_SESSION_FILE, "last-question.json")
 """Where 0.6.0 kept its two conversations, the older one first."""
 _LOCK_TIMEOUT_SECONDS = 10
-_SCHEMA = """
-PRAGMA secure_delete = ON;
-CREATE TABLE IF NOT EXISTS conversations (
-    id INTEGER PRIMARY KEY AUTOINCREMENT,
-    revision INTEGER NOT NULL UNIQUE,
-    updated_at REAL NOT NULL,
-    is_session INTEGER NOT NULL,
-    folded_text BLOB NOT NULL,
-    snapshot BLOB NOT NULL
-);
-"""
+_MIGRATIONS = (
+    # 0.7.0 created this table without setting a version.
+    """CREATE TABLE IF NOT EXISTS conversations (
+        id INTEGER PRIMARY KEY AUTOINCREMENT,
+        revision INTEGER NOT NULL UNIQUE,
+        updated_at REAL NOT NULL,
+        is_session INTEGER NOT NULL,
+        folded_text BLOB NOT NULL,
+        snapshot BLOB NOT NULL
+    )""",
+)
+"""One SQL statement each. `PRAGMA user_version` counts those that a database has had, so only append to them."""
 _SELECT = "SELECT id, revision, updated_at, is_session, snapshot FROM conversations"
 
 
@@ -139,20 +141,51 @@ def _encode(text: str) -> bytes:
     return text.encode(errors="backslashreplace")
 
 
+def _read_version(database: sqlite3.Connection, path: Path) -> int:
+    """Return the database's schema version. Raises BadDataError if this exo does not know it."""
+    version: int = database.execute("PRAGMA user_version").fetchone()[0]
+    if not 0 <= version <= len(_MIGRATIONS):
+        message = f"{path} is from a newer exo: it has format {version}, and this one reads up to {len(_MIGRATIONS)}"
+        raise BadDataError(message, upgrade_command())
+    return version
+
+
+def _migrate(database: sqlite3.Connection, path: Path) -> None:
+    """Apply all missing migrations in one transaction."""
+    if _read_version(database, path) == len(_MIGRATIONS):
+        return
+    database.execute("PRAGMA auto_vacuum = FULL")  # Deleting a conversation then shrinks the file.
+    with database:
+        database.execute("BEGIN IMMEDIATE")
+        version = _read_version(database, path)  # Another process may have migrated it before this one got the lock.
+        for statement in _MIGRATIONS[version:]:
+            database.execute(statement)
+        database.execute(f"PRAGMA user_version = {len(_MIGRATIONS)}")
+
+
+def _connect(path: Path, *, writes: bool) -> sqlite3.Connection:
+    """Open the database. A missing or read-only one is read through a copy in memory, which can be migrated."""
+    if writes and not path.exists():
+        ensure_dir(path.parent)
+        path.touch(mode=0o600)  # SQLite gives its journal the same mode.
+    if writes or (os.access(path, os.W_OK) and os.access(path.parent, os.W_OK)):
+        return sqlite3.connect(path, timeout=_LOCK_TIMEOUT_SECONDS)
+    copy = sqlite3.connect(":memory:")
+    if path.exists():
+        with closing(sqlite3.connect(path, timeout=_LOCK_TIMEOUT_SECONDS)) as original:
+            original.backup(copy)
+    return copy
+
+
 @contextmanager
 def open_store(host: Host, *, writes: bool = False) -> Iterator[ChatStore]:
     """Yield the store, and commit unless the block raises. Raises ExoError if the database is unusable."""
     path = host.paths.state / "conversations.sqlite"
     old_files = list(filter(os.path.exists, map(path.with_name, _OLD_FILES)))
     try:
-        if writes or old_files:
-            ensure_dir(path.parent)
-            path.touch(mode=0o600)  # SQLite gives its journal the same mode.
-        location = path if path.exists() else ":memory:"
-        with closing(sqlite3.connect(location, timeout=_LOCK_TIMEOUT_SECONDS)) as database, database:
-            if path.exists() and path.stat().st_size == 0:
-                database.execute("PRAGMA auto_vacuum = FULL")  # Deleting a conversation then shrinks the file.
-            database.executescript(_SCHEMA)
+        with closing(_connect(path, writes=writes or bool(old_files))) as database, database:
+            database.execute("PRAGMA secure_delete = ON")
+            _migrate(database, path)
             store = ChatStore(database, host.console.note)
             for file in old_files:
                 store.import_file(file)

@@ -5,9 +5,13 @@ import shutil
 import signal
 import sqlite3
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from random import Random
+from threading import Barrier
+from types import SimpleNamespace
 
 import pytest
 
@@ -16,6 +20,7 @@ from exo_cli.commands.chat import session
 from tests.commands.chat.test_continue import chat, get_contents  # noqa: F401 - a fixture
 from tests.commands.chat.test_habits import cluster  # noqa: F401 - a fixture
 from tests.commands.chat.test_session import start_session  # noqa: F401 - a fixture
+from tests.compat.fixtures import V0_7
 from tests.support.fake_rpc_server import CHAT_RESULT, STARTED, make_chunk_events, reply_with_events
 from tests.support.output_schemas import validate_output
 from tests.support.tiers import sample_first
@@ -95,6 +100,65 @@ def test_both_released_conversations_are_imported_once_with_the_question_as_the_
             shutil.copy2(file, home / "state")
         imported = [read_contents(exo, chat_id) for chat_id in list_ids(exo)]
         assert imported == [get_contents(json.loads(file.read_text())) for file in files]
+
+
+@pytest.fixture
+def released_database(home):
+    (home / "state").mkdir(parents=True, exist_ok=True)
+    return Path(shutil.copyfile(V0_7 / "solo-home/state/conversations.sqlite", home / "state/conversations.sqlite"))
+
+
+def query(path, statement):
+    with closing(sqlite3.connect(path)) as database:
+        return database.execute(statement).fetchall()
+
+
+def test_an_unversioned_database_gets_a_version_and_keeps_its_rows(exo, released_database):
+    rows = query(released_database, "SELECT * FROM conversations")
+    assert query(released_database, "PRAGMA user_version") == [(0,)]
+    assert len(list_ids(exo)) == len(rows) > 0
+    assert query(released_database, "PRAGMA user_version") == [(len(chat_store._MIGRATIONS),)]
+    assert query(released_database, "SELECT * FROM conversations") == rows
+
+
+def test_a_read_only_database_is_read_without_migrating_it(exo, released_database, monkeypatch):
+    content = released_database.read_bytes()
+    monkeypatch.setattr(chat_store.os, "access", lambda path, mode: False)  # Root ignores a file's mode.
+    assert len(list_ids(exo)) == len(query(released_database, "SELECT id FROM conversations"))
+    assert released_database.read_bytes() == content
+
+
+def test_a_newer_database_is_refused_and_left_untouched(chat, exo, released_database):
+    query(released_database, "PRAGMA user_version = 1000")
+    before = released_database.read_bytes(), released_database.stat().st_mtime_ns
+    for command in (["history"], ["history", "rm", "--all", "--yes"], ["chat", "-c", "hi"]):
+        result = exo(*command)
+        assert (result.code, "from a newer exo" in result.err) == (12, True)
+    assert "warning: not saved" in chat("hi")[0]
+    assert (released_database.read_bytes(), released_database.stat().st_mtime_ns) == before
+
+
+def test_a_failed_migration_changes_nothing(exo, released_database, monkeypatch):
+    monkeypatch.setattr(chat_store, "_MIGRATIONS", (*chat_store._MIGRATIONS, "DROP TABLE conversations", "not SQL"))
+    rows = query(released_database, "SELECT * FROM conversations")
+    assert exo("history").code != 0
+    assert query(released_database, "PRAGMA user_version") == [(0,)]
+    assert query(released_database, "SELECT * FROM conversations") == rows
+
+
+def test_concurrent_first_opens_migrate_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(chat_store, "_MIGRATIONS", (*chat_store._MIGRATIONS, "CREATE TABLE only_once (x)"))
+    host = SimpleNamespace(paths=SimpleNamespace(state=tmp_path / "new"), console=SimpleNamespace(note=pytest.fail))
+    barrier = Barrier(8)
+
+    def save(number):
+        barrier.wait()
+        with chat_store.open_store(host, writes=True) as store:
+            return store.save({"messages": [{"content": str(number)}]}, None, is_session=False).id
+
+    with ThreadPoolExecutor(8) as pool:
+        assert sorted(pool.map(save, range(8))) == list(range(1, 9))
+    assert query(tmp_path / "new/conversations.sqlite", "PRAGMA auto_vacuum") == [(1,)]
 
 
 def test_damaged_files_do_not_stop_a_chat(chat, exo, home):
