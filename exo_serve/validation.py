@@ -7,7 +7,7 @@ would constrain the answer is rejected by name.
 import logging
 import re
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, ClassVar, ParamSpec, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, ParamSpec, TypeVar, cast, get_args
 
 from pydantic import (
     AfterValidator,
@@ -18,12 +18,13 @@ from pydantic import (
     GetCoreSchemaHandler,
     GetJsonSchemaHandler,
     ValidationError,
+    create_model,
     model_validator,
 )
 from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import ErrorDetails, core_schema
 
-from exo_cli.api import JsonObject, UsageError, quote, rpc
+from exo_cli.api import JsonObject, UsageError, chat_options, quote, rpc
 from exo_serve.multipart import parse_multipart_form
 
 Body = TypeVar("Body", bound="RequestModel")
@@ -214,6 +215,30 @@ Temperature = Annotated[float, Field(ge=0, le=10)]
 Probability = Annotated[float, Field(ge=0, le=1)]
 Stop = Annotated[str, Field(max_length=1024)]
 Stops = Stop | Annotated[list[Stop], Field(max_length=256)]
+
+_COMMON_SAMPLING: dict[str, Any] = {
+    key: (option.value_type | None, Field(None, ge=option.minimum, gt=option.exclusive_minimum, le=option.maximum))
+    for key, option in chat_options.SAMPLING_OPTIONS.items()
+    if option.ollama_name is None
+}
+if TYPE_CHECKING:  # mypy cannot subclass a computed class.
+    _DeclaredSampling = RequestModel
+else:
+    _DeclaredSampling = create_model("DeclaredSampling", __base__=RequestModel, **_COMMON_SAMPLING)
+
+
+class CommonSampling(_DeclaredSampling):
+    """The sampling options that OpenAI's and Ollama's APIs both name as exo does. Some take special values."""
+
+    temperature: Temperature | None = None
+    top_p: Probability | None = None
+    top_k: Limit = None
+    seed: Seed = None
+
+    def build_common_sampling(self) -> JsonObject:
+        """Return the node's sampling parameters for the fields that are set."""
+        sampling = drop_none(**{key: getattr(self, key) for key in _COMMON_SAMPLING if key != "top_p"})
+        return sampling | build_sampling_params(self.temperature, self.top_p)
 
 
 def parse_body(data: bytes, body_type: type[Body], content_type: str = "") -> Body:

@@ -24,16 +24,12 @@ from exo_serve.validation import (
     MAX_CHOICES,
     SEED_LIMIT,
     ByType,
+    CommonSampling,
     GenerationRequest,
     Limit,
     OpaqueItem,
-    Penalty,
-    Probability,
     RequestModel,
-    Seed,
     Stops,
-    Temperature,
-    build_sampling_params,
     chat_params,
     drop_none,
     field_error,
@@ -129,21 +125,14 @@ class ThinkingBudget(RequestModel):
         return chat_params(reasoning_budget=budget)
 
 
-class SamplingRequest(GenerationRequest):
+class SamplingRequest(CommonSampling, GenerationRequest):
     """Fields shared by chat completion and text completion requests."""
 
     stream: bool = False
     stream_options: StreamOptions | None = None
     n: int = Field(default=1, ge=1, le=MAX_CHOICES)
-    temperature: Temperature | None = None
-    top_p: Probability | None = None
-    top_k: Limit = None
-    min_p: float | None = Field(default=None, ge=0, le=1)
     max_tokens: Limit = None
-    seed: Seed = None
     stop: Stops | None = None
-    frequency_penalty: Penalty | None = None
-    presence_penalty: Penalty | None = None
     repetition_penalty: float | None = Field(default=None, gt=0, le=10)
     logit_bias: dict[TokenId, LogitBias] | None = Field(default=None, max_length=1024)
     response_format: ResponseFormat | None = None
@@ -154,11 +143,7 @@ class SamplingRequest(GenerationRequest):
 
         Choice k uses `seed + k`, so that choices differ but each is reproducible.
         """
-        sampling = build_sampling_params(self.temperature, self.top_p) | drop_none(
-            top_k=self.top_k,
-            min_p=self.min_p,
-            frequency_penalty=self.frequency_penalty,
-            presence_penalty=self.presence_penalty,
+        sampling = self.build_common_sampling() | drop_none(
             repetition_penalty=self.repetition_penalty,
             max_tokens=max_tokens or None,
         )

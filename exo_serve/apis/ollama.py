@@ -27,16 +27,11 @@ from exo_serve.apis.openai import collect_logprobs
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import ResponseSerializer, format_error_message, format_warning, join_delta_text, now_rfc3339
 from exo_serve.validation import (
+    CommonSampling,
     GenerationRequest,
     Integer,
     Limit,
-    Penalty,
-    Probability,
-    RequestModel,
-    Seed,
     Stops,
-    Temperature,
-    build_sampling_params,
     chat_params,
     drop_none,
     field_error,
@@ -50,14 +45,9 @@ _NOTICE = "Note from exo: the context is full, so the model did not see the olde
 _NOTICE_PATTERN = re.compile(r"(?:\n\n)?" + re.escape(_NOTICE).replace(r"\{\}", r"(?:message|\d+ messages)"))
 
 
-class Options(RequestModel):
+class Options(CommonSampling):
     """Sampling and runtime options."""
 
-    temperature: Temperature | None = None
-    top_p: Probability | None = None
-    top_k: Limit = None
-    min_p: float | None = Field(default=None, ge=0, le=1)
-    seed: Seed = None
     num_predict: Integer | Literal[-1, -2] | None = None
     """Values below 1 mean no limit."""
     max_tokens: Limit = None
@@ -65,8 +55,6 @@ class Options(RequestModel):
     repeat_penalty: float | None = Field(default=None, ge=0, le=10)
     repeat_last_n: int | None = Field(default=None, ge=-1)
     """0 disables the repetition penalty; -1 applies it to the whole context."""
-    presence_penalty: Penalty | None = None
-    frequency_penalty: Penalty | None = None
     num_ctx: Integer | None = None
     """The minimum context length, with `--auto-place`. Values below 1 select the default."""
     # Ignored, as in Ollama.
@@ -141,13 +129,8 @@ class _BaseRequest(GenerationRequest, ThinkingBudget):
     def _build_sampling(self, options: Options) -> JsonObject:
         """Convert Ollama's options to the node's sampling parameters, omitting those that select the default."""
         token_limit = options.num_predict or options.max_tokens or self.max_tokens
-        sampling = build_sampling_params(options.temperature, options.top_p) | drop_none(
-            top_k=options.top_k,
-            min_p=options.min_p,
+        sampling = options.build_common_sampling() | drop_none(
             repetition_penalty=options.repeat_penalty or None,
-            presence_penalty=options.presence_penalty,
-            frequency_penalty=options.frequency_penalty,
-            seed=options.seed,
             max_tokens=token_limit if token_limit is not None and token_limit > 0 else None,
         )
         if options.repeat_last_n is not None:
