@@ -28,7 +28,7 @@ STANDARD_NAMES = {"state": "complete", "on_disk_bytes": 2048, "source": "hugging
 def test_models_list_supports_table_name_and_json(exo, node):
     node(models=reply_with({"revision": 7, "items": [PARTIAL, COMPLETE]}))
     header, partial_row, _ = exo("models").out.splitlines()
-    assert header.split() == ["MODEL", "STATUS", "LAYERS", "ON", "DISK", "TOTAL", "SOURCE", "PATH"]
+    assert header.split() == ["MODEL", "STATUS", "LAYERS", "ON", "DISK", "TOTAL", "SOURCE", "MODIFIED", "PATH"]
     assert partial_row.split() == [
         "org/tiny",
         "partial",
@@ -38,6 +38,7 @@ def test_models_list_supports_table_name_and_json(exo, node):
         "2",
         "KiB",
         "huggingface",
+        "-",
         "/models/org--tiny",
     ]
     assert exo("models", "list", "-o", "name").out == "model/org/tiny\n" * 2
@@ -82,7 +83,7 @@ def test_verify_exits_12_for_corrupt_or_missing_files(exo, node, overrides, code
     progress = {"type": "progress", "item": {"model": "org/tiny", "status": "verifying", "progress": "40 %"}}
     node(verify_model=reply_with_events(progress, outcome={"item": item}))
     outcome = exo("models", "verify", "org/tiny")
-    assert (outcome.code, outcome.err) == (code, f"org/tiny: reading, 40 %\n{expected}")
+    assert (outcome.code, outcome.err) == (code, f"org/tiny: verifying, 40 %\n{expected}")
     assert ["verified", "a"] in [line.split() for line in outcome.out.splitlines()]
 
 
@@ -97,10 +98,13 @@ def test_rm_rejects_placed_model(exo, node):
 
 
 def test_pull_prints_progress_and_model_path(exo, node):
-    progress = {"type": "progress", "item": {"model": "org/tiny", "status": "fetching", "progress": "40.0 % of 2 KiB"}}
+    progress = {
+        "type": "progress",
+        "item": {"model": "org/tiny", "status": "downloading", "progress": "40.0 % of 2 KiB"},
+    }
     fake_node = node(pull_model=reply_with_events(progress, outcome={"revision": 7, "item": COMPLETE}))
     assert exo("models", "pull", "model/org/tiny") == CommandResult(
-        0, "/cache/tiny\n", "org/tiny: fetching, 40.0 % of 2 KiB\n"
+        0, "/cache/tiny\n", "org/tiny: downloading, 40.0 % of 2 KiB\n"
     )
     assert (
         json.loads(exo("models", "pull", "org/tiny", "--revision", "v1", "-o", "json").out)["item"]
@@ -160,7 +164,7 @@ def test_fit_prints_memory_and_speed_estimates(exo, node):
     }  # fmt: skip
     fake_node = node(fit_models=reply_with({"revision": 7, "items": [item]}))
     assert exo("models", "fit", "a", "4bit").out.splitlines()[1].split() == [
-        "a", "1.0", "GiB", "2.0", "GiB", "4.0", "GiB", "1", "8192", "41.5", "-",
+        "a", "1.0", "GiB", "2.0", "GiB", "4.0", "GiB", "1", "8192", "41.5", "-", "-", "-", "-",
     ]  # fmt: skip
     assert fake_node.requests[0]["params"] == {"words": "a 4bit", "measure_speeds": True}
 
@@ -198,16 +202,14 @@ def test_import_and_convert_reject_empty_names(exo, tmp_path, monkeypatch):
 
 
 def test_cluster_list_shows_models_and_unresponsive_nodes(exo, node):
-    item = {"node_id": "n-b", "node": "bob", "model": "org/tiny", "status": "downloading", "progress": "41 %"}
+    item = {"node_id": "n-b", "node": "bob", "model": "org/tiny", "state": "downloading", "progress": "41 %"}
     node(cluster_models=reply_with({"revision": 7, "items": [item], "silent": ["eve"]}))
     outcome = exo("models", "list", "--cluster")
     assert [line.split()[:5] for line in outcome.out.splitlines()] == [
         ["NODE", "MODEL", "STATUS", "PROGRESS", "ON"], ["bob", "org/tiny", "downloading", "41", "%"],
     ]  # fmt: skip
     assert outcome.err == "no response from eve\n"
-    assert json.loads(exo("models", "list", "--cluster", "-o", "json").out)["items"] == [
-        item | {"state": "downloading"}
-    ]
+    assert json.loads(exo("models", "list", "--cluster", "-o", "json").out)["items"] == [item]
     assert exo("models", "list", "--cluster", "-o", "name").out == "model/org/tiny\n"
 
 

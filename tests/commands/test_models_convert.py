@@ -25,7 +25,7 @@ def models(home, monkeypatch):
 def test_convert_saves_quantized_model_under_new_name(models, program):
     outcome = program("models", "convert", "org/tiny", timeout=100)
     assert (outcome.code, outcome.out, outcome.err) == (
-        0, f"{models}/org--tiny-4bit\n", "org/tiny-4bit: packing, to 4-8 bits\n",
+        0, f"{models}/org--tiny-4bit\n", "org/tiny-4bit: quantizing, to 4-8 bits\n",
     )  # fmt: skip
     assert program("models", "convert", "org/tiny").code == 11
     shown = json.loads(program("models", "show", "org/tiny-4bit", "-o", "json").out)["item"]

@@ -41,8 +41,8 @@ RUNNER = {
 def test_runner_table_has_expected_columns(exo, node):
     node(runners=reply_with({"revision": 7, "items": [RUNNER]}))
     header, row = exo("runners").out.splitlines()
-    assert header.split() == ["RUNNER", "STATUS", "MODEL", "NODE", "RANK", "LAYERS", "ENGINE", "ERROR"]
-    assert row.split() == ["i-abc-0", "RunnerReady", "smollm2", "n-aaaaaaaaaaaa", "0/1", "0-30", "mlx", "-"]
+    assert header.split() == ["RUNNER", "STATUS", "MODEL", "NODE", "RANK", "LAYERS", "ENGINE", "DEVICES", "ERROR"]
+    assert row.split() == ["i-abc-0", "RunnerReady", "smollm2", "n-aaaaaaaaaaaa", "0/1", "0-30", "mlx", "-", "-"]
     assert [line.split() for line in exo("runners", "--no-headers").out.splitlines()] == [row.split()]
     assert "2026-01-01T00:00:00Z" in exo("runners", "-o", "wide").out
 
@@ -61,7 +61,7 @@ def test_runners_supports_json_jsonl_and_name_output(exo, node):
         ("json", '{"kind": "NodeList", "schema": 1, "revision": 7, "items": []}\n'),
         ("jsonl", ""),
         ("name", ""),
-        ("plain", "NODE  NAME  STATE  MASTER  FREE  BACKENDS\n"),
+        ("plain", "NODE  NAME  STATE  MASTER  FREE  DEVICES  BACKENDS\n"),
     ],
 )
 def test_empty_node_list_succeeds_in_every_format(exo, node, output_format, out):

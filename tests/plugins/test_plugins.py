@@ -259,7 +259,7 @@ def test_world_writable_and_relative_path_entries_are_skipped(bin_dir, monkeypat
 
 def test_entry_point_shadows_executable(site, bin_dir):
     _write_executable(bin_dir, "exo-hello")
-    candidates = [(plugin.source, plugin.standing) for plugin in plugins.discover_plugins() if plugin.name == "hello"]
+    candidates = [(plugin.source, plugin.status) for plugin in plugins.discover_plugins() if plugin.name == "hello"]
     assert candidates == [("entry point", "active"), ("program", "shadowed by exo-hello")]
     assert os.environ["PATH"].startswith(str(bin_dir))
 

@@ -71,7 +71,7 @@ async def test_correct_code_returns_credentials_only_once(server, rejections, ca
     messages = [record.getMessage() for record in caplog.records]
     assert messages == [
         "admitted the machine at 127.0.0.1 to the cluster",
-        "rejected a join request from 127.0.0.1: used code",
+        "rejected a join request from 127.0.0.1: reused join code",
     ]
 
 
