@@ -474,13 +474,13 @@ def run_command(host: Host, argv: list[str]) -> int:
 def to_usage_error(error: Any, argv: Sequence[str]) -> ExoError:
     """Convert a typer parse error to a UsageError, naming the config source of the value if it has one."""
     from exo_cli.cmdutil.suggestions import suggest_options, translate_command
-    from exo_cli.cmdutil.typed_arguments import CommandLine
+    from exo_cli.completion.command_line import CommandLine
 
     context: Any = getattr(error, "ctx", None)
     message = "missing command" if _is_bare_group(error) else error.format_message()
     message = message.replace("Value error, ", "").replace("Input should be ", "should be ")  # pydantic's phrasing
     message = message[:1].lower() + message[1:].rstrip(".")
-    command_path = context.command_path if context else " ".join(["exo", *CommandLine.parse(argv).path])
+    command_path = context.command_path if context else " ".join(["exo", *CommandLine(argv).path])
     parameter = getattr(error, "param", None)
     setting_source = option_source(context, parameter.name) if context and parameter else None
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any
 
-from exo_cli.cmdutil.typed_arguments import CommandLine
+from exo_cli.completion.command_line import CommandLine
 from exo_cli.completion.table import load_command_table
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.system.software.installation import hf_command
@@ -85,7 +85,7 @@ def suggest_commands(path: Sequence[str], words: Sequence[str], commands: Iterab
     if hints := translate_command([*path, *words]):
         return hints
     name, *arguments = words
-    entries = CommandLine.parse(path).command["commands"]
+    entries = CommandLine(path).command["commands"]
     matches = [[group, name] for group, entry in entries.items() if name in entry["commands"]]
     if not matches:
         names = commands if path else [*commands, *load_command_table()["aliases"]]
@@ -157,7 +157,7 @@ def _translate_option(argv: Sequence[str], position: int, flags: Sequence[str], 
     if equivalent == "--api-key-file":  # The user passed --api-key SECRET, and the hint must not repeat the secret.
         return [*command_path.split()[1:], "--api-key-file", "FILE"]
     if option == "--json" and "--output" in flags:
-        if after and not after[0].startswith("-") and not CommandLine.parse(argv).command["arguments"]:
+        if after and not after[0].startswith("-") and not CommandLine(argv).command["arguments"]:
             after = after[1:]  # gh's list of fields
         return [*before, *after, "-o", "json"]
     if option in {"-s", "--shell"} and command_path == "exo completion" and after:  # as in gh

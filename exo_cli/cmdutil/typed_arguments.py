@@ -6,10 +6,9 @@ A hint is a suggested command with an optional explanation. Below, `typed` is th
 
 import re
 import shlex
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Sequence
 
+from exo_cli.completion.command_line import CommandLine
 from exo_cli.completion.table import load_command_table
 from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, UnavailableError
 from exo_cli.engine.core.hints import Hint, quote, split_hint
@@ -20,62 +19,9 @@ _CONSENT_OPTIONS = ("--yes", "--force", "--overcommit")
 _PLACEHOLDER = re.compile("[A-Z]+")
 
 
-@dataclass
-class CommandLine:
-    """A parsed exo command line.
-
-    `path` holds the command and subcommand names, and `command` their entry in the completion table. `options` holds
-    each option's name and the words that set it, such as `("-o", ["-o", "json"])`.
-    """
-
-    path: list[str] = field(default_factory=list[str])
-    arguments: list[str] = field(default_factory=list[str])
-    options: list[tuple[str, list[str]]] = field(default_factory=list[tuple[str, list[str]]])
-    command: dict[str, Any] = field(default_factory=load_command_table)
-
-    @classmethod
-    def parse(cls, argv: Sequence[str]) -> "CommandLine":
-        """Parse the words after `exo`, without validating them."""
-        line = cls()
-        words = iter(argv)
-        for word in words:
-            if word == "--":  # All that follows is positional.
-                line.arguments += [word, *words]
-            elif re.match("--?[a-zA-Z]", word):
-                line.options.append(line._read_option(word, words))
-            elif not line.arguments and word in line.command["commands"]:
-                line.path.append(word)
-                line.command = line.command["commands"][word]
-            else:
-                line.arguments.append(word)
-        return line
-
-    def _read_option(self, word: str, next_words: Iterator[str]) -> tuple[str, list[str]]:
-        """Return the name and words of the option that starts with `word`, consuming its value if that is separate."""
-        name = word.partition("=")[0] if word.startswith("--") else word[:2]  # --name=value or -nVALUE
-        _, value_kind = self.command["options"].get(name, ("", None))
-        takes_value = value_kind is not None
-        if takes_value and word == name and (value := next(next_words, None)) is not None:
-            return name, [word, value]
-        return name, [word]
-
-    @property
-    def option_words(self) -> list[str]:
-        return [word for _, option in self.options for word in option]
-
-    @property
-    def words(self) -> list[str]:
-        return [*self.path, *self.arguments, *self.option_words]
-
-    def spellings(self, name: str) -> set[str]:
-        """Return an option's short, long and negated names (those with the same table entry), or none if unknown."""
-        options = self.command["options"]
-        return {other for other, row in options.items() if row == options.get(name)}
-
-
 def complete_hints(error: ExoError, argv: Sequence[str]) -> tuple[str, ...]:
     """Return the error's hints, with the typed arguments that still apply."""
-    typed = CommandLine.parse(argv)
+    typed = CommandLine(argv)
     return tuple(_complete_hint(hint, typed, error) for hint in error.hints)
 
 
@@ -86,7 +32,7 @@ def _complete_hint(hint: str, typed: CommandLine, error: ExoError) -> str:
     is_completable = hint_words[:1] == ["exo"] and "--help" not in hint_words and "--" not in hint_words
     if not is_completable:
         return hint
-    suggested = CommandLine.parse(hint_words[1:])
+    suggested = CommandLine(hint_words[1:])
     arguments = _choose_arguments(suggested, typed) if suggested.path == typed.path else suggested.arguments
     copied_options = _copy_typed_options(suggested, typed, error, explanation)
     options = [*suggested.option_words, *copied_options]

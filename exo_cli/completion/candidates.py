@@ -9,6 +9,7 @@ are dropped, and our own shell scripts never evaluate them.
 import os
 import sys
 
+from exo_cli.completion.command_line import CommandLine
 from exo_cli.completion.table import load_command_table, write_cache
 
 TYPE_CHECKING = False  # importing typing would slow down completion
@@ -83,49 +84,6 @@ def _parse_request(argv: list[str]) -> tuple[str, list[str], str, str]:
     return shell, words[:-1], current, ""
 
 
-class _ParsedWords:
-    """What the complete words of a command line imply for the next one. A dataclass would be slow to import.
-
-    Attributes:
-        command: The command table's entry for the innermost subcommand.
-        command_names: The names of the subcommands.
-        arguments: The positional arguments of that subcommand so far.
-        awaited_value_kind: The kind of value that the last word expects, if that is an option.
-        options_ended: Whether `--` has been given.
-    """
-
-    def __init__(self, root: "dict[str, Any]", words: list[str]) -> None:
-        self.command = root
-        self.command_names: list[str] = []
-        self.arguments: list[str] = []
-        self.awaited_value_kind: ValueKind | None = None
-        self.options_ended = False
-        for word in words:
-            self._consume(word)
-
-    def _consume(self, word: str) -> None:
-        """Classify the next word as an option's value, `--`, an option, a subcommand or a positional argument."""
-        if self.awaited_value_kind is not None:
-            self.awaited_value_kind = None
-        elif self.options_ended:
-            self.arguments.append(word)
-        elif word == "--":
-            self.options_ended = True
-        elif word.startswith("-") and len(word) > 1:
-            self.awaited_value_kind = None if "=" in word else self.option_kind(word)
-        elif word in self.command["commands"] and not self.arguments:
-            self.command = self.command["commands"][word]
-            self.command_names.append(word)
-        else:
-            self.arguments.append(word)
-
-    def option_kind(self, name: str) -> ValueKind | None:
-        """Return the kind of an option's value, or None for a flag or an unknown option."""
-        options: dict[str, tuple[str, ValueKind | None]] = self.command["options"]
-        _, kind = options.get(name, ("", None))
-        return kind
-
-
 def find_candidates(
     words: list[str], current: str, plugins: "Callable[[], Candidates]"
 ) -> "tuple[Candidates | None, str]":
@@ -134,19 +92,19 @@ def find_candidates(
     For `--output=js`, the candidates are json and jsonl, and the text is "--output=". None stands for file names.
     """
     root = load_command_table()
-    parsed = _ParsedWords(root, words)
-    if parsed.arguments and not parsed.command_names:  # An unknown command may be an Ollama alias, such as `run`.
-        parsed = _ParsedWords(root | {"commands": root["aliases"]}, words)
+    parsed = CommandLine(words)
+    if parsed.arguments and not parsed.path:  # An unknown command may be an Ollama alias, such as `run`.
+        parsed = CommandLine(words, root | {"commands": root["aliases"]})
     command = parsed.command
-    if parsed.awaited_value_kind is not None:  # The previous word is an option that takes a value.
-        return _complete_option_value(parsed.awaited_value_kind, current)
-    if current.startswith("-") and not parsed.options_ended:
+    if parsed.incomplete_option is not None:
+        return _complete_option_value(parsed.value_kind(parsed.incomplete_option), current)
+    if current.startswith("-") and "--" not in parsed.arguments:
         name, equals, value = current.partition("=")
         has_inline_value = equals and name.startswith("--")  # --option=VALUE
-        if has_inline_value and (kind := parsed.option_kind(name)) is not None:
+        if has_inline_value and (kind := parsed.value_kind(name)) is not None:
             return _complete_option_value(kind, value, leading_text=f"{name}=")
         return _complete_option_name(command, current), ""
-    expects_subcommand = bool(command["commands"]) and not parsed.arguments and not parsed.options_ended
+    expects_subcommand = bool(command["commands"]) and not parsed.arguments
     if expects_subcommand:
         return _filter_by_prefix(_list_subcommands(command, plugins), current), ""
     return _filter_by_prefix(_complete_argument(parsed, current), current), ""
@@ -186,13 +144,13 @@ def _complete_option_value(kind: ValueKind, current: str, leading_text: str = ""
     return _filter_by_prefix(_complete_value(kind, current), current), leading_text
 
 
-def _complete_argument(parsed: _ParsedWords, current: str) -> Candidates | None:
+def _complete_argument(parsed: CommandLine, current: str) -> Candidates | None:
     """Return the candidates for the next positional argument, without those already given; None for file names."""
     declared = parsed.command["arguments"]
-    given = parsed.arguments
-    if given and parsed.command_names == ["help"]:  # exo help COMMAND... SUBCOMMAND
+    given = parsed.positional
+    if given and parsed.path == ["help"]:  # exo help COMMAND... SUBCOMMAND
         return _complete_help_topic(given)
-    if given and parsed.command_names == ["config", "set"]:  # exo config set COMMAND.OPTION VALUE
+    if given and parsed.path == ["config", "set"]:  # exo config set COMMAND.OPTION VALUE
         return _complete_setting_value(given[0], current)
     if not declared:
         return []
@@ -207,7 +165,7 @@ def _complete_argument(parsed: _ParsedWords, current: str) -> Candidates | None:
 
 
 def _complete_help_topic(words: list[str]) -> Candidates:
-    topic = _ParsedWords(load_command_table(), words)
+    topic = CommandLine(words)
     if topic.arguments:  # The words do not name a command.
         return []
     return [(name, child["help"]) for name, child in topic.command["commands"].items()]
@@ -216,7 +174,7 @@ def _complete_help_topic(words: list[str]) -> Candidates:
 def _complete_setting_value(setting: str, current: str) -> Candidates | None:
     """Return the candidate values of a `setting` of the form COMMAND.OPTION, or None to complete file names."""
     *command_path, option = setting.split(".")
-    options = _ParsedWords(load_command_table(), command_path).command["options"]
+    options = CommandLine(command_path).command["options"]
     if f"--{option}" not in options:
         return []
     _help, kind = options[f"--{option}"]

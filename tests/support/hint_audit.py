@@ -13,7 +13,7 @@ from itertools import groupby
 
 import pytest
 
-from exo_cli.cmdutil.typed_arguments import CommandLine
+from exo_cli.completion.command_line import CommandLine
 from exo_cli.engine.core.hints import split_hint
 from tests.support.hint_log import LOG_VARIABLE, record_hints
 
@@ -67,9 +67,9 @@ def _check_simple_command(words):
     program, *arguments = words[: words.index(">")] if ">" in words else words
     if program != "exo":
         return None if program in PROGRAMS or "/" in program else f"{program} is not a known program"
-    line = CommandLine.parse(arguments)
-    if not line.path and line.arguments and (alias := line.command["aliases"].get(line.arguments[0])):
-        line = CommandLine(line.arguments[:1], line.arguments[1:], line.options, alias)
+    line = CommandLine(arguments)
+    if not line.path and line.arguments and line.arguments[0] in line.command["aliases"]:
+        line = CommandLine(arguments, line.command | {"commands": line.command["aliases"]})
     if unknown := [name for name, _ in line.options if not line.spellings(name)]:
         return f"exo {' '.join(line.path)} has no option {unknown[0]}"
     if not line.path and arguments[1:] == ["--help"]:

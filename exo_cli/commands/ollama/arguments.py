@@ -4,6 +4,7 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 
 from exo_cli.api import UsageError
+from exo_cli.completion.command_line import CommandLine
 from exo_cli.completion.table import load_command_table
 
 
@@ -21,27 +22,17 @@ class Arguments:
 
 def split_arguments(alias: str, words: Sequence[str], own_options: Container[str]) -> Arguments:
     """Sort `words` into positional arguments, Ollama's `own_options` and the built-in command's options."""
-    options = load_command_table()["aliases"][alias]["options"]
-    takes_value = {flag: value_kind is not None for flag, (_, value_kind) in options.items()}
-    arguments = Arguments()
-    remaining = iter(words)
-    for word in remaining:
-        flag, equals_sign, inline_value = word.partition("=")
-        if word == "--":  # All the rest is positional.
-            arguments.positional += remaining
-        elif word == "-" or not word.startswith("-"):
-            arguments.positional.append(word)
-        elif equals_sign or not takes_value.get(flag):  # one word: `--option=value` or a bare flag
-            if flag in own_options:
-                arguments.own[flag] = inline_value if equals_sign else "true"
-            else:
-                arguments.options.append(word)
-        else:  # two words: `--option value`
-            next_word = next(remaining, None)
-            if next_word is None:
-                raise UsageError(f"option {flag!a} requires an argument", f"exo {alias} --help")
-            if flag in own_options:
-                arguments.own[flag] = next_word
-            else:
-                arguments.options += [flag, next_word]
+    line = CommandLine(words, load_command_table()["aliases"][alias])
+    if line.incomplete_option is not None:
+        raise UsageError(f"option {line.incomplete_option!a} requires an argument", f"exo {alias} --help")
+    arguments = Arguments(line.positional)
+    for name, option_words in line.options:
+        if name not in own_options:
+            arguments.options += option_words
+        elif len(option_words) == 2:  # --option value
+            arguments.own[name] = option_words[1]
+        elif option_words == [name]:
+            arguments.own[name] = "true"
+        else:  # --option=value or -oVALUE
+            arguments.own[name] = option_words[0].removeprefix(name).removeprefix("=")
     return arguments
