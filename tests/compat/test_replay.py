@@ -102,7 +102,18 @@ def test_event_types_are_filters():
 def test_explain_includes_the_journal():
     runner_id = read_fixture("home.json")["instance_id"] + "-0"
     item = run_exo_json("replay", RELEASE / "home", "--explain", runner_id)["item"]
-    assert_superset("explain", json_entries(item | {"state": None}))
+    history = item["history"]
+    # The fixture lists what 0.1.0 printed, under that release's keys.
+    story = {
+        "id": history["id"],
+        "sorts": history["entity_types"],
+        "moments": history["records"],
+        "left_out": history["records_omitted"],
+        "left_out_before": history["resume_index"],
+        "now": history["final_state"],
+        "refused": history["journal"],
+    }
+    assert_superset("explain", json_entries(item | {"state": None, "story": story}))
 
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
