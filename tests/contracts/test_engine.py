@@ -34,7 +34,7 @@ def start_runner(tmp_path_factory):
     def spawn(engine, model=model, **instance):
         child = RunnerProcess(cache=directory / "cache", env=BACKEND_ENVS.get(engine, dict)())
         name = {"scripted": f"scripted:{directory / 'script'}", "llama-server": "llamacpp"}.get(engine, engine)
-        child.make_ready(name, model=model, layers=LAYERS, context=CONTEXT, reports_prefill=True, **instance)
+        child.make_ready(name, model=model, layers=LAYERS, context=CONTEXT, **instance)
         return child
 
     return spawn

@@ -100,7 +100,7 @@ class FakeRunner:
     def ping(self) -> None:
         """There is no process to judge."""
 
-    def fail(self, error: str) -> None:
+    def fail(self, error: str, *, is_network_error: bool = False) -> None:
         self.crash(message=error)
 
     async def stop(self) -> None:

@@ -1,4 +1,4 @@
-"""The causes of a runner's failure, as its node reads them from the system (`runner/postmortem.py`)."""
+"""The causes of a runner's failure, as the runner reports them or its node reads them from the system."""
 
 import re
 from enum import StrEnum
@@ -39,6 +39,28 @@ class FailureCause(StrEnum):
     HEALTH_CHECK = "health_check"
     KV_OVERFLOW = "kv_overflow"
     ENGINE_ERROR = "engine_error"
+
+
+class Defect(StrEnum):
+    """What is wrong with a model or with the software that runs it, where that has its own remedy.
+
+    Attributes:
+        BAD_MODEL: The model's files are invalid.
+        UNSUPPORTED_MODEL: The engine cannot run the model, or cannot split it as planned.
+        OLD_LLAMACPP: This build of llama.cpp does not know the model's architecture, tokenizer or projector.
+        NO_BACKEND: The engine is missing or does not work on this node.
+        REMOTE_CODE: The model has code that the node does not trust.
+        PACKAGE_CHANGED: exo changed on disk after the node started.
+        NAN_LOGITS: The model produces NaN or infinite logits.
+    """
+
+    BAD_MODEL = "bad_model"
+    UNSUPPORTED_MODEL = "unsupported_model"
+    OLD_LLAMACPP = "old_llamacpp"
+    NO_BACKEND = "no_backend"
+    REMOTE_CODE = "remote_code"
+    PACKAGE_CHANGED = "package_changed"
+    NAN_LOGITS = "nan_logits"
 
 
 MEMORY_CAUSES = frozenset({FailureCause.HOST_MEMORY, FailureCause.DEVICE_MEMORY})

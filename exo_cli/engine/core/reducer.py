@@ -144,6 +144,7 @@ def record_runner_failure(
         cause=status.cause,
         path=status.path,
         is_held=is_held,
+        defect=status.defect,
     )
 
 

@@ -13,7 +13,7 @@ from pydantic import Field
 
 from exo_cli.engine.core.adoption import ServerStatus
 from exo_cli.engine.core.devices import MAX_DEVICES, Bytes
-from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.fallbacks import Fallback, FallbackKind
 from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 
@@ -105,7 +105,7 @@ class RunnerFailed(FrozenModel):
     """The process died or reported a fatal error. `phase` is its status at the time.
 
     `is_network_error` marks a failed connection to another rank, and `is_permanent` an error that a retry would repeat.
-    `path` is the file that `cause` is about. The node sets all four; the runner never sends them.
+    `path` is the file that `cause` is about. A runner reports what it knows, and its node adds the rest.
     """
 
     type: Literal["RunnerFailed"] = "RunnerFailed"
@@ -117,6 +117,7 @@ class RunnerFailed(FrozenModel):
     is_permanent: bool | None = Field(default=None, exclude_if=is_none)
     cause: FailureCause | None = omitted_if_unset(None)
     path: str | None = Field(default=None, exclude_if=is_none)
+    defect: Defect | None = omitted_if_unset(None)
 
 
 RunnerStatus = Annotated[

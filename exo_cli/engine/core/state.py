@@ -14,7 +14,7 @@ from typing import TypeVar, cast, dataclass_transform
 from pydantic import ConfigDict, Field, TypeAdapter
 
 from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingReason
-from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Shard, Tuning
@@ -79,7 +79,7 @@ class Cordon(FrozenModel):
 class Failures(FrozenModel):
     """The consecutive runner failures of an instance, cleared by a completed request or a minute of serving.
 
-    `runner_id`, `phase`, `cause` and `path` describe the latest one. `serving_since` is when serving resumed.
+    `runner_id`, `phase`, `cause`, `path` and `defect` describe the latest one. Serving resumed at `serving_since`.
     `network_count` is how many of the failures were network errors, which are retried without limit.
     `is_held` lasts from a failure with a cause until the master decides about it, which may make it `terminal`.
     """
@@ -96,6 +96,7 @@ class Failures(FrozenModel):
     cause: FailureCause | None = omitted_if_unset(None)
     path: str | None = Field(default=None, exclude_if=is_none)
     is_held: bool = omitted_if_unset(False)
+    defect: Defect | None = omitted_if_unset(None)
 
     @property
     def n_own(self) -> int:

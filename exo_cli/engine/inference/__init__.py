@@ -20,6 +20,7 @@ from exo_cli.engine.core.chunks import (
     TextKind,
     Usage,
 )
+from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS, Defect, FailureCause
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.prompt_checksums import PromptChecksums
@@ -43,18 +44,54 @@ Gumbel noise from 32 random bits lies between -3.1 and 16.7, so it cannot lift s
 
 
 class EngineError(Exception):
-    """An engine failure, with a one-line message and a stable error code."""
+    """An engine failure, with a one-line message and a stable error code.
 
-    def __init__(self, message: str, code: str = "generation_failed") -> None:
+    The keywords say what the engine knows about the failure, and decide the recovery if it ends the runner.
+
+    Attributes:
+        cause: Why it failed. Without one, the runner looks for a native library's words in the message.
+        defect: What is wrong with the model or the software, if `code` does not say.
+        signal: The signal that killed the engine's server process.
+        is_network_error: Whether a connection to another rank failed.
+    """
+
+    def __init__(
+        self,
+        message: str,
+        code: str = "generation_failed",
+        *,
+        cause: FailureCause | None = None,
+        defect: Defect | None = None,
+        signal: int | None = None,
+        is_network_error: bool = False,
+    ) -> None:
         super().__init__(message)
         self.code = code
+        self.cause = cause
+        self.defect = defect
+        self.signal = signal
+        self.is_network_error = is_network_error
 
 
 class GroupLostError(EngineError):
     """A rank or an engine's server process was lost, which fails all running and queued tasks."""
 
-    def __init__(self, message: str) -> None:
-        super().__init__(message, "group_lost")
+    def __init__(
+        self,
+        message: str,
+        *,
+        cause: FailureCause | None = None,
+        signal: int | None = None,
+        is_network_error: bool = False,
+    ) -> None:
+        super().__init__(message, "group_lost", cause=cause, signal=signal, is_network_error=is_network_error)
+
+
+class NonFiniteLogitsError(EngineError):
+    """The model produced NaN or infinite logits."""
+
+    def __init__(self, code: str = "generation_failed") -> None:
+        super().__init__(NON_FINITE_LOGITS, code, defect=Defect.NAN_LOGITS)
 
 
 class ContextOverflowError(EngineError):
@@ -107,6 +144,7 @@ class EngineResources:
         is_interrupted: Whether the runner was told to stop or to leave its group, which ends a wait for other ranks.
         projector_path: For `load`: the image projector of a GGUF model.
         on_failure: Fails the runner, even while it is idle. Any thread may call it.
+        report_failure: Reports a fatal error at once, for a thread that is about to end a blocked process.
         has_reserved_gpu: Whether placement assumed that the engine runs on a GPU.
         n_gpu_timeouts: The instance's failures in a row, if macOS's GPU watchdog caused the last.
         on_server_status: Tells the cluster how an adopted server runs the model. Any thread may call it.
@@ -119,6 +157,7 @@ class EngineResources:
     is_interrupted: Cancelled = lambda: False
     projector_path: Path | None = None
     on_failure: Callable[[Exception], None] = lambda _: None
+    report_failure: Callable[[Exception], None] = lambda _: None
     has_reserved_gpu: bool = False
     n_gpu_timeouts: int = 0
     on_server_status: Callable[[ServerStatus], None] = lambda _: None

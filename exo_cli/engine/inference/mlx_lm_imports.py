@@ -10,6 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.families.record import Architecture
 from exo_cli.engine.core.models.model_config import Config, normalize_config
@@ -94,7 +95,7 @@ def import_model_module(name: str) -> Any:
 def import_mlx_lm_isolated(name: str) -> Any:
     """Import a self-contained `mlx_lm.<name>` without initializing mlx_lm."""
     if not patches.defer_package_init("mlx_lm"):
-        raise EngineError("mlx-lm is not installed", "no_backend")
+        raise EngineError("mlx-lm is not installed", "no_backend", cause=FailureCause.INSTALLATION)
     patches.require_pinned_version("mlx-lm")
     return import_module(f"mlx_lm.{name}")
 

@@ -8,6 +8,7 @@ import os
 from importlib import import_module
 from typing import Any
 
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.inference import EngineError, patches
 from exo_cli.engine.system.software.installation import install_command
 
@@ -15,7 +16,8 @@ from exo_cli.engine.system.software.installation import install_command
 def import_mlx_vlm(name: str) -> Any:
     """Import `mlx_vlm.<name>`. Raises EngineError if the extra or a library that the module needs is missing."""
     if not patches.defer_package_init("mlx_vlm"):
-        raise EngineError(f"the multimodal extra is not installed: {install_command('multimodal')}", "no_backend")
+        message = f"the multimodal extra is not installed: {install_command('multimodal')}"
+        raise EngineError(message, "no_backend", cause=FailureCause.INSTALLATION)
     patches.require_pinned_version("mlx-vlm")
     os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")  # Otherwise transformers warns that PyTorch is missing.
     try:

@@ -27,7 +27,7 @@ class RunnerHandle(Protocol):
     def ping(self) -> "Liveness | None":
         """Ask for a sign of life, and return those since the last call. None means that they cannot be judged now."""
 
-    def fail(self, error: str) -> None:
+    def fail(self, error: str, *, is_network_error: bool = False) -> None:
         """Kill the runner. Its last report is RunnerFailed with this message."""
 
     async def stop(self) -> None:

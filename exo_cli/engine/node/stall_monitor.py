@@ -93,7 +93,7 @@ class StallMonitor:
             return
         self._report_stall(watched, runner, stall)
         if stall.should_kill and stall.seconds >= self._min_kill_seconds:
-            handle.fail(_describe_fatal_stall(runner, stall))
+            handle.fail(_describe_fatal_stall(runner, stall), is_network_error=stall.peer_rank is not None)
 
     def _report_stall(self, watched: _WatchedRunner, runner: LocalRunner, stall: Stall) -> None:
         """Create or refresh a runner's stall condition. A new stall gets none if another rank is to report it."""

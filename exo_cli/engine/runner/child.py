@@ -8,7 +8,7 @@
 
 The engine is imported when Assign or --preload names it. Each task gets exactly one Done, and its error fails only it.
 Any other error, including the loss of a rank or a failed health check, is reported as RunnerFailed with the current
-status. The process then exits with 1, or with one of `PERMANENT_EXIT_CODES`.
+status and the cause. The process then exits with 1.
 
 Stderr goes to a log file, which must never contain request content. Task errors are logged as class and traceback
 only; the message goes to the client in Done.
@@ -34,7 +34,6 @@ from exo_cli.engine.core.protocol.secret import parse_secret
 from exo_cli.engine.core.runners import (
     RunnerConnected,
     RunnerConnecting,
-    RunnerFailed,
     RunnerIdle,
     RunnerLoaded,
     RunnerLoading,
@@ -63,6 +62,7 @@ from exo_cli.engine.inference import (
 from exo_cli.engine.inference.fallbacks import list_fallbacks
 from exo_cli.engine.inference.prefixes import PortableEngine
 from exo_cli.engine.runner import oneshot
+from exo_cli.engine.runner.failures import describe_failure
 from exo_cli.engine.runner.protocol import (
     Assign,
     Connect,
@@ -92,8 +92,6 @@ from exo_cli.engine.runner.worker import (
     Wakeup,
     Worker,
     detach_stdio_pipes,
-    format_exception,
-    select_exit_code,
 )
 from exo_cli.engine.system.imports import pause_gc_for_imports
 from exo_cli.engine.system.machine.macos_memory import build_residency_environment
@@ -117,8 +115,6 @@ class RunnerLoop:
         self._assigned_engine: Engine | None = None
         self._worker: Worker | None = None
         self._last_cache_limit_command: LimitCache | None = None
-        # Whether the node has asked for reports of prefill progress, and of fallbacks such as from GPU to CPU.
-        self._reports_prefill = self._reports_fallbacks = False
         self._server_status: ServerStatus | None = None
         self._model_bytes = 0
         self._precision_note: str | None = None
@@ -140,11 +136,12 @@ class RunnerLoop:
                 oneshot.print_redacted_traceback(error)
             else:
                 traceback.print_exc()
-            code = select_exit_code(error)
-            status = RunnerFailed(error_message=format_exception(error), phase=self._status.type, exit_code=code)
-            self._writer.send(StatusReport(status=status))
-            return code
+            self._report_failure(error)
+            return 1
         return 0
+
+    def _report_failure(self, error: Exception) -> None:
+        self._writer.send(StatusReport(status=describe_failure(error, self._status.type)))
 
     def _run_next_command(self) -> bool:
         """Run one command, and return False if it is Stop."""
@@ -221,16 +218,14 @@ class RunnerLoop:
         if shard is None or is_already_assigned:
             raise RunnerCommandError(f"{command.runner_id} has no shard in this instance, or is already assigned")
         self._inbox.may_reject = shard.rank == 0  # Only rank 0 may drop a waiting task. The others follow it.
-        self._reports_prefill = command.reports_prefill
-        self._reports_fallbacks = command.reports_fallbacks
         config = EngineConfig(command.instance, shard, command.threads, command.precision, **self._options._asdict())
         self._setting = config
         config.resources.is_interrupted = self._inbox.is_stopping
         config.resources.on_failure = self._inbox.fail
+        config.resources.report_failure = self._report_failure
         config.resources.has_reserved_gpu = command.has_reserved_gpu
         config.resources.n_gpu_timeouts = command.n_gpu_timeouts
-        if command.reports_server:
-            config.resources.on_server_status = self._set_server_status
+        config.resources.on_server_status = self._set_server_status
         if shard.uses_cpu:
             interleave_memory()
         self._assigned_engine = create_engine(config)
@@ -283,9 +278,7 @@ class RunnerLoop:
             _preload_engine(self._engine_config.instance.engine)
         result = self._engine.load(Path(command.model_path), report_load_progress, self._inbox.is_stopping)
         self._model_bytes = result.model_bytes
-        # A node of an older release does not know the field `device_bytes`. Only newer nodes ask for fallback reports.
-        is_old_node = not self._reports_fallbacks
-        self._report_status(RunnerLoaded(device_bytes=() if is_old_node else result.device_bytes))
+        self._report_status(RunnerLoaded(device_bytes=result.device_bytes))
         self._precision_note = result.note
         self._report_memory()
 
@@ -296,13 +289,7 @@ class RunnerLoop:
         # Exempt the live objects from later collections, which would pause every stream to scan the model.
         gc.collect()
         gc.freeze()
-        self._worker = Worker(
-            self._engine,
-            self._engine_config.shard.rank,
-            self._inbox,
-            self._writer,
-            reports_prefill=self._reports_prefill,
-        )
+        self._worker = Worker(self._engine, self._engine_config.shard.rank, self._inbox, self._writer)
         self._cache_format = self._digest_cache_format()
         self._report_status(RunnerReady())
         self._report_memory()
@@ -374,7 +361,7 @@ class RunnerLoop:
     def _report_changes(self) -> None:
         """Repeat a serving status if its details have changed, since the runner may stay busy or idle for long."""
         status = self._status
-        if not self._reports_fallbacks or not isinstance(status, RunnerReady | RunnerRunning):
+        if not isinstance(status, RunnerReady | RunnerRunning):
             return
         if status.fallbacks != list_fallbacks() or status.server != self._server_status:
             self._report_status(status)
@@ -403,7 +390,7 @@ class RunnerLoop:
 
     def _report_status(self, status: RunnerStatus) -> None:
         """Set the status and send it. A ready or running status also carries the fallbacks and any adopted server."""
-        if self._reports_fallbacks and isinstance(status, RunnerReady | RunnerRunning):
+        if isinstance(status, RunnerReady | RunnerRunning):
             status = type(status)(
                 fallbacks=list_fallbacks(), server=self._server_status, cache_format=self._cache_format
             )

@@ -6,7 +6,7 @@ from exo_cli.engine.core.failure_causes import find_shortage
 from exo_cli.engine.inference import Cancelled, Engine, EngineError, EngineOutput, GroupLostError
 from exo_cli.engine.inference.health_check import INVALID_OUTPUT, CheckableEngine, is_suspect
 from exo_cli.engine.inference.panics import convert_panics
-from exo_cli.engine.runner.protocol import HEALTH_CHECK_FAILED, Done
+from exo_cli.engine.runner.protocol import Done
 
 MAX_SHORTAGES = 3
 """Placement reserves enough for any valid request, so repeated shortages are the host's, however small the check."""
@@ -105,5 +105,5 @@ class HealthJudge:
             raise
         except Exception as error:
             reason = str(error) if isinstance(error, EngineError) else f"{type(error).__name__}: {error}"
-            raise HealthCheckError(f"{HEALTH_CHECK_FAILED}: {reason}") from error
+            raise HealthCheckError(f"health check failed: {reason}") from error
         self.release()

@@ -16,8 +16,14 @@ from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.model_files import load_optional_model_json
-from exo_cli.engine.runner.protocol import PERMANENT_EXIT_CODES
 from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG, SPLIT_REPORT_FLAG
+
+_CHECK_EXIT_CODES = {
+    "bad_model": ExitCode.BAD_DATA,
+    "unsupported_model": ExitCode.INFEASIBLE,
+    "unsupported_strategy": ExitCode.INFEASIBLE,
+}
+"""The exit codes with which a check refuses a model. Any other failure is inconclusive."""
 
 
 def run_probe() -> int:
@@ -132,7 +138,7 @@ def _check_tokenizer(folder: Path, *, trusts_code: bool) -> None:
 
 
 def _run_check(check: Callable[[], None]) -> int:
-    """Run `check` and return 0. On an EngineError, print it and return a runner's exit code for it."""
+    """Run `check` and return 0. On an EngineError, print it and return its exit code."""
     from exo_cli.engine.inference.mlx.device import detect_backends
 
     threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
@@ -142,7 +148,7 @@ def _run_check(check: Callable[[], None]) -> int:
     except EngineError as error:
         one_line = " ".join(str(error).split())  # The node reads only the last line of stderr.
         sys.stderr.write(f"\n{one_line}\n")
-        return int(PERMANENT_EXIT_CODES.get(error.code, 1))
+        return int(_CHECK_EXIT_CODES.get(error.code, 1))
     return 0
 
 

@@ -19,7 +19,6 @@ from exo_cli.engine.core.chunks import (
     TextKind,
     Usage,
 )
-from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
 from exo_cli.engine.core.instance import Instance
@@ -31,28 +30,15 @@ from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams, TransferResult
 from exo_cli.engine.core.tools import ToolCall
 
-PERMANENT_EXIT_CODES = {
-    "bad_model": ExitCode.BAD_DATA,
-    **dict.fromkeys(("unsupported_model", "unsupported_strategy"), ExitCode.INFEASIBLE),
-    **dict.fromkeys(("no_backend", "no_engine"), ExitCode.UNAVAILABLE),
-    "foreign_code": ExitCode.AUTH,
-}
-"""A runner's exit code for each engine error that a retry would repeat. Released nodes reject new report fields."""
-HEALTH_CHECK_FAILED = "health check failed"
-"""The start of the error with which a runner exits if it cannot answer its own request."""
-
 
 class Assign(FrozenModel):
-    """Assign a shard to the runner. Always the first command. Released nodes set no field after `precision`."""
+    """Assign a shard to the runner. Always the first command."""
 
     type: Literal["Assign"] = "Assign"
     instance: Instance
     runner_id: Identifier
     threads: int = Field(ge=1)
     precision: Literal["auto", "stored", "float32"] = "auto"
-    reports_prefill: bool = False
-    reports_fallbacks: bool = False
-    reports_server: bool = False
     has_reserved_gpu: bool = False
     n_gpu_timeouts: int = 0
 
@@ -163,7 +149,10 @@ RunnerCommand = Annotated[
 
 
 class StatusReport(FrozenModel):
-    """A runner status change. The process exits after reporting RunnerFailed."""
+    """A runner status change.
+
+    The process exits after reporting RunnerFailed, whose `signal` is the one that killed the engine's server, if any.
+    """
 
     type: Literal["StatusReport"] = "StatusReport"
     status: RunnerStatus

@@ -26,12 +26,13 @@ import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
-from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.replay.scrubbing import summarize_crash
 from exo_cli.engine.core.runners import OUTPUT_HEADING_PREFIX, OutputSection, RunnerFailed, RunnerShutdown, RunnerStatus
 from exo_cli.engine.runner.launch import RUNNER_ARGV, Launch, StandbyRunner, build_environment, open_runner
-from exo_cli.engine.runner.postmortem import EXTERNAL_SIGNALS, Postmortem, find_stated_cause
+from exo_cli.engine.runner.native_errors import classify_native_error
+from exo_cli.engine.runner.postmortem import EXTERNAL_SIGNALS, Postmortem
 from exo_cli.engine.runner.protocol import (
     MAX_REPORT_BYTES,
     REPORT_ADAPTER,
@@ -218,14 +219,16 @@ class ProcessHost:
         """Spawn a runner, forward its reports until it is reaped, then report its final status."""
         if self._package and (change := await trio.to_thread.run_sync(self._package.describe_change)):
             reason = f"the exo package has changed, so the node must restart: {change}"
-            status = RunnerFailed(error_message=reason, exit_code=int(ExitCode.CONFLICT), is_permanent=True)
+            status = RunnerFailed(error_message=reason, defect=Defect.PACKAGE_CHANGED, is_permanent=True)
             await on_report(StatusReport(status=status))
             return
         try:
             process = await self._spawn(assign)
         except OSError as error:
             reason = f"cannot start {self._command[0]}: {error.strerror or error}"
-            cause = find_stated_cause(reason) or FailureCause.ENGINE_ERROR
+            cause = classify_native_error(reason).cause or FailureCause.ENGINE_ERROR
+            if isinstance(error, FileNotFoundError):
+                cause = FailureCause.INSTALLATION
             await on_report(StatusReport(status=RunnerFailed(error_message=reason, cause=cause)))
             return
         log = RotatingFile(log_path(self._log_dir, assign.runner_id), LOG_FILE_BYTES)
@@ -275,6 +278,7 @@ class RunnerSupervisor:
         self._outbox, self._commands = trio.open_memory_channel[RunnerCommand](16)
         self._phase: str | None = None
         self._final_status: RunnerStatus | None = None
+        self._has_reported_failure = False
         self._is_handling_reports = False
         self._stopping = trio.Event()
         self._exited = trio.Event()
@@ -309,9 +313,12 @@ class RunnerSupervisor:
                 self._watchdog.on_command(Ping())
         return liveness
 
-    def fail(self, error: str) -> None:
+    def fail(self, error: str, *, is_network_error: bool = False) -> None:
         """Kill a stalled runner, and report `error`."""
-        self._kill(error, FailureCause.STALL)
+        if is_network_error:
+            self._kill(RunnerFailed(error_message=error, is_network_error=True))
+        else:
+            self._kill(RunnerFailed(error_message=error, cause=FailureCause.STALL))
 
     async def supervise(
         self,
@@ -337,19 +344,18 @@ class RunnerSupervisor:
         request. The runner's log has the rest.
         """
         code = self._process.returncode
-        status = self._final_status or RunnerFailed(error_message=_describe_exit(code, self._tail.text))
+        status = self._final_status or _describe_crash(code, self._tail.text)
         if not isinstance(status, RunnerFailed):
             return status
-        evidence = message = status.error_message or ""
-        is_reported = self._final_status is not None and status.cause is None  # The node's own errors have a cause.
-        if self._final_status is None or (is_reported and self._section is OutputSection.SERVING):
-            message = summarize_crash(evidence)
-        if message != evidence:
+        full_message = message = status.error_message or ""
+        if self._final_status is None or (self._has_reported_failure and self._section is OutputSection.SERVING):
+            message = summarize_crash(full_message)
+        if message != full_message:
             message += f"; see exo runners logs {runner_id}"
-            if is_reported:
-                self._write_log(f"{evidence}\n".encode(errors="replace"))
+            if self._has_reported_failure:
+                self._write_log(f"{full_message}\n".encode(errors="replace"))
         status = status.model_copy(update={"error_message": message, "phase": status.phase or self._phase})
-        status = await self._postmortem.explain(status, code, evidence)
+        status = await self._postmortem.explain(status, code)
         self._section = OutputSection.EXIT  # Log the cause, which a killed runner cannot do itself.
         self._write_log(f"runner failed: {status.error_message}\n".encode(errors="replace"))
         return status
@@ -394,10 +400,10 @@ class RunnerSupervisor:
             is_paused = self._is_handling_reports or self._stopping.is_set()
             if not is_paused:
                 stall_error = self._watchdog.tick(WATCHDOG_INTERVAL_SECONDS)
-        self.fail(stall_error)
+        self.fail(stall_error, is_network_error=self._watchdog.is_connecting)
 
-    def _kill(self, error: str, cause: FailureCause) -> None:
-        self._final_status = self._final_status or RunnerFailed(error_message=error, cause=cause)
+    def _kill(self, status: RunnerFailed) -> None:
+        self._final_status = self._final_status or status
         self._stopping.set()
         self._kill_process_group()
 
@@ -428,7 +434,7 @@ class RunnerSupervisor:
                 for line in lines.feed(chunk):
                     await self._handle_report(REPORT_ADAPTER.validate_json(line), on_report)
             except (ValidationError, OverlongLineError) as error:
-                self._kill(f"invalid report: {_describe_invalid_report(error)}", FailureCause.ENGINE_ERROR)
+                self._kill(RunnerFailed(error_message=f"invalid report: {_describe_invalid_report(error)}"))
                 return
             self._is_handling_reports = False
         # Discard any line truncated by the exit. A runner that closed its pipe but is still alive must be stopped.
@@ -445,7 +451,9 @@ class RunnerSupervisor:
         if not isinstance(report, StatusReport):
             await on_report(report)
         elif isinstance(report.status, RunnerFailed):
-            self._final_status = self._final_status or report.status
+            if self._final_status is None:
+                self._final_status = report.status
+                self._has_reported_failure = True
             self._stopping.set()
         elif isinstance(report.status, RunnerShutdown):
             # If the node asked for the shutdown, the final status is already set.
@@ -487,18 +495,18 @@ class RunnerSupervisor:
                 await trio.aclose_forcefully(self._stdin)
 
 
-def _describe_exit(code: int | None, stderr_tail: str) -> str:
-    """Describe an unexpected exit, with the tail of stderr unless an external signal caused it."""
+def _describe_crash(code: int | None, stderr_tail: str) -> RunnerFailed:
+    """Describe an exit without a report, with the tail of stderr unless an external signal caused it."""
     if code is None:
-        return "killed, but the process has not exited"
+        return RunnerFailed(error_message="killed, but the process has not exited")
     signal_number = -code  # The return code is negative if a signal killed the process.
     if signal_number > 0:
-        cause = f"killed by signal {signal_number} ({_signal_name(signal_number)})"
+        message = f"killed by signal {signal_number} ({_signal_name(signal_number)})"
     else:
-        cause = f"exited with code {code}"
-    if not stderr_tail or signal_number in EXTERNAL_SIGNALS:
-        return cause
-    return f"{cause}: \n{stderr_tail}"
+        message = f"exited with code {code}"
+    if signal_number in EXTERNAL_SIGNALS:
+        return RunnerFailed(error_message=message, signal=signal_number)
+    return classify_native_error(f"{message}: \n{stderr_tail}" if stderr_tail else message)
 
 
 def _signal_name(number: int) -> str:

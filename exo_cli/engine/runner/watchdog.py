@@ -109,6 +109,11 @@ class Watchdog:
             phase = "following rank 0"
         return Liveness(phase, self._pending_setup is not None, self._n_reports, self._pong)
 
+    @property
+    def is_connecting(self) -> bool:
+        """Whether the runner waits for the other ranks to connect."""
+        return self._pending_setup is Connect
+
     def on_command(self, command: RunnerCommand) -> None:
         """Record what the runner must do in response to a command: a setup phase, a Pong or a task."""
         if isinstance(command, Assign):

@@ -4,7 +4,6 @@ import hashlib
 import json
 import os
 import queue
-import re
 import sys
 import threading
 import time
@@ -39,7 +38,6 @@ from exo_cli.engine.runner.health import HealthCheckError, HealthJudge
 from exo_cli.engine.runner.protocol import (
     COMMAND_ADAPTER,
     MAX_COMMAND_BYTES,
-    PERMANENT_EXIT_CODES,
     Cancel,
     Disconnect,
     Done,
@@ -60,8 +58,6 @@ from exo_cli.engine.system.machine.cpu_threads import thread_limit
 _T = TypeVar("_T")
 _CHUNK_BYTES = 1 << 16
 _UNKNOWN_CLIENT: ClientId = ()
-_RESOURCE_ERROR = re.compile(r"malloc\]|out of memory|Failed to open|Unable to read|\(os error")
-"""How MLX and tokenizers report memory and I/O errors, which they do not raise as MemoryError or OSError."""
 _TASK_ID: TypeAdapter[str] = TypeAdapter(Identifier)
 
 
@@ -348,12 +344,9 @@ class Worker:
     task's Done until the engine produces another token or passes a health check. The check runs once no task is left.
     """
 
-    def __init__(
-        self, engine: Engine, rank: int, inbox: Inbox, writer: ReportWriter, *, reports_prefill: bool = False
-    ) -> None:
+    def __init__(self, engine: Engine, rank: int, inbox: Inbox, writer: ReportWriter) -> None:
         self._engine = engine
         self._rank = rank
-        self._reports_prefill = reports_prefill
         self._inbox = inbox
         self._writer = writer
         self._health_judge = HealthJudge(engine, rank, writer.send)
@@ -501,7 +494,7 @@ class Worker:
         for task_id, output in outputs:
             if isinstance(output, TextDelta | ToolCall):
                 texts.append(_to_step_text(task_id, output))
-                if isinstance(output, TextDelta) and output.prefill and self._reports_prefill:
+                if isinstance(output, TextDelta) and output.prefill:
                     texts.append(StepText(task_id=task_id, progress=output.prefill))
             elif isinstance(output, ImageProgress):
                 texts.append(StepText(task_id=task_id, progress=output))
@@ -579,15 +572,6 @@ def format_exception(error: BaseException) -> str:
     if isinstance(error, EngineError | RunnerCommandError | HealthCheckError):
         return text
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
-
-
-def select_exit_code(error: BaseException) -> int:
-    """Return a permanent exit code if a retry would repeat a fatal error, or else 1, as for I/O and memory errors."""
-    cause = error.__cause__
-    is_transient = isinstance(cause, OSError | MemoryError) or _RESOURCE_ERROR.search(str(cause))
-    if is_transient or not isinstance(error, EngineError):
-        return 1
-    return int(PERMANENT_EXIT_CODES.get(error.code, 1))
 
 
 def _prompt_digest(params: GenerationParams) -> str:

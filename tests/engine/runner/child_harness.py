@@ -165,10 +165,8 @@ class RunnerProcess:
 
         return self.until(has_enough_tokens, seconds)
 
-    def make_ready(
-        self, engine="mlx", *, model="/none", threads=1, precision="auto", reports_prefill=False, **instance
-    ):
-        options = {"threads": threads, "precision": precision, "reports_prefill": reports_prefill}
+    def make_ready(self, engine="mlx", *, model="/none", threads=1, precision="auto", **instance):
+        options = {"threads": threads, "precision": precision}
         self.send(Assign(instance=make_instance(engine, **instance), runner_id="i-1-0", **options))
         self.send(Load(model_path=str(model)), Warmup())
         self.wait_for_status("RunnerReady")

@@ -3,12 +3,13 @@
 import pytest
 
 from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.runner.native_errors import classify_native_error
 from exo_cli.engine.runner.postmortem import Postmortem
 from exo_cli.engine.runner.protocol import Load
 
 PID = 42
-KILLED = RunnerFailed(error_message="killed by signal 9 (SIGKILL)")
-SERVER_KILLED = RunnerFailed(error_message="llama-server was killed by signal 9 (Killed)", exit_code=1)
+KILLED = RunnerFailed(error_message="killed by signal 9 (SIGKILL)", signal=9)
+SERVER_KILLED = RunnerFailed(error_message="llama-server was killed by signal 9 (Killed)", signal=9)
 V1, V2 = "sys/fs/cgroup/memory/home", "sys/fs/cgroup/home"
 
 
@@ -59,15 +60,12 @@ async def test_kill_is_for_memory_only_if_the_kernel_counted_one_recently(
         ("RuntimeError: can't start new thread", "resource_limit"),
         ("ImportError: libmlx.so: cannot open shared object file: No such file or directory", "installation"),
         ("cannot run /bin/llama-server: error while loading shared libraries: libllama.so.0", "installation"),
-        ("--llama-server: '/opt/v1/llama-server' does not exist", "installation"),
-        ("health check failed: the model produced NaN or infinite logits", "health_check"),
         ("llama-server was killed by signal 11 (Segmentation fault)", "engine_error"),
-        ("rank 1 failed to keep its KV caches in sync: a key or value exceeded the range of float16", "kv_overflow"),
-        ("rank 1 lost its connection to rank 0", None),
+        ("exited with code 1: [ring] Receiving from socket 3 failed", None),
     ],
 )
-async def test_last_error_names_the_cause(tmp_path, message, cause):
-    assert (await Postmortem(PID, tmp_path).explain(RunnerFailed(error_message=message), 1)).cause == cause
+async def test_native_error_names_the_cause(tmp_path, message, cause):
+    assert (await Postmortem(PID, tmp_path).explain(classify_native_error(message), 1)).cause == cause
 
 
 @pytest.mark.parametrize("is_folder", [False, True])
@@ -87,3 +85,8 @@ async def test_crash_is_traced_to_the_file_that_changed_or_vanished(tmp_path, is
     file.unlink()
     assert (await postmortem.explain(crash, -7)).error_message == f"{file} was not found: killed by signal 7 (SIGBUS)"
     assert (await postmortem.explain(KILLED, -9)).cause == "signal"
+
+
+async def test_kill_of_a_server_is_not_permanent(tmp_path):
+    reported = RunnerFailed(signal=15, is_permanent=True, defect="no_backend")
+    assert await Postmortem(PID, tmp_path).explain(reported, 1) == RunnerFailed(cause="signal", exit_code=1)

@@ -424,9 +424,9 @@ async def test_abnormal_exit_is_reported_with_cause(tmp_path, mode, message):
         assert Memory(resident_bytes=7) in recorder.reports
 
 
-@pytest.mark.parametrize(("reported", "is_permanent"), [(12, True), (9, True), (1, None), (None, None)])
-async def test_only_a_reported_exit_code_makes_a_failure_permanent(tmp_path, reported, is_permanent):
-    report = StatusReport(status=RunnerFailed(exit_code=reported)).model_dump_json() if reported else ""
+@pytest.mark.parametrize("is_permanent", [True, None])
+async def test_only_a_report_makes_a_failure_permanent(tmp_path, is_permanent):
+    report = StatusReport(status=RunnerFailed(is_permanent=True)).model_dump_json() if is_permanent else ""
     command, recorder = ("sh", "-c", 'printf "${0:+%s\\n}" "$0"; exit 12', report), Recorder()
     await ProcessHost(tmp_path, command=command).run(make_assign(), recorder.started, recorder.report)
     assert (recorder.final_status.exit_code, recorder.final_status.is_permanent) == (12, is_permanent)

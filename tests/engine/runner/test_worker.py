@@ -6,9 +6,9 @@ import pytest
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool
-from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
+from exo_cli.engine.inference import GenerationResult, TextDelta
 from exo_cli.engine.runner.protocol import REPORT_ADAPTER, Done, Generate, encode_command
-from exo_cli.engine.runner.worker import Inbox, ReportWriter, SkippedTask, Worker, select_exit_code
+from exo_cli.engine.runner.worker import Inbox, ReportWriter, SkippedTask, Worker
 
 
 class FakeEngine:
@@ -78,26 +78,6 @@ def test_unencodable_request_is_rejected_and_keeps_queue_position(pipe):
     inbox._handle_line(encode_command(Generate(task_id="a", params=params)))
     assert [(done.task_id, done.code) for done in reports] == [("a", "bad_request")]
     assert inbox.next() == SkippedTask("a")
-
-
-@pytest.mark.parametrize(
-    ("code", "cause", "exit_code"),
-    [
-        ("bad_model", ValueError(), 12),
-        ("unsupported_model", None, 9),
-        ("bad_model", OSError(), 1),
-        ("bad_model", RuntimeError("[load_safetensors] Invalid json header length file x"), 12),
-        ("bad_model", RuntimeError("[load_safetensors] Failed to open file x"), 1),
-        ("bad_model", RuntimeError("[metal::malloc] Resource limit (499000) exceeded."), 1),
-        ("bad_model", Exception("Too many open files (os error 24)"), 1),
-        ("no_backend", RuntimeError("cudaMallocAsync(&data, size, stream) failed: out of memory"), 1),
-        ("no_ring", None, 1),
-    ],
-)
-def test_exit_code_marks_permanent_errors(code, cause, exit_code):
-    error = EngineError("no", code)
-    error.__cause__ = cause
-    assert select_exit_code(error) == exit_code
 
 
 class FakeServerEngine(FakeEngine):

@@ -6,14 +6,14 @@ from typing import Final, NamedTuple
 from exo_cli.engine.core.diagnostics import RESTART_HOST
 from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP, NON_FINITE_LOGITS, FailureCause
+from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP, NON_FINITE_LOGITS, Defect, FailureCause
 from exo_cli.engine.core.hints import Hint, fill_hint
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.core.placement.command_line import format_place_command
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.scheduler.instances import restore_command
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import Failures, State
 
 _RESTART = "exo runners restart {instance}"
 _RETRY = Hint(_RESTART, "after fixing the cause")
@@ -22,7 +22,6 @@ _SHORTEN = "or place the model with a smaller --context"
 _SUSPECT_HARDWARE = "if it is intact, the memory or the GPU of {host} may be faulty"
 _RESTORE_MODEL = Hint(_RESTART, f"first restore {{source}} on {{host}} from a good copy; {_SUSPECT_HARDWARE}")
 _VERIFY_MODEL = Hint("exo models verify {model}", f"run this on {{host}} to check the model; {_SUSPECT_HARDWARE}")
-_UPGRADE_LLAMACPP = Hint("exo engine install --release latest", "on {host}, then restart the node")
 # Only the runner's own log can explain the other causes.
 _HINT_BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
     FailureCause.HOST_MEMORY: Hint(_RESTART, f"first free memory on {{host}} or raise its limit; {_SHORTEN}"),
@@ -41,12 +40,18 @@ _HINT_BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
     FailureCause.KV_OVERFLOW: Hint(_RESTART, f"first free memory on {{host}} for a float32 cache; {_SHORTEN}"),
     FailureCause.SIGNAL: Hint(_RESTART, "first stop the program that kills runners on {host}, such as earlyoom"),
 }
-# For the errors that a retry would repeat.
-_HINTS_BY_EXIT_CODE: Final[Mapping[int | None, tuple[str, ...]]] = {
-    ExitCode.INFEASIBLE: (Hint("exo models search", "find a supported model"), _LOGS),
-    ExitCode.UNAVAILABLE: (Hint("exo doctor", "run this on {host}"), _RETRY),
-    ExitCode.CONFLICT: ("exo node restart {node_id}",),
-    ExitCode.AUTH: (Hint(f"{RESTART_HOST} {TRUST_REMOTE_CODE_FLAG}", "run this on {host}"), _RETRY),
+_HINTS_BY_DEFECT: Final[Mapping[Defect | None, tuple[str, ...]]] = {
+    Defect.UNSUPPORTED_MODEL: (Hint("exo models search", "find a supported model"), _LOGS),
+    Defect.OLD_LLAMACPP: (Hint("exo engine install --release latest", "on {host}, then restart the node"),),
+    Defect.NO_BACKEND: (Hint("exo doctor", "run this on {host}"), _RETRY),
+    Defect.PACKAGE_CHANGED: ("exo node restart {node_id}",),
+    Defect.REMOTE_CODE: (Hint(f"{RESTART_HOST} {TRUST_REMOTE_CODE_FLAG}", "run this on {host}"), _RETRY),
+}
+_DEFECT_BY_LOGGED_EXIT_CODE: Final[Mapping[int | None, Defect]] = {
+    ExitCode.INFEASIBLE: Defect.UNSUPPORTED_MODEL,
+    ExitCode.UNAVAILABLE: Defect.NO_BACKEND,
+    ExitCode.CONFLICT: Defect.PACKAGE_CHANGED,
+    ExitCode.AUTH: Defect.REMOTE_CODE,
 }
 
 
@@ -98,18 +103,22 @@ def _list_specific_hints(state: State, instance: Instance, failure: Failure) -> 
     """Return the hint templates for a failure whose remedy is known, or none."""
     if failure.cause in _HINT_BY_CAUSE:
         return (_HINT_BY_CAUSE[failure.cause],)
-    return _list_runner_hints(state, instance, failure.runner_id) if failure.runner_id else ()
-
-
-def _list_runner_hints(state: State, instance: Instance, runner_id: str) -> tuple[str, ...]:
-    """Return the hint templates that match a failed runner's error message or exit code, or none."""
-    error_message = state.failures[instance.instance_id].last_error or ""
-    if NON_FINITE_LOGITS in error_message:  # The weights may be corrupt.
+    defect = find_defect(state, state.failures[instance.instance_id]) if failure.runner_id else None
+    if defect is Defect.NAN_LOGITS:  # The weights may be corrupt.
         is_from_hub = bool(instance.model_card.commit)  # Only the hub publishes checksums to verify against.
         return (_VERIFY_MODEL, _RETRY) if is_from_hub else (_RESTORE_MODEL,)
-    if NEEDS_NEWER_LLAMACPP in error_message:
-        return (_UPGRADE_LLAMACPP,)
-    runner = state.runners.get(runner_id)
+    return _HINTS_BY_DEFECT.get(defect, ())
+
+
+def find_defect(state: State, failures: Failures) -> Defect | None:
+    """Return the defect behind an instance's last failure. Logs before format 9 show it by message or exit code."""
+    if failures.defect is not None:
+        return failures.defect
+    if NON_FINITE_LOGITS in (failures.last_error or ""):
+        return Defect.NAN_LOGITS
+    if NEEDS_NEWER_LLAMACPP in (failures.last_error or ""):
+        return Defect.OLD_LLAMACPP
+    runner = state.runners.get(failures.runner_id)
     if runner is not None and isinstance(runner.status, RunnerFailed) and runner.status.is_permanent:
-        return _HINTS_BY_EXIT_CODE.get(runner.status.exit_code, ())
-    return ()
+        return _DEFECT_BY_LOGGED_EXIT_CODE.get(runner.status.exit_code)
+    return None

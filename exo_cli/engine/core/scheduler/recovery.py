@@ -15,9 +15,8 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.events import RecoveryAction, RecoveryDecided
-from exo_cli.engine.core.failure_causes import FILE_CAUSES, MEMORY_CAUSES, PASSING_CAUSES, FailureCause
+from exo_cli.engine.core.failure_causes import FILE_CAUSES, MEMORY_CAUSES, PASSING_CAUSES, Defect, FailureCause
 from exo_cli.engine.core.fallbacks import MAX_CAUSE_CHARS, Fallback, FallbackKind
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -30,6 +29,7 @@ from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX as SELF_TEST_PREFIX
 from exo_cli.engine.core.reducer import FAILURES_MAX
 from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerReady
+from exo_cli.engine.core.scheduler.failure_remedies import find_defect
 from exo_cli.engine.core.state import Failures, State
 
 FAILURES_BEFORE_MOVE = 3
@@ -189,7 +189,7 @@ class _FailureHandler:
         self._cause = status.cause or FailureCause.ENGINE_ERROR
         self._exhausted_pools = _list_exhausted_pools(state, instance, shard, status)
         # A permanent failure is the fault of the engine or the model. A faulty model would fail on other nodes too.
-        is_engine_unavailable = status.exit_code == ExitCode.UNAVAILABLE
+        is_engine_unavailable = find_defect(state, failures) is Defect.NO_BACKEND
         is_model_fault = self._cause is FailureCause.KV_OVERFLOW or (status.is_permanent and not is_engine_unavailable)
         self._is_replaceable = _is_replaceable(state, instance) and not is_model_fault
 

@@ -120,12 +120,9 @@ class Candidates(NamedTuple):
 def decide(state: State, request: RouteRequest, view: NodeView) -> Route | Wait | Place | Fail:
     """Return the next step of a request that has no instance yet."""
     instances, pending = find_candidates(state, request, view.is_name_of)
-    serving = [instance for instance in instances if is_serving(state, instance)]
-    if request.name is None:
-        defaults = (serving or instances) + [placement.instance for placement in pending]
-        if error := _several_models_error(defaults, request.capability):
-            return Fail(error)
-    if ready := _select_ready(state, serving, view):
+    if request.name is None and (error := _several_models_error(state, instances, pending, request.capability)):
+        return Fail(error)
+    if ready := _select_ready(state, instances, view):
         return Route(ready)
 
     if view.disabled_error:
@@ -182,8 +179,9 @@ def runs_model(instance: Instance, model: str | None, is_name_of: NameMatcher) -
     return model is None or model in {card.path, instance.placement_id} or is_name_of(model, card.model_id)
 
 
-def _select_ready(state: State, serving: list[Instance], view: NodeView) -> list[Instance]:
-    """Return the serving instances that take requests."""
+def _select_ready(state: State, instances: list[Instance], view: NodeView) -> list[Instance]:
+    """Return the instances that take requests."""
+    serving = [instance for instance in instances if is_serving(state, instance)]
     current = [instance for instance in serving if instance.instance_id not in view.stale]
     accepting = [instance for instance in current if not is_closed(state, instance)]
     if accepting or view.has_working_master:
@@ -291,9 +289,13 @@ def reload_failed_error(fault: rpc.Fault) -> BadStateError:
     return BadStateError(f"{fault['id']} {fault['what']}", hint, code="not_ready")
 
 
-def _several_models_error(instances: list[Instance], capability: Capability) -> UsageError | None:
-    """Return an error if the instances run several models, so that there is no default model."""
-    models = sorted({instance.served_card.model_id for instance in instances})
+def _several_models_error(
+    state: State, instances: list[Instance], pending: list[PendingPlacement], capability: Capability
+) -> UsageError | None:
+    """Return an error if there is no default model, because a request that names none could mean several."""
+    serving = [instance for instance in instances if is_serving(state, instance)]
+    defaults = (serving or instances) + [placement.instance for placement in pending]
+    models = sorted({instance.served_card.model_id for instance in defaults})
     if len(models) <= 1:
         return None
     command = {"image": "image", "image_edit": "image", "embedding": "embed"}.get(capability, "chat")

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from exo_cli.engine.core.adoption import ServerStatus
-from exo_cli.engine.core.failure_causes import SERVER_UNAVAILABLE
+from exo_cli.engine.core.failure_causes import SERVER_UNAVAILABLE, FailureCause
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
 from exo_cli.engine.core.tools import ToolCall
@@ -93,7 +93,7 @@ class AdoptedEngine:
 
     def load(self, model_path: Path, on_progress: Progress, cancelled: Cancelled) -> LoadResult:
         if outage := self._poll():
-            raise EngineError(str(outage))
+            raise EngineError(str(outage)) from outage
         if self._server.is_loaded:  # Otherwise a node's start would make the server load each of its models.
             self.check_health(cancelled)
         return LoadResult(model_bytes=0, note=f"adopted from {self._server.name}")
@@ -107,7 +107,7 @@ class AdoptedEngine:
             with take_turn(find_paths(), self._server) as server:
                 self._update_server(run_model(server))
         except OSError as error:
-            raise EngineError(self._describe_outage(error)) from None
+            raise EngineError(self._describe_outage(error), cause=FailureCause.SERVER) from None
 
     def add_request(self, task_id: str, params: GenerationParams, cancelled: Cancelled) -> None:
         if not isinstance(params, ChatParams):
@@ -266,7 +266,7 @@ class AdoptedEngine:
             self._update_server(poll_model(self._server, is_in_use=self._is_streaming))
         except OSError as error:
             if not (isinstance(error, StatusError) and error.status == 429):
-                return GroupLostError(self._describe_outage(error))
+                return GroupLostError(self._describe_outage(error), cause=FailureCause.SERVER)
         return None
 
     def _update_server(self, server: RemoteServer) -> None:

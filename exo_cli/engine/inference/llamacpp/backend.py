@@ -7,8 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
-from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS
-from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError
+from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError, NonFiniteLogitsError
 from exo_cli.engine.inference.cache_salt import salted_digest
 from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.inference.llamacpp.guidance import Vocabulary
@@ -267,7 +266,7 @@ def max_prompt_tokens(parts: Sequence[int | str]) -> int:
 def check_logprob(entry: Chunk, code: str = "generation_failed") -> None:
     """Raise EngineError if a token's logprob is null, which is how the server writes NaN."""
     if entry["logprob"] is None:
-        raise EngineError(NON_FINITE_LOGITS, code)
+        raise NonFiniteLogitsError(code)
 
 
 def parse_token_id(chunk: Chunk) -> int:

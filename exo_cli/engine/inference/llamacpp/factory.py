@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from exo_cli.engine.core.errors import UsageError
-from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP
+from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP, Defect
 from exo_cli.engine.inference import Engine, EngineConfig, EngineError
 from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
 from exo_cli.engine.inference.llamacpp.rpc.engine import RpcServerEngine
@@ -24,7 +24,9 @@ def create_engine(setting: EngineConfig, argument: str) -> Engine:
     with suppress(UsageError):  # The load reports a missing program.
         if card.source == "gguf" and lacks_architecture(find_llama_server(), card.family):
             reason = f"unknown model architecture: {card.family!a}; {NEEDS_NEWER_LLAMACPP}"
-            raise EngineError(f"llama.cpp cannot load {card.model_id}: {reason}", "unsupported_model")
+            raise EngineError(
+                f"llama.cpp cannot load {card.model_id}: {reason}", "unsupported_model", defect=Defect.OLD_LLAMACPP
+            )
     if card.supports("completion"):
         return LlamaCppEngine(setting, argument)
     # Imported late, because it loads numpy, for which a text model has no memory reserved.

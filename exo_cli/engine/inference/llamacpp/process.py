@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from exo_cli.engine.inference import Cancelled, GroupLostError, OperationCancelledError
-from exo_cli.engine.inference.llamacpp.server_log import find_crash_cause
+from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError, OperationCancelledError
+from exo_cli.engine.inference.llamacpp.server_log import find_crash_cause, load_error
 
 _POLL_SECONDS = 0.02
 _EXIT_SECONDS = 5.0
@@ -91,6 +91,10 @@ class ServerProcess:
     def describe_exit(self) -> str:
         return f"{self._name} {describe_exit_code(self._process.returncode)}"
 
+    def load_error(self, subject: str) -> EngineError:
+        """Return the error for a server that has exited while it loaded `subject`."""
+        return load_error(subject, list(self.log), self.describe_exit(), exit_signal(self._process.returncode))
+
     def close(self) -> None:
         self._is_serving = False
         self._process.kill()
@@ -114,18 +118,23 @@ class ServerProcess:
     def loss_error(self) -> GroupLostError:
         """Return the error for a server that has exited, with the cause.
 
-        The server catches SIGTERM and SIGINT, and then exits by itself. The message for such an exit still says
-        "killed by signal", because the runner's postmortem recognizes an external kill by those words.
+        The server catches SIGTERM and SIGINT, and then exits by itself. Such an exit counts as a kill.
         """
         was_killed = describe_exit_code(-signal.SIGTERM)  # "was killed by signal 15 (Terminated)"
         if self._process.returncode == 0:  # Only a signal makes the server exit cleanly.
-            return GroupLostError(f"{self._name} exited cleanly, as if it {was_killed}")
+            return GroupLostError(f"{self._name} exited cleanly, as if it {was_killed}", signal=signal.SIGTERM)
         lines = list(self.log)
         # A second signal during the server's shutdown makes it log a message, and then exit with code 1 or crash.
         if any(line.startswith(_SECOND_INTERRUPT_MESSAGE) for line in lines):
-            return GroupLostError(f"{self._name} was interrupted twice, as if it {was_killed}")
+            return GroupLostError(f"{self._name} was interrupted twice, as if it {was_killed}", signal=signal.SIGTERM)
         cause = find_crash_cause(lines)
-        return GroupLostError(f"{self.describe_exit()}: {cause}" if cause else self.describe_exit())
+        message = f"{self.describe_exit()}: {cause}" if cause else self.describe_exit()
+        return GroupLostError(message, signal=exit_signal(self._process.returncode))
+
+
+def exit_signal(code: int) -> int | None:
+    """Return the signal that a `returncode` stands for, or None if the program exited by itself."""
+    return -code if code < 0 else None
 
 
 def describe_exit_code(code: int) -> str:

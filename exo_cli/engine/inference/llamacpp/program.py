@@ -9,13 +9,14 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError
 from exo_cli.engine.inference.fallbacks import report_fallback
 from exo_cli.engine.inference.llamacpp.backend import Backend
-from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_environment, describe_exit_code
-from exo_cli.engine.inference.llamacpp.server_log import count_buffer_bytes, load_error
+from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_environment, describe_exit_code, exit_signal
+from exo_cli.engine.inference.llamacpp.server_log import count_buffer_bytes
 from exo_cli.engine.inference.llamacpp.settings import (
     EXPERT_CACHE_OPTION,
     LOOKUP_OPTION,
@@ -108,7 +109,7 @@ class ProgramBackend(Backend):
             self._process = process
             if process.wait_until(self._is_healthy, cancelled):
                 return process
-            error = load_error(self.settings.file_names, list(process.log), process.describe_exit())
+            error = process.load_error(self.settings.file_names)
             # The message ends with the cause from the log. Without a cause, it ends with, say, "exited with code 1".
             should_retry = str(error).endswith(describe_exit_code(1))
             if not should_retry:
@@ -154,12 +155,13 @@ class ProgramBackend(Backend):
                 check=False,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise EngineError(f"cannot run {self._program}: {error}", "no_backend") from error
+            cause = FailureCause.INSTALLATION if isinstance(error, FileNotFoundError) else None
+            raise EngineError(f"cannot run {self._program}: {error}", "no_backend", cause=cause) from error
         if result.returncode:
             last_line = result.stderr.strip().rpartition("\n")[2]
-            cause = last_line or describe_exit_code(result.returncode)
+            reason = last_line or describe_exit_code(result.returncode)
             code = "load_failed" if result.returncode == -signal.SIGKILL else "no_backend"
-            raise EngineError(f"cannot run {self._program}: {cause}", code)
+            raise EngineError(f"cannot run {self._program}: {reason}", code, signal=exit_signal(result.returncode))
         return result.stdout
 
     def _is_healthy(self) -> bool:

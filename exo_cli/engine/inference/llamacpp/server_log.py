@@ -3,7 +3,7 @@
 import re
 from collections.abc import Sequence
 
-from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP, FailureCause, find_shortage
+from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP, Defect, FailureCause, find_shortage
 from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.fallbacks import report_fallback
@@ -35,16 +35,22 @@ _BUFFER = re.compile(r": +(\S+) +(\w[\w ]* buffer|MoE cache) size = +(\d{1,9}\.\
 _MAX_CAUSE_CHARACTERS = 300
 
 
-def load_error(subject: str, lines: Sequence[str], fallback: str) -> EngineError:
-    """Return a failed load's error, quoting the log or else `fallback`. Its code says whether a retry can help."""
+def load_error(subject: str, lines: Sequence[str], fallback: str, signal: int | None = None) -> EngineError:
+    """Return a failed load's error, quoting the log or else `fallback`. Its code says whether a retry can help.
+
+    `signal` is the one that killed the server, if any.
+    """
+    prefix = f"llama.cpp cannot load {subject}"
     lines = [line for line in lines if not _INFO_LINE.match(line)]  # These quote the model's metadata.
     for code, pattern in _LOAD_FAILURES:
         for line in lines:
-            if re.search(pattern, line):
-                is_unknown_to_build = code == "unsupported_model" and "unknown" in line  # as in "unknown tokenizer"
-                remedy = f"; {NEEDS_NEWER_LLAMACPP}" if is_unknown_to_build else ""
-                return EngineError(f"llama.cpp cannot load {subject}: {_shorten(line)}{remedy}", code)
-    return EngineError(f"llama.cpp cannot load {subject}: {fallback}", "load_failed")
+            if not re.search(pattern, line):
+                continue
+            message = f"{prefix}: {_shorten(line)}"
+            if code == "unsupported_model" and "unknown" in line:  # as in "unknown tokenizer"
+                return EngineError(f"{message}; {NEEDS_NEWER_LLAMACPP}", code, defect=Defect.OLD_LLAMACPP)
+            return EngineError(message, code, signal=signal)
+    return EngineError(f"{prefix}: {fallback}", "load_failed", signal=signal)
 
 
 def report_load_fallbacks(lines: Sequence[str], *, expects_gpu: bool, speculates: bool) -> None:

@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.placement.gguf_drafts import LOOKUP_DRAFT_TOKENS, count_draft_tokens
 from exo_cli.engine.inference import Cancelled, EngineError, patches
 from exo_cli.engine.inference.llamacpp import settings as constants
@@ -35,7 +36,8 @@ class WheelBackend(Backend):
         try:
             import xllamacpp
         except ImportError as error:
-            raise EngineError(f"llama.cpp is missing ({error}): exo engine install", "no_backend") from error
+            message = f"llama.cpp is missing ({error}): exo engine install"
+            raise EngineError(message, "no_backend", cause=FailureCause.INSTALLATION) from error
         patches.require_pinned_version("xllamacpp")
         params = build_params(self.settings)
         params.hostnames = [str(self.folder.socket_path)]

@@ -101,6 +101,7 @@ class MlxEngine:
             self._ring.replace_channel(channel)
         else:
             self._ring = Ring(ring, rank, channel=channel)
+            self._ring.on_timeout = self._config.resources.report_failure
         # Only MLX's own TCP and RDMA backends have a `group`. They accept any peer, so the key is checked here.
         if self._ring.group is not None:
             authenticate_group(self._ring.group, self._config.resources.require_ring_key(), () if channel else ring)

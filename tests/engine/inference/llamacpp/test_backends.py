@@ -17,7 +17,6 @@ import pytest
 from PIL import Image
 
 from exo_cli.engine.core.devices import DeviceReservation, OffloadPlan
-from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.images import InputImage
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
@@ -168,36 +167,36 @@ def test_quantized_cache_is_smaller_and_nearly_exact(backend, model):
 
 @both_backends
 @pytest.mark.parametrize(
-    ("old", "new", "exit_code", "cause"),
+    ("old", "new", "defect", "cause"),
     [
-        (b"blk.0.ffn_up", b"blk.0.ffn_xx", ExitCode.BAD_DATA, "blk.0.ffn_up.weight"),
-        (b"gpt-2", b"gpt-x", ExitCode.INFEASIBLE, "unknown pre-tokenizer type: 'gpt-x'"),
+        (b"blk.0.ffn_up", b"blk.0.ffn_xx", "bad_model", "blk.0.ffn_up.weight"),
+        (b"gpt-2", b"gpt-x", "old_llamacpp", "unknown pre-tokenizer type: 'gpt-x'"),
     ],
 )
-def test_failed_load_reports_its_cause(backend, model, tmp_path, old, new, exit_code, cause):
+def test_failed_load_reports_its_cause(backend, model, tmp_path, old, new, defect, cause):
     (broken := tmp_path / "m.gguf").write_bytes(model.read_bytes().replace(old, new))
     with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
         send_load(runner, broken)
         failed = runner.wait_for_status("RunnerFailed")
-    assert failed.exit_code == exit_code
+    assert failed.defect == defect
     assert re.fullmatch(rf"llama.cpp cannot load m.gguf: .*{re.escape(cause)}.*", failed.error_message)
 
 
 @pytest.mark.parametrize(
-    ("script", "exit_code", "message"),
+    ("script", "defect", "message"),
     [
-        ("echo --model", ExitCode.UNAVAILABLE, "is unsupported (it has no --threads): install llama.cpp b"),
-        ("echo 'libcuda.so.1: no such file' >&2; exit 127", ExitCode.UNAVAILABLE, "libcuda.so.1: no such file"),
-        ('[ "$1" = --help ] || kill -9 $$; real "$@"', 1, "llama-server was killed by signal 9"),
-        ('real "$@" $([ "$1" = --help ] || echo --device CUDA9)', 1, "invalid device: CUDA9"),
+        ("echo --model", "no_backend", "is unsupported (it has no --threads): install llama.cpp b"),
+        ("echo 'libcuda.so.1: no such file' >&2; exit 127", "no_backend", "libcuda.so.1: no such file"),
+        ('[ "$1" = --help ] || kill -9 $$; real "$@"', None, "llama-server was killed by signal 9"),
+        ('real "$@" $([ "$1" = --help ] || echo --device CUDA9)', None, "invalid device: CUDA9"),
     ],
 )
-def test_unusable_program_fails_the_load(model, tmp_path, script, exit_code, message):
+def test_unusable_program_fails_the_load(model, tmp_path, script, defect, message):
     with RunnerProcess(env=wrap_program(tmp_path, require_llama_server_env(), script)) as runner:
         send_load(runner, model)
         failed = runner.wait_for_status("RunnerFailed")
     assert message in failed.error_message
-    assert failed.exit_code == exit_code
+    assert failed.defect == defect
 
 
 def test_cause_is_found_although_the_first_start_loses_its_log(model, tmp_path):
@@ -244,7 +243,7 @@ def test_runner_fails_with_its_server(model, is_busy):
             runner.wait_for_status("RunnerRunning")
         server.kill()
         failed = runner.wait_for_status("RunnerFailed")
-        assert (failed.exit_code, runner.wait()) == (1, 1)
+        assert (failed.signal, runner.wait()) == (9, 1)
         assert failed.error_message.startswith("llama-server was killed by signal 9")
         assert not is_busy or runner.wait_for_done("t").code == "group_lost", "so that the request migrates"
         wait_for_cleanup(processes, folder)

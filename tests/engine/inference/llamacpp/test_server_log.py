@@ -14,7 +14,7 @@ from exo_cli.engine.inference.llamacpp.server_log import (
     find_gpu_shortage,
     load_error,
 )
-from exo_cli.engine.runner.postmortem import find_stated_cause
+from exo_cli.engine.runner.native_errors import classify_native_error
 from tests.engine.inference.llamacpp_env import CONDA_PREFIX
 
 LOAD = """\
@@ -70,7 +70,7 @@ def test_reason_of_an_abort_is_found_on_either_side_of_it(reason, cause, order):
     lines = [f"0.05.100 E {reason}\n", f"/src/ggml-cuda.cu:119: {reason.partition(':')[0]}\n"][::order]
     for message in (find_crash_cause(lines), str(load_error("m", lines, "exited"))):
         assert message.endswith(reason)
-        assert find_stated_cause(message) == cause
+        assert classify_native_error(message).cause == cause
 
 
 @pytest.mark.long
@@ -84,7 +84,7 @@ def test_reason_survives_the_real_logger_and_abort(tmp_path):
     servers = [ServerProcess("llama-server", [program, "out of memory"], build_environment(), 0) for _ in range(10)]
     for server in servers:
         assert server.wait_for_exit(60)
-        assert find_stated_cause(str(server.loss_error())) == "device_memory"
+        assert classify_native_error(str(server.loss_error())).cause == "device_memory"
         assert len(server.log) == 3, "a backtrace would push the reason out of the wheel's last output"
 
 
@@ -94,3 +94,4 @@ def test_second_interrupt_is_the_cause_even_if_the_exit_crashes(ending):
     server = ServerProcess("llama-server", ["sh", "-c", script], build_environment(), 0)
     assert server.wait_for_exit(60)
     assert "was interrupted twice, as if it was killed by signal 15" in str(server.loss_error())
+    assert server.loss_error().signal == 15

@@ -223,7 +223,7 @@ def test_nan_weights_fail_warmup(tmp_path, folder):
         child.send(Load(model_path=str(broken)), Warmup())
         failed = child.wait_for_status("RunnerFailed")
         assert failed.phase == "RunnerWarmingUp"
-        assert "NaN" in failed.error_message
+        assert failed.defect == "nan_logits"
         assert child.wait() == 1
 
 

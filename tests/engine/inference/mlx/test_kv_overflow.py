@@ -53,7 +53,7 @@ def test_overflow_on_the_last_rank_yields_no_token(tmp_path, size, options):
     with ExitStack() as stack:
         group = RunnerGroup(stack, model, size, child=child, **options)
         group.submit("t-1", "~", max_tokens=1, seed=0)
-        assert KV_OVERFLOW in group.children[-1].wait_for_status("RunnerFailed").error_message
+        assert group.children[-1].wait_for_status("RunnerFailed").cause == "kv_overflow"
         if options is ENCRYPTED:  # A pipeline waits for a lost rank until its node intervenes.
             group.children[0].send(Stop())
         assert group.children[0].wait_for_done("t-1").code == "group_lost"

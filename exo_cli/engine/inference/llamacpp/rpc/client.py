@@ -109,7 +109,8 @@ class RpcClient:
                 relay()
             except OSError as error:
                 if not self._closed.wait(LOSS_GRACE_SECONDS):
-                    self._on_loss(GroupLostError(f"rank 0 lost its connection to rank {self._rank}: {error}"))
+                    message = f"rank 0 lost its connection to rank {self._rank}: {error}"
+                    self._on_loss(GroupLostError(message, is_network_error=True))
 
         threading.Thread(target=run, name=f"tunnel to rank {self._rank}", daemon=True).start()
 

@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.placement.gguf_memory import count_cache_bytes, count_weight_bytes
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, EngineOutput, LoadResult, Progress
@@ -78,7 +79,7 @@ class RpcServerEngine:
             return False
 
         if not server.wait_until(is_listening, cancelled):
-            raise load_error(model_id, list(server.log), server.describe_exit())
+            raise server.load_error(model_id)
 
         cache = TensorCache(config.cache_folder.with_name("rpc-tensors"), model_id)
         relay = RpcRelay(self._tunnel, self._shard.rank, lambda: _connect(address), cache, on_failure=self._fail)
@@ -102,11 +103,12 @@ class RpcServerEngine:
             return relay.loaded.is_set() or self._load_failure is not None
 
         if not server.wait_until(poll_transfer, cancelled):
-            raise load_error(card.model_id, list(server.log), server.describe_exit())
+            raise server.load_error(card.model_id)
         failure = self._load_failure
         if isinstance(failure, ServerDisconnectedError):  # The server's log and exit status may say why.
-            has_exited = server.wait_for_exit()
-            raise load_error(card.model_id, list(server.log), server.describe_exit() if has_exited else str(failure))
+            if server.wait_for_exit():
+                raise server.load_error(card.model_id)
+            raise load_error(card.model_id, list(server.log), str(failure))
         if failure is not None:
             raise failure
 
@@ -116,7 +118,7 @@ class RpcServerEngine:
         try:
             llama_server = find_llama_server()
         except UsageError as error:
-            raise EngineError(str(error), "no_backend") from error
+            raise EngineError(str(error), "no_backend", cause=FailureCause.INSTALLATION) from error
         program = find_rpc_server(llama_server) if llama_server else None
         if program is None:
             raise EngineError("this node's llama.cpp has no RPC server: build it with -DGGML_RPC=ON", "no_backend")

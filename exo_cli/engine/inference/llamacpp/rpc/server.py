@@ -77,7 +77,8 @@ class RpcRelay:
         except OSError as error:
             was_closed = self._closed.wait(LOSS_GRACE_SECONDS)  # Let the rank at fault report first.
             if not was_closed:
-                self._on_failure(GroupLostError(f"rank {self._rank} lost its connection to rank 0: {error}"))
+                message = f"rank {self._rank} lost its connection to rank 0: {error}"
+                self._on_failure(GroupLostError(message, is_network_error=True))
         finally:
             self._cache.close()
 

@@ -137,4 +137,5 @@ def open_tunnel(ring: Sequence[str], own_rank: int, rank: int, key: Secret, canc
             connection = ring_sockets.accept_peer(listener, "rank 0", hop_key, cancelled)
             return Tunnel(connection, is_rank0=False)
     except OSError as error:
-        raise EngineError(f"rank {own_rank} cannot join the ring {', '.join(ring)}: {error}", "no_ring") from error
+        message = f"rank {own_rank} cannot join the ring {', '.join(ring)}: {error}"
+        raise EngineError(message, "no_ring", is_network_error=True) from error

@@ -8,8 +8,7 @@ from typing import Any, cast
 import mlx.core as mx
 
 from exo_cli.engine.core.chunks import FinishReason
-from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS
-from exo_cli.engine.inference import EngineError, EngineOutput
+from exo_cli.engine.inference import EngineOutput, NonFiniteLogitsError
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache import NO_CACHE_ID
 from exo_cli.engine.inference.mlx.caches.kv_cache_manager import KVCacheManager
@@ -199,7 +198,7 @@ class DecodeBatch:
             try:
                 [check_value] = check_values[index]
                 if not math.isfinite(check_value):
-                    raise request.error or EngineError(NON_FINITE_LOGITS)
+                    raise request.error or NonFiniteLogitsError()
                 for output in request.append_token(tokens[index]):
                     yield request.task_id, output
             except Exception as error:  # Fail only this request.

@@ -10,8 +10,7 @@ from functools import lru_cache
 import mlx.core as mx
 
 from exo_cli.engine.core.chunks import SampledTokenLogprob, TokenLogprob
-from exo_cli.engine.core.failure_causes import NON_FINITE_LOGITS
-from exo_cli.engine.inference import EngineError, TextDelta
+from exo_cli.engine.inference import NonFiniteLogitsError, TextDelta
 from exo_cli.engine.inference.mlx.generation.sampling_ops import localize, logsumexp, namespace
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB
@@ -66,7 +65,7 @@ class PromptScorer:
         xp = namespace(rows)  # NumPy or MLX, whichever holds the rows.
         normalizers = logsumexp(rows)
         if not xp.isfinite(normalizers).all():
-            raise EngineError(NON_FINITE_LOGITS)
+            raise NonFiniteLogitsError()
         # Each row of `token_ids` has the target, followed by the `num_top` likeliest tokens in any order.
         token_ids = xp.array(list(targets), xp.uint32)[:, None]
         num_top = min(self._num_top, rows.shape[-1])

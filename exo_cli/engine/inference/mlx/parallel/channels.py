@@ -131,7 +131,8 @@ def derive_hop_keys(key: Secret, addresses: Sequence[str], rank: int) -> tuple[S
 
 def join_error(addresses: Sequence[str], rank: int, error: Exception) -> EngineError:
     """Describe why a rank could not connect to its neighbors."""
-    return EngineError(f"rank {rank} cannot join the ring {', '.join(addresses)}: {error}", "no_ring")
+    message = f"rank {rank} cannot join the ring {', '.join(addresses)}: {error}"
+    return EngineError(message, "no_ring", is_network_error=True)
 
 
 def init_tcp_group(addresses: Sequence[str], rank: int) -> mx.distributed.Group:

@@ -11,7 +11,6 @@ a dtype, so the header records it. The generic fields of a header depend on its 
 import json
 import math
 import os
-import sys
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -152,6 +151,7 @@ class Ring:
         self._waiting_since: float | None = None
         self._vote_history: list[tuple[bool, bool]] = []
         self._timeout_seconds = float(os.environ.get(RING_TIMEOUT_ENV, _TIMEOUT_SECONDS))
+        self.on_timeout: Callable[[Exception], None] = lambda _: None  # Called just before the process exits.
         threading.Thread(target=self._run_watchdog, daemon=True).start()
 
     @property
@@ -246,12 +246,13 @@ class Ring:
                 yield
         except (RuntimeError, OSError) as error:
             peer = "its group" if peer_rank is None else f"rank {peer_rank}"
-            raise GroupLostError(f"rank {self.rank} lost its connection to {peer}: {error}") from error
+            message = f"rank {self.rank} lost its connection to {peer}: {error}"
+            raise GroupLostError(message, is_network_error=True) from error
         finally:
             self._waiting_since = None
 
     def _run_watchdog(self) -> None:
-        """Exit the process if a ring operation times out. The supervisor reports the message written to stderr.
+        """Exit the process if a ring operation times out.
 
         MLX does not always detect a dead neighbor, and a collective operation cannot be canceled.
         """
@@ -259,10 +260,8 @@ class Ring:
             time.sleep(min(1.0, self._timeout_seconds / 4))
             since = self._waiting_since
             if since is not None and time.monotonic() - since > self._timeout_seconds:
-                sys.stderr.write(
-                    f"rank {self.rank} timed out after {self._timeout_seconds:g} s waiting for its group\n"
-                )
-                sys.stderr.flush()
+                message = f"rank {self.rank} timed out after {self._timeout_seconds:g} s waiting for its group"
+                self.on_timeout(GroupLostError(message, is_network_error=True))
                 os._exit(1)
 
 

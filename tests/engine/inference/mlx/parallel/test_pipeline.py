@@ -277,9 +277,9 @@ def test_rank_exits_after_ring_timeout(folders, monkeypatch):
     with ExitStack() as stack:
         group = RunnerGroup(stack, folders[0], 2)
         group.children[1].send(Generate(task_id="t-1"))
-        assert group.children[1].wait() == 1
-        group.children[1].read_to_eof()
-        assert b"rank 1 timed out after 1 s waiting for its group" in group.children[1].errors
+        failed = group.children[1].wait_for_status("RunnerFailed")
+        assert failed.error_message == "rank 1 timed out after 1 s waiting for its group"
+        assert (failed.is_network_error, group.children[1].wait()) == (True, 1)
 
 
 @pytest.mark.long
@@ -289,4 +289,4 @@ def test_ring_connection_failure_fails_runner():
         child.send(Connect(ring=("127.0.0.1:1", "256.0.0.1:1")))
         failed = child.wait_for_status("RunnerFailed", 60)
         assert failed.phase == "RunnerConnecting"
-        assert "ring" in (failed.error_message or "")
+        assert failed.is_network_error

@@ -6,7 +6,7 @@ output, as a message to another rank, or as a file.
 
 import ctypes
 
-from exo_cli.engine.core.failure_causes import KV_OVERFLOW
+from exo_cli.engine.core.failure_causes import KV_OVERFLOW, FailureCause
 from exo_cli.engine.inference import GroupLostError
 
 MAX_FLOAT16 = 65504.0
@@ -18,4 +18,4 @@ has_saturated = ctypes.c_int32()
 def check_kv_range() -> None:
     """Fail the runner if it has clamped a key or value. Recovery then loads the model with a float32 cache."""
     if has_saturated.value:
-        raise GroupLostError(KV_OVERFLOW)
+        raise GroupLostError(KV_OVERFLOW, cause=FailureCause.KV_OVERFLOW)
