@@ -4,6 +4,7 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import NodeGatheredInfo, NodeJoined, RecoveryDecided
+from exo_cli.engine.core.hints import format_hint_inline
 from exo_cli.engine.core.instance import TunableOptions
 from exo_cli.engine.core.memory_limits import LIMIT_LIFETIME
 from exo_cli.engine.core.placement.eligibility import least_recently_used
@@ -12,6 +13,7 @@ from exo_cli.engine.core.protocol import commands
 from exo_cli.engine.core.protocol.instance_json import instance_item
 from exo_cli.engine.core.reducer import FAILURES_MAX, apply
 from exo_cli.engine.core.scheduler.decider import decide
+from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.instances import select_context
 from exo_cli.engine.core.scheduler.recovery import MAX_FAILED_PLANS
 from exo_cli.engine.core.tasks import Migration, TaskStatus
@@ -209,6 +211,25 @@ def fail_until_stopped(home, cause="engine_error", **fields):
     return "".join(hosts)
 
 
+@pytest.mark.parametrize(
+    ("defect", "as_logged_before", "hint"),
+    [
+        ("unsupported_model", {"exit_code": ExitCode.INFEASIBLE}, "exo models search"),
+        ("no_backend", {"exit_code": ExitCode.UNAVAILABLE}, "exo doctor"),
+        ("package_changed", {"exit_code": ExitCode.CONFLICT}, "exo node restart a"),
+        ("remote_code", {"exit_code": ExitCode.AUTH}, "--trust-remote-code"),
+        ("old_llamacpp", {"error_message": "unknown tokenizer; a newer llama.cpp may support it"}, "--release latest"),
+        ("nan_logits", {"error_message": "the model produced NaN or infinite logits"}, "may be faulty"),
+    ],
+)
+def test_defect_has_the_same_remedy_in_every_log_format(defect, as_logged_before, hint):
+    for fields in ({"defect": defect}, as_logged_before):
+        home = make_pcs("a")
+        home.place()
+        fail_until_stopped(home, is_permanent=True, **fields)
+        assert hint in format_hint_inline(list_failure_hints(home.state, home.instance)[0])
+
+
 def make_pcs(names):
     return Household(*(make_pc(name, 16) for name in names))
 
@@ -219,8 +240,9 @@ def make_pcs(names):
         ({}, {}, "aaabbbccccc"),
         ({"nodes": ("c", "a")}, {}, "cccaaaaa"),
         ({"force": True}, {}, "aaaaa"),
-        ({}, {"is_permanent": True, "exit_code": ExitCode.BAD_DATA}, "a"),
-        ({}, {"is_permanent": True, "exit_code": ExitCode.UNAVAILABLE}, "abc"),
+        ({}, {"is_permanent": True, "defect": "bad_model"}, "a"),
+        ({}, {"is_permanent": True, "defect": "no_backend"}, "abc"),
+        ({}, {"is_permanent": True, "exit_code": ExitCode.UNAVAILABLE}, "abc"),  # As logged before format 9.
         ({}, {"cause": "file_unreadable"}, "aaaaa"),
     ],
 )
