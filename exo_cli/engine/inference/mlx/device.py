@@ -145,8 +145,8 @@ def has_cpu_kernels() -> bool:
 
 @cache
 def wants_cpu_kernels() -> bool:
-    """Whether the node started this process to compute with the CPU kernels. Released nodes only preload OpenBLAS."""
-    return bool(os.environ.get(CPU_KERNELS_ENV)) or openblas_preloaded()
+    """Whether the node started this process to compute with the CPU kernels."""
+    return bool(os.environ.get(CPU_KERNELS_ENV))
 
 
 @cache
