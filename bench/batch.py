@@ -19,7 +19,7 @@ from bench.gguf_models import start_peer
 from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import Server, exo_server
 from bench.throughput import WORDS, make_prompt
-from exo_cli.engine.core.fair_share import MLX_SEATS
+from exo_cli.engine.core.fair_share import MLX_SLOTS
 from exo_cli.engine.inference.mlx.generation.scheduler import INTERLEAVED_CHUNK_TOKENS
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp_env import require_llamacpp_env
@@ -88,11 +88,11 @@ def measure_client_rate(url: str, notes: Sequence[str], n_threads: int) -> float
 
 def compare_rates(exo: Server, baseline_url: str) -> Iterator[Measurement]:
     rates, baseline_rates = list[float](), list[float]()
-    measure_batch_rate(exo, make_notes("warmup", MLX_SEATS))
-    measure_client_rate(baseline_url, make_notes("warmup", MLX_SEATS), MLX_SEATS)
+    measure_batch_rate(exo, make_notes("warmup", MLX_SLOTS))
+    measure_client_rate(baseline_url, make_notes("warmup", MLX_SLOTS), MLX_SLOTS)
     for index in range(int(os.environ.get("BENCH_ROUNDS", "3"))):
         rates.append(measure_batch_rate(exo, make_notes(index, N_ROWS)))
-        baseline_rates.append(measure_client_rate(baseline_url, make_notes(index, N_ROWS), 2 * MLX_SEATS))
+        baseline_rates.append(measure_client_rate(baseline_url, make_notes(index, N_ROWS), 2 * MLX_SLOTS))
     ratio, spread = median_ratio(rates, baseline_rates), relative_spread(baseline_rates)
     yield Measurement("exo batch / llama-server", ratio, 1.5, spread=spread)
     yield Measurement("  exo batch", statistics.median(rates), unit="rows/s")
@@ -100,7 +100,7 @@ def compare_rates(exo: Server, baseline_url: str) -> Iterator[Measurement]:
 
 
 def measure_first_token(label: str, server: Server) -> Iterator[Measurement]:
-    """Time chats beside a job whose long answers keep their seats."""
+    """Time chats beside a job whose long answers keep their slots."""
     rng = random.Random(label)
 
     def time_first_token(n_words: int) -> float:
@@ -130,7 +130,7 @@ def measure_overtaking(label: str, server: Server) -> Measurement:
         time.sleep(0.3)
         chat = server.complete(make_prompt(rng, 24), 1)
     n_ahead = sum(each.result().first_token < chat.end for each in burst)
-    return Measurement(f"{label}: of a burst of 30, ahead of a chat", n_ahead, MLX_SEATS, False, unit="")
+    return Measurement(f"{label}: of a burst of 30, ahead of a chat", n_ahead, MLX_SLOTS, False, unit="")
 
 
 def run() -> Iterator[Measurement]:
@@ -139,7 +139,7 @@ def run() -> Iterator[Measurement]:
     if {"rate", "mlx"} & {*cases}:
         with exo_server(gguf) as exo:
             if "rate" in cases:
-                with start_peer(build_llamacpp("llama-server"), gguf, "-np", MLX_SEATS) as (url, _):
+                with start_peer(build_llamacpp("llama-server"), gguf, "-np", MLX_SLOTS) as (url, _):
                     yield from compare_rates(exo, url)
             if "mlx" in cases:
                 yield measure_overtaking("mlx", exo)

@@ -52,7 +52,7 @@ def measure(label: str, server: Server) -> Iterator[Measurement]:
     rng, stream = random.Random(label), Stream()
     warmup = server.complete(make_prompt(rng, PROMPT_WORDS // 8), 4)
     with ThreadPoolExecutor() as pool:
-        # The short prompt adds a few tokens to the baseline. Beside the stream, llama.cpp would have no seat for it.
+        # The short prompt adds a few tokens to the baseline. Beside the stream, llama.cpp would have no slot for it.
         prefilling = pool.submit(server.complete, make_prompt(rng, PROMPT_WORDS), 1)
         time.sleep(warmup.first_token - warmup.start)
         short, alone = server.complete(make_prompt(rng, 8), 1, user="short"), prefilling.result()

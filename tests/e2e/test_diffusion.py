@@ -40,6 +40,6 @@ def test_image_command_places_generates_and_cancels(new_home, tmp_path):
         return command
 
     start_long_request().process.send_signal(signal.SIGINT)
-    command = start_long_request()  # The engine has one seat, so this starts only after the cancellation.
+    command = start_long_request()  # The engine has one slot, so this starts only after the cancellation.
     home.exo("delete", MODEL).ok()
     command.wait().failed(ExitCode.BAD_STATE, "deleted")

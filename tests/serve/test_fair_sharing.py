@@ -1,4 +1,4 @@
-"""Who counts as a client, and how clients share seats and queue places on a real node."""
+"""Who counts as a client, and how clients share slots and queue places on a real node."""
 
 import json
 from functools import partial
@@ -81,7 +81,7 @@ async def test_address_tells_anonymous_clients_apart(identify, monkeypatch):
 
 
 @pytest.mark.long
-async def test_newcomers_get_a_queue_place_and_the_next_seat(homes_root, context, api, tmp_path):
+async def test_newcomers_get_a_queue_place_and_the_next_slot(homes_root, context, api, tmp_path):
     home = Home(homes_root / "fair", homes_root / "fair-scratch", homes_root / "cache", forks=True)
     (script := tmp_path / "script.txt").write_text("seats 2\nblock\nrequest 3:\necho\nrequest 4:\necho\n")
     context.node = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}"))
@@ -105,7 +105,7 @@ async def test_newcomers_get_a_queue_place_and_the_next_seat(homes_root, context
             command = home.spawn("chat", "-m", "m", "--no-stdin", "hello")
             await wait(lambda: len(batch) == n_rejected + 2, "two more rejections")
             assert ({response.status for response in batch}, chats) == ({429}, [])
-            # Only the third and fourth requests to get a seat ever answer.
+            # Only the third and fourth requests to get a slot ever answer.
             oldest = home.call("tasks")["items"][0]["task_id"]
             (await trio.to_thread.run_sync(home.exo, "tasks", "cancel", oldest)).ok()
             await wait(lambda: chats, "the answer over HTTP")

@@ -1,6 +1,6 @@
 """Hierarchical fair sharing: equally among accounts, and within an account equally among its users.
 
-An account therefore gains nothing by naming more users. A client is one user of an account. A seat is a slot in a
+An account therefore gains nothing by naming more users. A client is one user of an account. A slot is a place in a
 runner's batch, which one running request occupies.
 """
 
@@ -14,10 +14,10 @@ from pydantic import Field
 ClientId = tuple[Annotated[str, Field(max_length=32)], ...]
 """Opaque IDs of an account and of one of its users. It is empty for a node's own requests."""
 MAX_WAITING_TASKS = 64
-MLX_SEATS = 16
+MLX_SLOTS = 16
 """Up to this batch size, a decode step takes little longer than for a single request."""
 BACKGROUND_ACCOUNT = "background"
-"""The account that all background requests share. It gets the seats that nobody else wants."""
+"""The account that all background requests share. It gets the slots that nobody else wants."""
 DECODE_SECONDS_PER_PREFILL_SECOND = 0.5
 """Other clients' streams get a third of the time. Prefill gets the rest, and loses some of it to the interruptions."""
 T = TypeVar("T")
@@ -33,7 +33,7 @@ def _list_levels(client: ClientId) -> tuple[ClientId, ClientId]:
 
 
 def is_background(client: ClientId) -> bool:
-    """Return whether a client gets only the seats that nobody else wants."""
+    """Return whether a client gets only the slots that nobody else wants."""
     return _get_account(client) == (BACKGROUND_ACCOUNT,)
 
 
@@ -88,15 +88,15 @@ class ClientRotation:
 
 
 class FairQueue(Generic[T]):
-    """Tasks that wait for a seat, and those that hold one.
+    """Tasks that wait for a slot, and those that hold one.
 
-    A free seat goes to the client that holds the fewest, round-robin among equals. A client's tasks keep their order.
+    A free slot goes to the client that holds the fewest, round-robin among equals. A client's tasks keep their order.
     Background tasks come last.
     """
 
     def __init__(self) -> None:
         self._waiting: dict[str, ClientId] = {}
-        self._seated: dict[str, ClientId] = {}
+        self._running: dict[str, ClientId] = {}
         self._waiting_values: dict[str, T] = {}
         self._rotation = ClientRotation()
 
@@ -115,18 +115,18 @@ class FairQueue(Generic[T]):
         """Return the newest waiting task of the client that has the most."""
         return select_excess(self._waiting)
 
-    def can_seat(self, n_free: int, n_spare: int = 0) -> bool:
+    def can_start(self, n_free: int, n_spare: int = 0) -> bool:
         """Return whether the next waiting task may start.
 
-        `n_free` is the number of regular seats minus the number of running tasks. `n_spare` extra seats are reserved
-        for clients that have no running task. While a spare seat is in use, `n_free` is negative.
+        `n_free` is the number of regular slots minus the number of running tasks. `n_spare` extra slots are reserved
+        for clients that have no running task. While a spare slot is in use, `n_free` is negative.
         """
         client = self._waiting[self._select_next()]
         if is_background(client):
-            # Keep one seat free for a foreground request that may arrive, unless the runner would otherwise be idle.
-            n_kept_free = 1 if self._seated else 0
+            # Keep one slot free for a foreground request that may arrive, unless the runner would otherwise be idle.
+            n_kept_free = 1 if self._running else 0
             return n_free > n_kept_free
-        has_running_task = client in self._seated.values()
+        has_running_task = client in self._running.values()
         if has_running_task:
             return n_free > 0
         return n_free + n_spare > 0
@@ -134,33 +134,33 @@ class FairQueue(Generic[T]):
     def _select_next(self) -> str:
         """Return the ID of the waiting task to start next.
 
-        Foreground tasks come first. Then accounts are compared, and then clients: the one with the fewest seats wins,
+        Foreground tasks come first. Then accounts are compared, and then clients: the one with the fewest slots wins,
         and the round-robin turn breaks a tie.
         """
-        n_seats = _count_by_level(self._seated.values())
+        n_slots = _count_by_level(self._running.values())
 
         def sort_key(task_id: str) -> tuple[bool, int, int, int, int]:
             client = self._waiting[task_id]
             account_turn, client_turn = self._rotation.rank(client)
-            return is_background(client), n_seats[_get_account(client)], account_turn, n_seats[client], client_turn
+            return is_background(client), n_slots[_get_account(client)], account_turn, n_slots[client], client_turn
 
         return min(self._waiting, key=sort_key)
 
-    def seat_next(self) -> T:
-        """Start the next waiting task and return its value. The task keeps its seat until `remove` is called."""
+    def start_next(self) -> T:
+        """Start the next waiting task and return its value. The task keeps its slot until `remove` is called."""
         task_id = self._select_next()
-        self._seated[task_id] = self._waiting.pop(task_id)
-        self._update_rotation(self._seated[task_id])
+        self._running[task_id] = self._waiting.pop(task_id)
+        self._update_rotation(self._running[task_id])
         return self._waiting_values.pop(task_id)
 
     def remove(self, task_id: str) -> None:
-        """Remove a task, whether it is waiting or running (seated). Unknown IDs are ignored."""
+        """Remove a task, whether it is waiting or running. Unknown IDs are ignored."""
         self._waiting.pop(task_id, None)
         self._waiting_values.pop(task_id, None)
-        served_client = self._seated.pop(task_id, None)  # None if the task was not running.
+        served_client = self._running.pop(task_id, None)  # None if the task was not running.
         # The served client goes to the back of the round-robin order. Otherwise it would stay ahead of the clients that
         # arrived while its task was running.
         self._update_rotation(served=served_client)
 
     def _update_rotation(self, served: ClientId | None = None) -> None:
-        self._rotation.update((*self._seated.values(), *self._waiting.values()), served)
+        self._rotation.update((*self._running.values(), *self._waiting.values()), served)

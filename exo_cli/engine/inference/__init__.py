@@ -245,7 +245,7 @@ class Engine(Protocol):
 
     On rank 0, `add_request` adds up to `max_concurrent_requests` tasks and `step` advances all of them. If an
     engine has an attribute `report_seconds`, the runner sends the tokens decoded within that time together.
-    With `spare_seats`, that many more tasks may be added for clients that have none.
+    With `spare_slots`, that many more tasks may be added for clients that have none.
     """
 
     @property

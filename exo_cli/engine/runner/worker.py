@@ -63,9 +63,9 @@ _TASK_ID: TypeAdapter[str] = TypeAdapter(Identifier)
 
 @dataclass(frozen=True, slots=True)
 class SkippedTask:
-    """The queue slot of a rejected or cancelled task whose Done has already been sent.
+    """The queue entry of a rejected or cancelled task whose Done has already been sent.
 
-    All ranks count their tasks, so rank 0 keeps the slot to tell the others to skip the task.
+    All ranks count their tasks, so rank 0 keeps the entry to tell the others to skip the task.
     """
 
     task_id: str
@@ -106,7 +106,7 @@ class Inbox:
     client that has the most. A task is open from its arrival until `finish`.
 
     A request waits in the fair queue `_waiting`, and adds an anonymous `_RequestPlaceholder` to the FIFO `_entries`.
-    When a placeholder reaches the front, the fair queue picks which request gets a *seat*, a place in the engine's
+    When a placeholder reaches the front, the fair queue picks which request gets a *slot*, a place in the engine's
     running batch. A request that is cancelled or rejected while it waits is *skipped*: it moves to `_skipped`, and the
     next placeholder yields a `SkippedTask` for it. Rank 0 then tells the other ranks to skip that request too.
     """
@@ -142,13 +142,13 @@ class Inbox:
             # A placeholder stands for any one request. Skipped requests go first, then the waiting ones in fair order.
             if self._skipped:
                 return self._skipped.popleft()
-            return self._waiting.seat_next()  # This dequeues the request and counts it as running.
+            return self._waiting.start_next()  # This dequeues the request and counts it as running.
 
-    def has_request(self, n_free_seats: int, n_spare_seats: int) -> bool:
+    def has_request(self, n_free_slots: int, n_spare_slots: int) -> bool:
         """Return whether `next` has an entry that can be handled while a batch is running. This never blocks.
 
-        A request qualifies if the batch has a free seat. A client with no running request may also take one of
-        `n_spare_seats` extra seats. `SkippedTask`, `LimitCache` and `Wakeup` need no seat, so they always qualify.
+        A request qualifies if the batch has a free slot. A client with no running request may also take one of
+        `n_spare_slots` extra slots. `SkippedTask`, `LimitCache` and `Wakeup` need no slot, so they always qualify.
         """
         if self._peeked is None:  # The queue cannot peek, so keep its first entry in `_peeked` until `next` takes it.
             with suppress(queue.Empty):
@@ -157,7 +157,7 @@ class Inbox:
             return isinstance(self._peeked, SkippedTask | LimitCache | Wakeup)
         with self._lock:
             will_yield_skipped_task = bool(self._skipped)
-            return will_yield_skipped_task or self._waiting.can_seat(n_free_seats, n_spare_seats)
+            return will_yield_skipped_task or self._waiting.can_start(n_free_slots, n_spare_slots)
 
     def is_idle(self) -> bool:
         return not self._open_tasks
@@ -366,10 +366,10 @@ class Worker:
         is_draining_for_health_check = self._health_judge.is_in_doubt
         if is_draining_for_health_check:
             return False
-        n_free_seats = self._engine.max_concurrent_requests - self.n_running  # A seat is a place in the batch.
-        # Some engines allow extra seats beyond that maximum, only for clients that have no request running.
-        n_spare_seats = getattr(self._engine, "spare_seats", 0)
-        return self._inbox.has_request(n_free_seats, n_spare_seats)
+        n_free_slots = self._engine.max_concurrent_requests - self.n_running
+        # Some engines allow extra slots beyond that maximum, only for clients that have no request running.
+        n_spare_slots = getattr(self._engine, "spare_slots", 0)
+        return self._inbox.has_request(n_free_slots, n_spare_slots)
 
     def add_request(self, command: Generate) -> None:
         """Start a task. On a nonzero rank, block until it finishes.

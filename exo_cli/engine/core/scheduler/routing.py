@@ -3,7 +3,6 @@
 The prediction adds the wait behind other requests, the prefill of what the replica has not cached, and the decode in
 its batch. Times come from the speed model. Every node learns from the log which replica holds which prefix.
 A replica may first copy the prefix from another, which holds it or is the quicker to prefill it.
-A seat is one of a replica's slots for concurrent requests.
 """
 
 import hmac
@@ -20,7 +19,7 @@ from typing import NamedTuple
 from exo_cli.engine.core.adoption import find_unsupported_feature, list_ignored_options
 from exo_cli.engine.core.conversations import Conversation, digest_conversation
 from exo_cli.engine.core.events import Event, RunnerStatusUpdated, TaskCreated, TaskStatusUpdated
-from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, MLX_SEATS, is_background
+from exo_cli.engine.core.fair_share import MAX_WAITING_TASKS, MLX_SLOTS, is_background
 from exo_cli.engine.core.health import Condition, ConditionKind, Impact, affects, impact_of
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance
@@ -256,7 +255,7 @@ class RoutingTable:
         follows_throughput = routing.is_background and any(replica.is_adopted for replica in replicas)
 
         def rank(prediction: ReplicaPrediction) -> tuple[bool, float, int]:
-            max_running = _count_seats(by_id[prediction.instance_id])
+            max_running = _count_slots(by_id[prediction.instance_id])
             n_free_places = max_running + MAX_WAITING_TASKS - prediction.n_requests
             is_nearly_full = n_free_places <= 1  # This request would take the queue's last place, or find none.
             if follows_throughput:
@@ -363,18 +362,18 @@ class RoutingTable:
     ) -> ReplicaPrediction:
         """Predict a request's queue, prefill and decode time on a replica that has `n_ahead` competing requests."""
         instance_id = replica.instance_id
-        n_seats = _count_seats(replica)
+        n_slots = _count_slots(replica)
         cached_tokens = self._count_cached_tokens(instance_id, demand)
         request = RequestSize(demand.prompt_tokens - cached_tokens, demand.output_tokens, cached_tokens)
         prefill_seconds, lone_decode_seconds = speeds.estimate(instance_id, request)
 
-        n_others_in_batch = min(n_ahead, n_seats - 1)
+        n_others_in_batch = min(n_ahead, n_slots - 1)
         batch_slowdown = 1 + DENSE_POSITION_COST * n_others_in_batch
         decode_seconds = lone_decode_seconds * batch_slowdown
 
-        # Wait for a seat. The requests ahead end `n_seats` at a time, and are like this one but for its token limit.
-        n_rounds = max(0, n_ahead + 1 - n_seats) / n_seats
-        if instance_id not in speeds.observed_ids:  # Its speed is an optimistic guess, so expect no seat early.
+        # Wait for a slot. The requests ahead end `n_slots` at a time, and are like this one but for its token limit.
+        n_rounds = max(0, n_ahead + 1 - n_slots) / n_slots
+        if instance_id not in speeds.observed_ids:  # Its speed is an optimistic guess, so expect no slot early.
             n_rounds = math.ceil(n_rounds)
         length_ratio = demand.usual_output_tokens / demand.output_tokens if demand.usual_output_tokens else 1
         queue_seconds = n_rounds * (prefill_seconds + decode_seconds * length_ratio)
@@ -457,12 +456,12 @@ def _round_seconds(seconds: float) -> float:
     return min(float(f"{seconds:.3g}"), MAX_PREDICTED_SECONDS)
 
 
-def _count_seats(instance: Instance) -> int:
+def _count_slots(instance: Instance) -> int:
     if offload := instance.shards[0].offload:
         return offload.n_slots
     if server := instance.model_card.server:
         return server.n_slots
-    return MLX_SEATS if instance.engine == "mlx" else 1
+    return MLX_SLOTS if instance.engine == "mlx" else 1
 
 
 def _count_requests_ahead(load: Counter[_LoadKey], replica: Instance, routing: Routing) -> int:
@@ -471,6 +470,6 @@ def _count_requests_ahead(load: Counter[_LoadKey], replica: Instance, routing: R
     n_background = load[_LoadKey(replica.instance_id, is_background=True)]
     if routing.is_background:
         return n_foreground + n_background
-    # A foreground request overtakes waiting background requests, and running ones always leave it one seat.
-    n_background_seats = max(0, _count_seats(replica) - 1 - n_foreground)
-    return n_foreground + min(n_background, n_background_seats)
+    # A foreground request overtakes waiting background requests, and running ones always leave it one slot.
+    n_background_slots = max(0, _count_slots(replica) - 1 - n_foreground)
+    return n_foreground + min(n_background, n_background_slots)

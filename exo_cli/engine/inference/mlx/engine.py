@@ -9,7 +9,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from exo_cli.engine.core.fair_share import MLX_SEATS
+from exo_cli.engine.core.fair_share import MLX_SLOTS
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams
 from exo_cli.engine.inference import (
@@ -77,7 +77,7 @@ class MlxEngine:
         self._scheduler: Scheduler | None = None
         self._spare_bytes: Sequence[int] = ()  # For each rank, the unreserved memory that its cache may borrow.
         self.max_concurrent_requests = 1
-        self.spare_seats = 0  # How many requests may run beyond that maximum, for clients that have none running.
+        self.spare_slots = 0  # How many requests may run beyond that maximum, for clients that have none running.
         self._reset_task_state()
 
     def _reset_task_state(self) -> None:
@@ -198,8 +198,8 @@ class MlxEngine:
             raise OperationCancelledError("warm-up")
         wait_for_huge_pages()
         if can_batch(model_runner, loaded.supports_batching):
-            self.max_concurrent_requests = MLX_SEATS  # A seat is a slot in the batch, for one running request.
-            self.spare_seats = 1  # One extra request may run if its client has no other request running.
+            self.max_concurrent_requests = MLX_SLOTS
+            self.spare_slots = 1  # One extra request may run if its client has no other request running.
         check_kv_range()
         self._scheduler = Scheduler(model_runner, loaded.tokenizer, loaded.scheduler_config)
         self._scheduler.set_spare_bytes(self._spare_bytes)

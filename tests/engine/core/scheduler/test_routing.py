@@ -65,9 +65,9 @@ def test_faster_replica_wins_until_it_is_busy_enough():
     assert cluster.choose(make_chat("hi")) == "i"
 
 
-def test_seat_on_a_full_untimed_replica_is_a_whole_request_away():
+def test_slot_on_a_full_untimed_replica_is_a_whole_request_away():
     cluster = Cluster()
-    start_tasks(cluster.state, "i", routing.MLX_SEATS)
+    start_tasks(cluster.state, "i", routing.MLX_SLOTS)
     cluster.choose(make_chat("hi"))
     _, full = cluster.routing.predictions
     assert full.queue_seconds == pytest.approx(full.prefill_seconds + full.decode_seconds, rel=0.02)

@@ -3,7 +3,7 @@
 import pytest
 
 from exo_cli.engine.core.events import RunnerStatusUpdated
-from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, MLX_SEATS
+from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, MLX_SLOTS
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.observed_speeds import SpeedSample, add_sample
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
@@ -71,7 +71,7 @@ def test_cache_follows_a_conversation_only_from_a_busy_or_excluded_replica():
 def test_short_request_does_not_expect_those_ahead_to_be_short():
     cluster = connect()
     cluster.log_request("i", FIRST)
-    start_tasks(cluster.state, "i", MLX_SEATS + 4)
+    start_tasks(cluster.state, "i", MLX_SLOTS + 4)
     assert route(cluster, copy_with(FOLLOW_UP, {"sampling": Sampling(max_tokens=2)})) == ("j", "i")
 
 

@@ -306,12 +306,12 @@ def test_truncated_gguf_error_names_file(tmp_path):
         assert raised.value.code == "bad_model"
 
 
-def test_a_large_token_limit_costs_no_seat(tokenizer_metadata):
+def test_a_large_token_limit_costs_no_slot(tokenizer_metadata):
     """The KV cache fits two full contexts, but a request reserves its output a step at a time."""
     instance = make_instance("llamacpp", context=4096)
     engine = LlamaCppEngine(EngineConfig(instance, instance.shards[0], 1, "auto", Path()), "")
 
-    def count_seats(prompt_tokens):
+    def count_slots(prompt_tokens):
         engine._running.clear()
         while engine.max_concurrent_requests > len(engine._running):
             params = ChatParams(messages=HELLO, sampling=Sampling(max_tokens=32000))
@@ -320,7 +320,7 @@ def test_a_large_token_limit_costs_no_seat(tokenizer_metadata):
             engine._running[f"{len(engine._running)}"] = request
         return len(engine._running)
 
-    assert (count_seats(9), count_seats(4000)) == (MAX_SLOTS, 2)
+    assert (count_slots(9), count_slots(4000)) == (MAX_SLOTS, 2)
 
 
 def test_tokens_are_reserved_before_server_tokenizes_prompt(make_request):

@@ -5,7 +5,7 @@ import json
 import mlx.core as mx
 import pytest
 
-from exo_cli.engine.core.fair_share import MLX_SEATS
+from exo_cli.engine.core.fair_share import MLX_SLOTS
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.vision import VISION_FAMILIES
 from exo_cli.engine.inference import EngineConfig, RunnerOptions
@@ -92,7 +92,7 @@ def test_unlisted_architecture_is_batched(tmp_path):
     engine.load(folder, lambda loaded, _total: progress.append(loaded), lambda: False)
     engine.warmup(lambda: False)
     assert "lfm2" not in ARCHITECTURES
-    assert engine.max_concurrent_requests == MLX_SEATS
+    assert engine.max_concurrent_requests == MLX_SLOTS
     assert {*progress} == {*range(1, LAYERS + 1)}
 
 

@@ -6,7 +6,7 @@ import mlx.core as mx
 import pytest
 from tokenizers import AddedToken, Tokenizer, decoders
 
-from exo_cli.engine.core.fair_share import MLX_SEATS
+from exo_cli.engine.core.fair_share import MLX_SLOTS
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.structured_output import ByteLevelVocabulary, GrammarCompiler, export_vocabulary
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
@@ -151,7 +151,7 @@ def test_invalid_or_unsupported_schema_is_rejected(model_tokenizer, schema, mess
 
 
 def test_grammar_cache_fits_all_concurrent_requests(model_tokenizer):
-    schemas = [f'{{"const": {value}}}' for value in range(MLX_SEATS)]
+    schemas = [f'{{"const": {value}}}' for value in range(MLX_SLOTS)]
     grammars = [model_tokenizer.grammar_compiler.compile(schema) for schema in schemas]
     assert all(
         model_tokenizer.grammar_compiler.compile(schema) is grammar
