@@ -64,7 +64,7 @@ def test_reservations_give_the_gpus_the_last_layers(state):
     assert RESERVATIONS in views.build_table(views.RUNNER, [runner]).rows[0]
     assert RESERVATIONS in views.build_table(views.INSTANCE, [instance_item(state, instance)]).rows[0]
     assert RESERVATIONS in describe_event(state, InstanceCreated(instance=instance))
-    assert "DEVICES" not in views.build_table(views.RUNNER, [runner], is_piped=True).headers
+    assert RESERVATIONS in views.build_table(views.RUNNER, [runner], is_piped=True).rows[0]
 
 
 def test_node_show_and_top_list_the_devices(state, exo, node):
