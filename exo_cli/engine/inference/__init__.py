@@ -384,4 +384,5 @@ def create_engine(config: EngineConfig) -> Engine:
         factory = plugin.load()
     else:
         raise EngineError(f"unknown engine {name!a} (available: {', '.join(available_engines())})", "no_engine")
-    return factory(config, argument)
+    engine: Engine = factory(config, argument)
+    return engine
