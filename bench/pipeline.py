@@ -18,7 +18,6 @@ from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import STREAMS
 from bench.speed import Setup, prepare_model, start_cluster
 from bench.throughput import EDIT, make_prompt
-from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from tests.e2e.namespaces import Machine
@@ -81,7 +80,7 @@ def place(machine: Machine, model: Path, draft: str, nodes: list[str]) -> Chat:
     options = {"context_tokens": 2048, "engine": "mlx", "strategy": "pipeline", "new": True}
     with machine.client() as client:
         request = rpc.place(model=str(model), draft=draft, nodes=nodes, min_nodes=len(nodes), **options)
-        instance_id = call_place(client, request)["item"]["instance_id"]
+        instance_id = client.call(request)["item"]["instance_id"]
     machine.exo("wait", instance_id, seconds=600).ok()
     return partial(chat, machine, instance_id)
 

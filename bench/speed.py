@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.measure import Measurement, pin_to_core
-from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.inference.mlx.loading.quantize import quantize_model
@@ -117,7 +116,7 @@ def start_cluster(
 
 def place(machine: Machine, model: Path, **params: object) -> JsonObject:
     with machine.client() as client:
-        return call_place(client, rpc.place(model=str(model), **OPTIONS, **params))
+        return client.call(rpc.place(model=str(model), **OPTIONS, **params))
 
 
 def place_option(machine: Machine, model: Path, plan: JsonObject) -> str:

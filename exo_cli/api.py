@@ -107,6 +107,7 @@ class Host(OutputPrinter):
 
     Attributes:
         selected_endpoint: the endpoint selected by option, environment or config, if any.
+        any_version: whether the command also works with a node of another version.
         interrupt_message: the message printed on Ctrl-C.
         plugins: returns the installed plugins; set by the app.
         offer_gpu_setup: runs `GpuSetup` with these keyword arguments; set by the app.
@@ -116,6 +117,7 @@ class Host(OutputPrinter):
         """Create a context that prints to `console` and, until an endpoint is selected, uses the local node."""
         super().__init__(console)
         self.selected_endpoint: Endpoint | None = None
+        self.any_version = False
         self.json_output = False
         self.interrupt_message = "interrupted"
         self.plugins: Callable[[], Sequence[PluginInfo]] = lambda: ()
@@ -165,7 +167,7 @@ class Host(OutputPrinter):
         if timeout_seconds is not None:
             handshake_seconds = min(handshake_seconds, max(timeout_seconds, CONNECT_TIMEOUT_SECONDS))
         try:
-            client = Client(self.endpoint, handshake_seconds=handshake_seconds)
+            client = Client(self.endpoint, handshake_seconds=handshake_seconds, any_version=self.any_version)
         except UnavailableError as error:
             if error.details.get("reason") == "hung" and handshake_seconds == RESPONSE_TIMEOUT_SECONDS:
                 self._handshake_seconds = CONNECT_TIMEOUT_SECONDS  # A command that goes on waits in full only once.
@@ -276,17 +278,21 @@ class Host(OutputPrinter):
 
     def plan(self, client: Client, params: rpc.PlaceParams) -> rpc.Instance:
         """Return the instance that `place` would create or reuse, without changing anything."""
-        from exo_cli.engine.client.placement import call_place
-
         request: rpc.PlaceParams = {**params, "dry_run": True}
-        return call_place(client, rpc.place(**request))["item"]
+        return client.call(rpc.place(**request))["item"]
+
+    def send_place(self, client: Client, request: rpc.Request[rpc.Placement, rpc.ProgressEvent]) -> rpc.Placement:
+        """Send a `place` request and return its reply. Show its progress, and any chosen format or tuned options."""
+        reply = self.follow(client.stream(request))
+        item = reply.get("item", {})
+        for note in filter(None, (item.get("format_note"), item.get("tuning_note"))):
+            self.console.info(note)
+        return reply
 
     def place(self, client: Client, params: rpc.PlaceParams) -> rpc.Instance:
         """Place a model, report the placement on stderr and return the instance, which may not be ready yet."""
-        from exo_cli.engine.client.placement import call_place
-
         request: rpc.PlaceParams = {**self.command_metadata(), **params}
-        instance = call_place(client, rpc.place(**request), self.console.info)["item"]
+        instance = self.send_place(client, rpc.place(**request))["item"]
         for instance_id in instance.get("evicted") or ():
             self.console.info(f"evicting idle instance {instance_id}")
         warnings = instance.get("prefix_warning"), instance.get("conversion_warning"), instance.get("mmap_warning")
@@ -417,10 +423,7 @@ def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
             return handlers_models.call_without_node(request, host.show_progress)
         finally:
             host.console.end_progress()
-    from exo_cli.engine.client.placement import require_option_support
-
     with client:
-        require_option_support(client, request.params)
         if request.method.is_streaming:
             return host.follow(client.stream(request))
         return client.call(request, deadline_seconds=60)

@@ -204,7 +204,7 @@ async def find_model(context: ServerContext, name: str) -> rpc.Instance | None:
 async def _fetch_model_info(
     context: ServerContext, name: str, instance: rpc.Instance | None, *, brief: bool = False
 ) -> rpc.ModelInfo:
-    """Return a model's size and capabilities, or {} if it was just deleted or the node is too old to report them."""
+    """Return a model's size and capabilities, or {} if the node cannot report them, as after its deletion."""
     target = instance.get("placement_id", instance["model"]) if instance else context.aliases.get(name, name)
     with suppress(ExoError):
         return (await context.node.call(rpc.model_info(model=target, brief=brief)))["item"]

@@ -170,7 +170,7 @@ async def _report_startup(
     try:
         reply = await context.node.call(rpc.instances(), deadline_seconds=NODE_CHECK_TIMEOUT_SECONDS)
     except ExoError as error:
-        host.console.info(f"warning: {error.message}; requests will fail until a node responds")
+        host.console.warning(f"{error.message}; requests will fail until a node responds", *error.hints)
         return
     if host.is_interactive and context.auto_place:
         host.console.note("a request loads the model that it names; clients can also pull and delete models")

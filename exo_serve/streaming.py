@@ -46,6 +46,7 @@ _STATUS_BY_ERROR_CODE = {
     "too_large": 413,
     "busy": 429,
     "cancelled": 499,
+    "version_mismatch": 503,
 }
 _STATUS_BY_EXIT_CODE = {
     ExitCode.USAGE: 400,

@@ -18,7 +18,6 @@ import typer
 from exo_cli.api import BadDataError, Client, ConflictError, InfeasibleError, UsageError, normalize_model_name
 from exo_cli.cmdutil.option_flags import parse_option_text
 from exo_cli.config.input_files import load_toml
-from exo_cli.engine.client.placement import call_place, get_node_protocol, require_option_support
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
@@ -28,8 +27,6 @@ from exo_cli.schemas import documents
 from exo_cli.ui import views
 
 _HELP_HINT = "exo apply --help"
-_ROLLOUT_PROTOCOL = 5  # the first protocol version with the `plan_rollout` RPC
-_DRAIN_PROTOCOL = 8  # the first with `plan_spread` and the `drain` parameter of `delete`
 _ROLLOUT_TIMEOUT_SECONDS = 300
 _EXACT_PARAMS = ("context_tokens", "mmap_experts", "pin", "reschedule")
 _MAX_PLANS = 60
@@ -188,9 +185,7 @@ def retry_while_stale(attempt: Callable[[], _T]) -> _T:
     )
 
 
-def plan_changes(
-    client: Client, specs: Sequence[ModelSpec], *, prune: bool, warn: Callable[[str], None] = lambda _: None
-) -> ChangeSet:
+def plan_changes(client: Client, specs: Sequence[ModelSpec], *, prune: bool) -> ChangeSet:
     """Compare the specs with the cluster and return the action for each instance, including unchanged ones.
 
     Raises:
@@ -200,20 +195,17 @@ def plan_changes(
         ExoError: a model is unknown or cannot be loaded.
     """
     plan = _diff_instances(client, specs, prune=prune)
-    if not schedule_deletions(client, plan.changes, plan.precondition):
-        warn("warning: the running node is too old to check that the models fit; nothing is deleted to make room")
-    if any(change.action == "deleted" for change in plan.changes) and get_node_protocol(client) < _DRAIN_PROTOCOL:
-        warn("warning: the running node is too old to let requests finish; a deletion ends them")
+    schedule_deletions(client, plan.changes, plan.precondition)
     for creation in plan.changes:
         for deletion in creation.delete_first:
             deletion.reason = f"{deletion.reason}; deleted first to make room for {creation.model}"
     return plan
 
 
-def schedule_deletions(client: Client, changes: Sequence[InstanceChange], precondition: JsonObject) -> bool:
+def schedule_deletions(client: Client, changes: Sequence[InstanceChange], precondition: JsonObject) -> None:
     """Set each pending creation's `delete_first` to the deletions that must free memory before it.
 
-    The node simulates the rollout to find them. Return False, having set nothing, if it is too old to do so.
+    The node simulates the rollout to find them.
 
     Raises:
         InfeasibleError: the new instances do not fit even after all deletions.
@@ -221,9 +213,7 @@ def schedule_deletions(client: Client, changes: Sequence[InstanceChange], precon
     creations = [change for change in changes if change.instance_id is None]  # A creation gets its ID once applied.
     deletions = {str(change.instance_id): change for change in changes if change.action == "deleted"}
     if not creations:
-        return True
-    if get_node_protocol(client) < _ROLLOUT_PROTOCOL:
-        return False
+        return
     request = rpc.plan_rollout(
         create=[change.to_node_request for change in creations], delete=list(deletions), precondition=precondition
     )
@@ -236,7 +226,6 @@ def schedule_deletions(client: Client, changes: Sequence[InstanceChange], precon
         raise _explain_infeasible(error, creations[position], changes) from None
     for creation, step in zip(creations, steps, strict=True):
         creation.delete_first = [deletions[instance_id] for instance_id in step["delete_first"]]
-    return True
 
 
 def _explain_infeasible(
@@ -271,10 +260,9 @@ def _resolve_specs(client: Client, specs: Sequence[ModelSpec]) -> list[_Resolved
     spec_name_by_model: dict[str, str] = {}
     resolved_specs = []
     for spec in specs:
-        require_option_support(client, spec.params)  # Outside the `try`: an old node is not an error in the file.
         forced_params: JsonObject = spec.params | {"force": True}  # Deletions may free the memory that it needs.
         try:
-            plan = call_place(client, rpc.place(**forced_params, dry_run=True))["item"]
+            plan = client.call(rpc.place(**forced_params, dry_run=True))["item"]
         except UsageError as error:
             raise _file_error(f"{spec.name}: {error.message.removeprefix('--')}") from None
         except InfeasibleError as error:
@@ -293,8 +281,7 @@ def _diff_instances(client: Client, specs: Sequence[ModelSpec], *, prune: bool) 
     """Return the changes that make the cluster match the specs. `prune` also deletes instances that have no spec."""
     listing = client.call(rpc.instances())
     # A draining instance and its replacement share a placement ID, and this dict keeps only the later of the two.
-    # An older node reports no placement IDs, so the instance ID stands in.
-    instance_by_placement_id = {item.get("placement_id", item["instance_id"]): item for item in listing["items"]}
+    instance_by_placement_id = {item["placement_id"]: item for item in listing["items"]}
     resolved_specs = _resolve_specs(client, specs)
     spec_name_by_model = _assign_models_to_specs(resolved_specs)
 
@@ -329,7 +316,7 @@ def _plan_spread(client: Client, plan: ChangeSet, specs: Sequence[_ResolvedSpec]
     """If a plan creates and deletes nothing, make it replace replicas that share a host while another has room."""
     replicated = [resolved for resolved in specs if resolved.spec.replicas > 1]
     is_settled = all(change.action in {"unchanged", "changed"} for change in plan.changes)
-    if not replicated or not is_settled or get_node_protocol(client) < _DRAIN_PROTOCOL:
+    if not replicated or not is_settled:
         return
     requests = [{**_fix_format(resolved).params, "new": True} for resolved in replicated]
     changes_by_id = {change.instance_id: change for change in plan.changes}
@@ -411,7 +398,7 @@ def _plan_spec_changes(resolved: _ResolvedSpec, instances: Mapping[str, rpc.Inst
     model = resolved.model
     reusable_ids = [instance_id for instance_id in resolved.matching_ids if instance_id in instances]
     wanted = {key: spec.params[key] for key in _EXACT_PARAMS if spec.params.get(key) is not None}
-    unreported = wanted | {"pin": False, "mmap_experts": False}  # Old nodes also omit `reschedule`.
+    unreported = {"pin": False, "mmap_experts": False}  # An instance has these keys only if they are set.
     matching_ids = [key for key in reusable_ids if wanted.items() <= {**unreported, **instances[key]}.items()]
     retained_ids = _select_retained([instances[key] for key in matching_ids], spec.replicas)
     for instance_id in retained_ids:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import cast, get_args
 
-from exo_cli.api import FailedError, Host, InfeasibleError, UsageError
+from exo_cli.api import FailedError, Host, InfeasibleError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import get_json_path
 from exo_cli.engine.core.protocol import rpc
@@ -114,10 +114,7 @@ def _print_tables(host: Host, report: rpc.SelfTest) -> None:
 def run_self_test(host: Host) -> None:
     """Run the self-test and print its report. Raises ExoError unless it passed."""
     with host.connect_or_start("self-test") as client:
-        try:
-            reply = host.follow(client.stream(rpc.self_test()), lambda event: host.console.progress(event["text"]))
-        except UsageError:  # The RPC has no parameters to get wrong, so this means an unknown method.
-            raise UsageError("the node is too old for --self-test", "exo node restart") from None
+        reply = host.follow(client.stream(rpc.self_test()), lambda event: host.console.progress(event["text"]))
     report = reply["item"]
     if host.format in TABLE_FORMATS:
         _print_tables(host, report)

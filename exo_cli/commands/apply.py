@@ -21,7 +21,6 @@ from exo_cli.cmdutil.placement_file import (
     retry_while_stale,
     schedule_deletions,
 )
-from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
@@ -65,7 +64,7 @@ def apply(
     host = Host.of(ctx)
     specs = load_model_specs(file)
     with host.connect() as client:
-        make_plan = partial(plan_changes, client, specs, prune=prune, warn=host.console.info)
+        make_plan = partial(plan_changes, client, specs, prune=prune)
         if dry_run:
             changes = retry_while_stale(make_plan).changes
         else:
@@ -126,8 +125,7 @@ class ChangeApplier:
             instance = self._place_or_free_memory(change)
             change.instance_id = instance["instance_id"]
             # Later requests send `placement_ids` to detect changes by other clients, so record this client's change.
-            placement_id = instance.get("placement_id", change.instance_id)  # An older node reports no placement ID.
-            self._plan.placement_ids[change.instance_id] = placement_id
+            self._plan.placement_ids[change.instance_id] = instance["placement_id"]
             self._loading_instance_ids.append(change.instance_id)
         elif "amends" in change.to_node_request:
             self._place(change)
@@ -183,7 +181,7 @@ class ChangeApplier:
 
     def _place(self, change: InstanceChange) -> rpc.Instance:
         request = rpc.place(**change.to_node_request, **self._build_command_params())
-        item = call_place(self._client, request, self._host.console.info)["item"]
+        item = self._host.send_place(self._client, request)["item"]
         for line in views.format_hardware_warnings(item):
             self._host.console.info(line)
         return item

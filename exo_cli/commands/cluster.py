@@ -3,7 +3,6 @@
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -384,8 +383,7 @@ def _transfer_leadership(host: Host, client: Client, node_id: str | None) -> Non
                 return
             host.console.progress("waiting for the remaining nodes to form a quorum")
             host.interrupt_message = "interrupted; this node does not vote until exo node restart"
-            with suppress(UsageError):  # The node may still run an older release.
-                client.call(rpc.stop_voting())
+            client.call(rpc.stop_voting())
             time.sleep(0.1)
             continue
 

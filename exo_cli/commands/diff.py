@@ -28,7 +28,7 @@ def diff(
     host = Host.of(ctx)
     specs = load_model_specs(file)
     with host.connect() as client:
-        plan = retry_while_stale(lambda: plan_changes(client, specs, prune=prune, warn=host.console.info))
+        plan = retry_while_stale(lambda: plan_changes(client, specs, prune=prune))
     changes = [change for change in plan.changes if change.action != "unchanged"]
     host.show_list(CHANGE, {"items": [change.item for change in changes]}, "no changes")
     if changes:

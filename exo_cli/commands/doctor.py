@@ -22,6 +22,7 @@ from exo_cli.api import Client, ExoError, FailedError, HeadersOption, Host, Outp
 from exo_cli.cmdutil.check_result import FAILED, OK, WARNING, CheckResult
 from exo_cli.cmdutil.link_conditions import confirm_link_conditions
 from exo_cli.config.settings import get_settings
+from exo_cli.engine.client.version_check import require_same_version
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.units import format_bytes, format_count
 from exo_cli.engine.core.protocol import rpc
@@ -477,14 +478,26 @@ def _find_lock_holder(lock: Path) -> int | None:
     return None
 
 
+def _check_cluster(host: Host, client: Client) -> Iterator[CheckResult]:
+    """Run the checks that ask the node. If it has another version, report only that."""
+    try:
+        require_same_version(client.endpoint, client.hello)
+    except ExoError as error:
+        yield error_result("node", error, FAILED)
+        return
+    yield from run_check("node", partial(check_node, client))
+    yield from run_check("network", partial(check_local_network, client))
+    yield from run_check("rdma", partial(check_rdma, host, client))
+    yield from run_check("versions", partial(check_versions, client))
+    yield from run_check("faults", partial(check_cluster_health, client))
+    yield from run_check("runners", partial(check_fallbacks, client))
+
+
 def check_node(client: Client) -> Iterator[CheckResult]:
-    """Check the connected node's version, connection to the master and fault injection."""
+    """Check the connected node's connection to the master and fault injection."""
     node = client.call(rpc.node())["item"]
     hello = client.hello
     yield CheckResult("node", OK, f"{node['node_id']} ({node['name']}) is running, pid {hello.get('pid')}")
-    if hello.get("version") != __version__:
-        detail = f"node runs exo {hello.get('version')}, but the CLI is {__version__}"
-        yield CheckResult("node", FAILED, detail, "exo node restart")
     if node.get("phase") == "seeking":  # looking for a master
         attempts = "; ".join(f"{address}: {reason}" for address, reason in node["peer_errors"].items())
         yield CheckResult(
@@ -687,12 +700,7 @@ def _run_all_checks(host: Host) -> Iterator[CheckResult]:
         yield from run_check("ports", partial(check_ports, node_running=False))
     else:
         with client:
-            yield from run_check("node", partial(check_node, client))
-            yield from run_check("network", partial(check_local_network, client))
-            yield from run_check("rdma", partial(check_rdma, host, client))
-            yield from run_check("versions", partial(check_versions, client))
-            yield from run_check("faults", partial(check_cluster_health, client))
-            yield from run_check("runners", partial(check_fallbacks, client))
+            yield from _check_cluster(host, client)
         yield from run_check("socket", partial(check_locks, host, node_responds=True))
         yield from run_check("ports", partial(check_ports, node_running=True))
     yield from run_check("runners", partial(check_orphaned_runners, host))

@@ -93,13 +93,10 @@ def _stream_records(
     while True:
         try:
             for event in client.stream(rpc.events(**params)):
-                cursor = event.get("cursor")
                 if warning := event.get("warning"):
                     host.console.warning(warning)
-                elif cursor is None and (rewind or params.get("cursor")):
-                    raise UsageError("the running node is too old for cursors", "exo node restart")
                 if event.get("type") == "record":
-                    yield {**event["record"], "cursor": cursor} if cursor else event["record"]
+                    yield {**event["record"], "cursor": event["cursor"]}
         except ConflictError as error:
             shared_cursor = error.details.get("shared_cursor")
             if not (rewind and shared_cursor):

@@ -423,14 +423,14 @@ def fit(
     if recommended:
         if list_all or words:
             raise UsageError("--recommended cannot be combined with --all or keywords", "exo models fit --recommended")
-        _print_recommendations(host, as_prose=is_terminal_table, skip_if_unavailable=False)
+        _print_recommendations(host, as_prose=is_terminal_table, skip_if_empty=False)
         return
     if list_all or words:
         _print_fits(host, words or (), only_best_matches=is_terminal_table and not list_all)
         return
 
     has_default_output = host.output in {None, Format.TABLE} and not host.fields
-    if has_default_output and _print_recommendations(host, as_prose=is_terminal_table, skip_if_unavailable=True):
+    if has_default_output and _print_recommendations(host, as_prose=is_terminal_table, skip_if_empty=True):
         return
     _print_fits(host, words=(), only_best_matches=False)
 
@@ -472,21 +472,13 @@ def _print_best_matches(host: Host, words: Sequence[str], items: list[rpc.ModelF
         host.console.prose(sanitize(f"To list the other {len(items) - len(shown)}: {command}"))
 
 
-def _print_recommendations(host: Host, *, as_prose: bool, skip_if_unavailable: bool) -> bool:
+def _print_recommendations(host: Host, *, as_prose: bool, skip_if_empty: bool) -> bool:
     """Print the recommended models, as prose or as a list. Return whether they were printed.
 
-    Recommendations are unavailable if there are none, or if the node is too old to make any. In that case,
-    return False if `skip_if_unavailable` is set. Otherwise print the empty result or raise the node's error.
+    If there are none and `skip_if_empty` is set, print nothing.
     """
-    try:
-        reply = call_model_rpc(host, rpc.recommend_models(measure_speeds=True))
-    except UsageError as error:
-        is_old_node = error.message.startswith("unknown method")
-        if not (is_old_node and skip_if_unavailable):
-            raise
-        host.console.info("the running node is too old to recommend models")
-        return False
-    if not reply["items"] and skip_if_unavailable:
+    reply = call_model_rpc(host, rpc.recommend_models(measure_speeds=True))
+    if not reply["items"] and skip_if_empty:
         return False
 
     notes = reply.get("note", "").splitlines()

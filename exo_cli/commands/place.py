@@ -12,7 +12,6 @@ from exo_cli.config.flag_parameters import with_option_flags
 from exo_cli.config.input_files import load_json
 from exo_cli.config.settings import implicit_options
 from exo_cli.engine.client import Client
-from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.errors import ExoError, InfeasibleError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
@@ -146,19 +145,19 @@ def place(
     params = build_place_params(model, plan, flags | {"dry_run": dry_run, "every": every}, implicit_options(ctx))
     with host.connect() as client:
         if dry_run:
-            reply = call_place(client, rpc.place(**params), host.console.info)
+            reply = host.send_place(client, rpc.place(**params))
             if (candidates := reply.get("items")) is not None:  # --all
                 _show_candidates(host, reply, candidates)
             else:
                 _show_chosen_plan(host, reply)
             return
         try:
-            reply = call_place(client, rpc.place(**params, **host.command_metadata()), host.console.info)
+            reply = host.send_place(client, rpc.place(**params, **host.command_metadata()))
         except InfeasibleError as refusal:
             if host.format in MACHINE_FORMATS or not host.offer_overcommit(refusal):
                 raise
             params["overcommit"] = True
-            reply = call_place(client, rpc.place(**params, **host.command_metadata()), host.console.info)
+            reply = host.send_place(client, rpc.place(**params, **host.command_metadata()))
         is_no_reschedule_ignored = not flags["reschedule"] and reply["item"].get("reschedule")
         if is_no_reschedule_ignored:
             host.console.info("warning: --no-reschedule does not change an existing placement; delete it first")

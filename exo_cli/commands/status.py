@@ -35,6 +35,7 @@ def status(
 ) -> None:
     """Show a summary of the cluster: nodes, master, instances, requests and downloads."""
     host = Host.of(ctx)
+    host.any_version = True  # for the names of the nodes
     reply = _poll_until_healthy(host, wait or 0.0)
     item = reply["item"]
     requires_health = check or wait is not None

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import typer
 
 from exo_cli.engine.client import Client
-from exo_cli.engine.core.errors import ExoError, UsageError
+from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui.console import Console
 from exo_cli.ui.display_names import shorten_model_name
@@ -41,12 +41,9 @@ def offer_model(console: Console, client: Client, purpose: str, default: str | N
     """
     if not (console.can_ask and console.out.isatty()):  # A script that captures stdout may run on a terminal.
         return None
-    try:
-        if _has_language_model(client) or (default and _is_stored(client, default)):
-            return None
-        choices = _list_choices(console, client, purpose)
-    except UsageError:  # The node is too old to recommend models.
+    if _has_language_model(client) or (default and _is_stored(client, default)):
         return None
+    choices = _list_choices(console, client, purpose)
     return _ask(console, choices) if choices else None
 
 

@@ -26,9 +26,9 @@ def locate_tokens(text: str, logprobs: Sequence[rpc.Logprob]) -> list[int]:
 
 
 def require_prompt_logprobs(logprobs: Sequence[rpc.Logprob]) -> None:
-    """Raise UsageError if the prompt has no logprobs. Plugins and older nodes ignore the request for them."""
+    """Raise UsageError if the prompt has no logprobs. A plugin may ignore the request for them."""
     if not logprobs:
-        message = "echo: this model's engine or node does not report prompt logprobs"
+        message = "echo: this model's engine does not report prompt logprobs"
         raise UsageError(message, "exo place MODEL --engine mlx", code="unsupported", details={"param": "echo"})
 
 

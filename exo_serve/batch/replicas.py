@@ -3,7 +3,7 @@
 from contextlib import ExitStack, suppress
 from typing import NamedTuple, cast
 
-from exo_cli.api import Client, ExoError, Hint, Host, JsonObject, NotFoundError, UnavailableError, quote, rpc
+from exo_cli.api import Client, ExoError, Hint, Host, JsonObject, NotFoundError, quote, rpc
 from exo_serve.batch.requests import ServedModel, identify_source, select_pinned
 from exo_serve.batch.rows import MODELS_HINT
 from exo_serve.instances import select_matches
@@ -39,20 +39,11 @@ def place_model(host: Host, client: Client, name: str, capability: str, options:
 
 def identify_model(host: Host, client: Client, name: str) -> ServedModel:
     """Return the weights and preset of a placed model, which may still be loading."""
-    while True:
-        try:
-            reply = client.call(rpc.instances(model=name, details=True), deadline_seconds=60)
-            break
-        except UnavailableError as error:
-            if error.code != "hashing":
-                raise
-            host.console.progress(error.message)
+    reply = host.follow(client.stream(rpc.identify_model(model=name)))
     instances = select_matches(reply)
     weights = reply.get("weights") or sorted({item["model"] for item in instances})
     sources = reply.get("sources", [])
     digests = reply.get("adopted_digests", [])
-    if "weights" not in reply:
-        host.console.warning("the node is too old to identify weights, so a newer one repeats these rows")
     if len(select_pinned(weights)) > 1 or len(set(digests)) > 1:
         host.console.warning(f"the replicas of {name} have different weights", "exo runners")
     elif len(weights) > 1:

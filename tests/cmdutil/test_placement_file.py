@@ -7,7 +7,7 @@ import pytest
 from exo_cli.cmdutil import placement_file
 from exo_cli.engine.core.errors import ConflictError, InfeasibleError, WaitTimeoutError
 from exo_cli.engine.store.catalogue import load_catalog
-from tests.support.fake_rpc_server import HELLO, fail_with, reply_with
+from tests.support.fake_rpc_server import fail_with, reply_with
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,8 @@ def test_missing_placement_file_exits_3(exo):
 
 
 def make_instance_item(instance_id, model):
-    return {"instance_id": instance_id, "model": model, "status": "ready", "keep_alive_seconds": None}
+    ids = {"instance_id": instance_id, "placement_id": instance_id}
+    return {**ids, "model": model, "status": "ready", "keep_alive_seconds": None}
 
 
 def test_duplicate_model_under_alias_is_rejected(exo, node):
@@ -51,7 +52,7 @@ def test_duplicate_model_under_alias_is_rejected(exo, node):
 def full_node(node):
     """Start a node with `old` and `other`, where `big` fits only after a deletion. Return the deleted IDs."""
 
-    def start(*plans, protocol=5, wait=None):
+    def start(*plans, wait=None):
         deleted_ids, remaining = [], list(plans)
 
         def place(params):
@@ -79,7 +80,7 @@ def full_node(node):
             plan_rollout=plan_rollout,
             delete=delete,
             wait=wait or reply_with({"item": make_instance_item("i-3", "big")}),
-        ).hello = HELLO | {"protocol": protocol}
+        )
         return deleted_ids
 
     return start
@@ -113,13 +114,6 @@ def test_impossible_options_are_to_be_changed_in_the_file(exo, node):
 def test_plan_is_checked_again_before_an_early_deletion(exo, full_node):
     deleted_ids = full_node(["i-2"], None)
     assert (exo("apply", "--prune", "-f", "-", stdin="[models.big]").code, deleted_ids) == (9, [])
-
-
-def test_node_that_cannot_plan_deletes_nothing_early(exo, full_node):
-    deleted_ids = full_node(protocol=4)
-    outcome = exo("apply", "--prune", "-f", "-", stdin="[models.big]")
-    assert (outcome.code, deleted_ids) == (9, [])
-    assert "too old to check" in outcome.err
 
 
 def test_failed_instance_is_replaced(exo, node):
@@ -165,7 +159,7 @@ def test_placements_that_keep_changing_exit_11(exo, node, monkeypatch):
         instances=reply_with({"items": []}),
         place=reply_with({"item": {"model": "a", "matching_instances": []}}),
         plan_rollout=fail_with(ConflictError("changed", code="placements_changed")),
-    ).hello = HELLO | {"protocol": 6}
+    )
     outcome = exo("apply", "-f", "-", stdin="[models.a]")
     assert (outcome.code, outcome.out) == (11, "")
     assert "changed during each of 2 attempts" in outcome.err
@@ -173,6 +167,6 @@ def test_placements_that_keep_changing_exit_11(exo, node, monkeypatch):
 
 @pytest.mark.parametrize(("text", "code"), [("[models]", 0), ("[models.big]", 6)])
 def test_no_wait_leaves_a_busy_instance_draining_unless_its_memory_is_needed(exo, full_node, text, code):
-    full_node(["i-2"], ["i-2"], protocol=8, wait=fail_with(WaitTimeoutError("not deleted")))
+    full_node(["i-2"], ["i-2"], wait=fail_with(WaitTimeoutError("not deleted")))
     outcome = exo("apply", "--prune", "--no-wait", "-f", "-", stdin=text)
     assert (outcome.code, "i-2 is still finishing" in outcome.err, "created" in outcome.out) == (code, not code, False)

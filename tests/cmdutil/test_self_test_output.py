@@ -2,8 +2,7 @@
 
 import pytest
 
-from exo_cli.engine.core.errors import UsageError
-from tests.support.fake_rpc_server import fail_with, reply_with
+from tests.support.fake_rpc_server import reply_with
 
 SELF_TEST = ("doctor", "--self-test")
 
@@ -51,9 +50,9 @@ def test_skipping_everything_is_no_pass(exo, node):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"), [((), "too old"), (("network",), "with network"), (("--report", "-"), "--report cannot")]
+    ("arguments", "message"), [(("network",), "with network"), (("--report", "-"), "--report cannot")]
 )
 def test_usage_errors(exo, node, arguments, message):
-    node(self_test=fail_with(UsageError("unknown method")))
+    node()
     result = exo(*SELF_TEST, *arguments)
     assert (result.code, message in result.err) == (2, True)

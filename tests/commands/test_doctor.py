@@ -80,7 +80,7 @@ def test_doctor_reports_unresponsive_home_lock_holder(exo):
 def test_doctor_waits_in_full_for_a_hung_node_only_once(exo, monkeypatch):
     waits = []
 
-    def time_out(endpoint, *, handshake_seconds):
+    def time_out(endpoint, *, handshake_seconds, **_):
         waits.append(handshake_seconds)
         raise unavailable_error(endpoint, "the node is not responding", "hung")
 
@@ -131,6 +131,14 @@ def test_report_keeps_diagnostics_and_redacts_secrets_and_names(exo, node, home,
     assert "2026-01-02T03:04:05Z WARNING exo: peer HOST:7101" in report["log"][0]
     assert len(report["state"]["nodes"]) == 1
     assert exo("doctor", "--report", str(tmp_path / "report.json")).code == 2
+
+
+@pytest.mark.long
+def test_node_of_another_version_is_one_finding(exo, node):
+    node().hello = HELLO | {"version": "0.7.0"}
+    items = map(json.loads, exo("doctor", "-o", "jsonl").out.splitlines())
+    [finding] = (item for item in items if "0.7.0" in item["detail"])
+    assert (finding["check"], finding["status"], finding["remedy"]) == ("node", "failed", "exo node restart")
 
 
 def test_report_option_is_rejected_with_subcommand(exo):

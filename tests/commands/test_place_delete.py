@@ -12,7 +12,6 @@ from exo_cli.engine.core.errors import (
     FailedError,
     InfeasibleError,
     NotFoundError,
-    UnavailableError,
     WaitTimeoutError,
 )
 from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_events
@@ -34,8 +33,8 @@ BECOMES_READY = reply_with_events({"type": "progress", "item": ITEM}, outcome=RE
 
 
 def test_place_waits_while_node_hashes_model(exo, node):
-    replies = iter([fail_with(UnavailableError("hashing mine: 50 %", code="hashing")), PLACED])
-    node(place=lambda *args: next(replies)(*args))
+    progress = {"type": "waiting", "text": "hashing mine: 50 %"}
+    node(place=reply_with_events(progress, outcome={"revision": 8, "item": {**ITEM, "changed": "created"}}))
     outcome = exo("place", "mine", "--no-wait")
     assert (outcome.code, outcome.out, outcome.err) == (0, "i-abc\n", "hashing mine: 50 %\n")
 
@@ -49,7 +48,6 @@ def test_place_prints_only_instance_id_to_stdout(exo, node):
     assert params.pop("command_id").startswith("c-")
     assert params.pop("client").startswith("exo/")
     assert params.pop("user")
-    assert params.pop("retry_hashing")
     assert params == {
         "model": "smollm2",
         "strategy": "pipeline",

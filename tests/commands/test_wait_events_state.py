@@ -120,10 +120,13 @@ def test_every_list_command_supports_watch(exo, node, args, resource, item):
 
 HOSTILE = "'; touch never; $(touch never) `touch never`"
 RECORDS = [
-    {"index": 0, "event": {"type": "NodeJoined", "node_id": HOSTILE}},
-    {"index": 1, "event": {"type": "InstanceDeleted", "instance_id": "i"}},
+    {"index": 0, "cursor": "0:1:c", "event": {"type": "NodeJoined", "node_id": HOSTILE}},
+    {"index": 1, "cursor": "1:1:c", "event": {"type": "InstanceDeleted", "instance_id": "i"}},
 ]
-EVENT_FRAMES = [{"type": "begun", "after": -1}, *({"type": "record", "record": record} for record in RECORDS)]
+EVENT_FRAMES = [
+    {"type": "begun", "after": -1},
+    *({"type": "record", "record": record, "cursor": record["cursor"]} for record in RECORDS),
+]
 
 
 def test_events_prints_filtered_json_lines(exo, node):

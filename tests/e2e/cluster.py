@@ -339,7 +339,7 @@ class Home:
 
     def client(self) -> Client:
         """Connect to the node's control socket."""
-        return Client(Endpoint(f"unix:{self.paths.control_socket}"))
+        return Client(Endpoint(f"unix:{self.paths.control_socket}"), any_version=True)  # Some tests run a release.
 
     def call(self, method: str, **params: Any) -> Item:
         """Make one RPC call on a new connection."""

@@ -6,7 +6,6 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
-from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.protocol import rpc
 from tests.e2e.cluster import filter_by_argument, wait_until
 from tests.support.fake_hub import REQUIRED_FILES, SKIP_MODEL_CHECK, WEIGHTS_FILE, FakeHub, make_safetensors, serve_hub
@@ -54,7 +53,7 @@ def place_on_each(homes, via=None):
 
     def place(home):
         with (via or home).client() as client:
-            call_place(client, rpc.place(model="org/tiny", engine="mlx", new=True, nodes=[home.show()["node_id"]]))
+            client.call(rpc.place(model="org/tiny", engine="mlx", new=True, nodes=[home.show()["node_id"]]))
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(place, homes))

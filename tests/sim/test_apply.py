@@ -22,7 +22,6 @@ class SimApply:
 
     def __init__(self, node, name, replicas, context_tokens):
         self.node, self.is_done = node, False
-        self.hello = {"protocol": 8}
         self._spec = ModelSpec("good", replicas, {"model": "good", "context_tokens": context_tokens})
         self._command_ids = (f"{name}-{number}" for number in count())
 

@@ -16,7 +16,6 @@ from exo_cli.engine.core.errors import ExoError, WaitTimeoutError
 from exo_cli.engine.core.placement.eligibility import is_closed, prefer_not_draining
 from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, UncordonNode
 from exo_cli.engine.core.protocol.instance_json import instance_items
-from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.scheduler import instances
 from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
@@ -42,7 +41,7 @@ class Operator(stand_in_node.StandInNode):
     def __init__(self, cluster, node):
         super().__init__(node.replica.state)
         self._cluster, self._node, self._ids = cluster, node, count()
-        self.node_id, self.replica, self.hello = node.name, node.replica, {"protocol": PROTOCOL_VERSION}
+        self.node_id, self.replica = node.name, node.replica
         self.console, self.log_write_error = SimpleNamespace(info=lambda _: None), ""
         self.discovery = SimpleNamespace(known_peers=self)
 
@@ -71,6 +70,9 @@ class Operator(stand_in_node.StandInNode):
         handlers = {"place": commands.place, "delete": commands.delete, "keep": commands.set_keep_alive}
         handlers |= {"plan_rollout": rollouts.plan, "plan_spread": rollouts.plan_spread}
         return trio.run(handlers[name], request.params, None)
+
+    def send_place(self, _client, request):
+        return self.call(request)
 
     def connect(self):
         return nullcontext(self)

@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 DECLARATION = """
-    beam_width: Annotated[int | None, Option("--beams", "Beam width.", metavar="N", maximum=9, since_protocol=2)]
+    beam_width: Annotated[int | None, Option("--beams", "Beam width.", metavar="N", maximum=9)]
 """
 
 

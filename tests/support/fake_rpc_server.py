@@ -14,16 +14,15 @@ from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
+from exo_cli import __version__
 from exo_cli.engine.core.errors import ExoError, UsageError
-from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 
 Message = dict[str, Any]
 Method = Callable[[Message], Generator[Message, None, Message]]
 HELLO: Message = {
     "product": "exo-cli",
-    "version": "0.1.0",
+    "version": __version__,
     "control": 1,
-    "protocol": PROTOCOL_VERSION,
     "node_id": "n-aaaaaaaaaaaa",
     "name": "fake",
     "pid": os.getpid(),
@@ -103,6 +102,7 @@ TOOL_USE_EVENTS: list[Message] = [
     TOOL_CALL_EVENT,
 ]
 """A response with reasoning, text and a tool call."""
+_ONE_PLACED_MODEL = reply_with({"items": [{"instance_id": "i-1", "model": "m"}]})
 
 
 class FakeNode:
@@ -195,9 +195,8 @@ class FakeNode:
 
     def _handle_request(self, connection: socket.socket, frame: Message) -> None:
         with contextlib.suppress(OSError):
-            events = (self._find_method(frame["method"]) or fail_with(UsageError("unknown method")))(
-                frame.get("params") or {}
-            )
+            default = _ONE_PLACED_MODEL if frame["method"] == "instances" else fail_with(UsageError("unknown method"))
+            events = (self._find_method(frame["method"]) or default)(frame.get("params") or {})
             try:
                 while True:
                     self._send(connection, {"id": frame["id"], "event": next(events)})

@@ -118,7 +118,7 @@ def test_place_shows_a_bar_per_node_and_then_the_outcome(cluster, run, color):
     ]
 
 
-def test_progress_of_a_released_node_is_named_and_erased_by_ctrl_c(cluster, run):
+def test_progress_without_nodes_is_named_and_erased_by_ctrl_c(cluster, run):
     item = INSTANCE | {"progress": f"downloading 9 % on {STUDIO}"}
     cluster.methods["wait"] = reply_with_events({"type": "progress", "item": item}, outcome=None)
     terminal = run("place", "smollm2")

@@ -25,7 +25,6 @@ from exo_cli.cmdutil.transcript import is_transcript
 from exo_cli.commands.chat.images import find_image_paths, read_image
 from exo_cli.config.short_schemas import add_instruction, list_labels, parse_label
 from exo_cli.engine.client import Client, consume_stream
-from exo_cli.engine.client.placement import call_place
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count
@@ -304,7 +303,7 @@ def _call_place_once(
     # "Unload when idle" is left out here, and set after the response instead.
     if conversation.keep_alive_seconds not in {None, rpc.UNLOAD_WHEN_IDLE_SECONDS}:
         request.params["keep_alive_seconds"] = conversation.keep_alive_seconds
-    return call_place(client, request, host.console.info)["item"]
+    return host.send_place(client, request)["item"]
 
 
 def _sleep_before_retry(max_seconds: float | None) -> None:
@@ -453,12 +452,8 @@ def _finish_response(
 ) -> None:
     """End the output, apply the keep-alive, and report any new warning, truncation and statistics."""
     if n_dropped := generation.pop("dropped_messages", 0):
-        n_messages = len(conversation.dialogue)
-        n_kept = generation.pop("kept_messages", None)
-        if n_kept is None:  # The node is older.
-            host.console.note(f"the context is full: left out {format_count(n_dropped, 'message')}")
-        else:
-            _omit_messages(host, conversation, n_messages - n_kept, "the context is full")
+        n_omitted = len(conversation.dialogue) - generation.pop("kept_messages")
+        _omit_messages(host, conversation, n_omitted, "the context is full")
     if conversation.n_omitted or n_dropped:
         generation["dropped_messages"] = conversation.n_omitted or n_dropped
     writer.finish(generation)

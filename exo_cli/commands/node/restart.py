@@ -7,7 +7,7 @@ to a single start and are not saved. A "typed" option is one that the user gave 
 import platform
 import shlex
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -16,8 +16,8 @@ from exo_cli.commands.node.options import adjust_hints, collect_typed_options, p
 from exo_cli.commands.node.server import check_typed_server, report_server
 from exo_cli.commands.node.start import start_detached
 from exo_cli.config.settings import get_settings
-from exo_cli.engine.client.daemon import connect_if_running, stop_node, wait_for_restart
-from exo_cli.engine.client.service import LaunchDaemonService, find_service
+from exo_cli.engine.client.daemon import connect_if_running, wait_for_restart
+from exo_cli.engine.client.service import LaunchDaemonService, Service, find_service
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
@@ -53,6 +53,7 @@ def restart(
     For the local node, options of exo node start are added to the remembered ones.
     """
     host = Host.of(ctx)
+    host.any_version = True
     cli_options = collect_typed_options(ctx)
     reset = ctx.params["reset"]  # --reset, an option of `exo node start`, discards the remembered options.
     node_selector = node and node.removeprefix("node/")
@@ -68,20 +69,13 @@ def restart(
 
     # Ask the node to restart itself, or start it if it is the local node and is stopped.
     is_default_node = host.selected_endpoint is None and node_selector is None
-    client = connect_if_running() if is_default_node else host.connect()
+    client = connect_if_running(any_version=True) if is_default_node else host.connect()
     if client is None:
         _start_stopped_node(ctx, _merge_with_remembered(host, cli_options, reset=reset))
         return
     with client:
         _warn_of_unmovable_models(host, client, node_selector)
-        try:
-            target = _request_restart(client, node_selector, cli_options, reset=reset)
-        except UsageError as error:
-            is_older_local_node = is_default_node and error.message.startswith("unknown method")
-            if not is_older_local_node:
-                raise
-            _replace_older_node(ctx, client, cli_options, reset=reset)
-            return
+        target = _request_restart(client, node_selector, cli_options, reset=reset)
         is_connected_node = target["node_id"] == client.hello.get("node_id")
     _wait_and_report(host, target, timeout, is_connected_node=is_connected_node)
 
@@ -152,7 +146,10 @@ def _describe_restarted(host: Host, item: rpc.Node, *, is_local: bool) -> None:
             report_server(host, client)
     if is_local and item.get("build") != running_package().build:
         host.console.info("warning: the node runs another installation of exo than this command")
-        host.console.hint(Hint("exo node stop && exo node start --detach", "to switch to this one"))
+        command = "exo node stop && exo node start --detach"
+        if service := find_service(host.paths):
+            command = shlex.join(_build_install_command(service))
+        host.console.hint(Hint(command, "to switch to this one"))
 
 
 def _request_restart(client: Client, selector: str | None, cli_options: JsonObject, *, reset: bool) -> rpc.Restarting:
@@ -167,14 +164,19 @@ def _request_restart(client: Client, selector: str | None, cli_options: JsonObje
     return client.call(rpc.reconfigure_node(options=cli_options, reset=reset), deadline_seconds=deadline_seconds)
 
 
+def _build_install_command(service: Service) -> list[str]:
+    command = ["exo", "node", "service", "install"]
+    if isinstance(service, LaunchDaemonService):
+        command.append("--system")
+    return command
+
+
 def _check_no_service_is_installed(host: Host, cli_options: JsonObject, *, reset: bool) -> None:
     """Raise ConflictError if a service is installed, whose next start would undo a change of options."""
     service = find_service(host.paths)
     if service is None:
         return
-    command = ["exo", "node", "service", "install"]
-    if isinstance(service, LaunchDaemonService):
-        command.append("--system")
+    command = _build_install_command(service)
     if reset:
         command.append("--reset")
     hint = shlex.join([*command, *to_arguments(without_one_offs(cli_options))])
@@ -209,26 +211,3 @@ def _start_stopped_node(ctx: typer.Context, options: JsonObject) -> None:
     service.start(changed=False)
     service.wait_until_ready()
     host.console.info(f"started the service defined in {service.file}")
-
-
-def _replace_older_node(ctx: Any, client: Client, cli_options: JsonObject, *, reset: bool) -> None:
-    """Restart a local node whose version has no restart RPC, by stopping it and starting a new process.
-
-    That version does not remember options either, so they are parsed from its process's command line, unless `reset`.
-    """
-    import psutil
-
-    host = Host.of(ctx)
-    old_options = {}
-    try:
-        argv = psutil.Process(client.hello["pid"]).cmdline()
-        arguments = argv[argv.index("start") + 1 :]
-    except (psutil.Error, ValueError):
-        raise ConflictError("the node is too old to restart", "exo node stop && exo node start --detach") from None
-    if not reset:  # Parse the old arguments as `exo node start` would.
-        start_command = ctx.parent.command.commands["start"]
-        with start_command.make_context("start", arguments, parent=ctx.parent) as start_ctx:
-            old_options = without_one_offs(collect_typed_options(start_ctx))
-    stop_node(client, 30.0, host.console.progress)
-    host.console.end_progress()
-    _start_stopped_node(ctx, merge_options(old_options, cli_options))

@@ -35,7 +35,7 @@ def check_typed_server(
 
 def _find_running_url() -> str:
     """Return the URL of the local node's HTTP server, or "" if there is no node or no server."""
-    if (client := connect_if_running()) is None:
+    if (client := connect_if_running(any_version=True)) is None:
         return ""
     with client:
         return _fetch_server(client).get("url", "")

@@ -44,7 +44,7 @@ def format_expiry(item: rpc.Instance) -> str:
         return "drained"
     if not item.get("keep_alive_seconds"):
         return "forever"
-    if not (expires_at := item.get("expires_at")):  # An older release did not record when a model was last used.
+    if not (expires_at := item.get("expires_at")):  # An older log does not say when a model was last used.
         return "-"
     seconds_left = datetime.fromisoformat(expires_at).timestamp() - time.time()  # noqa: TID251 - needs the wall clock
     for unit, unit_seconds in (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1)):

@@ -21,17 +21,19 @@ from exo_cli.engine.client.endpoint import (
     ResponseStream,
     connect_error,
     decode_error,
+    default_deadline,
     encode_frame,
     find_node_pid,
     is_suspended,
     parse_hello,
     unavailable_error,
 )
-from exo_cli.engine.client.keywords import check_request
+from exo_cli.engine.client.version_check import require_same_version
 from exo_cli.engine.client.wait_subjects import announce_waits
 from exo_cli.engine.core.errors import ExoError, UnavailableError, WaitTimeoutError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.rpc.keywords import build_request
 from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT
 from exo_cli.engine.system.waits import waiting_for
 
@@ -142,13 +144,18 @@ class ControlConnection(Protocol):
 class Client:
     """A blocking RPC client connected to one node."""
 
-    def __init__(self, endpoint: Endpoint, *, handshake_seconds: float = RESPONSE_TIMEOUT_SECONDS) -> None:
+    def __init__(
+        self, endpoint: Endpoint, *, handshake_seconds: float = RESPONSE_TIMEOUT_SECONDS, any_version: bool = False
+    ) -> None:
         """Connect to the node at `endpoint`. A caller that polls until a deadline should shorten `handshake_seconds`.
+
+        A request to a node of another version raises ConflictError, unless an upgrade needs it or `any_version` is set.
 
         Raises:
             UnavailableError: the node is absent or unresponsive; see `details["reason"]`.
         """
         self.endpoint = endpoint
+        self._any_version = any_version
         self._connection = _open_connection(endpoint, handshake_seconds)
 
     @property
@@ -160,12 +167,15 @@ class Client:
     def call(self, method: Request[ResultT, Any], /, *, deadline_seconds: float = ...) -> ResultT: ...
     @overload
     def call(self, method: str, /, *, deadline_seconds: float = ..., **params: Any) -> JsonObject: ...
-    def call(self, method: Any, /, *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS, **params: Any) -> Any:
+    def call(self, method: Any, /, *, deadline_seconds: float | None = None, **params: Any) -> Any:
         """Send a short-running request, such as `rpc.nodes()`, and return its result, discarding any events.
 
         A method name with keyword parameters works too, without type checking.
         """
-        return consume_stream(self._send(check_request(method, params), deadline_seconds), lambda _event: None)
+        request = build_request(method, params)
+        if deadline_seconds is None:
+            deadline_seconds = default_deadline(request.method.name)
+        return consume_stream(self._send(request, deadline_seconds), lambda _event: None)
 
     @overload
     def stream(
@@ -182,13 +192,15 @@ class Client:
             WaitTimeoutError: the call did not finish within `deadline_seconds`.
         """
         try:
-            return (yield from self._send(check_request(method, params), deadline_seconds))
+            return (yield from self._send(build_request(method, params), deadline_seconds))
         except UnavailableError as error:
             if deadline_seconds is None or error.details.get("reason") != "hung":
                 raise
             raise WaitTimeoutError(f"timed out after {deadline_seconds:g} s", "exo runners") from None
 
     def _send(self, request: Request[Any, Any], deadline_seconds: float | None) -> Generator[Any, None, Any]:
+        if not self._any_version:
+            require_same_version(self.endpoint, self.hello, request.method.name)
         events = self._connection.request(request.method.name, request.params, deadline_seconds)
         return (yield from announce_waits(events, request.method))
 

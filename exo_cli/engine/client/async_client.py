@@ -19,12 +19,14 @@ from exo_cli.engine.client.endpoint import (
     FrameDecoder,
     connect_error,
     decode_error,
+    default_deadline,
     encode_frame,
     parse_hello,
     unavailable_error,
 )
-from exo_cli.engine.client.keywords import check_request
+from exo_cli.engine.client.version_check import require_same_version
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol.rpc.keywords import build_request
 from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT
 
 # Stay below the node's listen backlog: beyond it, connect can appear to succeed without connecting.
@@ -67,14 +69,17 @@ class AsyncClient:
     async def call(self, method: Request[ResultT, Any], /, *, deadline_seconds: float = ...) -> ResultT: ...
     @overload
     async def call(self, method: str, /, *, deadline_seconds: float = ..., **params: Any) -> JsonObject: ...
-    async def call(self, method: Any, /, *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS, **params: Any) -> Any:
+    async def call(self, method: Any, /, *, deadline_seconds: float | None = None, **params: Any) -> Any:
         """Send a short-running request and return its result, like `Client.call`.
 
         `method` is a request object, such as `rpc.nodes()`, or the name of an RPC method that takes `params`.
         Raises UnavailableError if the node is absent or does not respond in time.
         """
+        request = build_request(method, params)
+        if deadline_seconds is None:
+            deadline_seconds = default_deadline(request.method.name)
         with trio.move_on_after(deadline_seconds):
-            async with self.stream(method, **params) as events:
+            async with self.stream(request) as events:
                 async for _ in events:
                     pass
                 return events.result
@@ -89,7 +94,7 @@ class AsyncClient:
     @asynccontextmanager
     async def stream(self, method: Any, /, **params: Any) -> AsyncIterator[AsyncResponseStream[Any, Any]]:
         """Call a streaming method. Leaving the block cancels an unfinished call. Raises UnavailableError."""
-        request = check_request(method, params)
+        request = build_request(method, params)
         path = self.endpoint.socket_path
         if path is None:  # The endpoint is HOST:PORT, which only the blocking client can reach.
             with self._stream_in_thread(request) as receive:
@@ -111,7 +116,8 @@ class AsyncClient:
     async def _handshake(self, stream: trio.SocketStream, reader: "_FrameReader", request: Request[Any, Any]) -> None:
         """Check the node's hello and send the request. Raises trio.TooSlowError."""
         with trio.fail_after(RESPONSE_TIMEOUT_SECONDS):  # the node may be busy with other clients
-            parse_hello(self.endpoint, await reader.receive())
+            hello = parse_hello(self.endpoint, await reader.receive())
+            require_same_version(self.endpoint, hello, request.method.name)
             frame = {"id": 1, "method": request.method.name, "params": request.params}
             await stream.send_all(encode_frame(frame))
 

@@ -138,10 +138,10 @@ def spawn_node(log: Path, *arguments: str) -> Iterator[NodeProcess]:
             raise
 
 
-def connect_if_running() -> Client | None:
+def connect_if_running(*, any_version: bool = False) -> Client | None:
     """Connect to the local node, or return None if none is running. Raises UnavailableError if it is unresponsive."""
     try:
-        return Client(local_endpoint())
+        return Client(local_endpoint(), any_version=any_version)
     except UnavailableError as error:
         if error.details.get("reason") == "absent":
             return None
@@ -317,7 +317,10 @@ def wait_for_restart(
         mismatch = None
         handshake_seconds = min(timeout_seconds - elapsed_seconds + CONNECT_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS)
         # The endpoint may itself be restarting.
-        with suppress(UnavailableError), Client(endpoint, handshake_seconds=handshake_seconds) as client:
+        with (
+            suppress(UnavailableError),
+            Client(endpoint, handshake_seconds=handshake_seconds, any_version=True) as client,
+        ):
             if _has_rejoined(client, old):
                 return None
             is_own_view = client.hello.get("node_id") == node_id

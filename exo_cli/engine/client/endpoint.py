@@ -9,7 +9,6 @@ from typing import cast
 
 from exo_cli.engine.core.errors import (
     AuthError,
-    ConflictError,
     ExitCode,
     ExoError,
     UnavailableError,
@@ -20,12 +19,13 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.software.installation import resolve_install_hint
 
-CONTROL_VERSION = 1
 CONNECT_TIMEOUT_SECONDS = 2.0
 # This also applies to a handshake: a node that swaps or competes for a core can be silent for several seconds.
 RESPONSE_TIMEOUT_SECONDS = 15.0
 # A stream can be idle during a long prefill. After this interval, a new handshake checks that the node is alive.
 IDLE_PROBE_SECONDS = 5.0
+# `place` may first have to hash a large local model.
+PLACE_TIMEOUT_SECONDS = 3600.0
 MAX_FRAME_BYTES = 64 << 20
 
 ResponseStream = Generator[JsonObject, None, JsonObject]
@@ -52,6 +52,11 @@ def local_endpoint() -> Endpoint:
     from exo_cli.engine.system.home.paths import find_paths
 
     return Endpoint(f"unix:{find_paths().control_socket}")
+
+
+def default_deadline(method_name: str) -> float:
+    """Return the seconds that `call` waits for a result, unless its caller sets a deadline."""
+    return PLACE_TIMEOUT_SECONDS if method_name == rpc.place.name else RESPONSE_TIMEOUT_SECONDS
 
 
 def decode_error(payload: JsonObject) -> ExoError:
@@ -149,21 +154,10 @@ class FrameDecoder:
 
 
 def parse_hello(endpoint: Endpoint, frame: JsonObject) -> rpc.Hello:
-    """Validate a node's first frame and return its hello message.
-
-    Raises:
-        UnavailableError: the frame is not a hello.
-        ConflictError: the node uses another control protocol version.
-    """
+    """Return the hello message in a node's first frame. Raises UnavailableError if it has none."""
     hello = frame.get("hello")
     if not isinstance(hello, dict) or "control" not in hello:
         raise foreign_service_error(endpoint)
-    if hello["control"] != CONTROL_VERSION:
-        older_side = "node" if cast("int", hello["control"]) < CONTROL_VERSION else "command"
-        raise ConflictError(
-            f"the {older_side} is out of date (control protocol: node {hello['control']}, command {CONTROL_VERSION})",
-            "exo node stop",
-        )
     return cast("rpc.Hello", hello)
 
 

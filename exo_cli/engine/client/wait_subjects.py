@@ -14,7 +14,7 @@ _SUBJECTS = {
         "the node to inspect the model and plan its placement": (rpc.place, rpc.plan_rollout, rpc.plan_spread),
         "the master to accept the change": (rpc.delete, rpc.restart, rpc.forget, rpc.set_keep_alive, rpc.uncordon),
         "the model to be looked up": (rpc.pull_model, rpc.convert_model, rpc.add_preset, rpc.model_info),
-        "the model files to be read": (rpc.models, rpc.verify_model, rpc.import_model),
+        "the model files to be read": (rpc.models, rpc.verify_model, rpc.import_model, rpc.identify_model),
         "the model files to be deleted": (rpc.remove_model,),
         "search results from Hugging Face": (rpc.search_models,),
         "the hardware to be timed and checked against the catalog": (rpc.fit_models, rpc.recommend_models),

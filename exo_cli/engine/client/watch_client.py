@@ -7,10 +7,10 @@ from typing import Any, NamedTuple, Protocol, cast
 
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import RESPONSE_TIMEOUT_SECONDS
-from exo_cli.engine.client.keywords import check_request
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.rpc.keywords import build_request
 from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT
 
 # These change constantly, so they do not count as modifications.
@@ -110,7 +110,7 @@ class ReconnectingClient:
         Raises:
             UnavailableError: reconnecting timed out.
         """
-        request = check_request(method, params)
+        request = build_request(method, params)
         params = {key: value for key, value in request.params.items() if value is not None}
         request_deadline = self._clock.monotonic() + params.get("timeout_seconds", 0.0)
         disconnected_at: float | None = None
@@ -165,7 +165,7 @@ def _resume_params(event: JsonObject) -> JsonObject:
             return {"cursor": cursor}
         case {"type": "begun", "after": after, "term": term} | {"type": "changed", "revision": after, "term": term}:
             return {"after": after, "term": term}
-        case {"type": "begun", "after": after} | {"type": "record", "record": {"index": after}}:
+        case {"type": "begun", "after": after}:
             return {"after": after}
         case _:
             return {}

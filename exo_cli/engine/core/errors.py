@@ -169,7 +169,7 @@ def error_class_for_exit_code(exit_code: int) -> type[ExoError]:
 
 
 def rejection_to_error(rejection: RejectionLike) -> ExoError:
-    """Convert a rejection to an exception. Unknown exit codes from newer versions become `FAILED`."""
+    """Convert a rejection to an exception. An unknown exit code becomes `FAILED`."""
     exit_code = ExitCode(rejection.exit_code) if rejection.exit_code in set(ExitCode) else ExitCode.FAILED
     hints = (rejection.hint,) if rejection.hint else ()
     error_class = error_class_for_exit_code(exit_code)

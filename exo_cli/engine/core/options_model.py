@@ -19,8 +19,7 @@ class OptionsModel(BaseModel):
             if key in vars(cls):
                 continue
             is_default = partial(eq, option.default)
-            # An option added after protocol 1 is not serialized at its default, so older states keep their hashes.
-            exclude_if = is_default if option.since_protocol > 1 else None
+            exclude_if = None if option.always_stored else is_default
             field = Field(
                 option.default, ge=option.minimum, gt=option.exclusive_minimum, le=option.maximum, exclude_if=exclude_if
             )

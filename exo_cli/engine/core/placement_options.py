@@ -33,7 +33,7 @@ class Option:
         metavar: The value's placeholder, which also selects its syntax: `MODEL`, `TIME`, `NODE,NODE`, `NODE=N,...`.
         keywords: Values of a `MODEL` option that do not name a model.
         in_files: Whether placement files accept the option.
-        since_protocol: The first protocol that has the option. After protocol 1, it is serialized only when set.
+        always_stored: Whether logs have the option even at its default. A new option must not, or state hashes change.
     """
 
     flag: str
@@ -48,7 +48,7 @@ class Option:
     exclusive_minimum: int | None = None
     maximum: int | None = None
     in_files: bool = True
-    since_protocol: int = 1
+    always_stored: bool = False
     value_type: type = str
 
     def is_set(self, value: object) -> bool:
@@ -69,9 +69,9 @@ class Option:
         return [self.flag, format_duration(value) if self.metavar == "TIME" else str(value)]
 
 
-def _action(flag: str, help_text: str, since_protocol: int = 1) -> Option:
+def _action(flag: str, help_text: str, *, always_stored: bool = False) -> Option:
     """Describe a switch that affects one call, and so has no place in a file of desired state."""
-    return Option(flag, help_text, "Scheduling", default=False, in_files=False, since_protocol=since_protocol)
+    return Option(flag, help_text, "Scheduling", default=False, in_files=False, always_stored=always_stored)
 
 
 class EngineOptions:
@@ -79,7 +79,7 @@ class EngineOptions:
 
     kv_bits: Annotated[
         Literal[4, 8] | None,
-        Option("--kv-bits", "Quantize the KV cache to this many bits.", since_protocol=3),
+        Option("--kv-bits", "Quantize the KV cache to this many bits."),
     ]
     draft: Annotated[
         str | None,
@@ -89,7 +89,6 @@ class EngineOptions:
             metavar="MODEL",
             default_help="lookup or a GGUF file's head, where they pay",
             keywords=DRAFT_KEYWORDS,
-            since_protocol=3,
         ),
     ]
     adapter: Annotated[
@@ -98,7 +97,6 @@ class EngineOptions:
             "--adapter",
             "Apply a LoRA adapter (PEFT or mlx-lm) and serve the model under the adapter's name.",
             metavar="MODEL",
-            since_protocol=4,
         ),
     ]
 
@@ -113,7 +111,6 @@ class InstanceOptions(EngineOptions):
             "How the nodes of a split model exchange activations. Only tls is encrypted.",
             "Sharding",
             default_help="tls",
-            since_protocol=3,
         ),
     ]
     mmap_experts: Annotated[
@@ -122,7 +119,6 @@ class InstanceOptions(EngineOptions):
             "--mmap-experts",
             "Leave the experts that do not fit in memory on disk, which is much slower. Needs a GGUF file.",
             default=False,
-            since_protocol=5,
         ),
     ]
     threads: Annotated[
@@ -134,7 +130,6 @@ class InstanceOptions(EngineOptions):
             default_help="the node's --threads",
             minimum=1,
             maximum=1024,
-            since_protocol=6,
         ),
     ]
     batch_tokens: Annotated[
@@ -146,7 +141,6 @@ class InstanceOptions(EngineOptions):
             default_help="512 on a CPU with enough memory, 512 to 2048 on a GPU",
             minimum=32,
             maximum=8192,
-            since_protocol=6,
         ),
     ]
     processor: Annotated[
@@ -155,7 +149,6 @@ class InstanceOptions(EngineOptions):
             "--processor",
             "Run llama.cpp only on the CPU, or use a GPU even if it is a slow integrated one.",
             default_help="any GPU that is faster than the CPU",
-            since_protocol=6,
         ),
     ]
     expert_cache: Annotated[
@@ -164,7 +157,6 @@ class InstanceOptions(EngineOptions):
             "--expert-cache",
             "Keep all experts in RAM, and cache the recently used ones on the card. Needs a GGUF file.",
             default_help="only if tuning chose it",
-            since_protocol=6,
         ),
     ]
 
@@ -180,6 +172,7 @@ class PresetOptions(EngineOptions):
             metavar="TOKENS",
             default_help="the model's, as memory allows",
             minimum=1,
+            always_stored=True,
         ),
     ]
 
@@ -194,15 +187,32 @@ class PlacementOptions(InstanceOptions, PresetOptions):
             "Inference engine: mlx, or llamacpp for a GGUF file.",
             metavar="NAME",
             default_help="the node's setting, else auto",
+            always_stored=True,
         ),
     ]
     min_nodes: Annotated[
         int,
-        Option("--min-nodes", "Minimum number of nodes to use.", "Sharding", "N", minimum=1, maximum=1024, default=1),
+        Option(
+            "--min-nodes",
+            "Minimum number of nodes to use.",
+            "Sharding",
+            "N",
+            minimum=1,
+            maximum=1024,
+            default=1,
+            always_stored=True,
+        ),
     ]
     nodes: Annotated[
         tuple[str, ...],
-        Option("--nodes", "Candidate nodes, in order of preference.", "Sharding", "NODE,NODE", default=()),
+        Option(
+            "--nodes",
+            "Candidate nodes, in order of preference.",
+            "Sharding",
+            "NODE,NODE",
+            default=(),
+            always_stored=True,
+        ),
     ]
     layers: Annotated[
         tuple[int, ...] | None,
@@ -212,6 +222,7 @@ class PlacementOptions(InstanceOptions, PresetOptions):
             "Sharding",
             "NODE=N,...",
             in_files=False,
+            always_stored=True,
         ),
     ]
     strategy: Annotated[
@@ -222,16 +233,19 @@ class PlacementOptions(InstanceOptions, PresetOptions):
             "Sharding",
             default_help="pipeline",
             choices=(*STRATEGIES, AUTO_STRATEGY),
+            always_stored=True,
         ),
     ]
-    new: Annotated[bool, _action("--new", "Create another instance even if one exists.")]
-    evict: Annotated[bool, _action("--evict", "Evict idle instances if memory is short, least used first.")]
-    force: Annotated[bool, _action("--force", "Place even if memory is insufficient, with a warning.")]
+    new: Annotated[bool, _action("--new", "Create another instance even if one exists.", always_stored=True)]
+    evict: Annotated[
+        bool, _action("--evict", "Evict idle instances if memory is short, least used first.", always_stored=True)
+    ]
+    force: Annotated[
+        bool, _action("--force", "Place even if memory is insufficient, with a warning.", always_stored=True)
+    ]
     overcommit: Annotated[
         bool,
-        _action(
-            "--overcommit", "For this load, let macOS compress or swap other programs to make room.", since_protocol=8
-        ),
+        _action("--overcommit", "For this load, let macOS compress or swap other programs to make room."),
     ]
     keep_alive_seconds: Annotated[
         int | None,
@@ -241,6 +255,7 @@ class PlacementOptions(InstanceOptions, PresetOptions):
             "Scheduling",
             "TIME",
             default_help="the node's setting, else forever",
+            always_stored=True,
         ),
     ]
     pin: Annotated[
@@ -250,11 +265,17 @@ class PlacementOptions(InstanceOptions, PresetOptions):
             "Let no other model evict this one, and no HTTP client unload it.",
             "Scheduling",
             default_help="no-pin for a new instance",
-            since_protocol=7,
         ),
     ]
     reschedule: Annotated[
-        bool, Option("--reschedule", "Place a new instance again after it loses a node.", "Scheduling", default=True)
+        bool,
+        Option(
+            "--reschedule",
+            "Place a new instance again after it loses a node.",
+            "Scheduling",
+            default=True,
+            always_stored=True,
+        ),
     ]
 
 

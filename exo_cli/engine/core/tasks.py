@@ -372,7 +372,6 @@ class ChatParams(ToolParams):
     json_schema: str | None = Field(default=None, max_length=MAX_SCHEMA_CHARS)
     top_logprobs: int | None = Field(default=None, ge=0, le=20)
     raw: Literal[True] | None = None
-    # Omitted when unset, because 0.1.0 nodes reject unknown fields.
     reasoning_effort: str | None = Field(default=None, min_length=1, max_length=32, exclude_if=is_none)
     reasoning_budget: int | None = Field(default=None, ge=0, exclude_if=is_none)
     template_kwargs: dict[str, object] | None = Field(default=None, max_length=64, exclude_if=is_none)

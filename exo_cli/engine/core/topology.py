@@ -90,7 +90,7 @@ class NodeFacts(FrozenModel):
     """A node's resources and capabilities, reported when it joins and after significant changes.
 
     Attributes:
-        model_memory_bytes: The memory budget of all its runners, including current use. Null from older versions.
+        model_memory_bytes: The memory budget of all its runners, including current use. Null in older logs.
         gpu_limit_bytes: The most memory that macOS lets the GPU use. Absent on other systems.
         bytes_per_second: The memory bandwidth for reading weights, if known.
         link_megabits: The link speed of the listening interface in Mbit/s, if known.
@@ -106,7 +106,7 @@ class NodeFacts(FrozenModel):
         llamacpp_speeds: The same for each of llama.cpp's devices. Absent before format 7.
         protocol: Its peer protocol version. Null means 1.
         max_memory_bytes: The limit that `--max-memory` sets for all its runners.
-        free_disk_bytes: The free space for downloads. Null from older versions.
+        free_disk_bytes: The free space for downloads. Null in older logs.
         is_stopping: Whether it has begun a clean shutdown.
         is_restarting: Whether that shutdown is for `exo node restart`.
         had_clean_stop: Whether its previous run ended with one, which a master may have missed.

@@ -70,7 +70,7 @@ class RequestDispatcher:
                 check_size(len(payload))
             elif isinstance(envelope.body, StartGeneration):
                 check_generation(envelope.body.params)
-            # A remote RPC client belongs to no cluster and, unlike a peer, may use an older protocol.
+            # A remote RPC client belongs to no cluster and, unlike a peer, may use another protocol.
             is_client = not envelope.cluster and isinstance(envelope.body, ControlRequest | PollRequest)
             if is_client or version == PROTOCOL_VERSION:
                 response = await dispatch(envelope)
@@ -82,7 +82,7 @@ class RequestDispatcher:
             if error.sender:  # The node ID and version of a peer whose protocol this node does not speak.
                 self._event_loop.network.record_refusal(*error.sender)
             response = self._reject(error.reason, str(error)[:2000])
-        # Reply in the sender's protocol version, or an older node could not decode and show the rejection.
+        # Reply in the sender's protocol version, so that it can decode even a rejection.
         reply = self._event_loop.replica.build_envelope(response)
         return encode_envelope(copy_with(reply, {"v": version}))
 

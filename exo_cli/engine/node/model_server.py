@@ -37,9 +37,12 @@ from exo_cli.engine.store.files import CONFIG, is_weight_file
 from exo_cli.engine.store.manifest import is_checksum, read_manifest
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.store.peer_transfer import ExternalSource, TransferSource
+from exo_cli.engine.store.progress import listen_to_progress
 from exo_cli.engine.store.stamps import stamp_card
 
 MAX_LINK_FRACTION = 0.75
+CARD_WAIT_SECONDS = 10.0
+"""How long a request for a card waits for hashing, before the peer must ask again."""
 _INVENTORY_WAIT_SECONDS = 1.0
 _LOG = logging.getLogger(__name__)
 
@@ -114,14 +117,21 @@ class ModelServer:
         A local model has no hub commit, so it is first pinned: its files are hashed into a digest, and this node is
         recorded as its origin. If the hashing takes long, the response has only the hashing progress.
         """
+        progress = f"hashing {name}"
+
+        async def record_progress(text: str) -> None:
+            nonlocal progress
+            progress = text
+
         try:
             card = await trio.to_thread.run_sync(self._store.stored_card, name)
             if card and not card.commit:
                 card = await trio.to_thread.run_sync(stamp_card, self._store.locations, card, self._node_id)
-                card = await self._store.pin(card)
+                with listen_to_progress(record_progress), trio.move_on_after(CARD_WAIT_SECONDS) as scope:
+                    card = await self._store.pin(card)
+                if scope.cancelled_caught:
+                    return ModelCardResponse(hashing=progress)
         except (ExoError, OSError) as error:
-            if isinstance(error, ExoError) and error.code == "hashing":  # `pin` raises this while it is still hashing.
-                return ModelCardResponse(hashing=error.message)
             _LOG.warning("cannot share %s: %s", name, error)
             return ModelCardResponse()
         return ModelCardResponse(card=card)

@@ -33,7 +33,7 @@ from exo_cli.engine.core.protocol.messages import (
 )
 from exo_cli.engine.core.protocol.model_sharing import DownloadCoordinator
 from exo_cli.engine.core.state import State
-from exo_cli.engine.node.model_server import ModelKey, ModelServer
+from exo_cli.engine.node.model_server import CARD_WAIT_SECONDS, ModelKey, ModelServer
 from exo_cli.engine.node.peer_download import (
     QUERY_TIMEOUT_SECONDS,
     PeerDownloader,
@@ -42,11 +42,11 @@ from exo_cli.engine.node.peer_download import (
     read_peer_headers,
 )
 from exo_cli.engine.store.file_faults import FileFault
-from exo_cli.engine.store.hashing import hashing_error
 from exo_cli.engine.store.hub.client import monotonic_progress
 from exo_cli.engine.store.lookup import file_selection
 from exo_cli.engine.store.manifest import parse_manifest
-from exo_cli.engine.store.models import HASH_WAIT_SECONDS, ModelStore, manual_copy_hint
+from exo_cli.engine.store.models import ModelStore, manual_copy_hint
+from exo_cli.engine.store.progress import report_progress
 from exo_cli.engine.system.concurrency import run_with_background as run_until_either_returns
 
 HUB_HEAD_START_SECONDS = 4.0
@@ -124,21 +124,22 @@ class SharingStore(ModelStore):
         return received_cards[0]
 
     async def _peer_card(self, name: str) -> ModelCard | None:
-        """Return a peer's card for `name`, preferring a placed revision, or None. Raises if a peer is still hashing."""
+        """Return a peer's card for `name`, preferring a placed revision, or None. Waits while a peer is hashing."""
         request = GetModelCard(model_id=name)
-        timeout_seconds = HASH_WAIT_SECONDS + QUERY_TIMEOUT_SECONDS  # A peer may first have to hash its files.
-        responses = await query_peers(self._request_peer, self._peer_addresses(), request, timeout_seconds)
-        offers = {node_id: body for node_id, body in responses.items() if isinstance(body, ModelCardResponse)}
-        offered_cards = (offer.card for offer in offers.values())
-        cards = [card for card in offered_cards if card and card.model_id == name and card.revision]
-        if cards:
-            placed_revisions = {instance.model_card.revision for instance in self._state().instances.values()}
-            _LOG.info("using the metadata of %s from a peer", name)
-            return max(cards, key=lambda card: card.revision in placed_revisions)
-        for node_id, offer in offers.items():
-            if offer.hashing:
-                raise hashing_error(f"{offer.hashing} on {self._node_name(node_id)}")
-        return None
+        timeout_seconds = CARD_WAIT_SECONDS + QUERY_TIMEOUT_SECONDS  # A peer may first have to hash its files.
+        while True:
+            responses = await query_peers(self._request_peer, self._peer_addresses(), request, timeout_seconds)
+            offers = {node_id: body for node_id, body in responses.items() if isinstance(body, ModelCardResponse)}
+            offered_cards = (offer.card for offer in offers.values())
+            cards = [card for card in offered_cards if card and card.model_id == name and card.revision]
+            if cards:
+                placed_revisions = {instance.model_card.revision for instance in self._state().instances.values()}
+                _LOG.info("using the metadata of %s from a peer", name)
+                return max(cards, key=lambda card: card.revision in placed_revisions)
+            busy_id = next((node_id for node_id, offer in offers.items() if offer.hashing), None)
+            if busy_id is None:
+                return None
+            await report_progress(f"{offers[busy_id].hashing} on {self._node_name(busy_id)}")
 
     async def gguf_headers(self, card: ModelCard) -> list[Header]:
         """Return the headers of a GGUF model's parts, from a peer if this node lacks the files."""

@@ -161,13 +161,7 @@ class PrefixTransfers:
         if instance is None or instance.node_ids != (self._node.node_id,):
             return _refuse(f"{request.instance_id} is not on node {self._node.node_id}")
         [runner_id] = instance.runner_ids
-        weights = ""
-        while not weights:  # A node without peers places a local model without hashing it.
-            try:
-                weights = await identify_weights(self._node, instance)
-            except UnavailableError as error:
-                if error.code != "hashing":
-                    raise
+        weights = await identify_weights(self._node, instance)
 
         def build_command(host: str, port: int) -> Transfer:
             return Transfer(

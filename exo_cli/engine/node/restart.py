@@ -18,7 +18,7 @@ from exo_cli.engine.system.home.remembered_options import to_arguments
 from exo_cli.engine.system.software.build import running_package
 
 _LOG = logging.getLogger(__name__)
-# The `--check` of a released version does not look at the log, but each one has this constant.
+# Asks the installed version, which may be any, for its log format. Keep the constant's name and module.
 _EXIT_WITH_LOG_FORMAT = (
     "import exo_cli.engine.core.protocol.log_format as log; raise SystemExit(log.LOG_FORMAT_VERSION)"
 )

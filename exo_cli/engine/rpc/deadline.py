@@ -53,7 +53,7 @@ class WaitDeadline:
                 layers_loaded = runner.status.layers_loaded if isinstance(runner.status, RunnerLoading) else 0
                 self._advance(key, layers_loaded)
 
-    def observe_hashing(self, progress: str) -> None:
+    def observe_progress(self, progress: str) -> None:
         """Restart an idle limit if the progress message of a model that is not placed yet is new."""
         self._advance(("", "", progress), 0)
 

@@ -55,6 +55,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.node, status.show_node),
         **bind(rpc.runners, status.runners),
         **bind(rpc.instances, status.instances),
+        **bind(rpc.identify_model, status.identify_model),
         **bind(rpc.why, status.explain),
         **bind(rpc.complete, CompletionHandlers(node).complete),
         **bind(rpc.state, event_log.state),

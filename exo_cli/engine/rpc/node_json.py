@@ -29,7 +29,6 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_json import device_item
 from exo_cli.engine.core.protocol.instance_json import instance_items, needed_downloads
 from exo_cli.engine.core.protocol.link_json import link_problem_items
-from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.quorum import diagnose_no_quorum
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
 from exo_cli.engine.core.scheduler.failure_remedies import find_failure, list_failure_hints
@@ -47,7 +46,6 @@ def hello_item(node: RpcContext) -> rpc.Hello:
         "product": "exo-cli",
         "version": __version__,
         "control": 1,
-        "protocol": PROTOCOL_VERSION,
         "node_id": node.node_id,
         "name": node.name,
         "pid": os.getpid(),

@@ -5,7 +5,7 @@ import logging
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import ExoError, UnavailableError
+from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.scheduler.drainer import DRAIN_GRACE_SECONDS
@@ -13,6 +13,7 @@ from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver
 from exo_cli.engine.rpc.weights import POLL_SECONDS, find_changes
+from exo_cli.engine.store.progress import listen_to_progress
 
 _ERROR_SECONDS = 5.0
 """How long a failed reload is reported, before the next check tries it again."""
@@ -57,16 +58,17 @@ class Reloader:
     async def _reload(self, key: tuple[str, ...], instance: Instance, changes: dict[ModelCard, str]) -> None:
         """Submit the new files until the instance has drained. Give up if they change again, as while being written."""
         node = self._node
+
+        async def record_progress(text: str) -> None:
+            self._faults[key] = self._describe(instance, text)
+
         await trio.sleep(DRAIN_GRACE_SECONDS)  # The master also learns of the last requests in this time.
         command = None
         while instance.instance_id in node.state.instances and await find_changes(node, instance) == changes:
-            try:
-                command = command or await PlacementResolver(node).resolve_reload(instance, changes)
-            except UnavailableError as error:
-                if error.code != "hashing":
-                    raise
-                self._faults[key] = self._describe(instance, error.message)
-                continue
+            if command is None:
+                with listen_to_progress(record_progress):
+                    command = await PlacementResolver(node).resolve_reload(instance, changes)
+                continue  # That can be slow, so look at the files again.
             result = await InstanceHandlers(node).submit(command, {"client": "reload"})
             if result.changed == "unchanged":
                 self._faults[key] = self._describe(instance, "reloading it once its running requests have finished")

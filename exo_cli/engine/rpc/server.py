@@ -22,6 +22,7 @@ from pydantic import ValidationError
 
 from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import ExitCode, ExoError, InternalError, UsageError
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import SURROGATE_ESCAPE, JsonObject, replace_lone_surrogates
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import (
@@ -31,6 +32,7 @@ from exo_cli.engine.core.protocol.messages import (
     ErrorResponse,
     Message,
 )
+from exo_cli.engine.core.protocol.rpc.keywords import check_keywords
 from exo_cli.engine.core.protocol.rpc.request import EventT, ParamsT, ResultT
 from exo_cli.engine.core.protocol.rpc.validation import validate_params
 from exo_cli.engine.system.home.paths import ensure_private_dir
@@ -42,6 +44,7 @@ LINE_LIMIT_BYTES = limits.MAX_REQUEST_BYTES
 CLIENT_STALL_SECONDS = 60.0
 _SOCKET_CHECK_SECONDS = 2.0
 _LEADING_ID = re.compile(rb'\s*\{\s*"id"\s*:\s*([0-9]{1,18})\s*,')
+_RESTART_HINT = Hint("exo node restart", "if exo has changed since the node started")
 _LOG = logging.getLogger(__name__)
 
 
@@ -71,10 +74,19 @@ def bind(
     """Return `{method name: wrapper}`. The wrapper validates the params."""
 
     async def run(params: JsonObject, emit: rpc.Emit[Any]) -> JsonObject:
-        result = await handler(validate_params(method.params, params), emit)
+        result = await handler(validate_params(method.params, _check_keywords(method.name, params)), emit)
         return cast("JsonObject", result)
 
     return {method.name: run}
+
+
+def _check_keywords(name: str, params: JsonObject) -> JsonObject:
+    """Run `check_keywords`. A client of this node's build has done so too, so a failure may mean another build."""
+    try:
+        return check_keywords(name, params)
+    except UsageError as error:
+        error.hints = (*error.hints, _RESTART_HINT)
+        raise
 
 
 async def invoke_method(method: RpcMethod, params: JsonObject, emit: rpc.Emit[JsonObject]) -> JsonObject:
@@ -307,7 +319,7 @@ class _Connection:
 
 
 async def _unknown_method(_params: JsonObject, _emit: rpc.Emit[JsonObject]) -> JsonObject:
-    raise UsageError("unknown method: the node runs a different version", "exo node show")
+    raise UsageError("unknown method", _RESTART_HINT)
 
 
 _LOCAL_METHODS = {
@@ -360,7 +372,7 @@ class RpcRelay:
         method = self._methods.get(control.method)
         if method is None:
             reason = f"this node does not support the method {control.method!a}"
-            return ErrorResponse(code="usage", reason=reason, exit_code=ExitCode.USAGE)
+            return ErrorResponse(code="usage", reason=reason, hint=_RESTART_HINT, exit_code=ExitCode.USAGE)
         if control.method in _STREAMING_METHODS:
             return ControlResponse(stream_id=self._start_stream(method, control.params))
         final_frame = await invoke_method(method, control.params, discard_event)

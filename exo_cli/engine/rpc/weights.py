@@ -1,7 +1,7 @@
 """Identify what produces an answer and what ends it, and find the instances whose files have changed."""
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import cast
@@ -19,7 +19,7 @@ from exo_cli.engine.core.scheduler.request_routing import reload_failed_error
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.peers import PEER_TIMEOUT_SECONDS, call_peer, gather_items, peer_address
-from exo_cli.engine.store.hashing import hashing_error
+from exo_cli.engine.store.progress import report_progress
 from exo_cli.engine.store.stamps import read_version
 from exo_cli.engine.system.remote_server import RemoteServer
 from exo_cli.engine.system.server_probe import poll_model
@@ -64,13 +64,21 @@ async def check_local_weights(node: RpcContext, params: rpc.WeightsParams, _emit
     return {"revision": node.state.index, "items": faults}
 
 
-async def require_current_weights(node: RpcContext, instances: Iterable[Instance]) -> None:
-    """Raise if an instance's files have changed: an error with code `hashing` while it is reloaded, so call again."""
-    for fault in (await check_weights(node, instances)).values():
-        if fault["fatal"]:
-            raise reload_failed_error(fault)
-        await trio.sleep(POLL_SECONDS)  # Clients repeat their call at once.
-        raise hashing_error(f"{fault['id']} {fault['what']}")
+async def wait_for_reloads(node: RpcContext, list_instances: Callable[[], Iterable[Instance]]) -> bool:
+    """Wait until none of `list_instances()` has changed files, and return whether one had. Reports progress.
+
+    Raises:
+        BadStateError: a reload has failed.
+    """
+    has_waited = False
+    while faults := await check_weights(node, list_instances()):
+        for fault in faults.values():
+            if fault["fatal"]:
+                raise reload_failed_error(fault)
+            await report_progress(f"{fault['id']} {fault['what']}")
+        await trio.sleep(POLL_SECONDS)
+        has_waited = True
+    return has_waited
 
 
 async def find_changes(node: RpcContext, instance: Instance) -> dict[ModelCard, str]:
@@ -102,7 +110,6 @@ async def identify_weights(node: RpcContext, instance: Instance) -> str:
     """Return the digest, or the name and commit, of an instance's model, its own settings and any adapter.
 
     Raises:
-        UnavailableError: with code `hashing`. Hashing continues, so call again.
         ConflictError: a local model's files are no longer those that were loaded.
     """
     if await find_changes(node, instance):

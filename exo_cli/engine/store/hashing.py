@@ -6,27 +6,30 @@ digest that this machine already had, and a *replica* is one that peers transfer
 
 import logging
 from collections.abc import Callable
+from functools import partial
 
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import PERMANENT, BadDataError, UnavailableError
+from exo_cli.engine.core.errors import PERMANENT, BadDataError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.store import integrity
 from exo_cli.engine.store.files import is_weight_file, relative_name
 from exo_cli.engine.store.lookup import ModelLookup, file_selection
 from exo_cli.engine.store.manifest import clear_path, read_manifest
 from exo_cli.engine.store.pinned import list_pinned_files, stored_name
+from exo_cli.engine.store.progress import run_with_progress
 from exo_cli.engine.system.filesystem.files import quote_path
 
 _LOG = logging.getLogger(__name__)
 
 
-async def pin(lookup: ModelLookup, card: ModelCard, wait_seconds: float) -> ModelCard:
+async def pin(lookup: ModelLookup, card: ModelCard) -> ModelCard:
     """Hash a local model's files and return its card with their digest. A card that has a revision is unchanged.
 
+    If the call is cancelled, hashing continues in the background.
+
     Raises:
-        UnavailableError: with code `hashing` after `wait_seconds`. Hashing continues, so call again.
         BadDataError: a file is unreadable or is being written.
     """
     if card.revision:
@@ -41,10 +44,8 @@ async def pin(lookup: ModelLookup, card: ModelCard, wait_seconds: float) -> Mode
     hint = f"ls -l {quote_path(path)}"
     try:
         files = await trio.to_thread.run_sync(list_pinned_files, card, path)
-        with trio.fail_after(wait_seconds):
-            await integrity.hash_files(lookup.checksums, files.values(), on_progress)
-    except trio.TooSlowError:
-        raise hashing_error(f"hashing {card.model_id}: {percent} %") from None
+        hash_files = partial(integrity.hash_files, lookup.checksums, files.values(), on_progress)
+        await run_with_progress(hash_files, lambda: f"hashing {card.model_id}: {percent} %")
     except (OSError, ValueError) as error:
         raise BadDataError(f"cannot hash {card.model_id}: {error}", hint) from None
     manifest = await trio.to_thread.run_sync(lookup.pinned.describe, card, files)
@@ -109,10 +110,3 @@ async def _has_original(lookup: ModelLookup, card: ModelCard, on_progress: Calla
             return True
         _LOG.warning("not using %s: it differs from the model that was placed", path)
     return False
-
-
-def hashing_error(message: str) -> UnavailableError:
-    """Build the error that asks a client to repeat its request while a model is hashed."""
-    return UnavailableError(
-        message, Hint.advice("run the command again; hashing continues in the background"), code="hashing"
-    )

@@ -69,7 +69,7 @@ class HubSource:
     async def _look_up(self, model_id: str, reference: str) -> tuple[ModelCard, list[Header]]:
         """Fetch the card and any GGUF headers of the hub repository `reference`. The card's ID will be `model_id`."""
         self._require_online(model_id)
-        metadata = await client.call_hub("config", reference, self._environment, "--gguf")
+        metadata = await client.call_hub("config", reference, self._environment)
         card, headers = await trio.to_thread.run_sync(inventory.card_from_hub_metadata, metadata, model_id)
         self._last_result = card, headers  # This saves `read_gguf_headers` a second request.
         self._looked_up_commits.add(card.commit)  # `has_supplied` tells from this set which cards came from the hub.

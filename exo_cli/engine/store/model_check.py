@@ -19,19 +19,18 @@ import trio
 
 from exo_cli import __version__
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import PERMANENT, BadDataError, ExoError, InfeasibleError, UnavailableError
+from exo_cli.engine.core.errors import PERMANENT, BadDataError, ExoError, InfeasibleError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.models.architectures import needs_split_check
 from exo_cli.engine.core.models.split_report import SplitReport
 from exo_cli.engine.store.diagnosis import diagnose_folder
 from exo_cli.engine.store.hub import client
 from exo_cli.engine.store.hub.preflight import HEADERS_ONLY_FLAG, SPLIT_REPORT_FLAG, run_check
+from exo_cli.engine.store.progress import run_with_progress
 from exo_cli.engine.system.filesystem.file_identity import identify_folder
 from exo_cli.engine.system.filesystem.files import atomic_write, quote_path
 from exo_cli.engine.system.hardware import install_fingerprint
 
-WAIT_SECONDS = 8.0
-"""Clients written for 0.1.0 may wait only 15 seconds for a response."""
 _LOG = logging.getLogger(__name__)
 _MAX_SKELETON_SECONDS = 120.0
 _QUANTIZATION_SUFFIX = re.compile(r"(?i)[-_.](fp[48]|awq|gptq|int[48]|w\d+a\d+|[mn][xv]fp\d|bnb|quantized|\d+bit)\b.*")
@@ -60,8 +59,6 @@ class ModelChecker:
 
         Raises:
             BadDataError, InfeasibleError: the files are damaged, or the engine does not support the model.
-            UnavailableError: the check is still running after `WAIT_SECONDS`. Call again to keep waiting. The error
-                has the code `hashing`, which tells clients to retry.
         """
         marker = await trio.to_thread.run_sync(self._marker_path, card, folder)
         if not await trio.Path(marker).exists():
@@ -72,18 +69,14 @@ class ModelChecker:
             return card
 
     async def _wait(self, card: ModelCard, folder: Path | None, marker: Path) -> None:
-        """Start or join the check of a model, wait up to `WAIT_SECONDS` for it, and raise its error.
+        """Start or join the check of a model, wait for it, and raise its error.
 
         `marker` is the file that will record a pass. Its path is unique to the model, so it also identifies the check.
         """
         if (check := self._running.get(marker)) is None:
             check = self._running[marker] = _Check()
             trio.lowlevel.spawn_system_task(self._run, card, folder, marker)
-        with trio.move_on_after(WAIT_SECONDS):
-            await check.done.wait()
-        if not check.done.is_set():
-            # Nothing is being hashed, but the clients of earlier exo versions retry only if the code is "hashing".
-            raise UnavailableError(f"checking {card.model_id}", Hint.advice("run the command again"), code="hashing")
+        await run_with_progress(check.done.wait, lambda: f"checking {card.model_id}")
         if check.error:
             raise check.error
 

@@ -30,7 +30,6 @@ from exo_cli.engine.store.model_check import ModelChecker
 from exo_cli.engine.store.name_suggestions import unknown_model_error
 
 SKIP_CHECK_VARIABLE = "EXO_SKIP_MODEL_CHECK"
-HASH_WAIT_SECONDS = 10.0
 _LOG = logging.getLogger(__name__)
 
 
@@ -88,8 +87,7 @@ class ModelStore(ModelLibrary):
             return await self._remote_card(name)
         except (AuthError, NotFoundError, UnavailableError) as error:
             # A replica is the last resort, because its original may have changed.
-            is_peer_hashing = error.code == "hashing"  # A retry may then get the original's card.
-            if not is_peer_hashing and (card := await trio.to_thread.run_sync(self.pinned.replica_card, name)):
+            if card := await trio.to_thread.run_sync(self.pinned.replica_card, name):
                 return card
             # A broken manual copy on this machine explains the failure better than the remote error does.
             if error.details.get("permanent") and (cause := await trio.to_thread.run_sync(self.diagnose_copy, name)):
@@ -250,7 +248,7 @@ class ModelStore(ModelLibrary):
             raise BadDataError(f"{card.model_id} {problem}", "exo models import PATH NEW_NAME", details=PERMANENT)
 
     async def pin(self, card: ModelCard) -> ModelCard:
-        return await hashing.pin(self, card, HASH_WAIT_SECONDS)
+        return await hashing.pin(self, card)
 
     async def check_files(
         self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None

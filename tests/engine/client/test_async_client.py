@@ -104,6 +104,6 @@ async def test_response_timeout_is_reported_as_hung(path, client):
     assert caught.value.details["reason"] == "hung"
 
 
-async def test_protocol_version_mismatch_is_rejected(path, client):
-    with FakeNode(path, {}, {**HELLO, "control": 99}), pytest.raises(ConflictError, match="the command is out of date"):
-        await client.call("status")
+async def test_node_of_another_version_is_refused(path, client):
+    with FakeNode(path, {}, {**HELLO, "version": "0.7.0"}), pytest.raises(ConflictError, match=r"runs exo 0\.7"):
+        await client.call("nodes")

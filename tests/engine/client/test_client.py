@@ -10,7 +10,6 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint, decode_error, local_endpoint, unavailable_error
 from exo_cli.engine.core.errors import (
     BadStateError,
-    ConflictError,
     ExitCode,
     ExoError,
     FailedError,
@@ -37,11 +36,10 @@ def _get_reason(caught: pytest.ExceptionInfo[UnavailableError]) -> object:
 
 
 def test_call_returns_result(path: Path) -> None:
-    with FakeNode(path, {"status": reply_with({"revision": 3})}) as node, _connect(path) as client:
+    with FakeNode(path, {"node": reply_with({"revision": 3})}) as node, _connect(path) as client:
         assert client.hello["node_id"] == HELLO["node_id"]
-        with pytest.warns(UserWarning, match="unknown keyword 'a'"):
-            assert client.call("status", a=1) == {"revision": 3}
-        assert node.requests == [{"id": 1, "method": "status", "params": {"a": 1}}]
+        assert client.call("node", node_id="a") == {"revision": 3}
+        assert node.requests == [{"id": 1, "method": "node", "params": {"node_id": "a"}}]
 
 
 def test_a_stream_yields_events_and_returns_its_result(path: Path) -> None:
@@ -147,12 +145,6 @@ def test_non_exo_service_is_reported_as_foreign(path: Path) -> None:
     with FakeNode(path, {}, hello={"ftp": 220}), pytest.raises(UnavailableError) as caught:
         _connect(path)
     assert _get_reason(caught) == "foreign"
-
-
-@pytest.mark.parametrize(("version", "message"), [(0, "the node is out of date"), (2, "the command is out of date")])
-def test_protocol_mismatch_names_outdated_side(path: Path, version: int, message: str) -> None:
-    with FakeNode(path, {}, hello={**HELLO, "control": version}), pytest.raises(ConflictError, match=message):
-        _connect(path)
 
 
 def test_response_timeout_is_reported_as_hung(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

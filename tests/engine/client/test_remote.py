@@ -2,6 +2,7 @@
 
 import pytest
 
+from exo_cli import __version__
 from exo_cli.engine.client import Client, remote
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.core.errors import UnavailableError, WaitTimeoutError
@@ -41,7 +42,8 @@ def queue_responses(monkeypatch):
     return steps.extend
 
 
-OPEN_RESPONSES = [(0, messages.ControlResponse(result={"item": {}})), (0, messages.ControlResponse(stream_id="s"))]
+NODE_RESPONSE = messages.ControlResponse(result={"item": {"version": __version__}})
+OPEN_RESPONSES = [(0, NODE_RESPONSE), (0, messages.ControlResponse(stream_id="s"))]
 FINAL_RESPONSE = messages.PollResponse(control={"s": ({"event": {"n": 1}}, {"result": {"n": 2}})})
 CONNECTION_LOST = ConnectionError("lost")
 

@@ -67,7 +67,6 @@ def follow_stream(path, clock, method, seconds=60, **params):
     [
         ("watch", {"type": "changed", "revision": 7, "term": 2, "items": []}, {"after": 7, "term": 2}),
         ("wait", {"type": "begun", "after": 7, "term": 2}, {"after": 7, "term": 2}),
-        ("events", {"type": "record", "record": {"index": 7}}, {"after": 7}),
         ("events", {"type": "record", "record": {"index": 7}, "cursor": "7:1:c"}, {"cursor": "7:1:c"}),
         ("events", {"type": "begun", "after": 6}, {"after": 6}),
         ("wait", {"type": "progress", "item": {}}, {}),

@@ -11,7 +11,7 @@ import exo_cli
 from exo_cli.engine.core.placement.command_line import format_place_command, place_params
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from tests.support.builders import make_card, make_instance, make_place_command
-from tests.support.fake_rpc_server import HELLO, reply_with
+from tests.support.fake_rpc_server import reply_with
 
 ROOT = Path(exo_cli.__file__).parents[1]
 PLACED = reply_with({"revision": 1, "item": {"instance_id": "i", "model": "tiny"}})
@@ -53,17 +53,3 @@ def test_following_a_hint_repeats_every_option_but_force(exo, node, nodes):
     [sent] = (request["params"] for request in requests)
     assert {key: sent[key] for key in options_of(PlacementOptions) if key in sent} == params
     assert place_params(command).keys() == {*params, "force"}
-
-
-@pytest.mark.parametrize(
-    "argv", [("place", "tiny", "--no-wait"), ("models", "add", "small", "--from", "tiny")], ids=["place", "preset"]
-)
-@pytest.mark.parametrize(("facts", "code"), [({}, 2), ({"protocol": 3}, 0)], ids=["0.1.0", "0.2.0"])
-def test_a_node_that_would_ignore_an_option_is_not_called(exo, node, argv, facts, code):
-    server = node(
-        place=PLACED, add_preset=PLACED, state=reply_with({"item": {"nodes": {HELLO["node_id"]: {"facts": facts}}}})
-    )
-    server.hello = {key: value for key, value in HELLO.items() if key != "protocol"}
-    outcome = exo(*argv, "--kv-bits", "8")
-    assert (outcome.code, len(server.requests)) == (code, 1 if code else 2)
-    assert ("--kv-bits: the running node is too old" in outcome.err) == bool(code)

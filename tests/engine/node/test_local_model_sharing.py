@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from exo_cli.engine.core.errors import ExoError, NotFoundError, UnavailableError
+from exo_cli.engine.core.errors import NotFoundError, UnavailableError
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.protocol import model_sharing as rules
 from exo_cli.engine.core.protocol.instance_json import needed_downloads
@@ -17,7 +17,7 @@ from exo_cli.engine.core.protocol.messages import ErrorResponse, GetFileChunk
 from exo_cli.engine.node import model_server, model_sharing, peer_download
 from exo_cli.engine.node.downloads import DownloadManager
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
-from exo_cli.engine.store import checksums, hub_source, models
+from exo_cli.engine.store import checksums, hub_source, models, progress
 from exo_cli.engine.store.checksums import ChecksumCache
 from exo_cli.engine.store.manifest import Manifest, read_manifest
 from exo_cli.engine.store.pinned import content_digest
@@ -257,16 +257,22 @@ async def test_weights_are_hashed_once_across_restarts(cluster, tmp_path, monkey
     assert hashed == [folder / WEIGHTS_FILE]
 
 
-async def test_slow_hashing_continues_between_requests(cluster, tmp_path, monkeypatch):
+async def test_resolving_reports_the_progress_of_a_peer_that_is_hashing(cluster, tmp_path, monkeypatch):
     write_files(tmp_path / "a/models/mine")
     gate = cluster.nodes["a"].checksums._slots = threading.Semaphore(0)
-    with monkeypatch.context() as patch:
-        patch.setattr(models, "HASH_WAIT_SECONDS", 0.05)
-        with pytest.raises(ExoError, match="hashing mine: 0 % on a") as raised:
-            await cluster.nodes["b"].resolve("mine")
-    assert raised.value.code == "hashing"
-    gate.release()
-    assert (await cluster.nodes["b"].resolve("mine")).digest
+    monkeypatch.setattr(model_server, "CARD_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(progress, "REPORT_SECONDS", 0.01)
+    reports = []
+
+    async def release_at_progress(text):
+        reports.append(text)
+        if "%" in text:
+            monkeypatch.setattr(model_server, "CARD_WAIT_SECONDS", 60)
+            gate.release()
+
+    with progress.listen_to_progress(release_at_progress):
+        assert (await cluster.nodes["b"].resolve("mine")).digest
+    assert "hashing mine: 0 % on a" in reports
 
 
 async def test_replacement_fetches_from_replica_once_it_is_reachable(cluster, tmp_path):
@@ -448,10 +454,10 @@ async def test_pull_waits_for_hashing_and_finds_replica_beside_failed_download(c
     write_files(cluster.folder("a"))
     write_files(cluster.folder("b"), {})
     gate = cluster.nodes["a"].checksums._slots = threading.Semaphore(0)
-    monkeypatch.setattr(models, "HASH_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr(model_server, "CARD_WAIT_SECONDS", 0.05)
 
     async def emit(_event):
-        monkeypatch.setattr(models, "HASH_WAIT_SECONDS", 60)
+        monkeypatch.setattr(model_server, "CARD_WAIT_SECONDS", 60)
         gate.release()
 
     handlers = LocalModelHandlers(SimpleNamespace(store=cluster.nodes["b"], state=cluster.state, node_id="b"))

@@ -11,17 +11,13 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.messages import TransferRequest
 from exo_cli.engine.core.tasks import TransferResult
 from exo_cli.engine.node.prefix_transfers import HANDOFF_SECONDS, PrefixTransfers
-from exo_cli.engine.store.hashing import hashing_error
-from exo_cli.engine.store.models import HASH_WAIT_SECONDS
 from tests.support.builders import make_card, make_instance, make_state, wall_time
 
 
 @pytest.mark.parametrize(("hash_seconds", "error"), [(40, None), (2 * HANDOFF_SECONDS, "timed out")])
 def test_handoff_waits_until_a_large_local_model_is_hashed(hash_seconds, error):
     async def pin(card):
-        await trio.sleep(HASH_WAIT_SECONDS)
-        if trio.current_time() < hash_seconds:
-            raise hashing_error("hashing")
+        await trio.sleep(hash_seconds)
         return card.model_copy(update={"digest": "digest"})
 
     async def transfer(_runner_id, command):

@@ -8,7 +8,7 @@ from exo_cli.engine.core.events import DownloadKind, DownloadProgress, NodeDownl
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.server import discard_event
-from exo_cli.engine.store.hashing import hashing_error
+from exo_cli.engine.store.progress import report_progress
 from tests.engine.rpc.handlers.test_watch import CREATED, INSTANCE, FakeNode, make_status_event, run_wait
 from tests.support.builders import RoutingNode, make_master_replica
 from tests.support.tiers import sample_first
@@ -71,12 +71,13 @@ async def test_hashing_extends_wait_for_on_demand_placement(autojump_clock, monk
     # While a thread resolves the name, the clock jumps from one wait notice to the next.
     placed_at = []
 
-    async def place(_handlers, params, _emit):
-        assert params["retry_hashing"]
+    async def place(_handlers, _params):
         placed_at.append(trio.current_time())
-        raise hashing_error(f"hashing mine: {min(10, (trio.current_time() - placed_at[0]) // 100):.0f} %")
+        while True:
+            await report_progress(f"hashing mine: {min(10, (trio.current_time() - placed_at[0]) // 100):.0f} %")
+            await trio.sleep(2)
 
-    monkeypatch.setattr(InstanceHandlers, "place", place)
+    monkeypatch.setattr(InstanceHandlers, "place_model", place)
     params = {"messages": [{"role": "user", "content": "hi"}], "model": "mine", "place": True}
     with pytest.raises(WaitTimeoutError):
         await GenerationHandlers(SlowNode()).chat(params, discard_event)

@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 import trio
 
-from exo_cli.engine.core.errors import BadDataError, ExitCode, InfeasibleError, UnavailableError
-from exo_cli.engine.store import model_check
+from exo_cli.engine.core.errors import BadDataError, ExitCode, InfeasibleError
+from exo_cli.engine.store import model_check, progress
 from exo_cli.engine.store.hub import skeleton
 from exo_cli.engine.store.hub.endpoint import HubEndpoint
 from tests.engine.inference.tiny_models import split_weights
@@ -18,11 +18,6 @@ from tests.engine.store.test_store import make_store
 from tests.support.fake_hub import CARD, WEIGHTS, WEIGHTS_FILE, FakeHub, serve_hub, write_stub_model
 from tests.support.tiers import sample_first
 from tests.support.tiny_architectures import write_tiny_model
-
-
-@pytest.fixture(autouse=True)
-def patient(monkeypatch):
-    monkeypatch.setattr(model_check, "WAIT_SECONDS", 300)
 
 
 @pytest.fixture
@@ -130,7 +125,7 @@ async def test_unreachable_hub_neither_refuses_nor_passes(tmp_path, jobs):
 
 
 async def test_slow_check_continues_for_the_next_request(tmp_path, monkeypatch):
-    release, started = trio.Event(), []
+    release, started, reports = trio.Event(), [], []
 
     async def build(_self, card, _folder):
         started.append(card)
@@ -138,14 +133,17 @@ async def test_slow_check_continues_for_the_next_request(tmp_path, monkeypatch):
         raise BadDataError("no", code="unsupported_model")
 
     monkeypatch.setattr(model_check.ModelChecker, "_build", build)
-    monkeypatch.setattr(model_check, "WAIT_SECONDS", 0.01)
+
+    async def cancel(text):
+        reports.append(text)
+        scope.cancel()
+
+    monkeypatch.setattr(progress, "REPORT_SECONDS", 0.01)
     checker, folder = model_check.ModelChecker(tmp_path / "passes", {}), write_stub_model(tmp_path / "m")
     for _ in range(2):
-        with pytest.raises(UnavailableError, match="checking org/tiny") as caught:
+        with trio.CancelScope() as scope, progress.listen_to_progress(cancel):
             await checker.check(CARD, folder)
-        assert caught.value.code == "hashing"
-    assert len(started) == 1
-    monkeypatch.setattr(model_check, "WAIT_SECONDS", 300)
+    assert (len(started), reports) == (1, ["checking org/tiny"] * 2)
     release.set()
     with pytest.raises(InfeasibleError):
         await checker.check(CARD, folder)

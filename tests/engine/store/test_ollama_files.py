@@ -94,5 +94,5 @@ async def test_listing_and_placing_name_the_catalogs_model_of_that_size(tmp_path
     assert (item["state"], item["capabilities"]) == ("unsupported", [])
     assert item["warning"].endswith("exo place qwen3.6-27b")
     with pytest.raises(InfeasibleError, match="Ollama's own") as refusal:
-        await InstanceHandlers(node).place({"model": "qwen3.6:27b", "engine": engine}, None)
+        await InstanceHandlers(node).place_model({"model": "qwen3.6:27b", "engine": engine})
     assert list(refusal.value.hints) == ["exo place qwen3.6-27b"]

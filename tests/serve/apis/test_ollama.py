@@ -72,8 +72,8 @@ async def test_size_and_capabilities_come_from_the_node(api):
     assert (tag["size"], tag["details"]["parameter_size"], tag["details"]["quantization_level"]) == (900, "1.7B", "Q4")
 
 
-async def test_models_of_an_older_node_are_listed(fake, api):
-    fake.methods["model_info"] = fail_with(UsageError("unknown method"))
+async def test_model_that_cannot_be_described_is_listed(fake, api):
+    fake.methods["model_info"] = fail_with(UsageError("no such model"))
     assert [tag["name"] for tag in (await api.request("GET", "/api/tags")).body["models"]] == ["org/m", "m"]
 
 

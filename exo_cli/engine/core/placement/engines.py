@@ -12,7 +12,7 @@ from exo_cli.engine.core.models.capabilities import TEXT_ONLY, Capability
 from exo_cli.engine.core.topology import NodeFacts
 
 LLAMACPP_CPU, LLAMACPP_GPU = "llamacpp_cpu", "llamacpp_gpu"
-"""Entries of `NodeFacts.backends`, after those of MLX. Nodes of version 0.1.0 report neither."""
+"""Entries of `NodeFacts.backends`, after those of MLX. Logs of format 1 have neither."""
 
 
 @dataclass(frozen=True, slots=True)

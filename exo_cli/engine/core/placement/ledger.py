@@ -228,7 +228,7 @@ class Ledger:
     def _measure_ram(self, node_id: str) -> int:
         """Return the free RAM of a node's host, plus what the runners on that host hold."""
         facts = self._facts[node_id]
-        if facts.host is None:  # An older node reports nothing about its host.
+        if facts.host is None:  # An older log says nothing about a node's host.
             # Its `model_memory_bytes`, if present, already includes what its runners hold.
             return facts.memory_available_bytes if facts.model_memory_bytes is None else facts.model_memory_bytes
         free_reports = list[int]()

@@ -377,7 +377,7 @@ class SpeedModel:
         if not self._runs_on_gpu(node_id):
             return self.cpu_rate(node_id)
         mlx_gpu = next((device for device in devices if device.runs_mlx), None)
-        if mlx_gpu is None:  # A node that runs an older release lists no devices, even if it has a GPU.
+        if mlx_gpu is None:  # An older log lists no devices, even for a node with a GPU.
             return self._get_mlx_rate(node_id, on_gpu=True)
         return self.gpu_rate(node_id, mlx_gpu)
 

@@ -33,7 +33,7 @@ PROTOCOL_VERSION = 9
 RELEASES_BY_PROTOCOL = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0"}
 """The release behind each older protocol. The first two report their version as 0.1.0."""
 CLIENT_PROTOCOL_VERSION = 1
-"""The version that remote RPC clients send. Their messages are unchanged, so nodes of every version serve them."""
+"""The version that remote RPC clients send, so that they can tell, stop and restart a node of any version."""
 MAX_HINT_CHARS = 8000  # fits a command with a path or a hundred node names
 MAX_REPORTED_BUSY = MAX_REPORTED_UNREACHABLE = 1024
 MAX_TERM_ENDS = 64

@@ -88,12 +88,14 @@ from exo_cli.engine.rpc.names import (
     serves_model,
 )
 from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, no_quorum_error
-from exo_cli.engine.rpc.weights import require_current_weights
+from exo_cli.engine.rpc.weights import wait_for_reloads
 from exo_cli.engine.store.presets import Preset
+from exo_cli.engine.store.progress import emit_progress
 from exo_cli.engine.system.random_ids import random_id
 from exo_cli.engine.system.software.llama_server import WHEEL
 from exo_cli.engine.system.software.wheel_notice import runs_wheel, take_wheel_notice
 
+_QUICK_HASH_SECONDS = 10.0
 _ItemT = TypeVar("_ItemT", bound=rpc.Outcome)
 
 
@@ -307,7 +309,12 @@ class InstanceHandlers:
             )
         return result
 
-    async def place(self, params: rpc.PlaceParams, _emit: object) -> rpc.Placement:
+    async def place(self, params: rpc.PlaceParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.Placement:
+        """Run `place_model`, and emit the progress of its slow steps."""
+        with emit_progress(emit):
+            return await self.place_model(params)
+
+    async def place_model(self, params: rpc.PlaceParams) -> rpc.Placement:
         """Place `model` and return the instance, with `changed` and the IDs of any `evicted` instances.
 
         A preset is resolved locally to its model and context size, so peers need not know it. A keep-alive also
@@ -333,8 +340,13 @@ class InstanceHandlers:
             command = await plan_in_thread(self._node, select_context, resolved.command)
             item = await plan_in_thread(self._node, plan_item, resolved, command)
             return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
-        if existing:
-            await require_current_weights(self._node, [existing])
+
+        def list_existing() -> list[Instance]:
+            instance = find_existing_instance(self._node.state, resolved.command)
+            return [instance] if instance else []
+
+        if await wait_for_reloads(self._node, list_existing):
+            return await self.place_model(params)  # The files may have changed again.
         try:
             item = await self._create(resolved)
         except InfeasibleError as error:
@@ -345,7 +357,7 @@ class InstanceHandlers:
             beside = resolved.request.amend(evict=False)
             if is_blocked and await plan_in_thread(self._node, plan_request, beside) is not None:
                 # The retry is a different command, so it must not reuse the idempotency key.
-                return await self.place({**params, "evict": False, "command_id": None}, _emit=None)
+                return await self.place_model({**params, "evict": False, "command_id": None})
             raise await plan_in_thread(self._node, _explain_refusal, resolved.request, error) from None
         return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
 
@@ -365,7 +377,7 @@ class InstanceHandlers:
         node = self._node
         params = resolved.params
         # Complete the command: add the hashes of local model files, and then choose a context length if it has none.
-        command_with_digests = await self._add_digests_if_needed(resolved.command, params)
+        command_with_digests = await self._add_digests_if_needed(resolved.command)
         command = await plan_in_thread(node, select_context, command_with_digests)
         # The response needs these facts as they are before the placement changes the state.
         missing_memory_bytes = await plan_in_thread(node, _predict_shortfall, command)
@@ -405,12 +417,8 @@ class InstanceHandlers:
             item["evicted"] = evicted_ids
         return item
 
-    async def _add_digests_if_needed(self, command: PlaceInstance, params: rpc.PlaceParams) -> PlaceInstance:
-        """Hash the files of the command's local models, and return the command with their digests.
-
-        Peers need a digest to fetch a model. If hashing is slow, return the command without digests, unless the client
-        sets `retry_hashing`: then raise UnavailableError, so that the client waits and asks again.
-        """
+    async def _add_digests_if_needed(self, command: PlaceInstance) -> PlaceInstance:
+        """Hash the files of the command's local models, and return it with the digests by which peers fetch them."""
         unhashed_cards = _cards_without_digest(command)
         if not unhashed_cards:
             return command
@@ -420,18 +428,18 @@ class InstanceHandlers:
             return command
         if find_existing_instance(self._node.state, command):  # Nothing new will be placed.
             return command
-        try:
-            # `pin` hashes a model's files, and returns its card with the digest.
+
+        async def add_digests() -> PlaceInstance:
             hashed_cards = {key: await self._node.store.pin(card) for key, card in unhashed_cards.items()}
             return command.model_copy(update=hashed_cards)
-        except UnavailableError:  # Hashing is still under way.
-            if not params.get("retry_hashing"):
-                return command
-            # Do not make the client wait for the hashes of a model that does not fit anyway.
-            _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
-            if isinstance(plan, Rejection):
-                raise rejection_to_error(plan) from None
-            raise
+
+        with trio.move_on_after(_QUICK_HASH_SECONDS):
+            return await add_digests()
+        # Do not make the client wait for the hashes of a model that does not fit anyway.
+        _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
+        if isinstance(plan, Rejection):
+            raise rejection_to_error(plan)
+        return await add_digests()
 
     async def _submit_placement(
         self, command: PlaceInstance, params: rpc.PlaceParams, *, fallback: PlaceInstance

@@ -20,7 +20,6 @@ from exo_cli.engine.core.errors import (
     ExoError,
     InfeasibleError,
     NotFoundError,
-    UnavailableError,
     UsageError,
 )
 from exo_cli.engine.core.hints import Hint, quote
@@ -52,6 +51,7 @@ from exo_cli.engine.store.name_suggestions import resolve_tagged_name
 from exo_cli.engine.store.ollama_files import read_format_warning
 from exo_cli.engine.store.ollama_settings import read_ollama_settings
 from exo_cli.engine.store.pinned import stored_name
+from exo_cli.engine.store.progress import listen_to_progress
 from exo_cli.engine.store.sampling_defaults import find_sampling_defaults, parse_generation_config, parse_gguf_sampling
 from exo_cli.engine.system.concurrency import run_with_background
 from exo_cli.engine.system.filesystem.files import clean_up_partial, read_json
@@ -129,18 +129,11 @@ class LocalModelHandlers:
 
     async def _resolve_card(self, name: str, emit: rpc.Emit[rpc.ProgressEvent]) -> "ModelCard":
         """Return a model's card, after checking that the mlx engine can load the model. Emit progress meanwhile."""
-        while True:
-            try:
-                card = await self._node.store.resolve(name)
-                if not discover_engine_plugins():  # A plugin may load what the mlx engine cannot.
-                    await self._node.store.check_model(card)
-                return card
-            except UnavailableError as error:
-                # A slow store call blocks for several seconds and then raises this code, while its work continues.
-                is_still_running = error.code == "hashing"
-                if not is_still_running:
-                    raise
-                await emit(progress_event(name, "downloading", error.message))
+        with listen_to_progress(lambda text: emit(progress_event(name, "fetching", text))):
+            card = await self._node.store.resolve(name)
+            if not discover_engine_plugins():  # A plugin may load what the mlx engine cannot.
+                await self._node.store.check_model(card)
+        return card
 
     async def complete_model_response(self, name: str) -> rpc.ItemResult[rpc.Model]:
         """Build the response for a complete local model. Raises NotFoundError if there is none."""

@@ -70,6 +70,7 @@ from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.ollama_files import check_gguf_format
 from exo_cli.engine.store.presets import Preset
+from exo_cli.engine.store.progress import run_with_progress
 from exo_cli.engine.store.stamps import find_source, stamp_card
 from exo_cli.engine.system.hardware import supports_architecture
 from exo_cli.engine.system.remote_server import RemoteServer
@@ -322,7 +323,7 @@ class PlacementResolver:
     async def resolve_reload(self, instance: Instance, changed: Collection[ModelCard]) -> ReloadInstance:
         """Read an instance's `changed` models again, and check them as `place` does. Raises ExoError."""
         node = self._node
-        params = place_params(replacement_command(instance)) | {"context_tokens": None, "retry_hashing": True}
+        params = place_params(replacement_command(instance)) | {"context_tokens": None}
         params["force"] = True  # The old instance still holds the memory. The master checks the fit.
         cards = {"model": instance.model_card, "adapter": instance.adapter, "draft": instance.draft}
         for key, card in cards.items():
@@ -379,10 +380,9 @@ class PlacementResolver:
         )
         if not ids_to_measure:
             return resolved
-        is_old_client = not params.get("retry_hashing")  # Only clients newer than exo 0.1.0 send this flag.
-        timeout_seconds = 3.0 if is_old_client else WAIT_SECONDS  # An old client may give up after 15 seconds.
         revision = self._node.state.index
-        problems = await SpeedHandlers(self._node).measure_nodes(ids_to_measure, timeout_seconds)
+        measure = partial(SpeedHandlers(self._node).measure_nodes, ids_to_measure, WAIT_SECONDS)
+        problems = await run_with_progress(measure, lambda: "measuring the speed of the nodes")
         if self._node.state.index != revision:  # New speeds may favor another engine or format.
             resolved = await self._resolve_model(name, params)
         if problems:
@@ -409,9 +409,7 @@ class PlacementResolver:
         """
         try:
             resolved = await self._resolve_files(new_id, too_large.params, typed_name=typed_name)
-        except (AuthError, NotFoundError, UnavailableError) as error:
-            if error.code == "hashing":  # The files are still being hashed or checked, so a retry can succeed.
-                raise
+        except (AuthError, NotFoundError, UnavailableError):
             return too_large._replace(request=replace(too_large.request, formats=too_large.request.formats[:1]))
         old_id = too_large.command.model_card.model_id
         resolved.notes["format_note"] = f"{typed_name} is {new_id} here, because {old_id} does not fit"
@@ -444,7 +442,7 @@ class PlacementResolver:
         best_engine = await plan_in_thread(self._node, _choose_variant, request)  # This resolves "auto".
         if best_engine.error:
             raise best_engine.error
-        command = await self._check_models(best_engine.command, params)
+        command = await self._check_models(best_engine.command)
         is_gguf = bool(model_format.headers)  # Headers are read only from GGUF files.
         if not is_gguf:  # The check may have replaced the card's estimated sizes with measured ones.
             model_format = replace(model_format, card=command.model_card)
@@ -482,7 +480,7 @@ class PlacementResolver:
         was_told_to_unload = deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
         return node_default if was_deleted_by_user or was_told_to_unload else deletion.keep_alive_seconds
 
-    async def _check_models(self, command: PlaceInstance, params: rpc.PlaceParams) -> PlaceInstance:
+    async def _check_models(self, command: PlaceInstance) -> PlaceInstance:
         """Check that the mlx engine can load the model and its draft, and raise if it cannot.
 
         Some architectures also get a *split check*, which measures the model's sizes and finds where a pipeline can cut
@@ -493,16 +491,10 @@ class PlacementResolver:
         _, plan = await plan_in_thread(self._node, plan_with_evictions, command)
         if isinstance(plan, Rejection) and not needs_split_check(command.model_card.family):
             return command  # The rejection is final, because only a split check could change the model's sizes.
-        try:
-            checked_card = await self._node.store.check_model(command.model_card)
-            command = command.model_copy(update={"model_card": checked_card})
-            if isinstance(command.draft, ModelCard):
-                await self._node.store.check_model(command.draft)
-        except UnavailableError:  # The check is slow, and continues in the background.
-            client_will_retry = params.get("retry_hashing")  # Despite its name, this covers any slow work on files.
-            if client_will_retry:  # Any other client gets the command unchecked.
-                raise
-        return command
+        checked_card = await self._node.store.check_model(command.model_card)
+        if isinstance(command.draft, ModelCard):
+            await self._node.store.check_model(command.draft)
+        return command.model_copy(update={"model_card": checked_card})
 
     async def _read_format(self, card: ModelCard, engine: str) -> ModelFormat:
         if card in self._remote_cards.values():  # It is already sized for its engine.

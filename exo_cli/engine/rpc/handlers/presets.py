@@ -24,6 +24,7 @@ from exo_cli.engine.rpc.handlers.adapters import require_adapter
 from exo_cli.engine.rpc.names import find_preset, resolve_model_source, serves_model
 from exo_cli.engine.store.name_suggestions import resolve_tagged_name
 from exo_cli.engine.store.presets import Preset, validate_preset_name
+from exo_cli.engine.store.progress import emit_progress
 
 if TYPE_CHECKING:
     from exo_cli.engine.store.inventory import StoredModel
@@ -38,7 +39,9 @@ class PresetHandlers:
     def __init__(self, node: ModelHost) -> None:
         self._node = node
 
-    async def add_preset(self, params: rpc.PresetParams, _emit: object) -> rpc.ItemResult[rpc.Model]:
+    async def add_preset(
+        self, params: rpc.PresetParams, emit: rpc.Emit[rpc.ProgressEvent]
+    ) -> rpc.ItemResult[rpc.Model]:
         """Create the preset `name` from the settings in `params` and return its model list item.
 
         `from` is a model, or a preset whose settings are inherited. `replace` allows overwriting an existing preset.
@@ -46,14 +49,15 @@ class PresetHandlers:
         name = (params.get("name") or "").removesuffix(":latest")
         await self._check_name(name, params)
         settings = _preset_settings(params)
-        with _blame_field("from"):
+        with _blame_field("from"), emit_progress(emit):
             source = await resolve_model_source(self._node, params.get("from") or "")
             parent = await find_preset(self._node, source)
             model_name, card = await self._resolve_model(source, settings)
         requested = _validate_preset({"name": name, "model": parent.model if parent else model_name, **settings})
         if parent:
             requested = _merge_with_parent(requested, parent)
-        preset = await self._check_options(requested, card)
+        with emit_progress(emit):
+            preset = await self._check_options(requested, card)
         await trio.to_thread.run_sync(self._node.store.presets.save, preset)
         [item] = await preset_items(self._node, name)
         return {"revision": self._node.state.index, "item": item}

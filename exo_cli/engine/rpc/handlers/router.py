@@ -12,7 +12,6 @@ import trio
 from exo_cli.engine.core.conversations import ConversationHistory
 from exo_cli.engine.core.errors import (
     InfeasibleError,
-    UnavailableError,
 )
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -49,10 +48,10 @@ from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, pl
 from exo_cli.engine.rpc.names import is_name_of
 from exo_cli.engine.rpc.node_json import diagnose_placement, no_master_error, no_quorum_error
 from exo_cli.engine.rpc.peers import peer_address
-from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.rpc.wait_notices import disabled_error, require_enabled
 from exo_cli.engine.rpc.weights import check_weights
 from exo_cli.engine.store.presets import Preset
+from exo_cli.engine.store.progress import listen_to_progress
 
 MIGRATION_POLL_SECONDS = 0.25
 PLACEMENT_RETRY_SECONDS = 0.5
@@ -118,7 +117,8 @@ class RequestRouter:
                     if deadline is not None:
                         deadline.observe(self._node.state, starting)
                 case Place(query, name):
-                    outcome = await self._place_on_demand(name, request, options, deadline)
+                    with listen_to_progress(partial(_forward_progress, emit, deadline)):
+                        outcome = await self._place_on_demand(name, request, options)
                     if not isinstance(outcome, _Postponed):
                         self._require_capability(outcome["instance_id"], request.capability)
                         query = _await_new_instance(query, outcome, options, preset)
@@ -183,7 +183,7 @@ class RequestRouter:
         return min((size for size in context_sizes if size > current.context_tokens), default=None)
 
     async def _place_on_demand(
-        self, model: str, request: GenerationParams, options: rpc.PlaceParams, deadline: WaitDeadline | None
+        self, model: str, request: GenerationParams, options: rpc.PlaceParams
     ) -> rpc.Instance | _Postponed:
         """Place a missing model, evicting idle instances if needed. Return the instance or the reason to wait."""
         if queued := self._queued.get(model):  # Planning is costly, so the requests for a model share their retries.
@@ -197,7 +197,6 @@ class RequestRouter:
             "evict": True,
             "again": True,
             "takes_turns": True,
-            "retry_hashing": True,  # This promises that the caller retries while the model's files are being hashed.
             "capability": request.capability,
         }
         accepts_longer_context = params.pop("context_is_minimum", False)  # `place` does not handle this option.
@@ -206,14 +205,8 @@ class RequestRouter:
                 resolved = await PlacementResolver(self._node).resolve(params)
                 shared = PlacementRequest.for_command(resolved.command)
                 params["context_tokens"] = await plan_in_thread(self._node, select_shared_context, shared, min_tokens)
-            reply = await self._commands.place(params, discard_event)
+            reply = await self._commands.place_model(params)
             return reply["item"]
-        except UnavailableError as error:  # "hashing" means that the model is still being hashed or checked.
-            if error.code != "hashing":
-                raise
-            if deadline is not None:
-                deadline.observe_hashing(error.message)  # A message that shows new progress can extend the deadline.
-            return _Postponed(error.message)
         except InfeasibleError as error:
             in_use = error.details.get("in_use")  # The busy instances whose eviction would make room.
             if not isinstance(in_use, list):
@@ -270,6 +263,13 @@ class RequestRouter:
         node_id = instance.shards[0].node_id
         address = None if node_id == self._node.node_id else peer_address(self._node, node_id)
         return Route(instance, address, routing)
+
+
+async def _forward_progress(emit: rpc.Emit[rpc.GenerationEvent], deadline: WaitDeadline | None, text: str) -> None:
+    """Tell a request's client how far the placement of its model is. New progress extends the deadline."""
+    if deadline is not None:
+        deadline.observe_progress(text)
+    await emit({"type": "waiting", "text": text})
 
 
 def _await_new_instance(

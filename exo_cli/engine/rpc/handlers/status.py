@@ -8,6 +8,7 @@ import trio
 from exo_cli.engine.core.desired_state import desired_instances, unloaded_instances
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.hints import format_hint_inline
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import (
@@ -35,11 +36,12 @@ from exo_cli.engine.rpc.weights import (
     describe_source,
     fetch_adopted_digests,
     identify_weights,
-    require_current_weights,
+    wait_for_reloads,
 )
 from exo_cli.engine.runner.supervisor import log_path
 from exo_cli.engine.store.catalogue import list_model_ids, short_names
 from exo_cli.engine.store.presets import Preset
+from exo_cli.engine.store.progress import emit_progress
 from exo_cli.engine.system.hardware import describe_installation
 
 _REMOTE_MEMORY_SECONDS = 1.0
@@ -169,6 +171,13 @@ class StatusHandlers:
         name = params.get("model")
         resolved_name = await resolve_request_target(self._node, name) if name else None
         presets = await trio.to_thread.run_sync(self._node.store.presets.all)
+
+        def list_matches() -> list[Instance]:
+            instance_ids = _find_serving_ids(self._node.state, resolved_name or "", presets)
+            return [each for each in desired_instances(self._node.state) if each.instance_id in instance_ids]
+
+        if resolved_name and params.get("details") and not params.get("local"):
+            await wait_for_reloads(self._node, list_matches)
         state = self._node.state
         response: rpc.InstanceList = {"revision": state.index, "items": instance_items(state)}
         for item, instance in zip(response["items"], desired_instances(state), strict=True):
@@ -186,15 +195,18 @@ class StatusHandlers:
         if resolved_name:
             response["matches"] = _find_serving_ids(state, resolved_name, presets)
             if params.get("details"):
-                matches = [each for each in desired_instances(state) if each.instance_id in response["matches"]]
-                if not params.get("local"):
-                    await require_current_weights(self._node, matches)
+                matches = list_matches()
                 response["weights"] = sorted({await identify_weights(self._node, each) for each in matches})
                 response["sources"] = [describe_source(each) for each in matches]
                 response["adopted_digests"] = await fetch_adopted_digests(
                     self._node, matches, may_ask_peers=not params.get("local")
                 )
         return response
+
+    async def identify_model(self, params: rpc.ModelParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.InstanceList:
+        """List the instances with the `details` of `model`, and emit the progress of any hashing or reload."""
+        with emit_progress(emit):
+            return await self.instances({**params, "details": True}, None)
 
     async def explain(self, params: rpc.WhyParams, _emit: object) -> rpc.ListResult[rpc.Reason]:
         """List each planner rule's verdict for the runner, instance or node `id` (default: all)."""

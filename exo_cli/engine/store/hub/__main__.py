@@ -1,6 +1,6 @@
 """The hub subprocess, which runs one operation:
 
-    python -m exo_cli.engine.store.hub config ORG/NAME[:TAG][@REVISION] [--gguf]
+    python -m exo_cli.engine.store.hub config ORG/NAME[:TAG][@REVISION]
     python -m exo_cli.engine.store.hub skeleton ORG/NAME@COMMIT DIR
     python -m exo_cli.engine.store.hub files ORG/NAME[:TAG][@REVISION] SELECTION DIR [COPY...]
     python -m exo_cli.engine.store.hub search QUERY
@@ -10,8 +10,6 @@ downloads the selected files into DIR, reusing those in the COPY directories. `s
 
 The output is JSON lines: any number of `{"progress": [downloaded, total]}` and `{"note": ...}`, then `{"answer": ...}`
 or `{"error": ...}`. The process exits when stdin closes.
-
-`--gguf` allows GGUF metadata in the answer, which a running 0.1.0 node would not understand.
 """
 
 import errno
@@ -110,8 +108,8 @@ def _emit_error(error: ExoError) -> None:
 if __name__ == "__main__":
     interactive_hub = partial(default_hub, INTERACTIVE_RETRY_POLICY, _emit_log)
     match sys.argv[1:]:
-        case ["config", name, *flags]:
-            code = main(name, lambda: fetch_card_metadata(interactive_hub(), name, accepts_gguf="--gguf" in flags))
+        case ["config", name]:
+            code = main(name, lambda: fetch_card_metadata(interactive_hub(), name))
         case ["files", name, selection, folder, *copies]:
             code = main(
                 name, lambda: handle_files(name, parse_file_selection(selection), Path(folder), [*map(Path, copies)])

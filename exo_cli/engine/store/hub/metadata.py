@@ -79,10 +79,10 @@ def fetch_manifest(hub: HubEndpoint, name: str, *, projector: bool = False) -> M
     return replace(manifest, layers=layers_by_file(weight_map)) if is_shardable else manifest
 
 
-def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projector: bool = False) -> Listing:
+def list_files(hub: HubEndpoint, name: str, *, projector: bool = False) -> Listing:
     """List the files of the diffusion, GGUF or safetensors model `org/name[:TAG][@revision]`.
 
-    If `accepts_gguf` is set, GGUF is chosen when `name` has a tag or the repository has only GGUF weights.
+    GGUF is chosen when `name` has a tag or the repository has only GGUF weights.
     If `projector` is set, the files of a GGUF model include its image projector.
     """
     commit, entries = _fetch_entries(hub, name)
@@ -91,7 +91,7 @@ def list_files(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True, projec
     tag = parse_hub_name(name).tag
     if diffusers_layout.is_diffusion_model(has_file=lambda path: path in entries) and not tag:
         paths = _select_diffusion_paths(hub, name, commit, entries)
-    elif accepts_gguf and (tag or _has_only_gguf(entries, top_level)):
+    elif tag or _has_only_gguf(entries, top_level):
         paths = select_gguf_paths(name, entries)
         if projector:
             read_header = partial(_fetch_parsed_header, hub, name, commit, entries)
@@ -186,13 +186,13 @@ def _fetch_entries(hub: HubEndpoint, name: str) -> tuple[str, dict[str, "RepoSib
         raise BadDataError(message, details=PERMANENT) from None
 
 
-def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = True) -> dict[str, object]:
+def fetch_card_metadata(hub: HubEndpoint, name: str) -> dict[str, object]:
     """Fetch what the parent process needs to build a model's card (its metadata record).
 
     The kind of model decides the key: `gguf` has the size and base64 header of each part, and `pipeline` (diffusion),
     `adapter` or `config` has the model's config.
     """
-    listing = list_files(hub, name, accepts_gguf=accepts_gguf, projector=True)
+    listing = list_files(hub, name, projector=True)
     manifest = listing.manifest
 
     def fetch_json_file(file: str) -> dict[str, object]:
@@ -211,13 +211,10 @@ def fetch_card_metadata(hub: HubEndpoint, name: str, *, accepts_gguf: bool = Tru
     weight_bytes = sum(
         size for file, size in manifest.files.items() if file.endswith(".safetensors") and not is_module_file(file)
     )
-    # A 0.1.0 node reads only `config` and `own_code`, and reports an empty config as invalid.
     metadata: dict[str, object] = {
         "weight_bytes": weight_bytes,
         "commit": manifest.commit,
         "files": list(manifest.files),
-        "config": {},
-        "own_code": False,
     }
     if diffusers_layout.is_diffusion_model(manifest.files.__contains__):
         return metadata | {"pipeline": diffusers_layout.read_pipeline_config(manifest.files, fetch_json_file)}

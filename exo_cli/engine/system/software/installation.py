@@ -69,7 +69,7 @@ def hf_command(arguments: str) -> str:
 def resolve_install_hint(hint: str) -> str:
     """Replace a node's generic install hint with a command that works here; return other hints unchanged.
 
-    Placement rejections come from the pure core, which cannot inspect the installation, or from older nodes.
+    Placement rejections come from the pure core, which cannot inspect the installation.
     """
     match = re.fullmatch(r"pip install 'exo-cli\[(\w+)\]'", hint)
     if match is None:

@@ -232,7 +232,7 @@ async def plan_placement(monkeypatch, card, headers, engine, **facts):
         state=state, store=store, options=options, engine_name=str, has_cluster_secret=False, node_id="a"
     )
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
-    reply = await instances.InstanceHandlers(node).place({"model": "m", "engine": engine, "dry_run": True}, None)
+    reply = await instances.InstanceHandlers(node).place_model({"model": "m", "engine": engine, "dry_run": True})
     return reply["item"]
 
 

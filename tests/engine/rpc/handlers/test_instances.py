@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.core.errors import ConflictError, UnavailableError
+from exo_cli.engine.core.errors import ConflictError
 from exo_cli.engine.core.placement import evictions
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.instances import decide_place
 from exo_cli.engine.rpc.handlers import instances, placement_resolver
-from exo_cli.engine.store.hashing import hashing_error
 from exo_cli.engine.store.models import ModelStore
+from exo_cli.engine.store.progress import report_progress
 from tests.engine.store.test_locations import make_store
 from tests.support.builders import (
     make_card,
@@ -79,13 +79,13 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
     )
     monkeypatch.setattr(handlers, "submit", submit)
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
-    item = (await handlers.place({"model": "tiny", "engine": "mlx", **params}, None))["item"]
+    item = (await handlers.place_model({"model": "tiny", "engine": "mlx", **params}))["item"]
     assert [instance.context_tokens for instance in state.instances.values()] == contexts
     assert (item["context_tokens"], item["changed"]) == (contexts[-1], "created" if params else "unchanged")
 
 
 @pytest.mark.parametrize("slow_step", ["pin", "check_model"])
-async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path, slow_step):
+async def test_place_streams_the_progress_of_a_slow_step(monkeypatch, tmp_path, slow_step):
     state = make_state(nodes={name: make_node_facts(name, memory_available_bytes=1 << 40) for name in "ab"})
 
     async def submit(command, _params):
@@ -97,8 +97,15 @@ async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path, 
         async def resolve(self, _name):
             return make_card().model_copy(update={"commit": None if slow_step == "pin" else "c" * 40})
 
-    async def be_slow(_card):
-        raise hashing_error("hashing")
+    async def be_slow(card):
+        await report_progress("tiny: 50 %")
+        return card.model_copy(update={"digest": "d" * 64}) if slow_step == "pin" else card
+
+    async def emit(event):
+        assert not state.instances
+        events.append(event)
+
+    events = []
 
     store = HashingStore(tmp_path, {"HOME": str(tmp_path)})
     monkeypatch.setattr(store, slow_step, be_slow)
@@ -109,11 +116,10 @@ async def test_only_clients_that_retry_get_hashing_error(monkeypatch, tmp_path, 
     handlers, params = instances.InstanceHandlers(node), {"model": "tiny", "engine": "mlx"}
     monkeypatch.setattr(handlers, "submit", submit)
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
-    with pytest.raises(UnavailableError, match="hashing"):
-        await handlers.place(params | {"retry_hashing": True}, None)
-    assert not state.instances
-    await handlers.place(params, None)
-    assert [instance.model_card.digest for instance in state.instances.values()] == [None]
+    await handlers.place(params, emit)
+    assert events == [{"type": "waiting", "text": "tiny: 50 %"}]
+    [instance] = state.instances.values()
+    assert instance.model_card.revision
 
 
 async def test_path_does_not_reuse_the_instance_of_another_path_with_the_same_name(monkeypatch, tmp_path):
@@ -127,10 +133,10 @@ async def test_path_does_not_reuse_the_instance_of_another_path_with_the_same_na
         node_id="a", state=state, store=store, options=options, engine_name=str, has_cluster_secret=False
     )
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
-    place, params = instances.InstanceHandlers(node).place, {"engine": "mlx", "dry_run": True}
-    assert (await place(params | {"model": first}, None))["item"]["changed"] == "unchanged"
+    place, params = instances.InstanceHandlers(node).place_model, {"engine": "mlx", "dry_run": True}
+    assert (await place(params | {"model": first}))["item"]["changed"] == "unchanged"
     with pytest.raises(ConflictError, match=f"already placed from {first}"):
-        await place(params | {"model": second}, None)
+        await place(params | {"model": second})
 
 
 async def test_planning_does_not_block_the_event_loop(monkeypatch, tmp_path):
@@ -152,7 +158,7 @@ async def test_planning_does_not_block_the_event_loop(monkeypatch, tmp_path):
     monkeypatch.setattr(store, "resolve", resolve)
     monkeypatch.setattr(evictions, "choose_unfinished_plan", record_thread)
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
-    await instances.InstanceHandlers(node).place({"model": "tiny", "engine": "scripted", "dry_run": True}, None)
+    await instances.InstanceHandlers(node).place_model({"model": "tiny", "engine": "scripted", "dry_run": True})
     assert threads
     assert threading.current_thread() not in threads
 

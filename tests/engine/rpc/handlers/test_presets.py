@@ -186,7 +186,7 @@ async def test_placement_plan_uses_preset_context_and_base_model(node):
     node.options = SimpleNamespace(keep_alive_seconds=None)
     node.engine_name = lambda _: "mlx"
     for params, tokens in (({}, 64), ({"context_tokens": 128}, 128)):
-        plan = await InstanceHandlers(node).place({"model": "brief", "dry_run": True, "new": True, **params}, None)
+        plan = await InstanceHandlers(node).place_model({"model": "brief", "dry_run": True, "new": True, **params})
         assert (plan["item"]["request"]["model"], plan["item"]["context_tokens"]) == ("org/tiny", tokens)
 
 

@@ -1,4 +1,4 @@
-"""What each RPC method does, by its name on the wire. `help()` and the clients' keyword check read this."""
+"""What each RPC method does, by its name on the wire. `help()` and the keyword check read this."""
 
 import re
 from typing import Any, NamedTuple
@@ -18,7 +18,10 @@ QUERIES = {
     "node": Call("Describe a node (default: this one). `installed` adds its own software.", ("node_id", "installed")),
     "topology": Call("List the links between nodes."),
     "runners": Call("List the runners."),
-    "instances": Call("List the instances. The result's `matches` has those that serve `model`.", ("model", "details")),
+    "instances": Call(
+        "List the instances. The result's `matches` has those that serve `model`.", ("model", "details", "local")
+    ),
+    "identify_model": Call("Like `instances` with `details`, but report the progress of hashing.", ("model",)),
     "why": Call("Explain what the planner is doing or waiting for."),
     "plan_rollout": Call("Order the creations and deletions of a change, without applying it."),
     "plan_spread": Call("List the replicas that could move to a host of their own."),

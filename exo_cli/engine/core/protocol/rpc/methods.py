@@ -1,6 +1,6 @@
 """Every RPC method, with its parameters, result and stream events.
 
-A parameter that is null counts as omitted, and a node ignores unknown ones, which the clients check for. Nodes,
+A parameter that is null counts as omitted, and an unknown one is an error. Nodes,
 instances and tasks are selected by ID, name or a unique prefix.
 """
 
@@ -18,12 +18,14 @@ _ItemT = TypeVar("_ItemT")
 
 
 class Hello(TypedDict, total=False):
-    """A node's first message on a connection. A `solo` node exits with its last client."""
+    """A node's first message on a connection. A `solo` node exits with its last client.
+
+    Clients of every version read it, in order to stop or restart the node. `control` is always 1.
+    """
 
     product: str
     version: str
     control: int
-    protocol: int
     node_id: str
     name: str
     pid: int
@@ -255,8 +257,6 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
         takes_turns: The client repeats the call while instances in use block it, so they must eventually yield.
         stored_only: Refuse a model that would have to be downloaded from the hub.
         context_is_minimum: Only for a placement on demand; see `RoutingParams`.
-        retry_hashing: The client repeats the call after a `hashing` error. Otherwise, a local model that is slow to
-            hash is placed without a digest.
         capability: Fail unless the instance would serve this kind of request.
         amends: The ID of a matching placement, which takes over these node constraints.
         planned_at: The revision of the saved plan that these parameters apply.
@@ -291,7 +291,6 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
     takes_turns: bool
     stored_only: bool
     context_is_minimum: bool
-    retry_hashing: bool
     capability: str
     amends: str
     planned_at: int
@@ -364,8 +363,9 @@ class WhyParams(TypedDict, total=False):
 
 runners = Method("runners", RunnersParams, ListResult[items.Runner], Never)
 instances = Method("instances", ModelParams, InstanceList, Never)
+identify_model = Method("identify_model", ModelParams, InstanceList, ProgressEvent)
 why = Method("why", WhyParams, ListResult[items.Reason], Never)
-place = Method("place", PlaceParams, Placement, Never)
+place = Method("place", PlaceParams, Placement, ProgressEvent)
 plan_rollout = Method("plan_rollout", RolloutParams, ListResult[RolloutStep], Never)
 plan_spread = Method("plan_spread", RolloutParams, ListResult[SpreadStep], Never)
 delete = Method("delete", InstanceParams, ItemResult[items.Instance], Never)
@@ -437,7 +437,7 @@ remove_model = Method("remove_model", ModelParams, ItemResult[items.Model], Neve
 remove_download = Method("remove_download", ModelParams, ItemResult[items.Model], Never)
 import_model = Method("import_model", NewModelParams, ItemResult[items.Model], ProgressEvent)
 convert_model = Method("convert_model", NewModelParams, ItemResult[items.Model], ProgressEvent)
-add_preset = Method("add_preset", PresetParams, ItemResult[items.Model], Never)
+add_preset = Method("add_preset", PresetParams, ItemResult[items.Model], ProgressEvent)
 search_models = Method("search_models", SearchParams, ListResult[items.SearchResult], Never)
 fit_models = Method("fit_models", SearchParams, ListResult[items.ModelFit], Never)
 recommend_models = Method("recommend_models", RecommendParams, ListResult[items.Recommendation], Never)

@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, cast
 
+from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.rpc.calls import format_help
 
@@ -39,19 +40,14 @@ class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
         return f"<RPC method {self.name}>"
 
     def __call__(self, *args: Keywords.args, **params: Keywords.kwargs) -> "Request[ResultT, EventT]":
-        return Request(self, params, has_positional=bool(args))
+        if args:
+            raise UsageError(f"{self.name} takes only keyword arguments")
+        return Request(self, params)
 
 
 class Request(Generic[_ResultT_co, _EventT_co]):
     """A method with its arguments."""
 
-    def __init__(self, method: Method[..., Any, Any, Any], params: JsonObject, *, has_positional: bool = False) -> None:
-        """`params` is sent as it is. Positional arguments are never sent, so the clients check for them."""
+    def __init__(self, method: Method[..., Any, Any, Any], params: JsonObject) -> None:
         self.method = method
         self.params = params
-        self.has_positional = has_positional
-
-
-def to_request(request: "Request[Any, Any] | str", params: JsonObject) -> "Request[Any, Any]":
-    """Return a typed request unchanged, or build one from a method name and its parameters, as plugins pass them."""
-    return Request(Method(request, dict, object, object), params) if isinstance(request, str) else request
