@@ -6,7 +6,8 @@ from typing import Any
 
 from exo_cli.api import UsageError, normalize_model_name, parse_keep_alive
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.placement_options import Option, PlacementOptions, options_of
+from exo_cli.engine.core.options import Option
+from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 
 _HELP_HINT = "exo place --help"
 

@@ -6,7 +6,8 @@ from typing import Annotated, Any, Literal, TypeVar, get_args, get_type_hints
 
 import typer
 
-from exo_cli.engine.core.placement_options import HelpGroup, Option, options_of
+from exo_cli.engine.core.options import HelpGroup, Option
+from exo_cli.engine.core.placement_options import options_of
 
 _CommandT = TypeVar("_CommandT", bound=Callable[..., None])
 

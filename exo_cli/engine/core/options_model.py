@@ -6,7 +6,7 @@ from typing import Any
 
 from pydantic import BaseModel, Field
 
-from exo_cli.engine.core.placement_options import options_of
+from exo_cli.engine.core.options import collect_options
 
 
 class OptionsModel(BaseModel):
@@ -15,7 +15,7 @@ class OptionsModel(BaseModel):
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Turn each inherited option into a pydantic field with its default and bounds, unless `cls` redeclares it."""
         super().__init_subclass__(**kwargs)
-        for key, option in options_of(cls).items():
+        for key, option in collect_options(cls).items():
             if key in vars(cls):
                 continue
             is_default = partial(eq, option.default)

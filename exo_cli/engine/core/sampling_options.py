@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, cast
 
-from exo_cli.engine.core.placement_options import HelpGroup, Option, options_of
+from exo_cli.engine.core.options import HelpGroup, Option, collect_options
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,4 +162,4 @@ class SamplingOptions:
     ]
 
 
-SAMPLING_OPTIONS = cast("Mapping[str, SamplingOption]", options_of(SamplingOptions))
+SAMPLING_OPTIONS = cast("Mapping[str, SamplingOption]", collect_options(SamplingOptions))
