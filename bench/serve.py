@@ -57,7 +57,7 @@ def stream_http_chat(connection: http.client.HTTPConnection, **params: object) -
 @contextmanager
 def start_exo_serve(home: Home) -> Iterator[tuple[int, int]]:
     """Start `exo serve` for a node and yield its port and PID."""
-    server = home.spawn("serve", "--listen", "127.0.0.1:0")
+    server = home.spawn("serve", "--no-auto-place", "--listen", "127.0.0.1:0")
     url = wait_until(lambda: server.err.partition("/v1")[0] if "/v1" in server.err else "", "its address", 30)
     yield int(url.rpartition(":")[2]), server.process.pid
 

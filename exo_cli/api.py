@@ -189,6 +189,12 @@ class Host(OutputPrinter):
         except ExoError:
             return []
 
+    def has_node_service(self) -> bool:
+        """Return whether the local node is installed as a service."""
+        from exo_cli.engine.client.service import find_service
+
+        return find_service(self.paths) is not None
+
     def connect_or_start(self, purpose: str, *, start: bool = True, timeout_seconds: float | None = None) -> Client:
         """Connect to the node. If none is running, no endpoint was selected and `start` is true, start one first.
 

@@ -16,6 +16,7 @@ from exo_cli.api import (
     UsageError,
     check_pinned_version,
     install_command,
+    is_loopback,
     quote,
     require_serve_scheme,
 )
@@ -53,7 +54,7 @@ def serve(
         typer.Option(
             "--auto-place/--no-auto-place",
             help="Let clients load, unload, pull, create and delete models.",
-            show_default="on in a node's server; else on at a terminal or temporary node without keys or origins",
+            show_default="on in a node's server, and without keys or origins",
         ),
     ] = None,
     endpoint: EndpointOption = None,
@@ -61,7 +62,9 @@ def serve(
     start: Annotated[
         bool | None,
         typer.Option(
-            "--start/--no-start", help="Start a temporary node if none is running.", show_default="at a terminal"
+            "--start/--no-start",
+            help="Start a temporary node if none is running.",
+            show_default="unless the node is a service",
         ),
     ] = None,
 ) -> None:
@@ -88,6 +91,10 @@ def serve(
     listen = require_serve_scheme(ctx, "listen", listen)
     address = parse_listen_address(listen)
     keys = read_keys(api_key_file) if api_key_file is not None else ()
+    if not keys and not is_loopback(address.host):
+        command = f"exo node start --serve {quote(listen)}" if supervised else "exo serve"
+        message = f"listening on non-loopback address {listen} requires API keys"
+        raise UsageError(message, f"{command} --api-key-file FILE")
     aliases = dict(_parse_alias(entry) for entry in alias or ())
     directory = host.paths.data / "server"
     owner_key, hints = None, list[str]()
@@ -101,16 +108,15 @@ def serve(
     if address.scheme == "https":
         create_tls_context, trust_hints = load_certificates(directory, address.host, tls_cert, tls_key)
         hints += trust_hints
-    if start is None:  # A service may start before its node, whose place a temporary one would take.
-        start = host.is_interactive
-    has_temporary_node = False
+    if start is None:  # At boot, the server may come before the node's service, whose place a temporary one would take.
+        start = not host.has_node_service()
     if start and not supervised and host.selected_endpoint is None:
         # Beside a running node, the server may be a background job, so it must not ask about the GPU.
         connect = host.connect_or_start if host.paths.control_socket.exists() else host.connect_and_set_up
-        has_temporary_node = bool(ctx.with_resource(connect("server")).hello.get("solo"))
+        ctx.with_resource(connect("server"))
     if auto_place is None:
         admits_others = bool(keys or allow_origin)
-        auto_place = supervised or ((host.is_interactive or has_temporary_node) and not admits_others)
+        auto_place = supervised or not admits_others
     context = ServerContext(host.async_client(), policy, aliases, auto_place, back_up_preset=host.back_up_preset)
     context.create_tls_context = create_tls_context
     if supervised:

@@ -19,7 +19,6 @@ from exo_cli.api import (
     Host,
     ServeAddress,
     UsageError,
-    is_loopback,
     parse_serve_address,
     quote,
     rpc,
@@ -51,9 +50,7 @@ class _TerminalLog(logging.Handler):
 def run_server(host: Host, listen: str, context: ServerContext, hints: list[str]) -> None:
     """Serve until a signal arrives. A second signal exits immediately. `hints` tell clients how to connect.
 
-    Raises:
-        UsageError: the address is invalid, or is not loopback and there are no API keys.
-        ConflictError: the address cannot be bound.
+    Raises ConflictError if the address cannot be bound.
     """
     if host.console.can_redraw:
         logging.getLogger("exo_serve").addHandler(_TerminalLog(host))
@@ -86,18 +83,10 @@ def run_supervised_server(
             Hint(f"exo node start --serve {quote(suggested_address)}", "free that address, or choose another"),
         )
         raise
-    except UsageError as error:
-        error.hints = (f"exo node start --serve {quote(listen)} --api-key-file FILE",)
-        raise
 
 
 def _run(host: Host, listen: str, context: ServerContext, on_listening: _OnListening) -> None:
-    address = parse_listen_address(listen)
-    if not context.access_policy.keys and not is_loopback(address.host):
-        raise UsageError(
-            f"listening on non-loopback address {listen} requires API keys", "exo serve --api-key-file FILE"
-        )
-    trio.run(_main, host, address, context, on_listening)
+    trio.run(_main, host, parse_listen_address(listen), context, on_listening)
 
 
 def parse_listen_address(listen: str) -> ServeAddress:

@@ -8,11 +8,12 @@ import signal
 import socket
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
 
+from exo_cli.api import Host
 from exo_cli.engine.system.software.installation import install_command
 from tests.support.fake_rpc_server import STARTED, make_chunk_events, reply_with, reply_with_events
 
@@ -25,7 +26,7 @@ def start_server(start_program):
     """Return a function that starts `exo serve` and returns its process and port."""
 
     def start(listen="127.0.0.1:0", *args):
-        process = start_program("serve", "--listen", listen, *args)
+        process = start_program("serve", "--no-start", "--no-auto-place", "--listen", listen, *args)
         line = process.stderr.readline().decode()
         match = re.fullmatch(r"serving http://(?:127\.0\.0\.1|\[::1\]):(\d+)/v1\n", line)
         assert match, line
@@ -93,11 +94,11 @@ def test_second_signal_forces_exit_despite_stalled_client(node, start_server):
 def test_serve_exits_11_when_port_is_in_use(exo):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        outcome = exo("serve", "--listen", f"127.0.0.1:{port}")
+        outcome = exo("serve", "--no-start", "--listen", f"127.0.0.1:{port}")
     assert outcome.code == 11
     holder = f"in use by pid {os.getpid()}" if sys.platform == "linux" else "in use"
     assert outcome.err.startswith(f"error: cannot listen on 127.0.0.1:{port}: port is {holder}")
-    assert "hint: exo serve --listen 127.0.0.1:0\n" in outcome.err
+    assert "hint: exo serve --listen 127.0.0.1:0 --no-start\n" in outcome.err
 
 
 @pytest.mark.parametrize(
@@ -127,7 +128,7 @@ def test_serve_exits_11_for_non_local_listen_address(exo, tmp_path):
     keys = tmp_path / "keys"
     keys.touch(0o600)
     keys.write_text("k")
-    outcome = exo("serve", "--listen", "http://192.0.2.1:8000", "--api-key-file", str(keys))
+    outcome = exo("serve", "--no-start", "--listen", "http://192.0.2.1:8000", "--api-key-file", str(keys))
     assert outcome.code == 11
     assert outcome.err.startswith("error: cannot listen on 192.0.2.1:8000: ")
 
@@ -143,7 +144,7 @@ def test_only_an_address_that_is_already_in_a_config_file_may_omit_its_scheme(ex
 
 @pytest.mark.long
 def test_https_server_says_how_to_trust_it(start_program):
-    process = start_program("serve", "--listen", "https://127.0.0.1:0")
+    process = start_program("serve", "--no-start", "--listen", "https://127.0.0.1:0")
     url = process.stderr.readline().decode().removeprefix("serving ").removesuffix("v1\n")
     variable, _, file = process.stderr.readline().decode().removeprefix("hint: export ").strip().partition("=")
     assert url.startswith("https://")
@@ -152,11 +153,29 @@ def test_https_server_says_how_to_trust_it(start_program):
     assert wait_for_exit(process)[0] == 0
 
 
+@pytest.mark.parametrize(
+    ("options", "has_service", "starts_node", "auto_place"),
+    [
+        ((), False, True, True),
+        ((), True, False, True),
+        (("--start", "--no-auto-place"), True, True, False),
+        (("--allow-origin", "*"), False, True, False),
+    ],
+)
+def test_defaults_in_a_script(exo, monkeypatch, options, has_service, starts_node, auto_place):
+    started, contexts = [], []
+    monkeypatch.setattr("exo_cli.engine.client.service.find_service", lambda _paths: object() if has_service else None)
+    monkeypatch.setattr(Host, "connect_and_set_up", lambda _host, purpose: nullcontext(started.append(purpose)))
+    monkeypatch.setattr("exo_serve.server.run_server", lambda _host, _listen, context, _hints: contexts.append(context))
+    assert exo("serve", *options).code == 0
+    assert (bool(started), contexts[0].auto_place) == (starts_node, auto_place)
+
+
 def test_owner_gets_a_key_if_users_cannot_be_told_apart(exo, monkeypatch):
     servers = []
     monkeypatch.setattr("exo_serve.peer.can_identify_peers", lambda: False)
     monkeypatch.setattr("exo_serve.server.run_server", lambda _host, _listen, *rest: servers.append(rest))
-    assert (exo("serve").code, exo("serve").code) == (0, 0)
+    assert (exo("serve", "--no-start").code, exo("serve", "--no-start").code) == (0, 0)
     (first, [hint]), (second, _) = servers
     assert "cannot tell this machine's users apart" in hint
     assert Path(hint.split()[1]).read_text().strip() == first.access_policy.owner_key

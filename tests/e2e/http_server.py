@@ -9,7 +9,7 @@ from tests.e2e.cluster import wait_until
 
 def start_server(home, *options):
     """Start `exo serve` on a free port, and return its URL without a path."""
-    server = home.spawn("serve", "--listen", "127.0.0.1:0", *options)
+    server = home.spawn("serve", "--no-auto-place", "--listen", "127.0.0.1:0", *options)
     return wait_until(lambda: server.err.partition("serving ")[2].partition("/v1\n")[0], "the server address")
 
 

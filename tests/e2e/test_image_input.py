@@ -23,7 +23,7 @@ def served(new_home, tmp_path_factory, script):
     """A home, its server's URL and the vision model. The text model `smollm2` echoes the prompt."""
     home, folder = new_home(), write_vlm(tmp_path_factory.mktemp("vlm") / "tiny", "qwen3_vl")
     home.start()
-    server = home.spawn("serve", "--listen", "127.0.0.1:0")
+    server = home.spawn("serve", "--no-auto-place", "--listen", "127.0.0.1:0")
     model = home.exo("place", folder, "-o", "json", seconds=300).ok().item["model"]
     home.place("smollm2", script("echo"))
     url = wait_until(lambda: server.err.partition("serving ")[2].partition("\n")[0], "the URL")

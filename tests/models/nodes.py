@@ -73,7 +73,7 @@ class Node:
     @contextmanager
     def serve(self, *options):
         """Run `exo serve` on a free port and yield its URL."""
-        command = [self._program, "serve", "--listen", "127.0.0.1:0", *options]
+        command = [self._program, "serve", "--no-auto-place", "--listen", "127.0.0.1:0", *options]
         with subprocess.Popen(command, cwd=self._home, env=self._env, stderr=subprocess.PIPE, text=True) as server:
             try:
                 line = server.stderr.readline()

@@ -59,7 +59,7 @@ class Cluster:
         self.front.start(name="front")
         for name in self.hosts:
             self.start(name)
-        server = self.front.spawn("serve", "--listen", "127.0.0.1:0")
+        server = self.front.spawn("serve", "--no-auto-place", "--listen", "127.0.0.1:0")
         url = wait_until(lambda: server.err.partition("serving ")[2].partition("\n")[0], "the URL")
         self.client = openai.OpenAI(base_url=url, api_key="any", max_retries=0, timeout=TIMEOUT_SECONDS)
 

@@ -36,7 +36,7 @@ def start_service(folder):
         doomed_script.write_text(DOOMED)
         for model in sorted({*MODELS} - {"doomed"}):
             home.place(model, script)
-        command = home.spawn("serve", "--listen", "127.0.0.1:0")
+        command = home.spawn("serve", "--no-auto-place", "--listen", "127.0.0.1:0")
         url = wait_until(lambda: command.err.partition("http://")[2].partition("\n")[0], "the server URL")
         api = ServerHandle(int(url.partition(":")[2].partition("/")[0]), None, None)
         yield Service(home, command.process.pid, api, doomed_script)
