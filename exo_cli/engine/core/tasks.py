@@ -150,7 +150,7 @@ class Routing(FrozenModel):
         prefixes: Short digests of the system prompt and of all messages, under a secret key.
         predictions: One for each candidate if there was a choice, the chosen one first.
         n_excluded: The ready replicas that were no candidates, because of their nodes' health or capabilities.
-        is_background: Whether the task gets only the seats that nobody else wants.
+        is_background: Whether the task gets only the slots that nobody else wants.
         transfer: How the transfer in the first prediction went.
     """
 
@@ -360,7 +360,7 @@ class ChatParams(ToolParams):
             `speculative` allows drafts.
         only_offered_tools: Return a call to any other tool as text, because the client may run one that it excluded.
         checkpoint: Set by the node that accepted the request, for built-in engines only.
-        client_id: Set by that node too. Seats, queue places and time are divided among clients.
+        client_id: Set by that node too. Slots, queue places and time are divided among clients.
         cache_salt: Set by that node too, and empty for the owner. Only requests with equal salts may share a cache.
     """
 
