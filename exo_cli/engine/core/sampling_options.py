@@ -47,6 +47,7 @@ class SamplingOptions:
             builtin_default=0.7,
             gguf_key="temp",
             in_generation_config=True,
+            always_stored=True,
         ),
     ]
     top_p: Annotated[
@@ -60,6 +61,7 @@ class SamplingOptions:
             builtin_default=1.0,
             gguf_key="top_p",
             in_generation_config=True,
+            always_stored=True,
         ),
     ]
     top_k: Annotated[
@@ -72,6 +74,7 @@ class SamplingOptions:
             builtin_default=0,
             gguf_key="top_k",
             in_generation_config=True,
+            always_stored=True,
         ),
     ]
     min_p: Annotated[
@@ -85,6 +88,7 @@ class SamplingOptions:
             builtin_default=0.0,
             gguf_key="min_p",
             in_generation_config=True,
+            always_stored=True,
         ),
     ]
     repetition_penalty: Annotated[
@@ -99,6 +103,7 @@ class SamplingOptions:
             ollama_name="repeat_penalty",
             gguf_key="penalty_repeat",
             in_generation_config=True,
+            always_stored=True,
         ),
     ]
     repetition_context: Annotated[
@@ -111,6 +116,7 @@ class SamplingOptions:
             builtin_default=64,
             ollama_name="repeat_last_n",
             gguf_key="penalty_last_n",
+            always_stored=True,
         ),
     ]
     presence_penalty: Annotated[
@@ -123,6 +129,7 @@ class SamplingOptions:
             maximum=2,
             builtin_default=0.0,
             in_generation_config=True,
+            always_stored=True,
         ),
     ]
     frequency_penalty: Annotated[
@@ -135,6 +142,7 @@ class SamplingOptions:
             maximum=2,
             builtin_default=0.0,
             in_generation_config=True,
+            always_stored=True,
         ),
     ]
     max_tokens: Annotated[
@@ -147,6 +155,7 @@ class SamplingOptions:
             minimum=1,
             default_help="the remaining context",
             ollama_name="num_predict",
+            always_stored=True,
         ),
     ]
     seed: Annotated[
@@ -158,6 +167,7 @@ class SamplingOptions:
             minimum=0,
             maximum=2**32 - 1,
             default_help="random",
+            always_stored=True,
         ),
     ]
 
