@@ -276,9 +276,6 @@ class ActionExecutor:
             runner_id=local.runner_id,
             threads=threads,
             precision=precision,
-            reports_prefill=True,
-            reports_fallbacks=True,
-            reports_server=True,
             has_reserved_gpu=node is not None and not runs_on_cpu(local.instance.engine, node.facts),
             n_gpu_timeouts=failures.n_own if failures and GPU_WATCHDOG in (failures.last_error or "") else 0,
         )

@@ -39,9 +39,6 @@ class Assign(FrozenModel):
     runner_id: Identifier
     threads: int = Field(ge=1)
     precision: Literal["auto", "stored", "float32"] = "auto"
-    reports_prefill: bool = False
-    reports_fallbacks: bool = False
-    reports_server: bool = False
     has_reserved_gpu: bool = False
     n_gpu_timeouts: int = 0
 

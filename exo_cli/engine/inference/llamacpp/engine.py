@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.instance import Shard
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
@@ -437,7 +438,7 @@ def _find_program() -> Path | None:
     try:
         return find_llama_server()
     except UsageError as error:
-        raise EngineError(str(error), "no_backend") from error
+        raise EngineError(str(error), "no_backend", cause=FailureCause.INSTALLATION) from error
 
 
 def _count_ram_bytes(shard: Shard, model_bytes: int) -> int:
