@@ -453,7 +453,7 @@ class RoutingParams(Timeouts, total=False):
     and a prompt that outgrows its instance has that replaced by a larger one.
     An instance is shared equally among accounts (`client` and `account_id`), and each account's share among the values
     of `user_id`. The two IDs are never logged, and leave the node only as digests. A `background` request gets a
-    seat only when no other request waits, and never the last one. Only requests with the same `account_id` share a
+    slot only when no other request waits, and never the last one. Only requests with the same `account_id` share a
     cache. The owner's have none.
     """
 
