@@ -4,17 +4,18 @@ import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from exo_cli.engine.core.chunks import Usage
-from exo_cli.engine.core.tasks import ChatParams, GenerationParams
-from exo_cli.engine.inference import (
+from exo_cli.api import (
     Cancelled,
+    ChatParams,
     EngineConfig,
     EngineError,
     EngineOutput,
+    GenerationParams,
     GenerationResult,
     LoadResult,
     Progress,
     TextDelta,
+    Usage,
 )
 
 

@@ -84,7 +84,7 @@ def test_doctor_waits_in_full_for_a_hung_node_only_once(exo, monkeypatch):
         waits.append(handshake_seconds)
         raise unavailable_error(endpoint, "the node is not responding", "hung")
 
-    monkeypatch.setattr("exo_cli.api.Client", time_out)
+    monkeypatch.setattr("exo_cli.api.commands.Client", time_out)
     assert "not responding" in exo("doctor").out
     assert (waits[0], set(waits[1:])) == (15, {2})
 

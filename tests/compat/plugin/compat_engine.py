@@ -4,11 +4,8 @@ import base64
 import json
 import struct
 
-from exo_cli.engine.core.chunks import Embeddings, Usage
+from exo_cli.api import EmbeddingParams, Embeddings, Engine, GenerationResult, LoadResult, Sampling, TextDelta, Usage
 from exo_cli.engine.core.instance import display_value
-from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.core.tasks import EmbeddingParams
-from exo_cli.engine.inference import Engine, GenerationResult, LoadResult, TextDelta
 
 
 class EchoEngine(Engine):

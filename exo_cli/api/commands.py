@@ -1,4 +1,4 @@
-"""Stable API for built-in commands and plugins.
+"""The part of `exo_cli.api` that built-in commands and command plugins use.
 
 A command receives a `Host`, which provides the console, shared options, a node client and output formatting. A plugin
 is a `typer.Typer` or a callable `(argv, host) -> int` in the entry-point group `exo.commands.v1`. When it raises an
@@ -39,19 +39,20 @@ from exo_cli.engine.core.hints import Hint, format_hint_inline, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count, format_elapsed, parse_duration
 from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
-from exo_cli.engine.core.limits import MAX_VALUES as MAX_VALUES
-from exo_cli.engine.core.limits import REASONING_CUT_WARNING as REASONING_CUT_WARNING
+from exo_cli.engine.core.limits import MAX_VALUES, REASONING_CUT_WARNING
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.request import EventT, ResultT
 from exo_cli.engine.system.filesystem.files import lock_target, open_atomic, open_private, write_error
-from exo_cli.engine.system.home.paths import Paths, find_paths
-from exo_cli.engine.system.home.paths import ensure_dir as ensure_dir
-from exo_cli.engine.system.serve_address import ServeAddress as ServeAddress
-from exo_cli.engine.system.serve_address import check_serve_scheme, migrate_serve_address
-from exo_cli.engine.system.serve_address import is_loopback as is_loopback
-from exo_cli.engine.system.serve_address import parse_serve_address as parse_serve_address
+from exo_cli.engine.system.home.paths import Paths, ensure_dir, find_paths
+from exo_cli.engine.system.serve_address import (
+    ServeAddress,
+    check_serve_scheme,
+    is_loopback,
+    migrate_serve_address,
+    parse_serve_address,
+)
 from exo_cli.engine.system.software.installation import install_command
-from exo_cli.engine.system.software.pins import check_pinned_version as check_pinned_version
+from exo_cli.engine.system.software.pins import check_pinned_version
 from exo_cli.ui import views
 from exo_cli.ui.chat_output import AnswerFormat, AnswerWriter
 from exo_cli.ui.console import Console, Format
@@ -62,19 +63,76 @@ from exo_cli.ui.table import Table
 from exo_cli.ui.views import Column, Kind
 
 if TYPE_CHECKING:
-    # Exported for typing only, to defer importing trio. Use `Host.async_client()` to get an instance.
-    from exo_cli.engine.client.async_client import AsyncClient as AsyncClient
+    from exo_cli.engine.client.async_client import AsyncClient
     from exo_cli.ui.model_choice import ModelChoice
 
 __all__ = [
-    "AnswerFormat", "AnswerWriter", "AuthError", "BadDataError", "BadStateError", "Client", "Column", "ConflictError",
-    "Console", "Endpoint", "EndpointOption", "ExitCode", "ExoError", "FailedError", "FieldsOption", "Format",
-    "HeadersOption", "Hint", "Host", "InfeasibleError", "InternalError", "JsonObject", "Kind", "NotFoundError",
-    "OutputOption", "Paths", "PluginInfo", "Table", "UnavailableError", "UsageError", "WaitTimeoutError",
-    "catalog_name", "chat_options", "decode_vector", "format_count", "format_elapsed", "format_hint_inline",
-    "install_command", "lock_target", "normalize_model_name", "open_atomic", "open_private", "quote", "rpc",
+    "MAX_VALUES",
+    "PRODUCT",
+    "REASONING_CUT_WARNING",
+    "AnswerFormat",
+    "AnswerWriter",
+    "AuthError",
+    "BadDataError",
+    "BadStateError",
+    "Client",
+    "Column",
+    "ConflictError",
+    "Console",
+    "Endpoint",
+    "EndpointOption",
+    "ExitCode",
+    "ExoError",
+    "FailedError",
+    "FieldsOption",
+    "Format",
+    "HeadersOption",
+    "Hint",
+    "Host",
+    "InfeasibleError",
+    "InternalError",
+    "JsonObject",
+    "Kind",
+    "NotFoundError",
+    "OutputOption",
+    "Paths",
+    "PluginInfo",
+    "ServeAddress",
+    "Table",
+    "UnavailableError",
+    "UsageError",
+    "WaitTimeoutError",
+    "call_model_rpc",
+    "catalog_name",
+    "chat_options",
+    "check_pinned_version",
+    "convert_ollama_parameters",
+    "decode_text_file",
+    "decode_vector",
+    "describe_ollama_model",
+    "ensure_dir",
+    "find_context_length",
+    "format_count",
+    "format_elapsed",
+    "format_hint_inline",
+    "install_command",
+    "is_loopback",
+    "lock_target",
+    "normalize_model_name",
+    "open_atomic",
+    "open_private",
+    "parse_json_line",
+    "parse_keep_alive",
+    "parse_serve_address",
+    "quote",
+    "read_image",
+    "read_lines",
+    "require_serve_scheme",
+    "rpc",
+    "select_endpoint",
     "short_schemas",
-    "split_inputs", "write_error",
+    "split_inputs",
+    "write_error",
 ]  # fmt: skip
 
 _NODE_START_TIMEOUT_SECONDS = 60.0
