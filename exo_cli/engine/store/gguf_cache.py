@@ -24,11 +24,11 @@ def remove_conversion(folder: Path) -> None:
 def cache_names(parts: list[Path]) -> list[str]:
     """Return the possible cache directory names of a GGUF model's conversions. Raises OSError.
 
-    There is one name per format version, oldest first, and then the current version's name plus `-native`.
+    Each format version, oldest first, has a name and that name plus `-native`.
     The `-native` cache is partial: it omits the weights that CPU kernels read natively from the GGUF file.
     """
     names = [_cache_name(parts, version) for version in range(1, _FORMAT_VERSION + 1)]
-    return [*names, f"{names[-1]}-native"]
+    return [f"{name}{suffix}" for name in names for suffix in ("", "-native")]
 
 
 def _cache_name(parts: list[Path], version: int) -> str:

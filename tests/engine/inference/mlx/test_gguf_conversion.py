@@ -22,6 +22,7 @@ from exo_cli.engine.inference.mlx.gguf_import.conversion import convert_gguf, co
 from exo_cli.engine.inference.mlx_lm_imports import build_model, import_model_module
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from exo_cli.engine.rpc.handlers import instances, placement_resolver
+from exo_cli.engine.store.gguf_cache import cache_names
 from exo_cli.engine.store.inventory import gguf_matches_card, read_gguf
 from tests.support.builders import make_card, make_node_facts, make_place_command, make_state
 from tests.support.gguf_files import write_gguf
@@ -365,13 +366,13 @@ def test_templates_get_the_padding_token_on_both_engines(tmp_path, pad_id, expec
     folder = convert_gguf_cached(tmp_path / "cache", file)
     assert render(load_tokenizer(folder, {})) == render(TokenizerMetadata(file)) == f"a{expected}"
 
-    # A conversion by 0.5.0 is corrected, and keeps its weights.
-    config = folder / "tokenizer_config.json"
-    config.write_text(json.dumps(json.loads(config.read_text()) | {"pad_token": "<|end_of_text|>"}))
-    written_ns = (folder / LAYER_FILE).stat().st_mtime_ns
-    assert convert_gguf_cached(tmp_path / "cache", file) == folder
-    assert render(load_tokenizer(folder, {})) == f"a{expected}"
-    assert (folder / LAYER_FILE).stat().st_mtime_ns == written_ns
+
+def test_outdated_native_conversion_is_deleted(tmp_path):
+    file = write_llama_gguf(tmp_path)
+    *_, outdated_name, _ = [name for name in cache_names([file]) if name.endswith("-native")]
+    stale = convert_gguf(file, tmp_path / "cache" / outdated_name)
+    convert_gguf_cached(stale.parent, file)
+    assert not stale.exists()
 
 
 def test_inconsistent_vocabulary_is_reported(tmp_path):

@@ -1,7 +1,6 @@
 """Convert a GGUF file to an mlx-lm model directory, as `plan_conversion` prescribes."""
 
 import json
-import os
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -19,7 +18,7 @@ from exo_cli.engine.inference.model_files import load_model_json, read_gguf_head
 from exo_cli.engine.store.files import CONFIG, INDEX
 from exo_cli.engine.store.gguf_cache import cache_names, remove_conversion
 from exo_cli.engine.store.gguf_reader import read_header
-from exo_cli.engine.system.filesystem.files import atomic_write, create_once
+from exo_cli.engine.system.filesystem.files import create_once
 from exo_cli.engine.system.machine.resources import usable_cpu_count
 
 _TOKENIZER, _TOKENIZER_CONFIG = "tokenizer.json", "tokenizer_config.json"
@@ -46,7 +45,7 @@ def convert_gguf_cached(
 def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | None) -> Path:
     """Return the folder of the cached conversion, after creating it and writing any files that `layers` still lack.
 
-    Also deletes the folders into which older releases converted the same model.
+    Also deletes the same model's conversions of outdated format versions.
     """
     gguf_files = list(converter.headers)
     # Each version of the converter has its own folder name. The last name is a variant for the current version, whose
@@ -69,7 +68,6 @@ def _write_missing_files(folder: Path, converter: "_Converter", layers: range | 
     needed = {file for name, file in weight_map.items() if layers is None or is_needed_by(name, layers)}
     if layers is None or 0 in layers:
         create_once(folder / _TOKENIZER, converter.write_tokenizer)
-        converter.correct_pad_token(folder)
     missing = sorted(file for file in needed if not (folder / file).exists())
     if missing:
         files = _group_by_file(converter.weights)
@@ -151,15 +149,6 @@ class _Converter:
         folder.mkdir(exist_ok=True)
         for name, document in documents.items():
             (folder / name).write_text(json.dumps(document, indent=1))
-
-    def correct_pad_token(self, folder: Path) -> None:
-        """Rewrite a tokenizer config of exo 0.5.0 or earlier, in which `pad_token` was always the EOS token."""
-        metadata = next(iter(self.headers.values())).metadata
-        pads_with_eos = metadata.get("tokenizer.ggml.padding_token_id") == metadata["tokenizer.ggml.eos_token_id"]
-        stored = load_model_json(folder, _TOKENIZER_CONFIG)
-        if stored.get("pad_token") == stored.get("eos_token") and not pads_with_eos:
-            text = json.dumps(self._vocabulary.build_tokenizer_config(), indent=1)
-            atomic_write(folder / _TOKENIZER_CONFIG, text.encode(), temporary=folder / f".{os.getpid()}.tmp")
 
     def write_tokenizer(self, file: Path) -> None:
         try:
