@@ -92,9 +92,7 @@ def serve(
     address = parse_listen_address(listen)
     keys = read_keys(api_key_file) if api_key_file is not None else ()
     if not keys and not is_loopback(address.host):
-        command = f"exo node start --serve {quote(listen)}" if supervised else "exo serve"
-        message = f"listening on non-loopback address {listen} requires API keys"
-        raise UsageError(message, f"{command} --api-key-file FILE")
+        raise _missing_keys_error(listen, supervised=supervised)
     aliases = dict(_parse_alias(entry) for entry in alias or ())
     directory = host.paths.data / "server"
     owner_key, hints = None, list[str]()
@@ -138,6 +136,11 @@ def require_server_packages(command: str) -> None:
             f"{command} requires {error.name}, which is not installed", install_command("serve")
         ) from None
     check_pinned_version("hypercorn")
+
+
+def _missing_keys_error(listen: str, *, supervised: bool) -> UsageError:
+    command = f"exo node start --serve {quote(listen)}" if supervised else "exo serve"
+    return UsageError(f"listening on non-loopback address {listen} requires API keys", f"{command} --api-key-file FILE")
 
 
 def _parse_alias(alias: str) -> tuple[str, str]:
