@@ -701,11 +701,11 @@ HeadersOption = Annotated[
 ]
 
 
-def decode_text_file(content: bytes, path: Path) -> str:
-    """Decode the content of a user's file as exo does. Raises BadDataError if it is not text or exceeds 4 MiB."""
+def decode_text_file(content: bytes, path: Path, max_bytes: int = 4 << 20) -> str:
+    """Decode the content of a user's file as exo does. Raises BadDataError if it is not text or is too large."""
     from exo_cli.config.input_files import decode_input
 
-    return decode_input(content, str(path))
+    return decode_input(content, str(path), max_bytes=max_bytes)
 
 
 def convert_ollama_parameters(parameters: JsonObject) -> tuple[JsonObject, list[str]]:
@@ -725,15 +725,16 @@ def describe_ollama_model(item: rpc.Model) -> JsonObject:
 
 def read_lines(
     file: str,
-    transcode: Callable[[bytes], bytes] = bytes,
     *,
+    encoding: str | None = None,
     keeps_ends: bool = False,
-    replace_long: Callable[[int], bytes] | None = None,
+    replace_long: Callable[[int], str] | None = None,
+    replace_invalid: Callable[[int, str, str], str] | None = None,
 ) -> Iterator[tuple[int, str]]:
     """Yield the number and text of each line of a user's file, or of stdin for `-`. Raises ExoError.
 
-    `transcode` may convert each line from a legacy encoding to UTF-8. `replace_long` gets the number of a line that
-    no request could hold, and returns a substitute.
+    `encoding` is that of a file without a byte order mark. `replace_long` gets the number of a line that no request
+    could hold, and `replace_invalid` the number, reason and remains of one that is not text. Both return a substitute.
     """
     from exo_cli.config.input_files import iter_lines
     from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
@@ -744,9 +745,10 @@ def read_lines(
         option="",
         max_line_bytes=MAX_REQUEST_BYTES,
         keeps_blank=True,
-        transcode=transcode,
+        encoding=encoding,
         keeps_ends=keeps_ends,
         replace_long=replace_long,
+        replace_invalid=replace_invalid,
     )
 
 

@@ -26,7 +26,7 @@ from exo_cli.config.settings import (
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.system.filesystem.files import open_atomic, quote_path
-from exo_cli.engine.system.filesystem.text import decode_text, detect_encoding
+from exo_cli.engine.system.filesystem.text import decode_text, find_declared_encoding
 from exo_cli.engine.system.home.paths import ensure_dir
 from exo_cli.engine.system.serve_address import check_serve_scheme
 from exo_cli.ui import views
@@ -55,7 +55,7 @@ def update_config_file(file: Path, key: str, values: Sequence[str]) -> None:
         raise BadDataError(f"cannot update {file}: {error}; edit it by hand", f"cat {quote_path(file)}") from None
 
     ensure_dir(real_path.parent)
-    encoding = detect_encoding(old_bytes)
+    encoding = find_declared_encoding(old_bytes) or "utf-8"
     if "\r\n" in old_bytes.decode(encoding):
         text = text.replace("\n", "\r\n")
     with open_atomic(real_path, replace=True) as stream:

@@ -107,7 +107,8 @@ def _read_lines(host: Host, file: str | None) -> Iterator[Line]:
     if file is None and host.console.stdin_is_tty:
         raise no_input_error
     path = "-" if file is None else file
-    lines = iter_lines(path, "--file" if file else "", _MAX_LINE_BYTES)  # Errors name --file only if it was given.
+    option = "--file" if file else ""  # Errors name --file only if it was given.
+    lines = iter_lines(path, option, _MAX_LINE_BYTES, warn=host.console.info)
     first = next(lines, None)  # Read one line now, so that empty input is reported before a node starts.
     if first is None:
         raise no_input_error

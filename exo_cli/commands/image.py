@@ -166,7 +166,7 @@ def _read_prompt(host: Host, prompt: str | None, edit: str | None) -> str:
     is_stdin_free = edit != "-"
     is_piped = prompt is None and is_stdin_free and not host.console.stdin_is_tty
     if prompt == "-" or is_piped:
-        prompt = read_text("-", "")
+        prompt = read_text("-", "", warn=host.console.info)
     if not prompt or not prompt.strip():
         raise UsageError("no prompt: pass an argument or pipe text to stdin", _EXAMPLE)
     return replace_invalid_utf8(prompt.strip())

@@ -2,6 +2,7 @@
 
 Encoding and line endings do not affect the result, size and depth are bounded, and errors give `FILE:LINE:COLUMN`.
 Messages start with `option`, the flag or command that named the file, unless it is empty.
+A caller that reads prose passes `warn`, which lets a pipe have a few invalid bytes. They become escapes.
 """
 
 import base64
@@ -11,6 +12,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -20,7 +22,14 @@ from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.system.filesystem.files import editor_command, quote_path
 from exo_cli.engine.system.filesystem.syntax_errors import COMMON_MISTAKES, explain_json_error, find_mistake
-from exo_cli.engine.system.filesystem.text import TextError, Utf8Reader, decode_text
+from exo_cli.engine.system.filesystem.text import (
+    NOT_TEXT,
+    StrayByteEscaper,
+    TextError,
+    check_text,
+    decode_text,
+    open_text,
+)
 
 _IMAGE_SIGNATURE = re.compile(rb"\x89PNG\r\n|\xff\xd8\xff|GIF8|RIFF....WEBP", re.DOTALL)
 # Closing quotes are optional so that an unterminated string is scanned only once.
@@ -30,6 +39,7 @@ _TOML_STRING_OR_COMMENT = (
 )
 _MAX_WARNINGS = 10
 _MAX_KEY_CHARACTERS = 80
+Warn = Callable[[str], None]
 
 
 def read_input_bytes(file: str, option: str, max_bytes: int) -> bytes:
@@ -51,12 +61,14 @@ def read_image(file: str, option: str) -> dict[str, Any]:
     return {"data": base64.b64encode(data).decode()}
 
 
-def read_text(file: str, option: str, max_bytes: int = limits.MAX_FILE_BYTES) -> str:
+def read_text(file: str, option: str, max_bytes: int = limits.MAX_FILE_BYTES, *, warn: Warn | None = None) -> str:
     """Read a text file. Raises NotFoundError, or BadDataError if it is unreadable, too large or not text."""
-    return decode_input(read_input_bytes(file, option, max_bytes + 1), file, option, max_bytes)
+    return decode_input(read_input_bytes(file, option, max_bytes + 1), file, option, max_bytes, warn=warn)
 
 
-def decode_input(content: bytes, file: str, option: str = "", max_bytes: int = limits.MAX_FILE_BYTES) -> str:
+def decode_input(
+    content: bytes, file: str, option: str = "", max_bytes: int = limits.MAX_FILE_BYTES, *, warn: Warn | None = None
+) -> str:
     """Decode the content of `file`, with LF line endings. Raises BadDataError if it is too large or not text."""
     if len(content) > max_bytes:
         raise BadDataError(
@@ -64,7 +76,7 @@ def decode_input(content: bytes, file: str, option: str = "", max_bytes: int = l
             "wc -c FILE" if file == "-" else f"ls -lh {quote_path(file)}",
         )
     try:
-        return decode_text(content)
+        return decode_text(content, _create_escaper(file, option, warn))
     except TextError as error:
         raise _encoding_error(error, file, option, error.line) from None
 
@@ -75,40 +87,47 @@ def iter_lines(
     max_line_bytes: int = limits.MAX_FILE_BYTES,
     *,
     keeps_blank: bool = False,
-    transcode: Callable[[bytes], bytes] = bytes,
     keeps_ends: bool = False,
-    replace_long: Callable[[int], bytes] | None = None,
+    encoding: str | None = None,
+    warn: Warn | None = None,
+    replace_long: Callable[[int], str] | None = None,
+    replace_invalid: Callable[[int, str, str], str] | None = None,
 ) -> Iterator[tuple[int, str]]:
     """Yield each line's number and text as it arrives. Blank lines are skipped unless `keeps_blank` is set.
 
-    `option` is the flag to name in errors. Raises NotFoundError, or BadDataError for unreadable or invalid input.
-    A line that is too long is invalid, unless `replace_long` returns a substitute for the line of that number.
+    Raises NotFoundError, or BadDataError if the file is unreadable, or has a bad line for which there is no substitute.
+
+    Args:
+        encoding: The encoding of a file without a byte order mark, if it is not UTF-8.
+        replace_long: Returns a substitute for a line that is too long, given its number.
+        replace_invalid: Returns a substitute for a line that is not text, given its number, the reason, and the line
+            with U+FFFD for each invalid byte.
     """
-    # `Utf8Reader` converts UTF-16 and UTF-32 to UTF-8, but does not reject invalid bytes. Each line is validated below,
-    # so that an error has a line number. `TextIOWrapper` is used only to split at any kind of line ending. With
-    # Latin-1, it passes each byte through as one character, so the limit of `readline` counts bytes.
-    with (
-        _open_input(file, option) as stream,
-        io.TextIOWrapper(io.BufferedReader(Utf8Reader(stream)), "latin-1", newline="") as lines,
-    ):
+    escaper = _create_escaper(file, option, warn)
+    with _open_input(file, option) as stream, open_text(stream, encoding, keeps_ends=True) as lines:
         number = 0
         while line := lines.readline(max_line_bytes + len("\r\n")):
             number += 1
-            content = line.rstrip("\r\n").encode("latin-1")  # This restores the UTF-8 bytes.
-            ending = line[len(content) :] if keeps_ends else ""
-            if len(content) > max_line_bytes and replace_long:
-                content = replace_long(number)
+            text = line.rstrip("\r\n")
+            ending = line[len(text) :] if keeps_ends else ""
+            if len(text.encode(errors="replace")) > max_line_bytes:
+                if not replace_long:
+                    raise BadDataError(
+                        f"{_describe(file, option)}:{number}: line is longer than {format_bytes(max_line_bytes)}",
+                        f"fold -s -w 2000 {quote_path(file)}",
+                    )
+                text = replace_long(number)
                 while line and not line.endswith(("\r", "\n")):
                     line = lines.readline(max_line_bytes)
-            elif len(content) > max_line_bytes:
-                raise BadDataError(
-                    f"{_describe(file, option)}:{number}: line is longer than {format_bytes(max_line_bytes)}",
-                    f"fold -s -w 2000 {quote_path(file)}",
-                )
+            text = text.lstrip("\ufeff")  # Concatenated files each have a byte order mark.
+            if escaper:
+                text = escaper.escape(text, lines.encoding)
             try:
-                text = decode_text(transcode(content), "utf-8")
+                check_text(text, lines.encoding)
             except TextError as error:
-                raise _encoding_error(error, file, option, number) from None
+                if not replace_invalid:
+                    raise _encoding_error(error, file, option, number) from None
+                text = replace_invalid(number, str(error), NOT_TEXT.sub("\ufffd", text))
             if keeps_blank or text.strip():
                 yield number, text + ending
 
@@ -149,7 +168,8 @@ def parse_toml(text: str, file: str, hint: str, *, option: str = "") -> dict[str
     """Parse the TOML text of `file` in bounded time and memory. Raises BadDataError."""
     import tomllib
 
-    # Bound the parser's work first, by counting punctuation outside strings and comments.
+    # The size cap is no bound: tomllib needs 1 GB for a dotted key of 32 kB. So first count the punctuation outside
+    # strings and comments.
     bare_text = re.sub(_TOML_STRING_OR_COMMENT, "", text)
     dotted_keys = re.findall(r"\.[^\n=,]*", bare_text)
     if any(key.count(".") >= limits.MAX_TOML_KEY_PARTS for key in dotted_keys):
@@ -197,6 +217,17 @@ def _open_input(file: str, option: str) -> Iterator[io.BufferedReader]:
         raise BadDataError(f"{prefix}cannot read {file}: {error.strerror}", f"ls -l {quote_path(file)}") from None
 
 
+def _is_piped(file: str) -> bool:
+    return file == "-" or Path(file).is_fifo()
+
+
+def _create_escaper(file: str, option: str, warn: Warn | None) -> StrayByteEscaper | None:
+    if not warn or not _is_piped(file):
+        return None
+    message = f"warning: {_describe(file, option)} has bytes that are not UTF-8; the model gets escapes such as \\xe9"
+    return StrayByteEscaper(partial(warn, message))
+
+
 def _explain_toml_error(message: str, text: str) -> TextError:
     """Locate a tomllib error and name the likely mistake. Before Python 3.14, only its message has the position."""
     reason, _, location = message.rpartition(" (at ")
@@ -233,9 +264,12 @@ def _syntax_error(language: str, error: TextError, file: str, option: str, hint:
 
 
 def _encoding_error(error: TextError, file: str, option: str, line: int) -> BadDataError:
+    hint = Hint(f"file {quote_path(file)}", "if it is text, save it as UTF-8")
+    if _is_piped(file):
+        hint = Hint.advice("if it is text, save it as UTF-8, or pipe it through iconv -f ENCODING -t UTF-8")
     return BadDataError(
         f"{_describe(file, option)}:{line}:{error.column}: {error}",
-        Hint(f"file {quote_path(file)}", "if it is text, save it as UTF-8"),
+        hint,
         details={"path": file, "line": line, "column": error.column},
     )
 

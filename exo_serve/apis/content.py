@@ -4,11 +4,12 @@ import base64
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from pydantic import JsonValue
 
-from exo_cli.api import UsageError
+from exo_cli.api import BadDataError, UsageError, decode_text_file
 from exo_serve.validation import ByType, OpaqueItem, RequestModel, warn_ignored
 
 Fallback = Literal["reject", "placeholder", "skip"]
@@ -154,8 +155,8 @@ def _decode_text_file(url: str) -> str | None:
     if not base64_marker or not header.startswith(("data:text/", "data:application/json")):
         return None
     try:
-        return base64.b64decode(data).decode()
-    except ValueError:
+        return decode_text_file(base64.b64decode(data), Path("file_data"), max_bytes=len(data))
+    except (ValueError, BadDataError):
         return None
 
 

@@ -59,7 +59,11 @@ def batch(
         str | None, typer.Option(metavar="NAME", help="Sheet to read.", show_default="the first with the columns")
     ] = None,
     encoding: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Encoding of input that is not Unicode, such as cp1251 or gbk.")
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Encoding of input that is not UTF-8 and has no byte order mark, such as cp1252 or gbk.",
+        ),
     ] = None,
     input_format: Annotated[
         InputFormat | None, typer.Option(help="Format of the input.", show_default="by its name and first line")
@@ -129,7 +133,7 @@ def batch(
     elif template and "\\n" in template and "\n" not in template:
         hint = Hint.advice("for a line break, write $'a\\nb' in bash or zsh, or use --template-file")
         host.console.warning("\\n in the template reaches the model as a backslash and an n", hint)
-    legacy_encoding = _parse_encoding(encoding)
+    encoding = None if encoding is None else _parse_encoding(encoding)
     if host.console.can_redraw and "-" not in files:  # The imports and opening a large workbook take a while.
         host.console.progress("reading the input")
     from exo_serve.batch.job import Job
@@ -148,7 +152,7 @@ def batch(
     )
     host.interrupt_message = "interrupted; run the same command to continue"
     note_once = cache(host.console.info)
-    reader = RowReader(note_once, template, input_format, header, quotes, sheet, legacy_encoding, skip_bad)
+    reader = RowReader(note_once, template, input_format, header, quotes, sheet, encoding, skip_bad)
     job = Job(host, builder, ReplicaOptions(start, place, spread, has_model=bool(model)), skips_bad=skip_bad)
     job.run(reader.read(files, out), out, delimiter, preview)
 
@@ -171,15 +175,13 @@ def _check_output(ctx: typer.Context, out: Path | None, delimiter: str | None, p
         raise UsageError("--delimiter applies only to a .csv output", HELP_HINT)
 
 
-def _parse_encoding(name: str | None) -> str | None:
-    """Return the codec for the lines of the input. Any kind of Unicode has been converted to UTF-8 by then."""
-    if name is None:
-        return None
+def _parse_encoding(name: str) -> str | None:
+    """Return the codec for input without a byte order mark. Only a mark can give the byte order of plain `utf-16`."""
     try:
         "a".encode(name)
     except (LookupError, ValueError):
         raise UsageError(f"--encoding: unknown encoding {name!a}", HELP_HINT) from None
-    return "utf-8" if codecs.lookup(name).name.startswith("utf") else name
+    return None if codecs.lookup(name).name in ("utf-16", "utf-32") else name
 
 
 def _is_on_command_line(ctx: typer.Context, name: str) -> bool:

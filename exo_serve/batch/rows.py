@@ -9,8 +9,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
-from itertools import chain, count, dropwhile, islice, tee
+from itertools import chain, dropwhile, islice, tee
 from pathlib import Path
 from typing import Literal, NamedTuple, cast
 
@@ -23,6 +22,10 @@ from exo_serve.batch.workbook import Cell, UncomputedFormula, read_sheets
 HELP_HINT = "exo batch --help"
 MODELS_HINT = Hint("exo models fit", "lists the models that fit")
 SKIP_HINT = Hint.advice("with --skip-bad, a bad row gets an error and the others run")
+ENCODING_HINT = Hint.advice(
+    "save it as UTF-8, or name its --encoding: cp1252 (Western), cp1250 (Central European), cp1254 (Turkish), "
+    "cp1251, gbk, shift_jis, mac_roman, utf-16-le, ..."
+)
 FORMULA_HINT = Hint.advice("to compute formulas, open the workbook in a spreadsheet program, recalculate and save it")
 RESULT_COLUMNS = ("output", "finish_reason", "error", "record_id")
 OWN_CSV_HEADER = ".".join(f'"{name}"' for name in RESULT_COLUMNS)
@@ -162,12 +165,7 @@ class RowReader:
         return inputs
 
     def _read_file(self, file: str, input_format: InputFormat | None) -> Iterable[Row | BadDataError]:
-        def replace_long(number: int) -> bytes:
-            if not self.skips_bad:
-                raise row_error(file, number, _LONG_LINE_PROBLEM, SKIP_HINT)
-            return _LONG_LINE.encode()
-
-        lines = read_lines(file, partial(self._transcode, file, count(1)), keeps_ends=True, replace_long=replace_long)
+        lines = self._read_lines(file)
         head = list[Line]()
         if input_format not in ("xlsx", "files"):
             head = list(islice(dropwhile(lambda line: not line[1].strip(), lines), _HEAD_LINES))
@@ -213,39 +211,40 @@ class RowReader:
         bound = bind_template(self.template or "{text}", tuple(row.fields))
         if bound.missing:
             raise self._template_error(row, bound.missing)
-        notes = set[str]()  # A guess about the encoding is wrong if the file turns out to be binary.
         try:
             if suffix in PICTURE_SUFFIXES:
                 _, digest = read_picture(file)
                 prompt = bound.render(row.fields) or "".join(bound.texts).strip() or "Describe this picture."
                 return row._replace(prompt=prompt, image_digest=digest)
-            transcode = partial(replace(self, skips_bad=False, note=notes.add)._transcode, file, count(1))
-            row.fields["text"] = _join_lines(file, read_lines(file, transcode))
+            lines = replace(self, skips_bad=False)._read_lines(file)
+            row.fields["text"] = _join_lines(file, _strip_ends(lines))
         except BadDataError as error:
-            return row._replace(problem=strip_position(error, file))
-        for note in notes:
-            self.note(note)
+            remedy = ENCODING_HINT if ENCODING_HINT in error.hints else None
+            return row._replace(problem=strip_position(error, file), remedy=remedy)
         if not bound.columns:
             return row._replace(problem="not a picture, and the template has no {text}")
         return self._fill(row, bound)
 
-    def _transcode(self, file: str, line_numbers: Iterator[int], line: bytes) -> bytes:
-        """Convert a line to UTF-8 from `--encoding`, or from Windows-1252 if it looks like Excel's Western CSV."""
-        number = next(line_numbers)
-        if line == _LONG_LINE.encode():
-            return line
-        if b"\0" not in line:
-            with suppress(UnicodeError):
-                return line.decode(self.encoding or "utf-8").encode()
-        if not self.encoding and not re.search(rb"\0|[\x80-\xff]{4}", line):
-            with suppress(UnicodeError):
-                line = line.decode("cp1252").encode()
-                self.note(f"warning: reading {file} as Windows-1252; --encoding changes that")
-                return line
-        if self.skips_bad:
-            return re.sub("[\0\ufffd]", _UNDECODABLE, line.decode(self.encoding or "utf-8", "replace")).encode()
-        hint = Hint.advice("save it as UTF-8, or name its --encoding, such as cp1251, gbk or shift_jis")
-        raise row_error(file, number, f"not {self.encoding or 'UTF-8'} text: {line[:30]!r}", hint, SKIP_HINT)
+    def _read_lines(self, file: str) -> Iterator[Line]:
+        """Yield the lines with their endings. With `--skip-bad`, a bad one gets a mark for `_fail_if_marked`."""
+
+        def replace_long(number: int) -> str:
+            if not self.skips_bad:
+                raise row_error(file, number, _LONG_LINE_PROBLEM, SKIP_HINT)
+            return _LONG_LINE
+
+        def replace_invalid(number: int, reason: str, text: str) -> str:
+            if not self.skips_bad:
+                raise row_error(file, number, reason, ENCODING_HINT, SKIP_HINT)
+            self.note(f"warning: {file} has lines that are not text; save it as UTF-8, or name its --encoding")
+            return text.replace("\ufffd", _UNDECODABLE)
+
+        for number, text in read_lines(
+            file, encoding=self.encoding, keeps_ends=True, replace_long=replace_long, replace_invalid=replace_invalid
+        ):
+            if self.encoding and _is_misread_utf8(text, self.encoding):
+                self.note(f"warning: {file} seems to have UTF-8 text, which --encoding {self.encoding} garbles")
+            yield number, text
 
     def _guess_format(self, file: str, head: list[Line]) -> InputFormat:
         start = "".join(head[0][1].split())
@@ -507,6 +506,13 @@ class RowReader:
             fields = {name: re.sub("\r\n?", "\n", str(cell)) for name, cell in zip(fields, cells, strict=False)}
         former = self._fill(row._replace(fields=fields), bound)
         return row if former == row else row._replace(former=former)
+
+
+def _is_misread_utf8(text: str, encoding: str) -> bool:
+    """Return whether a line that was decoded from a legacy encoding is also valid as other text in UTF-8."""
+    with suppress(UnicodeError):
+        return not encoding.lower().startswith("utf") and text.encode(encoding).decode() != text
+    return False
 
 
 def _strip_ends(lines: Iterable[Line]) -> Iterator[Line]:

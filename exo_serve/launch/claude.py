@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import cast
 
-from exo_cli.api import JsonObject, UsageError
+from exo_cli.api import JsonObject, UsageError, decode_text_file
 from exo_serve.launch.settings import TIMEOUT_MS, Agent, AgentSettings, Backend, bypass_proxies, merge_settings
 
 _PROVIDERS = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "ANTHROPIC_AWS", "ANTHROPIC_GOOGLE_CLOUD", "GATEWAY")
@@ -87,7 +87,7 @@ def _load_settings(source: str) -> JsonObject:
     """Parse the value of `--settings`: inline JSON or the path of a JSON file. Raises UsageError."""
     is_inline = source.lstrip().startswith("{")
     try:
-        settings = json.loads(source if is_inline else Path(source).read_bytes())
+        settings = json.loads(source if is_inline else decode_text_file(Path(source).read_bytes(), Path(source)))
     except (OSError, ValueError) as error:
         raise UsageError(f"--settings: expected JSON or a JSON file: {error}", "claude --help") from None
     if isinstance(settings, dict):

@@ -1,11 +1,14 @@
 """`-` means stdin to `exo embed`, `exo image` and `exo cluster join`, as it does to `exo chat`."""
 
 import os
+from types import SimpleNamespace
 
 import pytest
 
 from exo_cli.commands import cluster, embed, image
 from exo_cli.engine.core.errors import UsageError
+
+HOST = SimpleNamespace(console=SimpleNamespace(info=pytest.fail))
 
 
 @pytest.fixture(autouse=True)
@@ -17,13 +20,13 @@ def _redirect_stdin(tmp_path, monkeypatch):
 
 
 def test_embed_reads_lines():
-    assert list(embed._read_input(None, ["-"], None)) == [(1, "a fox")]
+    assert list(embed._read_input(HOST, ["-"], None)) == [(1, "a fox")]
 
 
 def test_image_reads_its_prompt():
     with pytest.raises(UsageError, match="only one"):
-        image._read_prompt(None, "-", "-")
-    assert image._read_prompt(None, "-", None) == "a fox"
+        image._read_prompt(HOST, "-", "-")
+    assert image._read_prompt(HOST, "-", None) == "a fox"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

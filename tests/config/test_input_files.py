@@ -1,6 +1,5 @@
 """Users' files give the same result however an editor saved them, and errors name the position and cause."""
 
-import io
 import json
 import os
 import tomllib
@@ -12,10 +11,11 @@ import zstandard
 from exo_cli.cmdutil.placement_file import load_model_specs
 from exo_cli.cmdutil.transcript import load_transcript
 from exo_cli.config.chat_options import load_tools
-from exo_cli.config.input_files import iter_lines, load_json, load_toml
+from exo_cli.config.input_files import iter_lines, load_json, load_toml, read_text
 from exo_cli.config.settings import read_config
-from exo_cli.engine.core.errors import BadDataError
-from exo_cli.engine.system.filesystem.text import Utf8Reader
+from exo_cli.engine.core.errors import BadDataError, ExoError
+from exo_cli.engine.log.sources import open_source
+from exo_cli.engine.system.filesystem.files import read_json
 from exo_cli.engine.system.home.cluster_files import generate_secret, read_secret
 from exo_serve.auth import read_keys
 from tests.support.fake_rpc_server import reply_with_chat
@@ -27,7 +27,6 @@ VARIANTS = {
     "crlf": lambda text: text.replace("\n", "\r\n").encode(),
     "powershell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
     "utf-16-be": lambda text: f"\ufeff{text}".encode("utf-16-be"),
-    "unmarked-utf-16": lambda text: text.encode("utf-16-le"),
     "utf-32": lambda text: text.encode("utf-32"),
     "blank-lines": lambda text: f"\n{text}".replace("\n", "\n \n").encode(),
 }
@@ -142,9 +141,60 @@ def test_line_is_yielded_before_the_pipe_closes(encoding):
         assert next(iter_lines(f"/dev/fd/{read_fd}", "")) == (1, "a")
 
 
-def test_transcoding_spans_chunks():
-    text = "a😀" * 50_000
-    assert Utf8Reader(io.BufferedReader(io.BytesIO(text.encode("utf-16")))).readall() == text.encode()
+def test_transcoding_spans_chunks(write):
+    text = "a😀日本語" * 50_000
+    with open_source(write(text.encode("utf-16"))) as stream:
+        assert stream.read() == text.encode()
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        read_config,
+        read_keys,
+        read_secret,
+        lambda path: load_transcript(path, pytest.fail),
+        lambda path: read_text(str(path), "", warn=pytest.fail),
+        lambda path: list(iter_lines(str(path), "", warn=pytest.fail)),
+    ],
+)
+@pytest.mark.parametrize(("encoding", "line"), [("cp1250", 2), ("utf-16-le", 1), ("utf-16-be", 1), ("utf-32-le", 1)])
+def test_no_reader_guesses_an_undeclared_encoding(write, read, encoding, line):
+    with pytest.raises(ExoError, match=rf"input:{line}:.* not UTF-8 text") as raised:
+        read(write("# Only one letter of this file is not in ASCII.\n# Zła".encode(encoding)))
+    assert "save it as UTF-8" in f"{raised.value.message} {raised.value.hints}"
+
+
+def test_catalog_in_a_legacy_encoding_is_refused_at_its_line(write):
+    with pytest.raises(ValueError, match="input:2: not UTF-8 text; save it as UTF-8"):
+        read_json(write('{\n"Zła": 1}'.encode("cp1250")))
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_export_in_unmarked_utf16_is_refused_by_name(exo, write, encoding):
+    outcome = exo("replay", str(write(EXPORT.read_text().encode(encoding))), "--skip-bad")
+    assert (outcome.code, "save it as UTF-8" in outcome.err) == (12, True)
+
+
+def read_pipe(data, warn):
+    read_fd, write_fd = os.pipe()
+    with os.fdopen(read_fd, "rb"):
+        with os.fdopen(write_fd, "wb") as pipe:
+            pipe.write(data)
+        return [text for _, text in iter_lines(f"/dev/fd/{read_fd}", "", warn=warn)]
+
+
+def test_piped_lines_may_have_a_few_stray_bytes():
+    warnings = []
+    assert read_pipe(b"caf\xe9\nna\xc3\xafve \xff\n", warnings.append) == ["caf\\xe9", "naïve \\xff"]
+    assert len(warnings) == 1
+    with pytest.raises(BadDataError, match=r":5:2: not UTF-8 text"):
+        read_pipe("Zła obsługa\n".encode("cp1250") * 100, warnings.append)
+
+
+def test_piped_data_is_never_escaped(exo):
+    outcome = exo("apply", "-f", "-", stdin=b"[models.'caf\xe9']\nreplicas = 1")
+    assert (outcome.code, "<stdin>:1:13: not UTF-8 text" in outcome.err) == (12, True)
 
 
 def test_unknown_config_key_warns_on_use_and_can_be_unset(exo, node, home):

@@ -52,6 +52,19 @@ def list_prompts(requests):
     return [request["messages"][-1]["content"] for request in requests]
 
 
+@pytest.mark.parametrize("options", [(), ("--skip-bad",)])
+def test_rows_that_were_read_as_windows_1252_survive_until_that_is_named(home, take_requests, tmp_path, options):
+    source, out = tmp_path / "in.csv", tmp_path / "out.csv"
+    source.write_text("prompt\ntea\ncafé\n")  # These are the rows that exo 0.7.0 read from the bytes below.
+    home.exo("batch", source, "--out", out).ok()
+    finished = out.read_bytes()
+    take_requests()
+    source.write_text("prompt\ntea\ncafé\n", "cp1252")
+    assert "--encoding" in home.exo("batch", source, "--out", out, *options).err
+    home.exo("batch", source, "--out", out, "--encoding", "cp1252").ok()
+    assert (out.read_bytes(), take_requests()) == (finished, [])
+
+
 def test_second_run_does_only_missing_and_changed_rows(home, take_requests, tmp_path):
     out = tmp_path / "out.jsonl"
     home.exo("batch", "-", "--out", out, stdin="b secret\na\nb secret\nc\n").ok()

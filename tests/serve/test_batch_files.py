@@ -92,13 +92,39 @@ def test_csv_cell_can_hold_a_long_document(tmp_path):
         ("a.csv", "a,Q: b\n1,2", {"template": "{a}{Q: c}"}, ["1{Q: c}"], "{Q: c} is not a column"),
         ("a.csv", "Title\nprompt\na", {}, ["a"], "skipping the rows above"),
         ("a.jsonl", '{"messages": [{"role": "assistant", "content": "a"}]}', {}, [None], "end with an answer"),
-        ("a.csv", "prompt\ncafé", {"codec": "cp1252"}, ["café"], "Windows-1252"),
+        ("a.csv", "prompt\ncafé", {"encoding": "cp1252"}, ["cafÃ©"], "seems to have UTF-8 text"),
         ("a.csv", "prompt\n日本", {"codec": "gbk", "encoding": "gbk"}, ["日本"], ""),
     ],
 )
 def test_guess_is_reported(tmp_path, capsys, name, text, options, prompts, note):
     assert [prompt for _, prompt in read(tmp_path, name, text, **options)] == prompts
     assert note in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("text", "codec", "line"),
+    [
+        ("Dziękuję, świetny", "cp1250", 2),
+        ("Teşekkürler", "cp1254", 2),
+        ("café", "cp1252", 2),
+        ("表示ソフト", "shift_jis", 2),
+        ("Zła", "utf-16-le", 1),
+        ("Zła", "utf-16-be", 1),
+    ],
+)
+def test_undeclared_encoding_must_be_named(tmp_path, text, codec, line):
+    content = f"prompt\r\n{text}\r\n"
+    with pytest.raises(BadDataError, match=f"a.csv:{line}: not UTF-8 text") as caught:
+        read(tmp_path, "a.csv", content, codec=codec)
+    assert "--encoding" in caught.value.hints[0]
+    [file] = RowReader(print).read([str(tmp_path)])
+    assert (file.prompt, "--encoding" in file.remedy) == (None, True)
+    assert read(tmp_path, "a.csv", content, codec=codec, encoding=codec) == [(2, text)]
+
+
+@pytest.mark.parametrize("codec", ["utf-8-sig", "utf-16"])
+def test_byte_order_mark_overrides_the_named_encoding(tmp_path, codec):
+    assert read(tmp_path, "a.csv", "prompt\nZła", codec=codec, encoding="cp1252") == [(2, "Zła")]
 
 
 def test_each_file_of_a_folder_is_a_row_except_the_output(tmp_path):

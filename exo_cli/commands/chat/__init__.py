@@ -236,7 +236,7 @@ def _is_stdin_free(files: Sequence[str | None]) -> bool:
 def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_stdin: bool) -> str | None:
     """Join the argument, files and stdin with blank lines. Return None to request an interactive session."""
     if argument == "-":
-        argument = read_prompt_file("-", option="")
+        argument = read_prompt_file(host, "-", option="")
     attachments = read_attachments(host, files)
     has_other_input = argument is not None or bool(files)
     stdin_text = read_stdin_text(host, beside_argument=has_other_input) if read_stdin else None

@@ -24,7 +24,7 @@ def read_attachments(host: Host, files: Sequence[str], option: str = "--file") -
     texts = list[str]()
     remaining_bytes = MAX_PROMPT_BYTES
     for file in files:
-        text = _read_required_stdin(host) if file == "-" else read_prompt_file(file, option)
+        text = _read_required_stdin(host) if file == "-" else read_prompt_file(host, file, option)
         remaining_bytes -= len(text.encode())
         if remaining_bytes < 0:
             raise UsageError(
@@ -43,7 +43,7 @@ def read_stdin_text(host: Host, *, beside_argument: bool) -> str | None:
     Raises UsageError if the text is too long, and BadDataError if stdin is unreadable or is not text.
     """
     data = host.console.read_stdin(MAX_PROMPT_BYTES + 1, beside_argument=beside_argument)
-    return None if data is None else _decode_prompt(data, file="-", option="")  # Errors name stdin, and no flag.
+    return None if data is None else _decode_prompt(host, data, file="-", option="")
 
 
 def _read_required_stdin(host: Host) -> str:
@@ -52,11 +52,11 @@ def _read_required_stdin(host: Host) -> str:
     return text
 
 
-def read_prompt_file(file: str, option: str) -> str:
+def read_prompt_file(host: Host, file: str, option: str) -> str:
     """Read a text file, or stdin until EOF even if it is a terminal. Raises like `read_attachments`."""
     data = read_input_bytes(file, option, MAX_PROMPT_BYTES + 1)
     try:
-        return _decode_prompt(data, file, option)
+        return _decode_prompt(host, data, file, option)
     except (BadDataError, UsageError):
         if is_image_name(file):
             raise BadDataError(
@@ -65,7 +65,7 @@ def read_prompt_file(file: str, option: str) -> str:
         raise
 
 
-def _decode_prompt(data: bytes, file: str, option: str) -> str:
+def _decode_prompt(host: Host, data: bytes, file: str, option: str) -> str:
     """Decode prompt text that was read from `file` for `option`. Raises UsageError if it exceeds the size limit."""
     if data.startswith(b"%PDF-"):
         name, source = ("stdin", "FILE") if file == "-" else (file, quote_path(file))
@@ -75,7 +75,7 @@ def _decode_prompt(data: bytes, file: str, option: str) -> str:
         raise UsageError(
             f"{option}: {file}: {PROMPT_TOO_LONG}" if option else PROMPT_TOO_LONG, "head -c 10000 FILE | exo chat"
         )
-    return decode_input(data, file, option, MAX_PROMPT_BYTES)
+    return decode_input(data, file, option, MAX_PROMPT_BYTES, warn=host.console.info)
 
 
 def is_image_name(file: str) -> bool:

@@ -3,6 +3,7 @@
 Detection uses the first bytes rather than the file name, so renamed and piped logs work.
 """
 
+import codecs
 import errno
 import io
 import json
@@ -10,13 +11,14 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO, Literal
+from typing import BinaryIO, Literal, cast
 
 import zstandard
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.system.filesystem.files import quote_path
-from exo_cli.engine.system.filesystem.text import Utf8Reader, detect_encoding
+from exo_cli.engine.system.filesystem.text import find_declared_encoding
 
 SourceFormat = Literal["ours", "frames", "array"]
 ZSTD_SUFFIX = ".zst"
@@ -26,6 +28,7 @@ _CHUNK_BYTES = 256
 _WINDOW_BYTES = 128 << 20
 _PEEK_BYTES = 64
 _MSGPACK_FIXMAP_1 = 0x81
+_UNMARKED_UTF16 = re.compile(rb'\0?[\s{\[]\0[\s"{]\0')
 _BUG_REPORT = re.compile(rb'\s*\{\s*"kind":\s*"Report"')
 
 
@@ -113,12 +116,22 @@ class _PrefetchedStream(io.RawIOBase):
 
     def readinto(self, buffer: "bytearray | memoryview") -> int:  # type: ignore[override]
         """Fill `buffer` from the prefetched head while that lasts, and then from the stream."""
-        if chunk := self._head[: len(buffer)]:
-            self._head = self._head[len(chunk) :]
-        else:
-            chunk = self._stream.read(len(buffer))
-        buffer[: len(chunk)] = chunk
-        return len(chunk)
+        chunk = self._head or self._stream.read(len(buffer))
+        n = min(len(buffer), len(chunk))
+        buffer[:n] = chunk[:n]
+        self._head = chunk[n:]  # A recoder can return more than was asked for.
+        return n
+
+
+class RecodedStream(_PrefetchedStream):
+    """A stream that has a byte order mark, as plain UTF-8. An invalid byte becomes an escape, which is invalid JSON."""
+
+    def __init__(self, stream: BinaryIO, encoding: str) -> None:
+        super().__init__(cast("BinaryIO", codecs.EncodedFile(stream, "utf-8", encoding, "backslashreplace")))
+
+    def close(self) -> None:
+        self._stream.close()
+        super().close()
 
 
 def open_source(path: Path) -> io.BufferedReader:
@@ -146,9 +159,11 @@ def _decode_stream(stream: io.BufferedReader, name: str) -> io.BufferedReader:
         raise
     if head.startswith(_ZSTD_MAGIC):
         return io.BufferedReader(ZstdReader(stream, name), 1 << 16)
-    # The length prefix of a msgpack frame can look like UTF-16.
-    if detect_encoding(head) != "utf-8" and detect_format(stream) != "frames":
-        stream = io.BufferedReader(Utf8Reader(stream), 1 << 16)
+    if _UNMARKED_UTF16.match(head):
+        stream.close()
+        raise BadDataError(f"{name}:1: not UTF-8 text: NUL character", Hint.advice("save it as UTF-8"))
+    if encoding := find_declared_encoding(head):
+        stream = io.BufferedReader(RecodedStream(stream, encoding), 1 << 16)
     if not _BUG_REPORT.match(peek_head(stream)):
         return stream
     try:

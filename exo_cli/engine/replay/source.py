@@ -34,6 +34,7 @@ from exo_cli.engine.log.reader import (
 )
 from exo_cli.engine.log.sources import (
     ZSTD_SUFFIX,
+    RecodedStream,
     SourceFormat,
     ZstdReader,
     detect_format,
@@ -43,7 +44,6 @@ from exo_cli.engine.log.sources import (
 )
 from exo_cli.engine.log.upstream import RawUpstreamEvent, read_upstream_events
 from exo_cli.engine.system.filesystem.files import quote_path
-from exo_cli.engine.system.filesystem.text import Utf8Reader
 
 # Applies to each read, since downloading a large log can take longer.
 READ_TIMEOUT_SECONDS = 20.0
@@ -203,7 +203,7 @@ class LogSource:
     @property
     def is_encoded(self) -> bool:
         """Whether the log is a compressed or transcoded file or a bug report, whose offsets are not those on disk."""
-        return isinstance(getattr(self.stream, "raw", None), ZstdReader | Utf8Reader | BytesIO)
+        return isinstance(getattr(self.stream, "raw", None), ZstdReader | RecodedStream | BytesIO)
 
     @property
     def files(self) -> list[Path]:

@@ -227,8 +227,20 @@ def test_empty_prompt_is_a_usage_error(exo, args):
     assert "no prompt: pass an argument" in outcome.err
 
 
-def test_chat_rejects_non_utf8_stdin(exo):
-    outcome = exo("chat", stdin=b"caf\xe9")
+@pytest.mark.parametrize("args", [(), ("-",), ("--file", "-")])
+def test_stray_bytes_of_a_piped_diff_become_escapes(exo, node, args):
+    requests = node(chat=reply_with_chat("x")).requests
+    outcome = exo("chat", *args, stdin=b"-caf\xe9\n+caf\xc3\xa9\n")
+    assert requests[0]["params"]["messages"][0]["content"].endswith("-caf\\xe9\n+café")
+    assert "warning: <stdin> has bytes that are not UTF-8" in outcome.err
+
+
+@pytest.mark.parametrize(
+    "data",
+    ["Привет, мир".encode("cp1251"), "Zła obsługa. ".encode("cp1250") * 20, "hello".encode("utf-16-le"), b"\x7fELF\0"],
+)
+def test_chat_rejects_stdin_that_is_binary_or_in_another_encoding(exo, data):
+    outcome = exo("chat", stdin=data)
     assert outcome.code == 12
     assert "not UTF-8" in outcome.err
 

@@ -201,6 +201,7 @@ def test_image_in_tool_result_is_forwarded(api):
         ("messages", {"type": "search_result", "title": "a", "content": [{"type": "text", "text": "b"}]}),
         ("chat", {"type": "file", "file": {"file_data": "data:text/plain;base64,YQpi"}}),
         ("responses", {"type": "input_file", "file_data": "data:text/plain;base64,YQpi"}),
+        ("responses", {"type": "input_file", "file_data": "data:text/plain;base64,//5hAA0ACgBiAA=="}),  # UTF-16, CRLF
     ],
 )
 def test_text_documents_are_inlined(api, part):

@@ -1,19 +1,26 @@
-"""Decode text as editors and shells save it: UTF-8, UTF-16 or UTF-32, with any byte order mark and line ending."""
+"""Decode users' text: UTF-8, or the encoding that a byte order mark or an option declares. Nothing is guessed."""
 
 import codecs
 import io
+import json
 import re
+from collections.abc import Callable
 
-_HEAD_BYTES = 4
-_CHUNK_BYTES = 1 << 16
-# The UTF-32 marks come first, because one starts with a UTF-16 mark. Unmarked UTF-16 must start with ASCII.
-_SIGNATURES = (
-    (rb"\xef\xbb\xbf", "utf-8-sig"),
-    (rb"\xff\xfe\0\0|\0\0\xfe\xff", "utf-32"),
-    (rb"\xff\xfe|\xfe\xff", "utf-16"),
-    (rb"([\s!-~]\0){2}", "utf-16-le"),
-    (rb"(\0[\s!-~]){2}", "utf-16-be"),
-)
+# Like `surrogateescape`, but also for the bytes below 0x80 that are invalid in UTF-16 and UTF-32.
+_KEEP_INVALID_BYTES = "exo.keep_invalid_bytes"
+_SURROGATE_OFFSET = 0xDC00
+NOT_TEXT = re.compile("[\0\udc00-\udcff]")
+"""An invalid byte from `open_text`, or a NUL. Binary data has NULs, as has UTF-16 without a byte order mark."""
+_MAX_STRAY_BYTES = 8
+"""In a short text. A longer one may have 1% more, which is less than the accented letters of a European language."""
+
+
+def _keep_invalid_bytes(error: UnicodeError) -> tuple[str, int]:
+    assert isinstance(error, UnicodeDecodeError), "only decoders use this handler"
+    return "".join(chr(_SURROGATE_OFFSET + byte) for byte in error.object[error.start : error.end]), error.end
+
+
+codecs.register_error(_KEEP_INVALID_BYTES, _keep_invalid_bytes)
 
 
 class TextError(ValueError):
@@ -25,91 +32,59 @@ class TextError(ValueError):
         self.column = len(preceding_text) - preceding_text.rfind("\n")
 
 
-def detect_encoding(head: bytes) -> str:
-    """Return the codec for text that starts with `head`. The codec removes any byte order mark."""
-    return next((encoding for signature, encoding in _SIGNATURES if re.match(signature, head)), "utf-8")
+def find_declared_encoding(head: bytes) -> str | None:
+    """Return the codec of the byte order mark that `head` starts with, if any. The codec removes the mark."""
+    encoding = json.detect_encoding(head)
+    return encoding if encoding in {"utf-8-sig", "utf-16", "utf-32"} else None
 
 
-def _normalize_newlines(text: str) -> str:
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+def open_text(stream: io.BufferedReader, encoding: str | None = None, *, keeps_ends: bool = False) -> io.TextIOWrapper:
+    """Decode a stream as it arrives. A byte order mark overrides `encoding`. Pass the text to `check_text`."""
+    encoding = find_declared_encoding(stream.peek(4)) or encoding or "utf-8"
+    return io.TextIOWrapper(stream, encoding, _KEEP_INVALID_BYTES, newline="" if keeps_ends else None)
 
 
-def decode_text(data: bytes, encoding: str | None = None) -> str:
+def check_text(text: str, encoding: str) -> None:
+    """Raise TextError if `open_text` decoded `text` from binary data or from another encoding."""
+    if match := NOT_TEXT.search(text):
+        cause = "NUL character" if match[0] == "\0" else f"invalid byte 0x{ord(match[0]) - _SURROGATE_OFFSET:02x}"
+        name = encoding.removesuffix("-sig").replace("utf", "UTF")
+        raise TextError(f"not {name} text: {cause}", text[: match.start()])
+
+
+def decode_text(data: bytes, escaper: "StrayByteEscaper | None" = None) -> str:
     """Decode text and convert its line endings to LF. Raises TextError for binary data or a legacy encoding."""
-    encoding = encoding or detect_encoding(data)
-    n_bits = encoding.split("-")[1]
-    problem = f"not UTF-{n_bits} text"
-    try:
-        text = _normalize_newlines(data.decode(encoding))
-    except UnicodeDecodeError as error:
-        preceding_text = _normalize_newlines(error.object[: error.start].decode(encoding, "replace"))
-        raise TextError(f"{problem}: invalid byte 0x{error.object[error.start]:02x}", preceding_text) from None
-    if "\0" in text:
-        raise TextError(f"{problem}: NUL character", text.partition("\0")[0])
-    return text.lstrip("\ufeff")
+    with open_text(io.BufferedReader(io.BytesIO(data))) as stream:
+        text = stream.read().lstrip("\ufeff")
+    if escaper:
+        text = escaper.escape(text, stream.encoding)
+    check_text(text, stream.encoding)
+    return text
+
+
+class StrayByteEscaper:
+    """Makes the few invalid bytes of piped UTF-8 visible, as in `caf\\xe9`, because a pipe cannot be saved again."""
+
+    def __init__(self, on_first_escape: Callable[[], None]) -> None:
+        self._on_first_escape = on_first_escape
+        self._n_characters = 0
+        self._n_stray_bytes = 0
+
+    def escape(self, text: str, encoding: str) -> str:
+        """Escape the pipe's next text. Binary data and text in another encoding are left for `check_text` to refuse."""
+        self._n_characters += len(text)
+        if "\0" in text or not encoding.startswith("utf-8"):
+            return text
+        n_new = NOT_TEXT.subn("", text)[1]
+        n_allowed = min(_MAX_STRAY_BYTES + self._n_characters // 100, self._n_characters // 4)
+        if not n_new or self._n_stray_bytes + n_new > n_allowed:
+            return text
+        if not self._n_stray_bytes:
+            self._on_first_escape()
+        self._n_stray_bytes += n_new
+        return text.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
 
 
 def replace_invalid_utf8(text: str) -> str:
     """Replace invalid UTF-8 bytes in command-line or terminal input with U+FFFD."""
     return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
-
-
-def _read_head(stream: io.BufferedReader) -> bytes:
-    """Read enough bytes to detect the encoding. Stop at a newline, since a pipe may pause after a short first line."""
-    head = stream.readline(_HEAD_BYTES)
-    # In UTF-16 and UTF-32, a newline is b"\n" plus NUL bytes, so `readline` may have stopped inside a character.
-    looks_like_utf16_or_32 = b"\0" in head or head.startswith(codecs.BOM_UTF16_LE)
-    may_be_half_a_newline = head == b"\n"  # UTF-16-LE text without a byte order mark may start with b"\n\0".
-    if looks_like_utf16_or_32 or may_be_half_a_newline:
-        head += stream.read(_HEAD_BYTES - len(head))
-    return head
-
-
-class Utf8Reader(io.RawIOBase):
-    """Transcodes a stream to UTF-8 without a byte order mark, as its data arrives.
-
-    Invalid input becomes invalid UTF-8, which the consumer reports with its line number.
-    """
-
-    def __init__(self, stream: io.BufferedReader) -> None:
-        """Take ownership of `stream` and read enough of it to detect the encoding."""
-        self._stream = stream
-        head = _read_head(stream)
-        codec = detect_encoding(head)
-        is_already_utf8 = codec in {"utf-8", "utf-8-sig"}
-        self._decoder = None if is_already_utf8 else codecs.getincrementaldecoder(codec)(errors="surrogatepass")
-        if codec != "utf-8":  # The head may be only a byte order mark, but a caller that peeks needs some text.
-            head += stream.read1(_CHUNK_BYTES)
-        self._output = memoryview(self._transcode(head.removeprefix(codecs.BOM_UTF8)))
-
-    def readable(self) -> bool:
-        return True
-
-    def close(self) -> None:
-        self._stream.close()
-        super().close()
-
-    def readinto(self, buffer: "bytearray | memoryview") -> int:  # type: ignore[override]
-        """Move transcoded bytes into `buffer` and return their count, which is 0 only at the end of the stream."""
-        while not self._output:
-            chunk = self._stream.read1(_CHUNK_BYTES)
-            self._output = memoryview(self._transcode(chunk))
-            if not chunk:
-                break
-        n = min(len(buffer), len(self._output))
-        buffer[:n] = self._output[:n]
-        self._output = self._output[n:]
-        return n
-
-    def _transcode(self, chunk: bytes) -> bytes:
-        """Convert a chunk to UTF-8. An empty chunk marks the end of the input.
-
-        A chunk that cannot be decoded becomes one invalid byte, and all later chunks pass through unchanged.
-        """
-        if self._decoder is None:
-            return chunk
-        try:
-            return self._decoder.decode(chunk, final=not chunk).encode("utf-8", "surrogatepass")
-        except UnicodeDecodeError:
-            self._decoder = None
-            return b"\xff"  # Never valid in UTF-8.

@@ -11,7 +11,7 @@ from pathlib import Path
 from exo_cli.engine.core.errors import AuthError, BadDataError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret, parse_secret
-from exo_cli.engine.system.filesystem.text import decode_text
+from exo_cli.engine.system.filesystem.text import TextError, decode_text
 from exo_cli.engine.system.home.paths import Paths, ensure_dir, find_paths, path_error
 
 # The log, vote and peer addresses are valid in one cluster only. The node ID and models outlive membership.
@@ -65,6 +65,8 @@ def read_secret(file: Path) -> Secret | None:
         raise AuthError(f"secret file {file} is accessible to other users", f"chmod 600 {quote(file)}")
     try:
         return parse_secret(decode_text(content).strip())
+    except TextError as error:
+        raise BadDataError(f"{file}:{error.line}: {error}; save it as UTF-8", f"file {quote(file)}") from None
     except ValueError as error:
         raise BadDataError(f"{file}: {error}", f"ls -l {quote(file)}") from None
 
