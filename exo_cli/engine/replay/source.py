@@ -7,14 +7,11 @@ import json
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from http.client import HTTPException, HTTPResponse
-from io import BytesIO
+from contextlib import ExitStack, contextmanager, suppress
+from io import BufferedReader, BytesIO
 from pathlib import Path
 from typing import BinaryIO, ClassVar, NamedTuple, TypeVar, cast
-from urllib.error import HTTPError, URLError
 from urllib.parse import urlsplit
-from urllib.request import Request, urlopen
 
 from pydantic import ValidationError
 
@@ -44,6 +41,8 @@ from exo_cli.engine.log.sources import (
 )
 from exo_cli.engine.log.upstream import RawUpstreamEvent, read_upstream_events
 from exo_cli.engine.system.filesystem.files import quote_path
+from exo_cli.engine.system.json_http import send_request
+from exo_cli.engine.system.serve_address import is_loopback
 
 # Applies to each read, since downloading a large log can take longer.
 READ_TIMEOUT_SECONDS = 20.0
@@ -77,7 +76,8 @@ class UpstreamClient:
         if not _parse_hostname(url):
             raise UsageError(f"no host in {url!a}", "exo replay http://localhost:52415")
         self.url = url.rstrip("/").removesuffix("/events").removesuffix("/state")
-        self._events: HTTPResponse | None = None
+        self._events: BufferedReader | None = None
+        self._cleanup = ExitStack()
         with _translate_network_errors(self.url), self._get("/state") as response:
             body = response.read(STATE_LIMIT_BYTES)
         try:
@@ -89,14 +89,15 @@ class UpstreamClient:
             raise self.make_bad_response_error("/state", str(error).splitlines()[0]) from None
 
     def read(self, n_bytes: int = -1) -> bytes:
-        """Read bytes from `/events`, sending the request on the first call."""
+        """Read up to `n_bytes` from `/events`, sending the request on the first call."""
         with _translate_network_errors(self.url):
-            self._events = self._events or self._get("/events")
-            return self._events.read(n_bytes)
+            self._events = self._events or self._cleanup.enter_context(self._get("/events"))
+            with suppress(ConnectionError):  # The fold reports how far a broken stream got.
+                return self._events.read1(n_bytes)
+        return b""
 
     def close(self) -> None:
-        if self._events is not None:
-            self._events.close()
+        self._cleanup.close()
 
     def make_truncated_error(self, index: int) -> UnavailableError:
         """Build the error for an event stream that ends before the state's index."""
@@ -111,13 +112,18 @@ class UpstreamClient:
             f"curl {quote(self.url + path)}",
         )
 
-    def _get(self, path: str) -> HTTPResponse:
-        request = Request(self.url + path, headers={"Accept": "application/json"})
-        try:
-            return cast("HTTPResponse", urlopen(request, timeout=READ_TIMEOUT_SECONDS))
-        except HTTPError as error:
-            error.close()
-            raise self.make_bad_response_error(path, f"HTTP {error.code}") from None
+    @contextmanager
+    def _get(self, path: str) -> Iterator[BufferedReader]:
+        with send_request(
+            self.url + path,
+            connect_seconds=READ_TIMEOUT_SECONDS,
+            read_seconds=READ_TIMEOUT_SECONDS,
+            uses_proxy=not is_loopback(_parse_hostname(self.url) or ""),
+            follows_redirects=True,
+        ) as response:
+            if response.status != 200:
+                raise self.make_bad_response_error(path, f"HTTP {response.status}")
+            yield response.body
 
 
 @contextmanager
@@ -125,9 +131,8 @@ def _translate_network_errors(url: str) -> Iterator[None]:
     """Convert network and HTTP errors to a one-line UnavailableError."""
     try:
         yield
-    except (OSError, HTTPException, ValueError) as error:
-        cause = error.reason if isinstance(error, URLError) else error
-        reason = str(cause) or type(error).__name__
+    except (OSError, ValueError) as error:
+        reason = str(error) or type(error).__name__
         raise UnavailableError(f"cannot reach {url}: {reason}", f"curl {quote(url)}/state") from None
 
 

@@ -6,10 +6,9 @@ A node contacts only the servers that have such a file in its own data directory
 import socket
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from http.client import HTTPConnection, HTTPResponse, HTTPSConnection
+from io import BufferedReader
 from pathlib import Path
 from typing import Any, Literal, Self
-from urllib.parse import urlsplit
 
 from pydantic import Field
 
@@ -98,21 +97,25 @@ class RemoteServer(ServerProfile):
         route: str,
         body: Mapping[str, object] | None,
         on_connect: Callable[[socket.socket], None] = lambda _: None,
-    ) -> Iterator[HTTPResponse]:
-        """POST `body`, or else GET, and yield a successful response. `on_connect` gets the socket, for hanging up."""
-        url = urlsplit(self.url)
-        connection_type = HTTPSConnection if url.scheme == "https" else HTTPConnection
-        connection = connection_type(url.netloc, timeout=REPLY_SECONDS)
-        connection.connect()
-        connection.sock.settimeout(REPLY_SECONDS if body is None else COMPUTE_SECONDS)
-        on_connect(connection.sock)
-        with send_request(connection, url.path + route, body, self.key) as response:
+    ) -> Iterator[BufferedReader]:
+        """POST `body`, or else GET, and yield the body of a successful response. No proxy or redirect gets the key.
+
+        `on_connect` gets the socket, for hanging up.
+        """
+        with send_request(
+            self.url + route,
+            body,
+            key=self.key,
+            connect_seconds=REPLY_SECONDS,
+            read_seconds=REPLY_SECONDS if body is None else COMPUTE_SECONDS,
+            on_connect=on_connect,
+        ) as response:
             if response.status != 200:
                 reply = {}
                 with suppress(OSError):
-                    reply = parse_object(response.read(MAX_REPLY_BYTES))
+                    reply = parse_object(response.body.read(MAX_REPLY_BYTES))
                 raise StatusError(response.status, self.read_error(reply))
-            yield response
+            yield response.body
 
     def read_error(self, reply: Mapping[str, Any]) -> str:
         """Return the message of an error in any server's format, without the key."""

@@ -20,6 +20,7 @@ from exo_cli.engine.system.server_probe import identify_server, poll_model, run_
 from tests.support.builders import make_instance
 from tests.support.fake_chat_server import HANG, make_event, serve_chat
 from tests.support.fake_servers import serve_fake
+from tests.support.ports import free_port
 from tests.support.tool_calls import render_call
 
 HELLO = (ChatMessage(role="user", content="Hello"),)
@@ -140,6 +141,12 @@ def test_silent_request_shows_signs_of_life_and_cancelling_it_hangs_up(engine, s
     while GenerationResult("cancelled") not in outputs:
         outputs += (output for _, output in engine.step())
     assert server.has_hung_up.wait(60)
+
+
+def test_no_proxy_gets_the_key(engine, server, monkeypatch):
+    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{free_port()}")
+    monkeypatch.setenv("no_proxy", "")
+    assert generate(engine)[-1].reason == "stop"
 
 
 @pytest.mark.parametrize("status", [307, 401, 404, 429])

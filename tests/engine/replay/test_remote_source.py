@@ -61,6 +61,13 @@ def test_remote_events_fold_to_remote_state(name):
         assert replay(f"{url}/")["exit_code"] == 0
 
 
+def test_loopback_server_is_reached_without_the_proxy(monkeypatch):
+    with serve_responses({}) as proxy, serve_responses(make_responses("clean.bin")) as url:
+        monkeypatch.setenv("http_proxy", proxy)
+        monkeypatch.setenv("no_proxy", "")
+        assert replay(url)["revision"] == 77
+
+
 def test_events_newer_than_remote_state_are_ignored():
     with serve_responses(make_responses("clean.bin", n_extra=5)) as url:
         result = replay(url)

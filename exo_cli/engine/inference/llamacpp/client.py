@@ -6,12 +6,14 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from pydantic_core import to_json
+
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.system.json_http import parse_object, send_request
+from exo_cli.engine.system.json_http import parse_object
 
 _DRAIN_BYTES = 1 << 15
 _BURST_SECONDS, _MAX_BURST_BYTES = 0.1, 8192
@@ -139,12 +141,16 @@ class ServerClient:
         self, route: str, body: Mapping[str, object] | None
     ) -> Iterator[tuple[http.client.HTTPResponse, _BurstSocket]]:
         """POST `body`, or else GET, on a new connection. Yield the response and the socket, for hanging up early."""
+        data = None if body is None else to_json(body)  # `json` is slow on a long prompt's token IDs.
+        headers = {"Content-Type": "application/json", "Connection": "close"}
         try:
-            with _BurstSocket(socket.AF_UNIX) as connection:
+            with _BurstSocket(socket.AF_UNIX) as connection, closing(http.client.HTTPConnection("localhost")) as client:
                 connection.connect(str(self._socket_path))
-                client = http.client.HTTPConnection("localhost")
                 client.sock = connection  # The client closes it early, but that waits for the response to close too.
-                with send_request(client, route, body) as response:
+                client.request("GET" if data is None else "POST", route, data, headers)
+                with client.getresponse() as response:
                     yield response, connection
         except OSError as error:
             raise ConnectionError(f"{route}: {error}") from error
+        except http.client.HTTPException as error:
+            raise ConnectionError(f"{route}: the response is incomplete, or is not HTTP") from error

@@ -94,14 +94,24 @@ def open_private(path: Path, mode: str) -> io.FileIO:
 
 
 @contextmanager
-def exclusive_lock(path: Path) -> Iterator[None]:
-    """Hold a persistent lock file, without following symlinks. Raises BlockingIOError if it is already held."""
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
+def exclusive_lock(path: Path, *, waits: bool = False) -> Iterator[None]:
+    """Hold a `flock` on an owner-only file, without following symlinks.
+
+    Raises BlockingIOError if it is already held, unless this `waits`, and FileNotFoundError if its directory is gone.
+    """
+    from filelock import FileLock, Timeout  # Slow to import.
+
+    path.parent.stat()  # filelock would create it.
+    # A soft lock would outlive a killed process. A holder may be released by another thread.
+    lock = FileLock(path, mode=0o600, blocking=waits, fallback_to_soft=False, thread_local=False)
     try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock.acquire()
+    except Timeout:
+        raise BlockingIOError(errno.EWOULDBLOCK, "locked by another process", str(path)) from None
+    try:
         yield
     finally:
-        os.close(fd)
+        lock.release()
 
 
 def create_once(target: Path, create: Callable[[Path], None]) -> Path:
@@ -142,28 +152,18 @@ def clean_up_partial(target: Path) -> bool:
 
 @contextmanager
 def lock_target(target: Path, mode: str, flock_flags: int) -> Iterator[None]:
-    """Hold a `flock` on the hidden lock file beside `target`, opened with `mode`. The file is deleted on release.
+    """Hold `exclusive_lock` on the hidden lock file beside `target`, and delete that file on release.
 
-    A waiter may therefore lock a file that was just deleted, which excludes no one. It then retries with the new file.
+    With the mode "r", the file must exist. Without `LOCK_NB` among the flags, this waits for the lock.
     """
     path = target.parent / f".{target.name}.lock"
-    while True:
-        with path.open(mode) as lock:
-            fcntl.flock(lock, flock_flags)
-            if not _is_same_file(lock.fileno(), path):
-                continue
-            try:
-                yield
-            finally:
-                path.unlink(missing_ok=True)
-            return
-
-
-def _is_same_file(fd: int, path: Path) -> bool:
-    try:
-        return os.path.samestat(os.fstat(fd), path.stat())
-    except FileNotFoundError:
-        return False
+    if mode == "r":
+        path.stat()
+    with exclusive_lock(path, waits=not flock_flags & fcntl.LOCK_NB):
+        try:
+            yield
+        finally:
+            path.unlink(missing_ok=True)  # A waiter that has locked the deleted file notices, and tries again.
 
 
 def list_staging_dirs(target: Path) -> list[Path]:
@@ -215,6 +215,9 @@ def parse_json_object(text: bytes, name: str) -> dict[str, object]:
     except json.JSONDecodeError as error:
         cause = explain_json_error(error)
         raise ValueError(f"{name}:{cause.line}:{cause.column}: invalid JSON: {cause}") from None
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"{name}:{line}: not {error.encoding.upper()} text; save it as UTF-8") from None
     except ValueError as error:
         raise ValueError(f"{name}: invalid JSON: {error}") from None
     if not isinstance(value, dict):

@@ -96,6 +96,23 @@ def test_failed_atomic_write_removes_the_temporary_file(tmp_path):
     assert list(tmp_path.glob("file*")) == [path]
 
 
+def test_lock_is_private_and_creates_no_folder(tmp_path):
+    with exclusive_lock(tmp_path / "lock"):
+        assert (tmp_path / "lock").stat().st_mode & 0o777 == 0o600
+    with pytest.raises(FileNotFoundError), exclusive_lock(tmp_path / "removed/lock"):
+        pass
+    assert not (tmp_path / "removed").exists()
+
+
+def test_lock_and_a_plain_flock_exclude_each_other(tmp_path):
+    with (tmp_path / "lock").open("w") as file:
+        with exclusive_lock(tmp_path / "lock"), pytest.raises(BlockingIOError):
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with pytest.raises(BlockingIOError), exclusive_lock(tmp_path / "lock"):
+            pass
+
+
 def test_exclusive_lock_rejects_a_second_holder_until_released(tmp_path):
     for _ in range(2):
         with exclusive_lock(tmp_path / "lock"), pytest.raises(BlockingIOError), exclusive_lock(tmp_path / "lock"):
