@@ -49,7 +49,7 @@ def measure_batch_peak(home: Home, folder: Path, n_rows: int) -> int:
 
 
 def measure_batch(folder: Path) -> Iterator[Measurement]:
-    (folder / "script").write_text("seats 16\necho\n")
+    (folder / "script").write_text("slots 16\necho\n")
     with closing(Home(folder / "home", folder / "scratch")) as home:
         home.start("--no-fsync", engine=folder / "script")
         small, large = (measure_batch_peak(home, folder, n_rows) for n_rows in (30_000, 300_000))

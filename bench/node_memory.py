@@ -43,7 +43,7 @@ def read_rss_mib(home: Home) -> float:
 def run() -> Iterator[Measurement]:
     with tempfile.TemporaryDirectory() as root, ExitStack() as stack:
         script = Path(root, "script")
-        script.write_text(f"seats {N_CLIENTS}\nrepeat 3 token x\n")
+        script.write_text(f"slots {N_CLIENTS}\nrepeat 3 token x\n")
         factory = HomeFactory(Path(root), stack)
         serving, forwarding = homes = factory.create(), factory.create()
         serving.start(name="serving")

@@ -60,7 +60,7 @@ def run() -> list[Measurement]:
         second.start(peer=first)
         wait_until(lambda: len(second.nodes()) == len(nodes), "two nodes")
         script = Path(temp_dir) / "script"
-        script.write_text(f'seats {STREAMS}\nrate {RATE}\nrepeat {RATE * SECONDS} token "w "\n')
+        script.write_text(f'slots {STREAMS}\nrate {RATE}\nrepeat {RATE * SECONDS} token "w "\n')
         first.place("m", script)
         first_has_runner = first.runners()[0]["node_id"] == (first.show() or {})["node_id"]
         local, remote = (first, second) if first_has_runner else (second, first)

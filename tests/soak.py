@@ -43,7 +43,7 @@ class Soak:
         self.seed, self.rng, self.history = seed, random.Random(seed), History()
         directory.mkdir(exist_ok=True)
         self.script = directory / "script.txt"
-        self.script.write_text('seats 8\nrate 50\nrepeat forever token "w{n} "\n')
+        self.script.write_text('slots 8\nrate 50\nrepeat forever token "w{n} "\n')
         self.homes = [
             Home(directory / f"n{n}", directory / f"s{n}", directory / "cache", forks=True) for n in range(NODES)
         ]

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 @pytest.fixture(scope="module")
 def home(new_home, script):
     home = new_home()
-    home.start(engine=script("seats 4", "echo"))
+    home.start(engine=script("slots 4", "echo"))
     return home
 
 

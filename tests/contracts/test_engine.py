@@ -20,7 +20,7 @@ from tests.support.resumption import assert_resumes_anywhere, deliver, run_attem
 from tests.support.tiers import sample
 
 LAYERS, CONTEXT = 2, 512
-SCRIPT = 'seats 8\nrate 2000\nrepeat forever token "w{n} "'
+SCRIPT = 'slots 8\nrate 2000\nrepeat forever token "w{n} "'
 REAL_ENGINES = (*BACKEND_ENVS, "mlx")
 
 

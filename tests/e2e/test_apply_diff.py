@@ -107,7 +107,7 @@ def test_concurrent_runs_from_two_nodes_converge(new_home, script):
 
 @pytest.mark.explore
 def test_edits_converge_among_drains_and_losses_and_end_no_answer(new_home, script):
-    engine, desk, lap = script("seats 8", "rate 10", 'repeat 100 token "w{n} "'), new_home(), new_home()
+    engine, desk, lap = script("slots 8", "rate 10", 'repeat 100 token "w{n} "'), new_home(), new_home()
     desk.start(engine=engine, name="desk")
     lap.start(engine=engine, name="lap", peer=desk)
     hosts = {node["node_id"]: node["name"] for node in desk.nodes()}

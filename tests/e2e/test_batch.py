@@ -26,7 +26,7 @@ def requests_file(homes_root):
 @pytest.fixture(scope="module")
 def home(new_home, script, requests_file):
     home = new_home()
-    home.start(engine=script("seats 4", f"record {requests_file}", "echo"))
+    home.start(engine=script("slots 4", f"record {requests_file}", "echo"))
     home.exo("place", "echo").ok()
     return home
 
@@ -286,8 +286,8 @@ def test_only_pending_rows_wait_for_the_model_and_its_failure_ends_the_job(new_h
     home.exo(*argv, stdin="a\nb").failed(7, "broken weights")
 
 
-def test_job_yields_a_seat_excludes_a_second_copy_and_stops_on_ctrl_c(home, script, tmp_path):
-    instance_id = home.place("slow", script("seats 3", "request 3:", "echo", "always:", "block"))
+def test_job_yields_a_slot_excludes_a_second_copy_and_stops_on_ctrl_c(home, script, tmp_path):
+    instance_id = home.place("slow", script("slots 3", "request 3:", "echo", "always:", "block"))
     argv = ("batch", "-", "--out", tmp_path / "out.jsonl", "-m", "slow")
     job = home.spawn(*argv, stdin="row\n" * 40)
     wait_until(lambda: len(home.call("tasks")["items"]) > 3, "queued rows")
@@ -301,7 +301,7 @@ def test_job_yields_a_seat_excludes_a_second_copy_and_stops_on_ctrl_c(home, scri
 
 @pytest.mark.slow
 def test_spread_uses_another_node_for_the_length_of_the_job(home, new_home, script, tmp_path):
-    engine = script("seats 2", "sleep 0.2", "echo")
+    engine = script("slots 2", "sleep 0.2", "echo")
     other = new_home()
     other_id = other.start(peer=home)["node_id"]
     instance_id = home.place("wide", engine, nodes=[home.show()["node_id"]])

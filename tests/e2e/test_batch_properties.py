@@ -32,7 +32,7 @@ def log(homes_root):
 @pytest.fixture(scope="module")
 def home(new_home, script, log):
     home = new_home()
-    home.start("--no-fsync", engine=script("seats 3", f"record {log}", "sleep 0.01", "echo"))
+    home.start("--no-fsync", engine=script("slots 3", f"record {log}", "sleep 0.01", "echo"))
     return home
 
 

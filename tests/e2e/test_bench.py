@@ -51,7 +51,7 @@ def test_reports_invalid_options_and_failed_requests(home, script):
 
 
 def test_warns_about_other_requests(home, script):
-    home.place("one", script("seats 4", "repeat forever token x", "request 1:", "token waiting", "block"))
+    home.place("one", script("slots 4", "repeat forever token x", "request 1:", "token waiting", "block"))
     home.spawn("chat", "hi", "--no-stdin").wait_for_output("waiting")
     assert "other requests" in bench(home)[-1]["warnings"][0]
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.long
 def home(new_home, script):
     """A home with no running node and a scripted default engine."""
     home = new_home()
-    file = script("seats 2", "rate 100", 'repeat forever token "w{n} "')
+    file = script("slots 2", "rate 100", 'repeat forever token "w{n} "')
     home.environment["EXO_ENGINE"] = f"scripted:{file}"
     yield home
     for process in find_home_processes(home):

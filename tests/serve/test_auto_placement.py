@@ -52,7 +52,7 @@ def home(homes_root):
     """A node whose models take a moment to load."""
     home = Home(homes_root / "placing", homes_root / "placing-scratch", homes_root / "cache", forks=True)
     script = homes_root / "placing.txt"
-    script.write_text("seats 4\non load sleep 1\necho\n")
+    script.write_text("slots 4\non load sleep 1\necho\n")
     home.start(engine=script)
     yield home
     home.close()

@@ -83,7 +83,7 @@ async def test_address_tells_anonymous_clients_apart(identify, monkeypatch):
 @pytest.mark.long
 async def test_newcomers_get_a_queue_place_and_the_next_slot(homes_root, context, api, tmp_path):
     home = Home(homes_root / "fair", homes_root / "fair-scratch", homes_root / "cache", forks=True)
-    (script := tmp_path / "script.txt").write_text("seats 2\nblock\nrequest 3:\necho\nrequest 4:\necho\n")
+    (script := tmp_path / "script.txt").write_text("slots 2\nblock\nrequest 3:\necho\nrequest 4:\necho\n")
     context.node = AsyncClient(Endpoint(f"unix:{home.paths.control_socket}"))
     batch, chats = [], []
 

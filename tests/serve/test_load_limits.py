@@ -21,7 +21,7 @@ def server(homes_root):
     home = Home(homes_root / "loads", homes_root / "loads-scratch", homes_root / "cache", forks=False)
     script, endless, keys = (homes_root / name for name in ("loads.txt", "endless.txt", "keys"))
     script.write_text("token hi\n")
-    endless.write_text(f"seats 2\nrepeat forever token {'x' * 4000}\n")
+    endless.write_text(f"slots 2\nrepeat forever token {'x' * 4000}\n")
     keys.touch(0o600)
     keys.write_text("owner\nguest:visitor\n")
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)

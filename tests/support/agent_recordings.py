@@ -75,7 +75,7 @@ def list_turns(agent):
 
 
 def write_script(agent, recording):
-    lines = ["seats 4", f"record {recording}", token('{"title": "A title"}')]
+    lines = ["slots 4", f"record {recording}", token('{"title": "A title"}')]
     for prompt, steps in list_turns(agent).items():
         cue = prompt
         for text, *calls in steps:

@@ -23,7 +23,7 @@ in `block hard`. A script has one directive per line; blank lines and lines star
     layers N            report N layers as loaded (load phase only)
     once FILE DIRECTIVE create FILE and run DIRECTIVE unless FILE exists, so that a restarted process skips it
 
-    seats N             set the maximum number of concurrent requests (default 1)
+    slots N             set the maximum number of concurrent requests (default 1)
     record FILE         append each chat request to FILE as a line of JSON, prompt included
     on PHASE DIRECTIVE  run DIRECTIVE during connect, load, warmup, follow, check (of health) or stop
 
@@ -157,7 +157,7 @@ class Script:
 def parse_script(lines: Iterable[str], rank: int) -> Script:
     """Parse a script, in the syntax of the module docstring, for one `rank`. Raises EngineError for an invalid line.
 
-    Directives in another rank's section are validated and then dropped. `record` and `seats` are settings of the whole
+    Directives in another rank's section are validated and then dropped. `record` and `slots` are settings of the whole
     script, so they apply in any section.
     """
     script = Script()
@@ -179,9 +179,9 @@ def parse_script(lines: Iterable[str], rank: int) -> Script:
                 applies_to_rank = True
             elif line.startswith("record "):
                 script.recording = Path(line.removeprefix("record ").strip())
-            elif line.startswith("seats "):
-                seats = _parse_number("seats", line.removeprefix("seats ").strip())
-                script.max_concurrent_requests = max(1, int(seats))
+            elif line.startswith("slots "):
+                slots = _parse_number("slots", line.removeprefix("slots ").strip())
+                script.max_concurrent_requests = max(1, int(slots))
             elif line.startswith("on "):
                 phase, directive = _parse_phase_directive(line.removeprefix("on ").strip())
                 if applies_to_rank:
