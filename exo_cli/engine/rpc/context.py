@@ -6,6 +6,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from exo_cli.engine.core.cards import ModelCard
     from exo_cli.engine.core.consensus.effects import Now
     from exo_cli.engine.core.consensus.replica import Replica
     from exo_cli.engine.core.errors import ExoError
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from exo_cli.engine.core.tasks import ChatParams, TransferResult
     from exo_cli.engine.dataplane.requests import RequestManager
     from exo_cli.engine.log.contract import EventLog
-    from exo_cli.engine.rpc.reloader import Reloader
     from exo_cli.engine.runner.protocol import Memory
     from exo_cli.engine.store.models import ModelStore
     from exo_cli.engine.system.home.paths import Paths
@@ -67,6 +67,12 @@ class DiscoveryView(Protocol):
     def status_item(self) -> "rpc.Discovery": ...
 
 
+class ReloaderView(Protocol):
+    """What reloads the instances whose files have changed; see `reloader.py`."""
+
+    def start(self, instance: "Instance", changes: "dict[ModelCard, str]") -> "rpc.Fault": ...
+
+
 class RpcContext(ModelHost, Protocol):
     """A running node."""
 
@@ -76,12 +82,13 @@ class RpcContext(ModelHost, Protocol):
     paths: "Paths"
     secret: "Secret"  # The cluster secret, or else the user's key, which must never leave the machine.
     has_cluster_secret: bool
-    reloader: "Reloader"
     replica: "Replica"
     requests: "RequestManager"
 
     @property
     def address(self) -> str: ...
+    @property
+    def reloader(self) -> ReloaderView: ...
     @property
     def discovery(self) -> DiscoveryView: ...
     @property

@@ -221,6 +221,7 @@ async def plan_placement(monkeypatch, card, headers, engine, **facts):
     store = SimpleNamespace(
         names=set,
         presets={},
+        locations=[],
         resolve=returning(card),
         check_import=returning(None),
         gguf_headers=returning(headers),
