@@ -91,8 +91,8 @@ async def show_tag(context: ServerContext, exchange: Exchange) -> None:
     sampling = info.get("sampling", {}) | (item.get("sampling") or {})
     if sampling:
         definition["parameters"] = describe_ollama_model({**item, "sampling": sampling})["parameters"]
-    if exchange.caller.is_guest:  # A preset's base model, adapter and draft may be paths.
-        definition = describe_ollama_model({"model": name, "sampling": sampling, "system": item.get("system")})
+    if exchange.caller.is_guest:  # A preset's prompts are private, and its base model, adapter and draft may be paths.
+        definition = describe_ollama_model({"model": name, "sampling": sampling})
     await exchange.reply(200, ollama_models.format_model_details(instance, info) | definition)
 
 

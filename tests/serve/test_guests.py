@@ -150,3 +150,12 @@ async def test_slow_reader_outlasts_idle_connections(few_connections, fake, cont
             await stack.enter_async_context(api.connect())
         assert (await api.request("GET", "/health", x_api_key="visitor")).status == 200
         assert b"".join([data async for data in slow.stream]).endswith(b"}")
+
+
+@pytest.mark.parametrize("source", ["preset", "ollama"])
+async def test_only_the_owner_is_shown_a_system_prompt_and_messages(fake, api, source):
+    prompts = {"system": "attic", "messages": [{"role": "user", "content": "attic"}]}
+    fake.methods["models"] = reply_with({"items": [{"model": "m", "source": source, "from": "base", **prompts}]})
+    owner = await api.request("POST", "/api/show", {"model": "m"}, x_api_key="owner")
+    guest = await api.request("POST", "/api/show", {"model": "m"}, x_api_key="visitor")
+    assert (b"attic" in owner.data, b"attic" in guest.data, guest.status) == (True, False, 200)

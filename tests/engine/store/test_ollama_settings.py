@@ -5,14 +5,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from exo_cli.engine.core.errors import InfeasibleError
+from exo_cli.engine.core.errors import AuthError, InfeasibleError
+from exo_cli.engine.core.events import InstanceCreated
+from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.replay.export import create_redactor
+from exo_cli.engine.rpc.handlers.generate import _apply_preset
 from exo_cli.engine.rpc.handlers.models import LocalModelHandlers
 from exo_cli.engine.store.presets import Preset
 from tests.engine.core.test_gguf import STRING, make_gguf, make_metadata
 from tests.engine.store.test_external_gguf import write_file
 from tests.engine.store.test_locations import make_store
+from tests.support.builders import make_instance, make_record
 from tests.support.fake_hub import sha256
 
 JINJA = "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>{% endfor %}"
@@ -93,3 +98,21 @@ async def test_template_of_a_pulled_model_is_accepted_also_where_it_is_inherited
     create_model(tmp_path, "official", template=TRANSLATOR, is_pulled=True)
     create_model(tmp_path, "mine", template=TRANSLATOR, system="Be brief.")
     assert [item["state"] for item in await list_items(tmp_path)] == ["complete", "complete"]
+
+
+async def test_prompts_reach_neither_a_redacted_log_nor_a_guest(tmp_path):
+    create_model(tmp_path, "mine", system="Be a pirate.", messages=EXAMPLES)
+    card = await make_store(tmp_path).resolve("ollama/mine")
+    record = make_record(InstanceCreated(instance=make_instance(card=card)))
+    state = apply_to_copy(State(), record)
+    redactor = create_redactor()
+    redacted = redactor.redact_record(record).model_dump_json() + json.dumps(redactor.redact_state(state).dump())
+    for secret in ("pirate", "Ahoy"):
+        assert (secret in record.model_dump_json(), secret in redacted) == (True, False)
+
+    chat = ChatParams(messages=({"role": "user", "content": "Who?"},))
+    query = ChatParams(messages=chat.messages, tokenizer_query={"form": "text"})
+    preset, guest = Preset.of_model(card), {"stored_only": True}
+    assert _apply_preset(preset, query, {}).messages == _apply_preset(preset, chat, guest).messages != chat.messages
+    with pytest.raises(AuthError, match="a guest cannot read"):
+        _apply_preset(preset, query, guest)

@@ -27,6 +27,7 @@ from exo_cli.engine.core.chunks import (
 )
 from exo_cli.engine.core.conversations import Turn
 from exo_cli.engine.core.errors import (
+    AuthError,
     BadStateError,
     ExoError,
     InfeasibleError,
@@ -162,7 +163,7 @@ class GenerationHandlers:
             params = {**params, "model": model}
         preset = await find_preset(self._node, model)
         if preset and isinstance(request, ChatParams):
-            request = preset.apply_defaults(request, _choice_index(params))
+            request = _apply_preset(preset, request, params)
         check_generation(request)
         client_id = _derive_client_id(params, self._client_salt)
         request = request.model_copy(update={"client_id": client_id, "cache_salt": _derive_cache_salt(params)})
@@ -193,7 +194,7 @@ class _Generation:
         self._emit = progress.emit
         self._model = params.get("model")
         self._client = _client_name(params)
-        self._choice_index = _choice_index(params)
+        self._params = params
         self._reports_progress = bool(params.get("report_progress"))
         self._truncates = bool(cast("rpc.ChatRequest", params).get("truncate"))
         placement = _select_placement_options(params)
@@ -219,7 +220,7 @@ class _Generation:
         route = await self._route()
         self._load_seconds = trio.current_time() - started_at
         if (own_preset := Preset.of_model(route.instance.model_card)) and isinstance(self._request, ChatParams):
-            self._request = own_preset.apply_defaults(self._request, self._choice_index)
+            self._request = _apply_preset(own_preset, self._request, self._params)
         n_dropped = 0
         if self._truncates and isinstance(self._request, ChatParams):
             route, n_dropped = await self._fit_request(self._request, route)
@@ -538,9 +539,14 @@ def _select_placement_options(params: rpc.RoutingParams) -> rpc.PlaceParams:
     return cast("rpc.PlaceParams", {key: value for key, value in options.items() if key in known_keys})
 
 
-def _choice_index(params: rpc.RoutingParams) -> int:
+def _apply_preset(preset: Preset, chat: ChatParams, params: rpc.RoutingParams) -> ChatParams:
+    """Fill in a request from a preset. Raises AuthError if a guest would get the preset's prompts back."""
     index = cast("rpc.ChatRequest", params).get("choice_index")
-    return index if isinstance(index, int) else 0
+    completed = preset.apply_defaults(chat, index if isinstance(index, int) else 0)
+    is_guest = params.get("stored_only")
+    if is_guest and chat.tokenizer_query and completed.messages != chat.messages:
+        raise AuthError("a guest cannot read a model's system prompt or messages", code="guest_key")
+    return completed
 
 
 def _client_name(params: rpc.RoutingParams) -> str:
