@@ -7,8 +7,9 @@ from pathlib import Path
 from exo_cli.engine.system.filesystem.file_identity import identify_file
 from exo_cli.engine.system.filesystem.files import remove_files
 
-_FORMAT_VERSION = 3
+_FORMAT_VERSION = 4
 """Part of the cache key. Increment it when the converter's output changes."""
+_FIRST_VERSION_WITH_CTIME = 4
 FOLDER_NAME = re.compile(r".*-[0-9a-f]{16}(-native)?")
 _FILE_NAME = r"(config|tokenizer|tokenizer_config|model\.safetensors\.index)\.json|model(-layers-[-0-9]*)?\.safetensors"
 _ENTRY_NAME = re.compile(rf"{_FILE_NAME}|\.({_FILE_NAME})\.(lock|draft-.*)|\.replaced\.json|\.[0-9]+\.tmp")
@@ -34,11 +35,13 @@ def cache_names(parts: list[Path]) -> list[str]:
 def _cache_name(parts: list[Path], version: int) -> str:
     """Return the directory name of one conversion: the file's stem and a hash. Raises OSError.
 
-    The hash covers only the version and each part's path, size and mtime. Adding to it would rename existing
-    conversions, whose names are also the keys of their saved prefix caches.
+    The hash covers the version and each part's path, size, mtime and ctime. Only the ctime shows that a file was
+    replaced by one of equal size and mtime. The name is also the key of the model's saved prefix caches.
     """
     identities = [(part.resolve(), identify_file(part)) for part in parts]
     key = "".join(f"{path}\x1f{identity.size_bytes}\x1f{identity.mtime_ns}\x1f" for path, identity in identities)
+    if version >= _FIRST_VERSION_WITH_CTIME:
+        key += "".join(f"{identity.ctime_ns}\x1f" for _, identity in identities)
     digest = hashlib.sha256(f"{key}{version}".encode()).hexdigest()
     safe_stem = re.sub(r"[^A-Za-z0-9._-]", "_", parts[0].stem)
     return f"{safe_stem[:64]}-{digest[:16]}"

@@ -1,5 +1,6 @@
 """A runner fails if its own minimal request fails, and never because of a client's request."""
 
+import queue
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -7,6 +8,7 @@ import pytest
 
 from exo_cli.engine.core.chunks import Usage
 from exo_cli.engine.inference import EngineError, GenerationResult, GroupLostError, TextDelta
+from exo_cli.engine.inference.llamacpp.engine import LlamaCppEngine
 from exo_cli.engine.inference.llamacpp.mapped_files import MappedFiles
 from exo_cli.engine.runner.health import MAX_SHORTAGES, HealthCheckError
 from exo_cli.engine.runner.protocol import Done, Generate
@@ -122,3 +124,16 @@ def test_mapped_weights_are_lost_by_a_write_but_not_by_a_rename(tmp_path):
         original.write_text("other weights")
         with pytest.raises(GroupLostError, match="overwritten"):
             mapped.check()
+
+
+def test_no_output_leaves_the_engine_after_its_mapped_weights_were_overwritten(tmp_path):
+    (file := tmp_path / "m.gguf").write_text("weights")
+    with ExitStack() as resources:
+        engine = SimpleNamespace(_mapped_files=MappedFiles([file], resources), _outputs=queue.Queue(), _poll_seconds=1)
+        engine._outputs.put(("t", "right"))
+        outputs = LlamaCppEngine.step(engine)
+        assert next(outputs) == ("t", "right")
+        file.write_text("other weights")
+        engine._outputs.put(("t", "wrong"))
+        with pytest.raises(GroupLostError, match="overwritten"):
+            next(outputs)

@@ -331,6 +331,7 @@ class LlamaCppEngine:
             return
         self._poll_seconds = _MIN_POLL_SECONDS
         while True:
+            self._mapped_files.check()  # This output may have been computed since the last check.
             if isinstance(output, GroupLostError):
                 raise output
             if isinstance(output, GenerationResult | Exception):

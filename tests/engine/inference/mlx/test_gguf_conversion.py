@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import os
 import tracemalloc
 from types import SimpleNamespace
 
@@ -200,7 +201,16 @@ def test_cards_with_expanded_sizes_still_match_their_files(tmp_path):
     assert gguf_matches_card(file, read_gguf(file, "m")[0].model_copy(update=sizes))
 
 
-@pytest.mark.parametrize("version", [1, 2])
+def test_file_of_equal_size_and_mtime_is_converted_again(tmp_path):
+    file = write_llama_gguf(tmp_path)
+    old_stat = file.stat()
+    old_layer = (convert_gguf_cached(tmp_path / "cache", file) / LAYER_FILE).read_bytes()
+    file.write_bytes(file.read_bytes()[:-8192] + bytes(8192))
+    os.utime(file, ns=(old_stat.st_atime_ns, old_stat.st_mtime_ns))
+    assert (convert_gguf_cached(tmp_path / "cache", file) / LAYER_FILE).read_bytes() != old_layer
+
+
+@pytest.mark.parametrize("version", [1, 2, 3])
 def test_outdated_conversion_is_replaced(tmp_path, version):
     file = write_llama_gguf(tmp_path)
     key = f"{file.resolve()}\x1f{file.stat().st_size}\x1f{file.stat().st_mtime_ns}\x1f{version}"
