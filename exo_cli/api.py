@@ -652,6 +652,13 @@ def convert_ollama_parameters(parameters: JsonObject) -> tuple[JsonObject, list[
     return convert_parameters(parameters)
 
 
+def check_ollama_template(template: str) -> None:
+    """Raise ValueError if a preset would answer differently without this TEMPLATE, which exo cannot render."""
+    from exo_cli.engine.store.go_template import check_ignorable
+
+    check_ignorable(template)
+
+
 def describe_ollama_model(item: rpc.Model) -> JsonObject:
     """Return the `modelfile`, `parameters` and `system` of a model or preset, as Ollama's `/api/show` has them."""
     from exo_cli.config.modelfile import format_modelfile, format_parameters

@@ -10,7 +10,16 @@ from typing import Any
 
 from pydantic import Field
 
-from exo_cli.api import Hint, JsonObject, NotFoundError, UsageError, convert_ollama_parameters, quote, rpc
+from exo_cli.api import (
+    Hint,
+    JsonObject,
+    NotFoundError,
+    UsageError,
+    check_ollama_template,
+    convert_ollama_parameters,
+    quote,
+    rpc,
+)
 from exo_serve.context import ServerContext
 from exo_serve.http import Exchange
 from exo_serve.validation import RequestModel, drop_none, field_error, quote_model
@@ -77,6 +86,10 @@ def _convert_request(body: CreateRequest) -> tuple[JsonObject, list[str]]:
         raise UsageError("a preset cannot quantize its model", f"exo models convert {quote_model(body.source)}")
     if not body.source:
         raise field_error("from", "the base model is required")
+    try:
+        check_ollama_template(str(body.template or ""))
+    except ValueError as error:
+        raise field_error("template", str(error)) from None
     try:
         settings, ignored_parameters = convert_ollama_parameters(body.parameters or {})
     except ValueError as error:

@@ -18,6 +18,7 @@ from typing import Any
 from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS
+from exo_cli.engine.store.go_template import check_ignorable
 from exo_cli.engine.store.parameters import (
     KEYS,
     OLLAMA_NAMES,
@@ -99,11 +100,12 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
     for line, instruction, name, value_text in _scan_instructions(text, modelfile):
         key = find_parameter(name) if instruction == "PARAMETER" else instruction.lower()
         label_in_messages = name or instruction
-        if key is None or instruction in _IGNORED_INSTRUCTIONS:
-            warn(f"warning: {modelfile.locate(line)}: {_describe_ignored(label_in_messages)}")
-            continue
         try:
-            if _names_model(key, value_text):
+            if instruction == "TEMPLATE":
+                check_ignorable(value_text)
+            if key is None or instruction in _IGNORED_INSTRUCTIONS:
+                warn(f"warning: {modelfile.locate(line)}: {_describe_ignored(label_in_messages)}")
+            elif _names_model(key, value_text):
                 model = _resolve_model(value_text, file, normalize)
                 if key == "from" and is_projector(Path(model)):  # Ollama exports it as a second FROM.
                     projectors_by_line[line] = Path(model)

@@ -3,7 +3,18 @@
 from contextlib import ExitStack, suppress
 from typing import NamedTuple, cast
 
-from exo_cli.api import Client, ExoError, Hint, Host, JsonObject, NotFoundError, UnavailableError, quote, rpc
+from exo_cli.api import (
+    Client,
+    ConflictError,
+    ExoError,
+    Hint,
+    Host,
+    JsonObject,
+    NotFoundError,
+    UnavailableError,
+    quote,
+    rpc,
+)
 from exo_serve.batch.requests import ServedModel, identify_source, select_pinned
 from exo_serve.batch.rows import MODELS_HINT
 from exo_serve.instances import select_matches
@@ -38,7 +49,10 @@ def place_model(host: Host, client: Client, name: str, capability: str, options:
 
 
 def identify_model(host: Host, client: Client, name: str) -> ServedModel:
-    """Return the weights and preset of a placed model, which may still be loading."""
+    """Return the weights and preset of a placed model, which may still be loading.
+
+    Raises ConflictError if its replicas have different weights.
+    """
     while True:
         try:
             reply = client.call(rpc.instances(model=name, details=True), deadline_seconds=60)
@@ -54,8 +68,9 @@ def identify_model(host: Host, client: Client, name: str) -> ServedModel:
     if "weights" not in reply:
         host.console.warning("the node is too old to identify weights, so a newer one repeats these rows")
     if len(select_pinned(weights)) > 1 or len(set(digests)) > 1:
-        host.console.warning(f"the replicas of {name} have different weights", "exo runners")
-    elif len(weights) > 1:
+        hints = ("exo runners", Hint("exo delete INSTANCE", "for each replica that should not answer"))
+        raise ConflictError(f"the replicas of {name} have different weights", *hints)
+    if len(weights) > 1:
         host.console.warning(f"cannot tell whether the replicas of {name} have the same weights", "exo runners")
     elif len(set(map(identify_source, sources))) > 1:
         host.console.warning(f"the replicas of {name} differ in their adopted model or --kv-bits", "exo runners")

@@ -127,7 +127,8 @@ def test_values_are_read_as_ollama_means_them(lines, params):
 def test_paths_are_relative_to_the_file_and_omissions_are_reported(tmp_path):
     (tmp_path / "m.gguf").touch()
     file, warnings = f"{tmp_path}/Modelfile", []
-    text = 'from m.gguf\nTEMPLATE """a\nSYSTEM b"""\nPARAMETER temprature 1\nPARAMETER system_file /etc/passwd\n'
+    text = 'from m.gguf\nTEMPLATE """[INST]<|im_start|>user\nSYSTEM {{ .System }}"""\n'
+    text += "PARAMETER temprature 1\nPARAMETER system_file /etc/passwd\n"
     assert parse(text, warnings.append, file) == {"from": f"{tmp_path}/m.gguf"}
     assert [warning.split(": ")[1] for warning in warnings] == [f"{file}:2", f"{file}:4", f"{file}:5"]
     assert warnings[1].endswith("did you mean temperature?")
@@ -137,6 +138,10 @@ def test_paths_are_relative_to_the_file_and_omissions_are_reported(tmp_path):
     ("line", "problem"),
     [
         ("RUN ls", "invalid instruction 'RUN'"),
+        (
+            "TEMPLATE In French: {{ .Prompt }}",
+            "TEMPLATE: exo renders only the model's own chat template; remove this one, or move its text to SYSTEM",
+        ),
         ("FROM", "FROM: the value is missing"),
         ('SYSTEM """hi', 'unterminated """'),
         ('SYSTEM "hi\nPARAMETER stop "x"', 'unterminated "'),

@@ -1,4 +1,4 @@
-"""The progress line of `exo batch`, and its response to Ctrl-C."""
+"""The progress line of `exo batch`, its response to Ctrl-C, and its check of the replicas."""
 
 import signal
 import time
@@ -7,7 +7,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from exo_cli.api import ConflictError
 from exo_serve.batch.dispatcher import Dispatcher
+from exo_serve.batch.replicas import identify_model
 
 
 def test_time_left_follows_from_the_rows_of_this_run_alone():
@@ -47,3 +49,14 @@ def test_ctrl_c_just_after_a_row_is_written_still_counts_it():
     finally:
         signal.signal(signal.SIGINT, previous)
     assert finished == {1: {"output": "a"}}
+
+
+def test_replicas_with_different_weights_are_refused():
+    def identify(**details):
+        client = SimpleNamespace(call=lambda *_, **__: {"items": [], "matches": [], **details})
+        return identify_model(SimpleNamespace(), client, "m")
+
+    assert identify(weights=["m@1"], adopted_digests=["a", "a"]).weights == ["m@1"]
+    for details in ({"weights": ["m@1", "m@2"]}, {"weights": ["m@"], "adopted_digests": ["a", "b"]}):
+        with pytest.raises(ConflictError, match="different weights"):
+            identify(**details)

@@ -162,7 +162,15 @@ async def test_delete_accepts_an_ollama_tag_but_no_abbreviation(fake, api, name,
 
 async def test_create_converts_parameters_and_names_what_it_ignores(fake, api):
     parameters = {"num_ctx": 4096, "repeat_last_n": 0, "repeat_penalty": 1.2, "stop": ["a", "b"], "draft": "/etc"}
-    body = {"model": "mine:latest", "from": "smollm2", "system": "Hi.", "template": "x", "parameters": parameters}
+    body = {
+        "model": "mine:latest",
+        "from": "smollm2",
+        "system": "Hi.",
+        "template": "<|user|>{{ .Prompt }}",
+        "parameters": parameters,
+    }
+    refused = await api.request("POST", "/api/create", body | {"template": "In French: {{ .Prompt }}"})
+    assert (refused.status, list_changes(fake)) == (400, [])
     lines = (await api.request("POST", "/api/create", body)).data.splitlines()
     assert [json.loads(line)["status"].partition(",")[0] for line in lines] == [
         "warning: ignoring draft", "warning: ignoring TEMPLATE", "success",

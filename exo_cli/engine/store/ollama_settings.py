@@ -13,16 +13,13 @@ from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.store.external_gguf import find_layer, read_ollama_layers, read_ollama_manifests, select_layers
 from exo_cli.engine.store.gguf_reader import read_cached_header
+from exo_cli.engine.store.go_template import adds_words
 from exo_cli.engine.store.parameters import convert_parameters
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.filesystem.files import read_json
 
 _PLANNED_PARAMETER = re.compile(r"num_.*|use_m.*|main_gpu|low_vram|numa|f16_kv")
 """These say how Ollama uses the hardware, which exo plans itself."""
-_ACTION = re.compile(r"\{\{-?\s*(.*?)\}\}", re.DOTALL)
-_OPTIONAL_FEATURE = re.compile(r"tool|think|suffix", re.IGNORECASE)
-_IMPLIED_WORDS = "system user assistant model bos eos begin endoftext sentence"
-"""A Jinja template has these words of roles and special tokens in variables."""
 
 
 class OllamaSettings(NamedTuple):
@@ -89,21 +86,4 @@ def _has_custom_template(blob: Path, layers: list[JsonObject]) -> bool:
         if is_pulled and find_layer(root, other, "template") == template:
             return False
     jinja = read_cached_header(blob).metadata.get("tokenizer.chat_template", "")
-    known_text = f"{jinja} {_IMPLIED_WORDS}".lower()
-    words = re.findall(r"[^\W\d_]+", _select_plain_text(template.read_text("utf-8")).lower())
-    return any(word not in known_text for word in words)
-
-
-def _select_plain_text(template: str) -> str:
-    """Return a Go template's literal text, except in the branches for tools, reasoning and infilling."""
-    first_text, *parts = _ACTION.split(template)
-    texts = [first_text]
-    conditions = list[str]()
-    for action, text in zip(parts[::2], parts[1::2], strict=True):
-        if re.match(r"(else|end)\b", action) and conditions:
-            conditions.pop()
-        if re.match(r"(if|else|range|with)\b", action):
-            conditions.append(action)
-        if not any(map(_OPTIONAL_FEATURE.search, conditions)):
-            texts.append(text)
-    return " ".join(texts)
+    return adds_words(template.read_text("utf-8"), str(jinja))
