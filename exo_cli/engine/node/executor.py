@@ -489,7 +489,9 @@ class ActionExecutor:
                 return
             paths[load_field] = str(path)
         if instance.engine == "llamacpp" and instance.model_card.projector_bytes:  # A vision model's separate file.
-            projector = await trio.to_thread.run_sync(find_projector, Path(paths["model_path"]))
+            projector = await trio.to_thread.run_sync(
+                find_projector, Path(paths["model_path"]), instance.model_card.model_id
+            )
             if projector:
                 paths["projector_path"] = str(projector)
         self._send_load(process, Load.model_validate(paths))

@@ -71,15 +71,21 @@ def read_ollama_layers(blob: Path, name: str) -> list[JsonObject]:
     return next((layers for _, layers in manifests if find_layer(root, layers, "model") == blob), [])
 
 
-def find_ollama_projector(blob: Path) -> Path | None:
-    """Return the image projector that Ollama's manifests list with a weight blob, if any. Raises OSError."""
+def find_ollama_projector(blob: Path, name: str) -> Path | None:
+    """Return the image projector of Ollama's model `name`, whose weights are `blob`, if it has one. Raises OSError.
+
+    A blob that was given by path has a projector only if the manifests list exactly one with it.
+    """
     if blob.parent.name != "blobs":
         return None
     root = blob.parent.parent
+    if layers := read_ollama_layers(blob, name):
+        return find_layer(root, layers, "projector")
+    projectors = set[Path]()
     for _, layers in read_ollama_manifests(root):
         if find_layer(root, layers, "model") == blob and (projector := find_layer(root, layers, "projector")):
-            return projector
-    return None
+            projectors.add(projector)
+    return projectors.pop() if len(projectors) == 1 else None
 
 
 def select_layers(layers: list[JsonObject], kind: str) -> list[JsonObject]:

@@ -15,18 +15,18 @@ from exo_cli.engine.store.manifest import read_manifest
 _LOG = logging.getLogger(__name__)
 
 
-def find_projector(model_path: Path) -> Path | None:
+def find_projector(model_path: Path, name: str = "") -> Path | None:
     """Return the image projector (`mmproj` file) of the GGUF model whose first part is `model_path`, or None.
 
     Pass the path that the store gave, without resolving symlinks. Load the projector only if the instance's card has
-    `projector_bytes`: otherwise no memory is reserved for it.
+    `projector_bytes`: otherwise no memory is reserved for it. `name` tells apart Ollama's models that share weights.
     """
     with suppress(OSError):
         manifest = read_manifest(model_path.parent)
         if manifest and manifest.gguf_file == model_path.name and manifest.projector_file:  # exo's own download
             file = model_path.parent / manifest.projector_file
             return file if file.is_file() else None
-        if blob := find_ollama_projector(model_path):
+        if blob := find_ollama_projector(model_path, name):
             return blob if _is_compatible(blob, model_path) else None
         return _find_nearby_projector(model_path)
     return None

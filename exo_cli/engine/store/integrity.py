@@ -61,17 +61,17 @@ async def hash_files(
             raise job.result
 
 
-def list_model_files(path: Path, *, code: bool = False, projector: bool = False) -> dict[str, Path]:
+def list_model_files(path: Path, *, code: bool = False, projector: bool = False, model_id: str = "") -> dict[str, Path]:
     """Return the files that a runner reads from a model directory or GGUF file, keyed by their name in a manifest.
 
     GGUF parts get standard names, so that a renamed copy is the same model. `code` adds a directory's Python files, and
-    `projector` adds a GGUF model's image projector.
+    `projector` adds the image projector of the GGUF model `model_id`.
 
     Raises:
         OSError, ValueError: the directory or its index cannot be read.
     """
     if path.is_file():
-        projector_file = find_projector(path) if projector else None
+        projector_file = find_projector(path, model_id) if projector else None
         return _name_gguf_files(path, projector_file)
     metadata_names = _list_metadata_names(path, code=code)
     metadata_files = [path / name for name in metadata_names if is_safe_path(name) and (path / name).is_file()]

@@ -135,28 +135,28 @@ def _card_from_language_model(folder: Path, name: str) -> ModelCard:
     return card.model_copy(update={"has_unused_adapter": (folder / ADAPTER_CONFIG).is_file()})
 
 
-def read_capabilities(path: Path) -> tuple[Capability, ...]:
+def read_capabilities(path: Path, name: str = "") -> tuple[Capability, ...]:
     """Return the capabilities of a stored model; empty if it is unreadable or of a kind that exo does not serve."""
     try:
         if not path.is_dir():
-            return _read_gguf_capabilities(path)
+            return _read_gguf_capabilities(path, name)
         path_to_load = load_path(path)  # The GGUF file if the directory is a GGUF download, else the directory itself.
         if not path_to_load.is_dir():
-            return _read_gguf_capabilities(path_to_load)
+            return _read_gguf_capabilities(path_to_load, name)
         card = card_from_folder(path, name="model", source="folder")  # The name does not affect the capabilities.
         return card.capabilities or TEXT_ONLY
     except (OSError, AuthError, BadDataError):
         return ()
 
 
-def _read_gguf_capabilities(file: Path) -> tuple[Capability, ...]:
+def _read_gguf_capabilities(file: Path, name: str) -> tuple[Capability, ...]:
     # A whole GGUF header is slow to parse, so do that only if its start suggests an embedding model.
     with file.open("rb") as stream:
         head = stream.read(1 << 16)
     is_encoder = _GGUF_NOT_CAUSAL in head
     may_be_embedding_model = is_encoder or _GGUF_POOLING in head
     if not may_be_embedding_model:
-        return (*TEXT_ONLY, "vision") if find_projector(file) else TEXT_ONLY
+        return (*TEXT_ONLY, "vision") if find_projector(file, name) else TEXT_ONLY
     card = card_from_gguf_file(file, name="model")  # The name does not affect the capabilities.
     if card.capabilities:
         return card.capabilities
@@ -197,7 +197,7 @@ def read_gguf(file: Path, name: str) -> tuple[ModelCard, list[Header]]:
     try:
         headers = list(read_headers(file).values())
         card = card_from_headers(name, headers, path=str(file))
-        projector = find_projector(file)
+        projector = find_projector(file, name)
         projector_bytes = file_size(projector) if projector else None
         return add_projector(card, projector_bytes), headers
     except (OSError, ValueError) as error:
@@ -325,8 +325,8 @@ def inspect_path(path: Path) -> StoredModel:
     return _inspect_model(str(path), path, ModelLocation(path.parent, "path", "flat"))
 
 
-def _list_gguf_files(file: Path) -> list[Path]:
-    return [*gguf_parts(file), *filter(None, [find_projector(file)])]
+def _list_gguf_files(file: Path, name: str = "") -> list[Path]:
+    return [*gguf_parts(file), *filter(None, [find_projector(file, name)])]
 
 
 def _inspect_model(name: str, path: Path, location: ModelLocation) -> StoredModel:
@@ -335,7 +335,7 @@ def _inspect_model(name: str, path: Path, location: ModelLocation) -> StoredMode
     warning = legacy_imports.LINK_WARNING if is_linked else None
     build_model = partial(StoredModel, name=name, folder=path, location=location, warning=warning)
     if path.is_file():
-        parts = _list_gguf_files(path)
+        parts = _list_gguf_files(path, name)
         present_bytes = sum(map(file_size, parts))
         missing = tuple(part.name for part in parts if not part.is_file())
         total_bytes = None if missing else present_bytes

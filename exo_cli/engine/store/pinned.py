@@ -51,7 +51,9 @@ def stored_name(card: ModelCard) -> str:
 
 def list_pinned_files(card: ModelCard, path: Path) -> dict[str, Path]:
     """Return the files of the copy at `path` that a card's digest covers. Raises OSError or ValueError."""
-    return list_model_files(path, code=bool(card.own_code), projector=bool(card.projector_bytes))
+    return list_model_files(
+        path, code=bool(card.own_code), projector=bool(card.projector_bytes), model_id=card.model_id
+    )
 
 
 def _find_unreadable_file(path: Path) -> FileFault | None:

@@ -12,6 +12,7 @@ from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.store.gguf_projector import find_projector
 from exo_cli.engine.store.inventory import read_capabilities
 from exo_cli.engine.store.manifest import Manifest
+from exo_cli.engine.store.pinned import list_pinned_files
 from tests.engine.core.test_gguf import (
     STRING,
     UINT32,
@@ -24,6 +25,7 @@ from tests.engine.core.test_gguf import (
 from tests.engine.node.test_model_sharing import Cluster
 from tests.engine.store.test_external_gguf import write_file, write_ollama_model
 from tests.engine.store.test_locations import make_store
+from tests.engine.store.test_ollama_settings import create_model
 from tests.support.fake_hub import COMMIT, FakeHub, serve_hub, sha256
 
 
@@ -84,6 +86,22 @@ async def test_ollama_projector_layer_is_listed_verified_and_imported(tmp_path):
     await ModelImportHandlers(node).import_model({"path": str(blob), "model": "mine"}, discard_event)
     assert (await node.store.resolve("mine")).projector_bytes == len(PROJECTOR)
     assert node.store.models("mine")[0].present_bytes == blob.stat().st_size + len(PROJECTOR)
+
+
+async def test_ollama_names_that_share_weights_keep_their_own_projector(tmp_path):
+    projectors = {"first": PROJECTOR, "second": make_projector("Tuned for X-rays")}
+    for name, projector in projectors.items():
+        create_model(tmp_path, name, MODEL, projector=projector)
+    create_model(tmp_path, "text", MODEL)
+    store = make_store(tmp_path)
+    blob = tmp_path / f".ollama/models/blobs/sha256-{sha256(MODEL)}"
+    for name, projector in projectors.items():
+        card = await store.resolve(f"ollama/{name}")
+        assert card.projector_bytes == len(projector)
+        assert {file.read_bytes() for file in list_pinned_files(card, blob).values()} == {MODEL, projector}
+    assert (await store.resolve("ollama/text")).projector_bytes is None
+    assert "vision" not in read_capabilities(blob, "ollama/text")
+    assert find_projector(blob) is None
 
 
 async def test_folder_is_shared_with_its_projector(tmp_path):

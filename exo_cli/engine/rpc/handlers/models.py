@@ -297,7 +297,7 @@ class LocalModelHandlers:
 
 async def _add_file_facts(item: rpc.Model, path: Path, *, with_details: bool) -> None:
     """Add a stored model's capabilities and, if asked, its details. Mark it as unsupported if its format is."""
-    item["capabilities"] = list(await trio.to_thread.run_sync(read_capabilities, path))
+    item["capabilities"] = list(await trio.to_thread.run_sync(read_capabilities, path, item["model"]))
     if warning := await trio.to_thread.run_sync(read_format_warning, item["model"], path):
         item |= {"state": "unsupported", "capabilities": [], "warning": warning}
         return
