@@ -70,6 +70,9 @@ def test_status_and_place_notice_the_change_and_a_half_written_file_is_refused(d
     file.write_bytes(weights[: len(weights) // 2])
     assert "changed on desktop" in laptop.exo("status", "--check").err
     desktop.exo("chat", "-m", "tuned", "hi").failed(7, "cannot reload it", "model.safetensors")
+    ids = [item["instance_id"] for item in list_instances(desktop)]
+    wait_until(lambda: not desktop.call("check_weights", instance_ids=ids)["items"][0]["fatal"], "a retry")
+    assert laptop.call("status")["item"]["health"] == "failed"
 
     file.write_bytes(weights)
     result = desktop.exo("place", folder, "--nodes", "desktop", "-o", "name").ok()

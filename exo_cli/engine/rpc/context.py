@@ -70,7 +70,7 @@ class DiscoveryView(Protocol):
 class ReloaderView(Protocol):
     """What reloads the instances whose files have changed; see `reloader.py`."""
 
-    def start(self, instance: "Instance", changes: "dict[ModelCard, str]") -> "rpc.Fault": ...
+    def start(self, instance: "Instance", changes: "dict[ModelCard, str]", *, keeps_error: bool) -> "rpc.Fault": ...
 
 
 class RpcContext(ModelHost, Protocol):

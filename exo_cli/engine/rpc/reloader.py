@@ -30,13 +30,19 @@ class Reloader:
         self._node = node
         self._nursery = nursery
         self._faults = dict[tuple[str, ...], rpc.Fault]()
+        self._last_errors = dict[tuple[str, ...], rpc.Fault]()
 
-    def start(self, instance: Instance, changes: dict[ModelCard, str]) -> rpc.Fault:
-        """Begin to reload an instance unless that is under way, and return how far it is."""
+    def start(self, instance: Instance, changes: dict[ModelCard, str], *, keeps_error: bool) -> rpc.Fault:
+        """Begin to reload an instance unless that is under way, and return how far it is.
+
+        With `keeps_error`, return instead why the last attempt with these files failed, if it did.
+        """
         key = (instance.instance_id, *changes.values())
         if key not in self._faults:
             self._faults[key] = self._describe(instance, "reloading it")
             self._nursery.start_soon(self._run, key, instance, changes)
+        if keeps_error and key in self._last_errors:
+            return self._last_errors[key]
         return self._faults[key]
 
     def _describe(self, instance: Instance, progress: str, *, is_fatal: bool = False) -> rpc.Fault:
@@ -50,6 +56,7 @@ class Reloader:
         except Exception as error:
             _LOG.warning("cannot reload %s: %s", instance.instance_id, error, exc_info=not isinstance(error, ExoError))
             self._faults[key] = self._describe(instance, f"cannot reload it: {error}", is_fatal=True)
+            self._last_errors[key] = self._faults[key]
             await trio.sleep(_ERROR_SECONDS)
         finally:
             del self._faults[key]
@@ -68,6 +75,7 @@ class Reloader:
                 self._faults[key] = self._describe(instance, error.message)
                 continue
             result = await InstanceHandlers(node).submit(command, {"client": "reload"})
+            self._last_errors.pop(key, None)
             if result.changed == "unchanged":
                 self._faults[key] = self._describe(instance, "reloading it once its running requests have finished")
             await trio.sleep(POLL_SECONDS)

@@ -27,10 +27,13 @@ from exo_cli.engine.system.server_probe import poll_model
 POLL_SECONDS = 0.5
 
 
-async def check_weights(node: RpcContext, instances: Iterable[Instance]) -> dict[str, rpc.Fault]:
+async def check_weights(
+    node: RpcContext, instances: Iterable[Instance], *, keeps_errors: bool = False
+) -> dict[str, rpc.Fault]:
     """Return the instances whose files have changed, by ID, and have them reloaded. They must get no new request.
 
     The nodes that stamped the cards are asked. One that does not respond cannot supply newer files either.
+    With `keeps_errors`, a failed reload counts as failed while it is tried again.
     """
     instance_ids = list[str]()
     holder_ids = set[str | None]()
@@ -40,10 +43,11 @@ async def check_weights(node: RpcContext, instances: Iterable[Instance]) -> dict
             # A hub model is rarely pulled again, so its requests do not wait for a node that they would not involve.
             if not card.commit or _find_holder(card) in {node.node_id, *instance.node_ids}:
                 holder_ids.add(_find_holder(card))
-    request = rpc.check_weights(instance_ids=instance_ids)
+    params: rpc.WeightsParams = {"instance_ids": instance_ids, "keeps_errors": keeps_errors}
+    request = rpc.check_weights(**params)
     faults = list[rpc.Fault]()
     if node.node_id in holder_ids:
-        faults += (await check_local_weights(node, {"instance_ids": instance_ids}, None))["items"]
+        faults += (await check_local_weights(node, params, None))["items"]
     if peer_ids := holder_ids - {None, node.node_id}:
         peers = [peer for peer in node_items(node) if peer["node_id"] in peer_ids and peer["state"] == "alive"]
         for items in (await gather_items(node, peers, request, partial(check_local_weights, node), rpc.Fault)).values():
@@ -57,7 +61,7 @@ async def check_local_weights(node: RpcContext, params: rpc.WeightsParams, _emit
     for instance_id in params.get("instance_ids", ()):
         if instance := node.state.instances.get(instance_id):
             if changes := await find_changes(node, instance):
-                faults.append(node.reloader.start(instance, changes))
+                faults.append(node.reloader.start(instance, changes, keeps_error=bool(params.get("keeps_errors"))))
         elif (ending := node.state.endings.get(instance_id)) and ending.reason is DeleteReason.MOVED:
             # The caller has yet to learn of a reload.
             faults.append({"id": instance_id, "what": f"({ending.model_id}) is being replaced", "fatal": False})

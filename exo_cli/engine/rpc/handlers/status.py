@@ -90,7 +90,7 @@ class StatusHandlers:
         """Return this node's summary of the cluster."""
         stale = dict[str, rpc.Fault]()
         with trio.move_on_after(_WEIGHTS_SECONDS):  # The status must arrive while a peer or a disk hangs.
-            stale = await check_weights(self._node, self._node.state.instances.values())
+            stale = await check_weights(self._node, self._node.state.instances.values(), keeps_errors=True)
         return {"revision": self._node.state.index, "item": cluster_status_item(self._node, stale.values())}
 
     async def nodes(self, _params: rpc.Empty, _emit: object) -> rpc.ListResult[rpc.Node]:

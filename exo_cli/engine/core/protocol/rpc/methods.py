@@ -328,9 +328,10 @@ class SpreadStep(TypedDict):
 
 
 class WeightsParams(TypedDict, total=False):
-    """The instances to check."""
+    """The instances to check. With `keeps_errors`, a failed reload counts as failed while it is tried again."""
 
     instance_ids: list[str]
+    keeps_errors: bool
 
 
 check_weights = Method("check_weights", WeightsParams, ListResult[items.Fault], Never)
