@@ -104,7 +104,9 @@ FAULTS = {
     "oom-kills": Fault(lambda d: run_out_of_memory(d, is_lasting=True), "host_memory", "out of memory"),
     "file-deleted": Fault(lambda d: damage(d, d.weights, Path.unlink), None),
     "file-truncated": Fault(
-        lambda d: damage(d, d.weights, lambda file: os.truncate(file, 1 << 20)), None, "is truncated"
+        lambda d: damage(d, d.weights, lambda file: os.truncate(file, 1 << 20)),
+        None,
+        "is truncated|extends past the end of the file",
     ),
     "file-deleted-and-kill": Fault(damage_weights(Path.unlink), "file_missing", "model.* was not found"),
     "file-truncated-and-kill": Fault(
