@@ -27,8 +27,8 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.renames import add_aliases
 from exo_cli.engine.core.replay.history import IndexedEvent
-from exo_cli.engine.core.replay.scrubbing import OMITTED, mask_node_log, mask_runner_log
 from exo_cli.engine.core.runners import RunnerFailed
+from exo_cli.engine.core.scrubbing import OMITTED, mask_node_log, mask_runner_log
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.reader import list_segments

@@ -132,7 +132,7 @@ def test_report_keeps_diagnostics_and_redacts_secrets_and_names(exo, node, home,
         if (finding["status"], finding["state"]) == ("failed", "wrong")
     }
     assert {"versions", "cluster"} <= failed_checks
-    assert "2026-01-02T03:04:05Z WARNING exo: peer HOST:7101" in report["log"][0]
+    assert "2026-01-02T03:04:05Z WARNING exo: peer *** of host" in report["log"][0]
     assert len(report["state"]["nodes"]) == 1
     assert exo("doctor", "--report", str(tmp_path / "report.json")).code == 2
 

@@ -27,8 +27,8 @@ from exo_cli.engine.core.protocol.messages import (
     PollResponse,
     StartGeneration,
 )
-from exo_cli.engine.core.replay.scrubbing import extract_error_phrases
 from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scrubbing import extract_error_phrases
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import (
     GENERATION_TYPES_BY_KIND,

@@ -28,8 +28,8 @@ from pydantic import ValidationError
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.hints import Hint
-from exo_cli.engine.core.replay.scrubbing import summarize_crash
 from exo_cli.engine.core.runners import OUTPUT_HEADING_PREFIX, OutputSection, RunnerFailed, RunnerShutdown, RunnerStatus
+from exo_cli.engine.core.scrubbing import summarize_crash
 from exo_cli.engine.runner.launch import RUNNER_ARGV, Launch, StandbyRunner, build_environment, open_runner
 from exo_cli.engine.runner.postmortem import EXTERNAL_SIGNALS, Postmortem, find_stated_cause
 from exo_cli.engine.runner.protocol import (

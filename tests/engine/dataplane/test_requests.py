@@ -11,7 +11,7 @@ from exo_cli.engine.core.consensus.effects import TaskCancelled
 from exo_cli.engine.core.errors import FailedError, UnavailableError
 from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.protocol.messages import Ack, AdmitTask, ErrorResponse, PollRequest, StartGeneration
-from exo_cli.engine.core.replay.scrubbing import OMITTED
+from exo_cli.engine.core.scrubbing import OMITTED
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.dataplane.streams import (

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.core.images import MAX_IMAGE_CHARS, Image
-from exo_cli.engine.core.replay.scrubbing import mask_error
 from exo_cli.engine.core.runners import TRANSITIONS
+from exo_cli.engine.core.scrubbing import mask_error
 from exo_cli.engine.core.tasks import ImageParams
 from exo_cli.engine.rpc.server import LINE_LIMIT_BYTES
 from exo_cli.engine.runner.protocol import (

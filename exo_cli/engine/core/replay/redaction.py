@@ -18,7 +18,7 @@ from exo_cli.engine.core.health import MAX_DETAIL_CHARS
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.placement.engines import ADOPTED, ENGINES, LLAMACPP_CPU, LLAMACPP_GPU
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
-from exo_cli.engine.core.replay.scrubbing import Span, extract_error_phrases, keep_known_words, mask_error
+from exo_cli.engine.core.scrubbing import Span, extract_error_phrases, keep_known_words, mask_error
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.strategies import STRATEGIES
 

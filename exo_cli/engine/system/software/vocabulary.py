@@ -8,7 +8,7 @@ from functools import cache
 from pathlib import Path
 
 import exo_cli
-from exo_cli.engine.core.replay.scrubbing import build_vocabulary
+from exo_cli.engine.core.scrubbing import build_vocabulary
 
 
 @cache

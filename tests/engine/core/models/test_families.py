@@ -18,7 +18,7 @@ GENERATED_NAMES = ROOT / "exo_cli/engine/core/models/gguf_names.py"
 PROGRAM_NAMES = {
     ROOT / "exo_cli/engine/system/software/llama_server.py",
     ROOT / "exo_cli/engine/core/replay/redaction.py",
-    ROOT / "exo_cli/engine/core/replay/scrubbing.py",
+    ROOT / "exo_cli/engine/core/scrubbing.py",
 }
 
 

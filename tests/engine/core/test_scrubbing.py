@@ -5,7 +5,8 @@ import sys
 
 import pytest
 
-from exo_cli.engine.core.replay.scrubbing import (
+from exo_cli.engine.core.runners import OutputSection
+from exo_cli.engine.core.scrubbing import (
     OMITTED,
     build_vocabulary,
     keep_known_words,
@@ -14,7 +15,6 @@ from exo_cli.engine.core.replay.scrubbing import (
     mask_runner_log,
     summarize_crash,
 )
-from exo_cli.engine.core.runners import OutputSection
 from exo_cli.engine.inference.llamacpp.process import ServerProcess
 from exo_cli.engine.runner.protocol import HEALTH_CHECK_FAILED
 
