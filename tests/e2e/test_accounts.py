@@ -8,7 +8,8 @@ from tests.support.tiny_architectures import write_tiny_model
 
 @pytest.mark.long
 def test_account_alone_selects_the_cache(new_home, tmp_path):
-    home, model = new_home(), write_tiny_model(tmp_path / "m", "llama")
+    home = new_home(cache=tmp_path / "cache")  # Other tests' nodes write and evict prefixes in the shared one.
+    model = write_tiny_model(tmp_path / "m", "llama")
     home.start("--save-prefixes", "1GB")
 
     def is_cached(**params):
