@@ -105,6 +105,7 @@ __all__ = [
     "call_model_rpc",
     "catalog_name",
     "chat_options",
+    "check_ollama_template",
     "check_pinned_version",
     "convert_ollama_parameters",
     "decode_text_file",
