@@ -42,6 +42,15 @@ def test_call_returns_result(path: Path) -> None:
         assert node.requests == [{"id": 1, "method": "node", "params": {"node_id": "a"}}]
 
 
+def test_place_outlasts_the_deadline_of_other_calls(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("exo_cli.engine.client.endpoint.RESPONSE_TIMEOUT_SECONDS", 0)
+    slow = reply_with_events({"type": "waiting", "text": "hashing m: 1 %"}, outcome={"revision": 3})
+    with FakeNode(path, {"place": slow, "status": slow}), _connect(path) as client:
+        assert client.call("place", model="m") == {"revision": 3}
+        with pytest.raises(UnavailableError):
+            client.call("status")
+
+
 def test_a_stream_yields_events_and_returns_its_result(path: Path) -> None:
     with (
         FakeNode(path, {"wait": reply_with_events({"n": 1}, {"n": 2}, outcome={"item": {}})}),
