@@ -2,6 +2,7 @@
 
 import pytest
 
+from exo_cli.engine.core.consensus.terms import term_epoch
 from tests.e2e.cluster import wait_until
 
 pytestmark = pytest.mark.long
@@ -25,7 +26,7 @@ def test_strict_cluster_rejects_writes_until_quorum_returns(new_home, script):
     wait_until(lambda: second.exo("place", "other", "--new").code == 0, "writes to resume")
     assert second.call("status")["item"]["strict"] is True
     assert "out of date" not in second.exo("runners").ok().err
-    assert len({record["term"] >> 16 for record in second.records()}) == 1, "the epoch is unchanged"
+    assert len({term_epoch(record["term"]) for record in second.records()}) == 1, "the epoch is unchanged"
     second.exo("node", "start", "--strict", "--peer", first.address).failed(
         2, "--strict creates a cluster and cannot be used with --peer"
     )

@@ -1,7 +1,7 @@
 """Run the deterministic simulation: `SEED` traces one run, and `--seeds N` lists the failing seeds among N runs.
 
 The workload includes real model cards, shared hosts, GPUs, cordons, promotions, impairments and several
-links per pair of nodes. `--plain` omits them.
+links per pair of nodes, and in every fourth seed restores from backups. `--plain` omits them.
 """
 
 import argparse
@@ -52,7 +52,10 @@ def main() -> int:
     gc.freeze()
     for seed in seeds:
         try:
-            world = run(seed, admin_operations=is_full, links=is_full, impairments=is_full, hardware=is_full)
+            restores = is_full and seed % 4 == 1
+            world = run(
+                seed, admin_operations=is_full, links=is_full, impairments=is_full, hardware=is_full, restores=restores
+            )
         except InvariantViolationError as error:
             failed_seeds.append(seed)
             print_trace(error.world, args.trace)  # type: ignore[attr-defined]

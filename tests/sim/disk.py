@@ -5,6 +5,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import Appended, AppendFailed, Input
+from exo_cli.engine.core.consensus.terms import N_NONCES, format_term
 from exo_cli.engine.core.events import InstanceCreated, Record, TermStarted
 from exo_cli.engine.core.invariants.overcommitment import explain_overcommitment
 from exo_cli.engine.core.protocol.log_format import SegmentHeader, decode_line, encode_header, encode_record
@@ -21,7 +22,7 @@ MAX_TAIL_BYTES = 1 << 20
 
 
 class Disk:
-    """A node's log and vote, which survive process restarts.
+    """A node's log, vote and incarnation, which survive process restarts.
 
     While `is_failing`, only appends fail. While `is_read_only`, every write does. While `is_hung`, none completes.
     """
@@ -30,6 +31,7 @@ class Disk:
         self.node, self.world = node, node.world
         self.header: bytes | None = None
         self.vote = Vote()
+        self.incarnation = 0
         self.base_index, self.base_term = -1, 0
         self.lines: list[bytes] = []
         self.terms: list[int] = []
@@ -104,6 +106,11 @@ class Disk:
             self.vote, self.failed_at = vote, -inf
         return not self.is_read_only
 
+    def next_incarnation(self, state: State) -> int:
+        logged = state.nodes.get(self.node.name)
+        self.incarnation = max(self.incarnation, logged.incarnation if logged else 0) + 1
+        return self.incarnation
+
     def _reset_to_snapshot(self, header: SegmentHeader) -> None:
         """Adopt a snapshot. A repaired log keeps its old header, so that a restart replays the spliced history."""
         repair = self._pending_repair
@@ -135,8 +142,11 @@ class Disk:
                 f"record {position} follows term {previous_term} on {self.node.name}, but a different term elsewhere"
             )
         event = record.event
-        if isinstance(event, TermStarted) and self.world.masters.setdefault(record.term, event.master) != event.master:
-            self.world.fail(f"term {record.term} has two masters")
+        if isinstance(event, TermStarted):
+            # Only a restore may repeat a round. Otherwise the nonces would hide a faulty election.
+            key = record.term if self.world.restores else record.term - record.term % N_NONCES
+            if self.world.masters.setdefault(key, event.master) != event.master:
+                self.world.fail(f"term {format_term(record.term)} has two masters")
         self.lines.append(line)
         self.terms.append(record.term)
 

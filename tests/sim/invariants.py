@@ -106,7 +106,7 @@ def reconstruct_log(world: World, master: SimNode) -> list[bytes]:
 def check_acknowledged_commands(world: World, clients: Clients, events: list[Event]) -> None:
     """Check that every command has a result and that acknowledged changes are in the log exactly once.
 
-    An acknowledged change may be lost only if it was unreplicated or a node took over without quorum. The loss must
+    An acknowledged change may be lost only if it was unreplicated, or after a takeover or a restore. The loss must
     be journaled, unless it concerns the placement of an instance that was already deleted.
     """
     alive, known = set[str](), set[str]()
@@ -139,7 +139,7 @@ def check_acknowledged_commands(world: World, clients: Clients, events: list[Eve
             delete_lost = isinstance(command, DeleteInstance) and command.instance_id in alive
             delete_lost = delete_lost and knew_instance
             if place_lost or delete_lost:
-                may_be_lost = not result.replicated or world.epochs
+                may_be_lost = not result.replicated or world.epochs or world.restores
                 is_unreported = result.subject not in (
                     world.rolled_back_instances | world.deleted_instances if place_lost else world.rolled_back_instances
                 )

@@ -9,6 +9,7 @@ from exo_cli.engine.core.consensus import election
 from exo_cli.engine.core.consensus.election import Election
 from exo_cli.engine.core.consensus.follower import Follower
 from exo_cli.engine.core.consensus.progress import ProgressTracker
+from exo_cli.engine.core.consensus.terms import next_term
 
 
 def skip_log_freshness_check(patch: pytest.MonkeyPatch) -> None:
@@ -37,7 +38,7 @@ def skip_quorum_check(patch: pytest.MonkeyPatch) -> None:
 
 def disable_epochs(patch: pytest.MonkeyPatch) -> None:
     """Make a takeover without quorum use the next term instead of a new epoch."""
-    patch.setattr(election, "next_epoch_term", lambda term, node_id: term + 1)
+    patch.setattr(election, "next_epoch_term", lambda term, tag, nonce: next_term(term))
 
 
 def keep_buffered_records_across_terms(patch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from random import Random
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.chunks import Usage
@@ -29,6 +30,7 @@ from exo_cli.engine.core.consensus.effects import (
     Tick,
 )
 from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.consensus.terms import N_NONCES
 from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted
 from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.protocol.commands import Submission
@@ -77,7 +79,10 @@ class ClientReplyTarget:
 
 
 class SimNode:
-    """A simulated machine. Its disk and model files survive process restarts."""
+    """A simulated machine. Its disk and model files survive process restarts.
+
+    `incarnation` counts its processes. The replica's comes from the disk, and falls behind after a restore.
+    """
 
     tick_seconds = TICK_SECONDS
 
@@ -114,10 +119,13 @@ class SimNode:
         self.handoffs = Handoffs(self)
         if self.world.links:
             self.world.links.probe_endpoints(self)
+        self.facts = self.facts.model_copy(update={"started_at_ms": 1 + int(self.world.now * 1000)})
+        incarnation = self.disk.next_incarnation(state)
+        nonce = Random(f"{self.world.seed} {self.name} {self.incarnation}").randrange(N_NONCES)
         self.replica = Replica(
-            self.name, self.incarnation, self.address, self.facts, state, "1", self.seeds, self.disk.vote
+            self.name, incarnation, self.address, self.facts, state, "1", self.seeds, self.disk.vote, nonce
         )
-        self.world.log_trace(self.name, f"starts, incarnation {self.incarnation}, log up to {state.index}")
+        self.world.log_trace(self.name, f"starts, incarnation {incarnation}, log up to {state.index}")
         self.stepper = self.world.make_stepper(self)
         self._pending_effects.append(self.stepper.start(self.now()))
         self._process_queues()

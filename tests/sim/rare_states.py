@@ -6,6 +6,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.consensus.effects import Effects
+from exo_cli.engine.core.consensus.terms import next_term
 from exo_cli.engine.core.events import InstanceCreated, PlacementRestored, TermStarted
 
 if TYPE_CHECKING:
@@ -41,8 +42,8 @@ def find_rare_states(node: "SimNode", effects: Effects) -> Iterator[RareState]:
     """Yield the rare states that the effects of one step show. `Disk` counts those of its own."""
     peers = [peer for peer in node.world.nodes.values() if peer.is_alive and peer is not node]
     yield from (_BY_JOURNAL_KIND[entry.kind] for entry in effects.journal if entry.kind in _BY_JOURNAL_KIND)
-    vote = effects.vote
-    if vote and any(peer.disk.vote.term == vote.term and peer.disk.vote != vote for peer in peers):
+    vote, peer_votes = effects.vote, [peer.disk.vote for peer in peers]
+    if vote and any(next_term(other.term) == next_term(vote.term) and other != vote for other in peer_votes):
         yield RareState.SPLIT_VOTE
     for record in effects.records if node.replica.is_master else ():
         match record.event:

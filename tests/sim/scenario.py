@@ -8,6 +8,7 @@ from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS
 from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.protocol.commands import RestartInstance
 from tests.sim.availability import watch_availability
+from tests.sim.backups import schedule_restores
 from tests.sim.hardware import enable_hardware
 from tests.sim.invariants import check_all, get_pending_proposals
 from tests.sim.lasting_faults import run_lasting_faults
@@ -50,18 +51,20 @@ def run(
     links: bool = False,
     impairments: bool = False,
     hardware: bool = False,
+    restores: bool = False,
 ) -> World:
     """Simulate one seed, recording every node incarnation in `recording_dir` if given.
 
     With `links`, pairs of nodes have up to three links, which fail independently. With `impairments`, nodes are also
     half broken, and every third seed has no other faults. With `hardware`, they have hosts and GPUs, and place the
-    catalog's cards.
+    catalog's cards. With `restores`, nodes are restored from backups.
 
     Raises:
         InvariantViolationError: An invariant failed or the simulated code raised.
     """
     world = make_world(seed)
     world.recording_dir, world.has_impairments = recording_dir, impairments
+    world.has_restores = restores
     if admin_operations:
         enable_admin_operations(world)
     if hardware:
@@ -94,6 +97,8 @@ def run_faults_then_recovery(world: World) -> None:
     watch_availability(world)
     if world.has_impairments:
         faults.schedule_impairments(FAULTS_SECONDS)
+    if world.has_restores:
+        schedule_restores(world, FAULTS_SECONDS)
     for node in world.nodes.values():
         world.call_later(world.rng.uniform(0.0, 3.0), node.start)
     _repeat_at_random_intervals(world, clients.run_random_operation, world.rng.choice([0.5, 2.0]), FAULTS_SECONDS)

@@ -85,6 +85,7 @@ def test_followers_end_with_the_cluster_state(seed):
     world = make_world(seed, n_nodes=2 + seed % 3)
     enable_admin_operations(world)
     followers = attach_followers(world, Counter())
+    world.has_restores = seed % 2 == 1
     run_faults_then_recovery(world)
     assert all(follower.has_cluster_state() for follower in followers)
 

@@ -45,7 +45,7 @@ from tests.sim.search.past_bugs import campaign_against_any_rival
 from tests.sim.test_placements import Cluster
 from tests.sim.workload import Clients
 from tests.support.builders import make_place_command, make_state, make_task
-from tests.support.replica_harness import ReplicaHarness, make_master_and_follower, make_snapshot
+from tests.support.replica_harness import ReplicaHarness, make_master_and_follower, make_snapshot, nth_term
 
 
 def make_welcome(master):
@@ -54,14 +54,14 @@ def make_welcome(master):
 
 
 def vote_in_later_term(follower):
-    follower.replica.election.last_vote = Vote(term=5, candidate="c")
+    follower.replica.election.last_vote = Vote(term=nth_term(5), candidate="c")
 
 
 def voter_ignores_heartbeat_of_earlier_master():
     master, follower = make_master_and_follower()
     vote_in_later_term(follower)
     follower.seconds += 10
-    follower.step(MessageReceived(master.replica.build_envelope(Heartbeat(term=1, master="a", head=2))))
+    follower.step(MessageReceived(master.replica.build_envelope(Heartbeat(term=nth_term(1), master="a", head=2))))
     assert not follower.replica.election.has_master(follower.seconds)
 
 
@@ -69,7 +69,7 @@ def voter_ignores_records_of_earlier_master():
     master, follower = make_master_and_follower()
     vote_in_later_term(follower)
     master.submit(make_place_command())
-    batch = LogBatch(term=1, lines=test_replica.make_log_tail(master, 3).lines)
+    batch = LogBatch(term=nth_term(1), lines=test_replica.make_log_tail(master, 3).lines)
     assert not follower.step(MessageReceived(master.replica.build_envelope(batch))).records
 
 

@@ -4,6 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
+from exo_cli.engine.core.consensus.terms import N_NONCES
 from exo_cli.engine.core.protocol.commands import PromoteNode
 from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.scheduler.reconciler import Reconciler
@@ -103,9 +104,11 @@ def test_node_that_returns_many_terms_ahead_costs_one_election():
     follower.start()
     world.run(20.0)
     term = master.replica.state.term
-    follower.replica.election.last_vote = Vote(term=term + 60, candidate=follower.name)  # It failed 60 campaigns.
+    follower.replica.election.last_vote = Vote(
+        term=term + 60 * N_NONCES, candidate=follower.name
+    )  # It failed 60 campaigns.
     world.run(world.now + 30)
-    assert master.replica.state.term == follower.replica.state.term == term + 61
+    assert master.replica.state.term == follower.replica.state.term == term + 61 * N_NONCES
     check_all(world, Clients(world))
 
 

@@ -160,7 +160,7 @@ class Clients:
     def is_durable(self, result: CommandResult) -> bool:
         """Return whether a result is a change that cannot be rolled back, unlike one by a deposed master."""
         is_change = result.status == "committed" and result.changed != "unchanged"
-        return is_change and bool(result.replicated) and not self.world.epochs
+        return is_change and bool(result.replicated) and not self.world.epochs and not self.world.restores
 
     def start_chat(self, node: SimNode) -> None:
         state = node.replica.state

@@ -63,11 +63,12 @@ class World:
         self.rolled_back_instances: set[str] = set()
         self.deleted_instances: set[str] = set()
         self.placement_ids: dict[str, str] = {}
-        self.epochs = 0
+        self.epochs = self.restores = 0
         self.rare_states: Counter[RareState] = Counter()
         self.admin_operations = False
         self.has_impairments = False
         self.has_hardware = False
+        self.has_restores = False
         self.fallbacks: tuple[dict[str, str], ...] = ()
         self.has_permanent_errors = False
         self.has_failure_causes = False

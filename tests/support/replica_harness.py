@@ -14,6 +14,7 @@ from exo_cli.engine.core.consensus.effects import (
 )
 from exo_cli.engine.core.consensus.failure_detector import SUSPECT_SECONDS
 from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.consensus.terms import N_NONCES
 from exo_cli.engine.core.events import By, Record
 from exo_cli.engine.core.protocol.commands import Command, Submission
 from exo_cli.engine.core.protocol.messages import (
@@ -28,6 +29,11 @@ from exo_cli.engine.core.protocol.messages import (
 )
 from exo_cli.engine.core.state import State
 from tests.support.builders import make_node_facts, make_state, wall_time
+
+
+def nth_term(round_number: int) -> int:
+    """Return a term of the first epoch, as a node with the nonce 0 starts it."""
+    return round_number * N_NONCES
 
 
 class ReplicaHarness:
@@ -103,17 +109,19 @@ def make_master_and_follower() -> tuple[ReplicaHarness, ReplicaHarness]:
     """Build a master and a caught-up follower whose join report is not yet acknowledged."""
     master, follower = ReplicaHarness("a").start(), ReplicaHarness("b", ("a:7101",)).start()
     follower.tick()
-    welcome = Welcome(cluster_id=master.replica.state.cluster_id, master="a", master_address="a:7101", term=1, head=2)
+    welcome = Welcome(
+        cluster_id=master.replica.state.cluster_id, master="a", master_address="a:7101", term=nth_term(1), head=2
+    )
     follower.deliver_response(Hello, welcome, master)
     follower.deliver_response(GetSnapshot, make_snapshot(master), master)
-    follower.deliver_response(GetLogTail, LogTail(head=2, term=1), master)
+    follower.deliver_response(GetLogTail, LogTail(head=2, term=nth_term(1)), master)
     return master, follower
 
 
 PAST_SUSPECT_SECONDS = SUSPECT_SECONDS + 0.5
 
 
-def make_voter_state(*, term=3, index=20, voters=("a", "b", "c"), master="c") -> State:
+def make_voter_state(*, term=3 * N_NONCES, index=20, voters=("a", "b", "c"), master="c") -> State:
     state = make_state(nodes=("a", "b", "c"))
     state.term, state.index, state.voters, state.master = term, index, voters, master
     return state

@@ -26,7 +26,7 @@ from exo_cli.engine.core.tasks import Task
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
 SCHEMA = 1
-N_EPOCH_TAGS = 1 << 16
+N_EPOCH_TAGS = 1 << 6
 MAX_OUTCOMES = 1000
 MAX_TOMBSTONES = 100
 MAX_TUNINGS = 100
@@ -267,12 +267,15 @@ class State:
         return 2 * len(set(self.voters).intersection(node_ids)) > len(self.voters)
 
     def roster_with(self, node_id: str) -> dict[str, int]:
-        """Return the roster with a node added. For a log that predates the roster, add its members and voters too."""
-        roster = dict(self.roster)
-        node_ids = {node_id} if roster else {node_id, *self.nodes, *self.voters}
-        for newcomer in sorted(node_ids - roster.keys()):
+        """Return the roster with a node added. For a log that predates the roster, add its members and voters too.
+
+        A tag that is too large for a term, as logged before format 9, is replaced.
+        """
+        roster = {member: tag for member, tag in self.roster.items() if tag < N_EPOCH_TAGS}
+        node_ids = {node_id} if self.roster else {node_id, *self.nodes, *self.voters}
+        for newcomer in (*sorted(self.roster.keys() - roster.keys()), *sorted(node_ids - self.roster.keys())):
             # Counting from 0 would give the same tag to nodes that join on opposite sides of a partition.
-            tag = int.from_bytes(hashlib.sha256(newcomer.encode()).digest()[:2])
+            tag = int.from_bytes(hashlib.sha256(newcomer.encode()).digest()[:2]) % N_EPOCH_TAGS
             while tag in roster.values() and len(roster) < N_EPOCH_TAGS:
                 tag = (tag + 1) % N_EPOCH_TAGS
             roster[newcomer] = tag

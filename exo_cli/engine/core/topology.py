@@ -110,6 +110,7 @@ class NodeFacts(FrozenModel):
         is_stopping: Whether it has begun a clean shutdown.
         is_restarting: Whether that shutdown is for `exo node restart`.
         had_clean_stop: Whether its previous run ended with one, which a master may have missed.
+        started_at_ms: When its process started, in milliseconds of Unix time. Absent before format 9.
         saves_prefixes: Whether it runs with `--save-prefixes`.
         host: Its machine and that machine's RAM. Null before protocol 5, whose nodes also list no `devices`.
         devices: The GPUs that it may use, including any for which no engine is installed.
@@ -148,6 +149,7 @@ class NodeFacts(FrozenModel):
     is_stopping: bool = omitted_if_unset(False)
     is_restarting: bool = omitted_if_unset(False)
     had_clean_stop: bool = omitted_if_unset(False)
+    started_at_ms: int = omitted_if_unset(0)
     saves_prefixes: bool = omitted_if_unset(False)
     rdma: RdmaFacts | None = Field(default=None, exclude_if=is_none)
     endpoints: tuple[Endpoint, ...] = Field(default=(), exclude_if=lambda value: not value)

@@ -3,6 +3,7 @@
 import ctypes
 import logging
 import resource
+import secrets
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,6 +13,7 @@ from pydantic import ValidationError
 
 from exo_cli import __version__
 from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.consensus.terms import N_NONCES
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.hints import Hint, quote
@@ -226,7 +228,7 @@ def create_replica(
     logged_incarnation = state.nodes[node_id].incarnation if node_id in state.nodes else 0
     incarnation = next_incarnation(paths.data / "incarnation", logged_incarnation)
     vote = _load_vote(paths.data / _VOTE_FILE)
-    return Replica(node_id, incarnation, address, facts, state, __version__, peers, vote)
+    return Replica(node_id, incarnation, address, facts, state, __version__, peers, vote, secrets.randbelow(N_NONCES))
 
 
 def _load_vote(file: Path) -> Vote:

@@ -70,6 +70,7 @@ WARNINGS = {
     "address changed": "this node's address is now {address} ({why})",
     "took over": "this node is now the master: {why}",
     "undone": "the cluster continued without this node; rolled back the changes it {why}",
+    "restored": "this node's data directory is from a backup: {why}",
     "diverged": "state diverged from the master's, resynchronizing: {why}",
     "joined another cluster": "this node {why}; its log is kept in abandoned/",
     "snapshot refused": "rejected the master's snapshot: {why}",

@@ -3,6 +3,7 @@
 import logging
 import math
 import os
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -54,6 +55,7 @@ class FactsProbe:
         self.is_restarting = False
         self._stopping = stopping
         self.had_clean_stop = False
+        self._started_at_ms = time.time_ns() // 1_000_000
         self.speed_probe = SpeedProbe(paths, options.cpu_dtype, self._llama_server)
 
     def stop_voting(self) -> None:
@@ -76,6 +78,7 @@ class FactsProbe:
         facts = await trio.to_thread.run_sync(probe_hardware)
         updates: dict[str, object] = {"endpoints": await self.list_endpoints(address)}
         updates["had_clean_stop"] = self.had_clean_stop
+        updates["started_at_ms"] = self._started_at_ms
         with suppress(OSError):
             locations = model_locations(self._paths.models, os.environ)
             updates["free_disk_bytes"] = await trio.to_thread.run_sync(free_download_bytes, locations)

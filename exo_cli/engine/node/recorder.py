@@ -75,6 +75,7 @@ class Recorder:
             seeds=tuple(seeds),
             state=replica.state.dump(),
             voted=replica.election.last_vote,
+            nonce=replica.context.nonce,
         )
         self._write_line(encode_recording_header(header))
 

@@ -7,6 +7,7 @@ from random import Random
 
 from exo_cli.engine.core.consensus.effects import Effects, PeersRestored
 from exo_cli.engine.core.consensus.failure_detector import HEARTBEAT_INTERVAL_SECONDS, SUSPECT_SECONDS
+from exo_cli.engine.core.consensus.terms import next_term
 from exo_cli.engine.core.events import By, RunnerStatusUpdated
 from exo_cli.engine.core.protocol.commands import Command, Submission
 from exo_cli.engine.core.protocol.messages import CommandResult
@@ -110,7 +111,7 @@ class Cluster(World):
         if not node.disk.is_read_only:
             self.changed_at = max(self.changed_at, self.now)
         vote, previous = effects.vote, node.disk.vote
-        if vote and vote.candidate and vote != previous and vote.term <= previous.term:
+        if vote and vote.candidate and vote != previous and vote.term < next_term(previous.term):
             self.fail(f"{node.name} votes {vote} after {previous}")
         if self.is_strict and self.epochs:
             self.fail("a strict cluster started a new epoch without quorum")

@@ -36,11 +36,13 @@ class ReplicaContext:
         state: State,
         version: str,
         seeds: Sequence[str],
+        nonce: int,
     ) -> None:
         """Start from the state recovered from the log. See `Replica` for the arguments."""
         self.node_id = node_id
         self.has_saved_peers = False
         self.incarnation = incarnation
+        self.nonce = nonce
         self.version = version
         self.address = address
         self.facts = facts

@@ -27,7 +27,7 @@ from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Re
 from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS, SUSPECT_SECONDS
 from exo_cli.engine.core.consensus.identity import IdentityGuard
 from exo_cli.engine.core.consensus.progress import QUORUM_TIMEOUT_SECONDS, ProgressTracker
-from exo_cli.engine.core.consensus.terms import next_epoch_term, term_epoch
+from exo_cli.engine.core.consensus.terms import next_epoch_term, next_term, term_epoch
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.hints import Hint
@@ -214,9 +214,9 @@ class Election:
         """Start a round of voting or pre-voting, in which this node votes for itself."""
         context = self._context
         state = self._context.state
-        term = self.term + 1
+        term = next_term(self.term, context.nonce)
         if term_epoch(self._highest_voter_term) == term_epoch(self.term):  # An election stays within its epoch.
-            term = max(term, self._highest_voter_term + 1)
+            term = max(term, next_term(self._highest_voter_term, context.nonce))
         deadline = now.seconds + CAMPAIGN_TIMEOUT_SECONDS
         campaign = _Campaign(term=term, pre_vote=pre_vote, deadline=deadline, master=None, votes={context.node_id})
         voters_to_ask = set(state.voters)
@@ -268,8 +268,8 @@ class Election:
             and self._context.conditions.can_write(self._context.node_id)
             and is_log_up_to_date
             and is_same_epoch
-            # One vote per term: the term is new, or the request repeats the one that was granted.
-            and (body.term > self.term or self.last_vote == Vote(term=body.term, candidate=candidate))
+            # One vote per round: the round is new, or the request repeats the one that was granted.
+            and (body.term >= next_term(self.term) or self.last_vote == Vote(term=body.term, candidate=candidate))
         )
 
     def handle_vote_response(self, source: str, body: VoteResponse, now: Now, effects: Effects) -> None:
@@ -354,7 +354,7 @@ class Election:
         context = self._context
         highest_term = max([self.term, *(peer.term for peer in context.membership.peers.values())])
         effects.journal.append(JournalEntry("took over", {"why": reason}))
-        term = next_epoch_term(highest_term, context.epoch_tag)
+        term = next_epoch_term(highest_term, context.epoch_tag, context.nonce)
         self._transitions.become_master(term, now, effects, sole_voter=True)
 
     # Two masters -------------------------------------------------------------------------------------------------
@@ -415,4 +415,4 @@ class Election:
             self._transitions.step_down(other.address, now, effects)
         elif other.term > term:
             effects.journal.append(JournalEntry("goes on", {"why": f"takes precedence over node {source}"}))
-            self._transitions.become_master(next_epoch_term(other.term, context.epoch_tag), now, effects)
+            self._transitions.become_master(next_epoch_term(other.term, context.epoch_tag, context.nonce), now, effects)

@@ -47,11 +47,14 @@ class FailureDetector:
         self._last_tick_at = float("-inf")
 
     def record_contact(self, node_id: str, incarnation: int, address: str, now: float) -> PeerStatus | None:
-        """Mark a peer as alive and return its status, or None if the incarnation is stale."""
+        """Mark a peer as alive and return its status, or None if a higher incarnation of it is alive.
+
+        A lower incarnation is not ignored for good, because a node that was restored from a backup has one.
+        """
         peer = self.peers.get(node_id)
-        if peer is not None and peer.incarnation > incarnation:
+        if peer is not None and peer.incarnation > incarnation and self.is_alive(node_id, now):
             return None
-        if peer is None or peer.incarnation < incarnation:  # it is new, or has restarted
+        if peer is None or peer.incarnation != incarnation:  # it is new, or has restarted
             peer = self.peers[node_id] = PeerStatus(incarnation, address, seen_at=now, alive_since=now)
         elif now - peer.seen_at > SUSPECT_SECONDS:  # contact was interrupted
             peer.alive_since = now

@@ -110,7 +110,6 @@ class PeerMessageHandler:
             if follower.link.log_matches:  # Otherwise the master's indexes may denote other records than ours.
                 context.fully_replicated_index = body.fully_replicated_index
             self._verify_state_hash(body, effects)
-            self._identity.stop_if_superseded(effects)
         elif follower.check_log_match(body.term, context.state.term, effects):
             records = follower.receive_records(body, effects)
             self._append_records(records, effects)
@@ -149,7 +148,6 @@ class PeerMessageHandler:
                 self._install_snapshot(body, effects)
             case LogTail() if not self._election.is_stale(follower.link.term):
                 self._append_records(follower.receive_records(body, effects), effects)
-                self._identity.stop_if_superseded(effects)
             case VoteResponse() if response.envelope is not None:
                 self._election.handle_vote_response(response.envelope.source, body, now, effects)
             case SubmitResponse():
@@ -185,7 +183,7 @@ class PeerMessageHandler:
             return
         # Either node could found the cluster. One that has a log goes first, and then the lower ID.
         if (context.state.index < 0, context.node_id) < (rejection.details.get("fresh") is True, envelope.source):
-            self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
+            self._transitions.bootstrap(now, effects)
 
     def _follow_master(self, welcome: Welcome, sender_address: str, now: Now, effects: Effects) -> None:
         """Link to the master in a `Welcome`, then request its log tail, or a snapshot if it leads another cluster."""
@@ -243,6 +241,7 @@ class PeerMessageHandler:
         if old_state.cluster_id != new_state.cluster_id:
             self._election.reset_vote(effects)
         context.restore(new_state, snapshot.term)
+        self._identity.check_logged_incarnation(effects)
         effects.reset_log = context.build_header({"index": old_state.index, "term": old_state.term})
         # `repair` lets the local log keep the records that it shares with the master's. Two clusters share no records.
         effects.log_repair = snapshot.repair if old_state.cluster_id == new_state.cluster_id else None
@@ -283,7 +282,7 @@ class PeerMessageHandler:
                 self._context.follower.request_tail(state.term, effects)
             else:
                 link.phase = "following"
-        self._identity.stop_if_superseded(effects)
+        self._identity.check_logged_incarnation(effects)
 
 
 def _journal_discarded_state(local: State, snapshot: State, effects: Effects) -> None:

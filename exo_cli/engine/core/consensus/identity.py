@@ -128,16 +128,27 @@ class IdentityGuard:
             return self._context.address > str(peer_address)  # Both run this check, and only one should stop.
         return uptime < peer_uptime + UPTIME_TOLERANCE_SECONDS  # true for a later start, and for a tie
 
-    def stop_if_superseded(self, effects: Effects) -> None:
-        """Stop this node if the log has a newer incarnation of its ID at another address."""
+    def check_logged_incarnation(self, effects: Effects) -> None:
+        """Handle another process of this node's ID that the log has with the same or a higher incarnation.
+
+        If that process started later at another address, this node stops. Otherwise this node has forgotten some of
+        its starts, as after a restore from a backup, and continues to count from the log's incarnation.
+        """
         context = self._context
         node = context.state.nodes.get(context.node_id)
-        if node is None or node.incarnation <= context.incarnation or context.address in node.facts.addresses:
+        if node is None or node.incarnation < context.incarnation:
             return
-        addresses = ", ".join(node.facts.addresses)
-        effects.stop = StopNode(
-            f"node id {context.node_id} is in use at {addresses}, by a node that started later", _DUPLICATE_HINT
-        )
+        if (node.incarnation, node.facts.started_at_ms) == (context.incarnation, context.facts.started_at_ms):
+            return
+        if node.facts.started_at_ms < context.facts.started_at_ms or context.address in node.facts.addresses:
+            reason = f"the log already has incarnation {node.incarnation} of this node"
+            effects.journal.append(JournalEntry("restored", {"why": reason}))
+            context.incarnation = node.incarnation + 1
+        else:
+            addresses = ", ".join(node.facts.addresses)
+            effects.stop = StopNode(
+                f"node id {context.node_id} is in use at {addresses}, by a node that started later", _DUPLICATE_HINT
+            )
 
     @property
     def is_suspected_duplicate(self) -> bool:
@@ -289,4 +300,4 @@ class ClusterMerger:
         effects.messages.append(Subscribe(link.master_address, "events", enabled=False))
         next_log_index = context.state.index + 1
         context.follower.step_down(peers=(), next_index=next_log_index)  # forget the other cluster's master and peers
-        self._transitions.become_master(context.log.term + 1, now, effects, sole_voter=True)
+        self._transitions.bootstrap(now, effects)

@@ -71,12 +71,14 @@ class Replica:
         version: str,
         seeds: Sequence[str] = (),
         last_vote: Vote | None = None,
+        nonce: int = 0,
     ) -> None:
         """Build the components around the recovered `state` and the persisted `last_vote`.
 
         `incarnation` increases with every start of the node. `seeds` are addresses of nodes that may know the master.
+        `nonce` is a random number below `N_NONCES`. It must be drawn anew at every start, so that no backup holds it.
         """
-        self.context = context = ReplicaContext(node_id, incarnation, address, facts, state, version, seeds)
+        self.context = context = ReplicaContext(node_id, incarnation, address, facts, state, version, seeds, nonce)
         self.progress = ProgressTracker(context)
         self.reporter = Reporter(context)
         self.proposals = PendingProposals(context, self.reporter)
@@ -167,7 +169,7 @@ class Replica:
         self.identity.started_at = now.seconds
         self.context.record_master_contact(now.seconds)
         if not self.merger.seeds and self.context.can_bootstrap:
-            self.transitions.become_master(self.context.log.term + 1, now, effects, sole_voter=True)
+            self.transitions.bootstrap(now, effects)
         else:
             peer_addresses = self.membership.peer_addresses(self.state, self.node_id).values()
             effects.messages += [Subscribe(address, "gossip") for address in peer_addresses]

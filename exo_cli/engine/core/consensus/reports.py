@@ -52,7 +52,7 @@ class Reporter:
         for command in commands:
             effects.journal += failure_journal_entries(command, context.state)
             self._count += 1
-            command_id = f"r-{context.node_id}-{context.incarnation}-{self._count}"
+            command_id = f"r-{context.node_id}-{context.incarnation}-{context.nonce}-{self._count}"
             submission = Submission(command_id=command_id, by=By(node=context.node_id), command=command)
             self.in_flight[command_id] = _Report(submission, now.seconds + SUBMIT_RETRY_SECONDS)
             context.follower.outbox.append(submission)

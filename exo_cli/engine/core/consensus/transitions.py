@@ -7,7 +7,7 @@ from exo_cli.engine.core.consensus.effects import Effects, JournalEntry, Now, Su
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.consensus.progress import ProgressTracker
 from exo_cli.engine.core.consensus.proposals import PendingProposals
-from exo_cli.engine.core.consensus.terms import next_epoch_term
+from exo_cli.engine.core.consensus.terms import next_epoch_term, next_term
 from exo_cli.engine.core.events import By, MajorityRequired, TermStarted, VotersChanged
 from exo_cli.engine.core.ids import derive_id
 
@@ -42,6 +42,10 @@ class RoleTransitions:
         self.propose_term_start(now, effects)
         # The previous master may have acknowledged commands that never reached this log.
         self._proposals.discard_results_after(context.state.index)
+
+    def bootstrap(self, now: Now, effects: Effects) -> None:
+        """Start the next term without an election, as a node that knows of no other member."""
+        self.become_master(next_term(self._context.log.term, self._context.nonce), now, effects, sole_voter=True)
 
     def _choose_master_since_term(self, term: int, is_unelected: bool) -> int:
         """Return the term since which this node claims to be master. The lower claim wins a tie between two masters."""

@@ -47,6 +47,7 @@ from exo_cli.engine.core.consensus.effects import (
     TransfersChanged,
 )
 from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.consensus.terms import N_NONCES
 from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.lib.frozen import FrozenModel
@@ -150,6 +151,7 @@ class RecordingHeader(FrozenModel):
     seeds: tuple[str, ...] = ()
     state: dict[str, object]
     voted: Vote = Vote()
+    nonce: int = Field(default=0, ge=0, lt=N_NONCES)
 
     def predates(self, version: str) -> bool:
         """Return whether the recording was made with an older peer protocol, or by a release older than `version`.
@@ -368,6 +370,7 @@ class RecordingReplayer:
             version=header.version,
             seeds=header.seeds,
             last_vote=header.voted,
+            nonce=header.nonce,
         )
 
     def replay_step(self, step: RecordedStep, step_input: StepInput) -> StepDifference | None:

@@ -5,7 +5,7 @@ from itertools import permutations
 import pytest
 
 from exo_cli.engine.core.consensus.authority import Claim, choose_master
-from exo_cli.engine.core.consensus.terms import next_epoch_term
+from exo_cli.engine.core.consensus.terms import next_epoch_term, term_epoch
 from exo_cli.engine.core.events import NodeTimedOut
 from exo_cli.engine.core.protocol.commands import ReportNode
 from exo_cli.engine.core.reducer import apply
@@ -69,3 +69,9 @@ def test_first_record_of_a_takeover_ends_the_old_voters_say():
     state = make_state(nodes=("a", "b"))
     apply(state, take_over("b", state.copy()))
     assert state.voters == ("b",)
+
+
+def test_members_whose_tags_are_from_format_8_start_different_epochs():
+    state = make_state(nodes=("a", "n9", "n128"))
+    state.roster = {"a": 1, "n9": 4096, "n128": 8192}
+    assert len({term_epoch(take_over(name, state.copy()).term) for name in ("n9", "n128")}) == 2

@@ -15,7 +15,7 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.replay.redaction import Redactor
 from exo_cli.engine.core.state import load
 from tests.support.builders import make_state, wall_time
-from tests.support.replica_harness import make_voter
+from tests.support.replica_harness import make_voter, nth_term
 
 
 def make_condition(kind=ConditionKind.MEMORY_PRESSURE, node_id="a", **fields):
@@ -117,7 +117,7 @@ def test_new_master_takes_over_the_logged_lag(observer):
 
 @pytest.mark.parametrize("kind", [ConditionKind.MEMORY_PRESSURE, ConditionKind.LOG_UNWRITABLE])
 def test_voter_grants_no_vote_while_it_cannot_write(kind):
-    voter, body = make_voter("a"), VoteRequest(term=4, last_term=3, last_index=20, is_pre_vote=True)
+    voter, body = make_voter("a"), VoteRequest(term=nth_term(4), last_term=nth_term(3), last_index=20, is_pre_vote=True)
     voter.step(ConditionsChanged((make_condition(kind),)))
     request = RequestReceived(make_voter("b").replica.build_envelope(body), None)
     response = voter.replica.election.handle_vote_request(request, body, at(voter.seconds), Effects())

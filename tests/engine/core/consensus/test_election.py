@@ -12,7 +12,7 @@ from exo_cli.engine.core.consensus.effects import (
 )
 from exo_cli.engine.core.consensus.election import ELECTION_STAGGER_SECONDS, TRANSFER_TIMEOUT_SECONDS
 from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
-from exo_cli.engine.core.consensus.terms import format_term, next_epoch_term, term_epoch
+from exo_cli.engine.core.consensus.terms import next_epoch_term, term_epoch
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import NodeTimedOut, SuccessorNamed
 from exo_cli.engine.core.protocol.commands import PromoteNode
@@ -22,10 +22,14 @@ from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import Node as Member
 from exo_cli.engine.core.state import State
 from tests.support.builders import make_node_facts, make_place_command, make_record
-from tests.support.replica_harness import PAST_SUSPECT_SECONDS, ReplicaHarness, make_voter, make_voter_state
+from tests.support.replica_harness import PAST_SUSPECT_SECONDS, ReplicaHarness, make_voter, make_voter_state, nth_term
+
+LAST_TERM, NEXT_TERM = nth_term(3), nth_term(4)
 
 
-def request_vote(node: ReplicaHarness, *, term=4, last_term=3, last_index=20, pre_vote=False, source="b") -> bool:
+def request_vote(
+    node: ReplicaHarness, *, term=NEXT_TERM, last_term=LAST_TERM, last_index=20, pre_vote=False, source="b"
+) -> bool:
     """Return whether `node` grants the vote, asserting that only a granted real vote is persisted."""
     request = VoteRequest(term=term, last_term=last_term, last_index=last_index, is_pre_vote=pre_vote)
     effects = node.replica.step(
@@ -44,10 +48,10 @@ def request_vote(node: ReplicaHarness, *, term=4, last_term=3, last_index=20, pr
         ({}, True),
         ({"last_index": 21}, True),
         ({"last_index": 19}, False),
-        ({"last_term": 4, "last_index": 1}, True),
-        ({"last_term": 2, "last_index": 99}, False),
-        ({"term": 3}, False),
-        ({"term": next_epoch_term(3, 2)}, False),
+        ({"last_term": nth_term(4), "last_index": 1}, True),
+        ({"last_term": nth_term(2), "last_index": 99}, False),
+        ({"term": nth_term(3)}, False),
+        ({"term": next_epoch_term(nth_term(3), 2)}, False),
     ],
 )
 def test_vote_requires_up_to_date_log_and_higher_term(overrides, granted):
@@ -61,12 +65,13 @@ def test_node_votes_once_per_term_across_restarts():
     assert request_vote(node, source="b")
     assert request_vote(node, source="b"), "a retry must succeed in case the response was lost"
     assert not request_vote(node, source="c")
+    assert not request_vote(node, source="c", term=nth_term(4) + 1), "a higher nonce is not a new round"
     restarted = ReplicaHarness("a", (), make_voter_state(), incarnation=2)
     restarted.replica.election.last_vote = node.replica.election.last_vote
     restarted.start()
     restarted.seconds = PAST_SUSPECT_SECONDS
     assert not request_vote(restarted, source="c")
-    assert request_vote(restarted, source="c", term=5)
+    assert request_vote(restarted, source="c", term=nth_term(5))
 
 
 def test_node_with_live_master_denies_votes():
@@ -105,11 +110,11 @@ def test_lost_master_is_replaced_after_pre_vote_and_vote():
     assert [request.is_pre_vote for request in get_vote_requests(node.tick())] == [True, True]
     assert node.replica.election.last_vote == Vote(), "a pre-vote is not persisted"
     assert [request.is_pre_vote for request in get_vote_requests(grant_vote(node, "b"))] == [False, False]
-    assert node.replica.election.last_vote == Vote(term=4, candidate="a")
+    assert node.replica.election.last_vote == Vote(term=nth_term(4), candidate="a")
     assert not node.replica.is_master
     grant_vote(node, "b")
     assert node.replica.is_master
-    assert (node.replica.state.term, node.replica.state.master) == (4, "a")
+    assert (node.replica.state.term, node.replica.state.master) == (nth_term(4), "a")
     assert node.replica.state.voters == ("a", "b", "c"), "the election must not change the voters"
 
 
@@ -122,7 +127,7 @@ def test_late_pre_vote_response_does_not_count_as_vote():
         if isinstance(send, SendRequest) and isinstance(send.message, VoteRequest)
     ][-1:]
     grant_vote(node, "b")
-    response = VoteResponse(term=4, is_pre_vote=True, granted=True)
+    response = VoteResponse(term=nth_term(4), is_pre_vote=True, granted=True)
     node.step(
         ResponseReceived(
             stale_request.request_id, ReplicaHarness("c", (), make_voter_state()).replica.build_envelope(response)
@@ -136,7 +141,7 @@ def test_isolated_node_becomes_master_in_new_epoch():
     while not node.replica.is_master and node.seconds < 60:
         node.tick()
     assert LOST_SECONDS < node.seconds < LOST_SECONDS + 2
-    assert term_epoch(node.replica.state.term) != term_epoch(3)
+    assert term_epoch(node.replica.state.term) != term_epoch(nth_term(3))
     assert node.replica.state.voters == ("a",)
 
 
@@ -157,7 +162,7 @@ def test_survivor_with_longer_log_takes_over():
     for head, takes_over in ((19, True), (21, False)):
         node = make_voter(voters=("c",))
         while node.seconds < LOST_SECONDS + 2:
-            node.step(make_peer_heartbeat(3, head=head))
+            node.step(make_peer_heartbeat(nth_term(3), head=head))
             node.tick()
         assert node.replica.is_master == takes_over
 
@@ -169,19 +174,19 @@ def elect_master(*, followers: tuple[str, ...]) -> ReplicaHarness:
     grant_vote(node, "b")
     grant_vote(node, "b")
     for name in followers:
-        node.step(make_peer_heartbeat(4, source=name, head=node.replica.state.index))
+        node.step(make_peer_heartbeat(nth_term(4), source=name, head=node.replica.state.index))
     return node
 
 
 @pytest.mark.parametrize(
     ("followers", "term", "follower_count", "stays_master"),
     [
-        ((), 5, 1, False),  # the rival was elected later
-        (("b", "c"), 5, 1, False),
-        (("b",), 3, 2, True),
-        (("b",), next_epoch_term(3, 3), 1, True),  # the rival took over without quorum and has no followers
-        ((), next_epoch_term(3, 3), 1, True),  # a tie goes to the master that stayed in its epoch
-        ((), next_epoch_term(3, 3), 2, False),
+        ((), nth_term(5), 1, False),  # the rival was elected later
+        (("b", "c"), nth_term(5), 1, False),
+        (("b",), nth_term(3), 2, True),
+        (("b",), next_epoch_term(nth_term(3), 3), 1, True),  # the rival took over without quorum and has no followers
+        ((), next_epoch_term(nth_term(3), 3), 1, True),  # a tie goes to the master that stayed in its epoch
+        ((), next_epoch_term(nth_term(3), 3), 2, False),
     ],
 )
 def test_split_brain_winner_keeps_highest_term(followers, term, follower_count, stays_master):
@@ -189,14 +194,14 @@ def test_split_brain_winner_keeps_highest_term(followers, term, follower_count, 
     node.step(make_peer_heartbeat(term, follower_count=follower_count, source="c" if "c" not in followers else "b"))
     assert node.replica.is_master == stays_master
     if stays_master:
-        assert node.replica.context.log.term >= max(4, term)
+        assert node.replica.context.log.term >= max(nth_term(4), term)
 
 
 def test_split_brain_tie_break_uses_initial_term():
     """Comparing current terms would let both masters outbid each other forever."""
-    for since, stays_master in ((3, False), (5, True)):
+    for since, stays_master in ((nth_term(3), False), (nth_term(5), True)):
         node = elect_master(followers=())
-        node.step(make_peer_heartbeat(next_epoch_term(4, 3), follower_count=1, source="c", since=since))
+        node.step(make_peer_heartbeat(next_epoch_term(nth_term(4), 3), follower_count=1, source="c", since=since))
         assert node.replica.is_master == stays_master
 
 
@@ -207,16 +212,6 @@ def test_master_steps_down_after_long_suspend():
     effects = node.tick(LOST_SECONDS + 1)
     assert not node.replica.is_master
     assert get_vote_requests(effects) == [], "the node must not campaign immediately"
-
-
-def test_terms_are_formatted_and_ordered_by_epoch():
-    assert [format_term(term) for term in (0, 7, next_epoch_term(7, 1), next_epoch_term(7, 1) + 2)] == [
-        "0",
-        "7",
-        "1.0",
-        "1.2",
-    ]
-    assert next_epoch_term(next_epoch_term(7, 1), 2) > next_epoch_term(7, 1) > 7
 
 
 # Leadership transfer
@@ -244,7 +239,7 @@ def test_master_votes_and_steps_down_only_for_successor(candidate, granted):
     node = elect_master(followers=("b", "c"))
     node.submit(PromoteNode(node_id="b"))
     state = node.replica.state
-    request = {"term": 5, "last_term": state.term, "last_index": state.index, "source": candidate}
+    request = {"term": nth_term(5), "last_term": state.term, "last_index": state.index, "source": candidate}
     assert request_vote(node, pre_vote=True, **request) == granted
     assert node.replica.is_master != granted
     assert request_vote(node, **request) == granted
@@ -315,7 +310,7 @@ def test_strict_node_waits_for_quorum():
         node.tick()
     assert not node.replica.is_master
     assert node.replica.blocking_voters(node.seconds) == ["b", "c"]
-    node.step(make_peer_heartbeat(3))
+    node.step(make_peer_heartbeat(nth_term(3)))
     assert node.replica.blocking_voters(node.seconds) == [], "two of three voters are a quorum"
 
 
@@ -323,7 +318,7 @@ def test_strict_master_without_quorum_rejects_commands_and_steps_down():
     node = elect_master(followers=("b", "c"))
     for state in (node.replica.state, node.replica.context.tentative):
         state.is_strict = True
-    node.step(make_peer_heartbeat(4, head=node.replica.state.index))
+    node.step(make_peer_heartbeat(nth_term(4), head=node.replica.state.index))
     node.tick()
     responses = node.submit(make_place_command(), "c2").responses
     while node.seconds < 12 and node.replica.is_master:

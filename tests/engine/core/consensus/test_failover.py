@@ -33,6 +33,7 @@ from tests.support.replica_harness import (
     make_snapshot,
     make_voter,
     make_voter_state,
+    nth_term,
 )
 
 
@@ -49,41 +50,41 @@ def test_last_member_starts_new_epoch_when_other_voters_timed_out():
     while not node.replica.is_master and node.seconds < 60:
         node.tick()
     assert LOST_SECONDS < node.seconds < LOST_SECONDS + 2
-    assert term_epoch(node.replica.state.term) != term_epoch(3)
+    assert term_epoch(node.replica.state.term) != term_epoch(nth_term(3))
 
 
 def test_denied_candidate_retries_above_voter_term():
     node = make_voter()
     node.tick()
     request = get_sent_requests(node, VoteRequest)[0]
-    response = VoteResponse(term=4, is_pre_vote=True, granted=False, voter_term=7)
+    response = VoteResponse(term=nth_term(4), is_pre_vote=True, granted=False, voter_term=nth_term(7))
     node.step(
         ResponseReceived(
             request.request_id, ReplicaHarness("b", (), make_voter_state()).replica.build_envelope(response)
         )
     )
     node.tick(CAMPAIGN_TIMEOUT_SECONDS + 0.5)
-    assert {send.message.term for send in get_sent_requests(node, VoteRequest)} == {8}
+    assert {send.message.term for send in get_sent_requests(node, VoteRequest)} == {nth_term(8)}
 
 
 def test_node_with_higher_vote_term_sends_term_to_master():
     """Otherwise the node could never follow the master, and the master would not find out."""
     node = ReplicaHarness("a", ("b:7101",), make_voter_state())
-    node.replica.election.last_vote = Vote(term=5, candidate="a")
+    node.replica.election.last_vote = Vote(term=nth_term(5), candidate="a")
     node.start().tick()
     cluster_id = node.replica.state.cluster_id
-    welcome = Welcome(cluster_id=cluster_id, master="c", master_address="c:7101", term=3, head=20)
+    welcome = Welcome(cluster_id=cluster_id, master="c", master_address="c:7101", term=nth_term(3), head=20)
     node.deliver_response(Hello, welcome, ReplicaHarness("b", (), make_voter_state()))
     (hello_request,) = get_sent_requests(node, Hello)
-    assert (hello_request.address, hello_request.message.term) == ("c:7101", 5)
+    assert (hello_request.address, hello_request.message.term) == ("c:7101", nth_term(5))
 
 
 def test_voters_in_another_epoch_do_not_delay_takeover():
     """The voters are alive but cannot vote in this epoch."""
-    node = make_voter(term=next_epoch_term(3, 1))
+    node = make_voter(term=next_epoch_term(nth_term(3), 1))
     while not node.replica.is_master and node.seconds < 60:
         for name in ("b", "c"):
-            body = PeerHeartbeat(address=f"{name}:7101", term=3, head=99)
+            body = PeerHeartbeat(address=f"{name}:7101", term=nth_term(3), head=99)
             node.step(MessageReceived(ReplicaHarness(name, (), make_voter_state()).replica.build_envelope(body)))
         node.tick()
     assert LOST_SECONDS < node.seconds < LOST_SECONDS + 2
@@ -101,7 +102,7 @@ def test_new_master_resubmits_reports_acknowledged_by_lost_master():
         follower.deliver_response(SubmitRequest, reply, master)
     assert "b" in master.replica.state.downloads
     assert not follower.replica.state.downloads, "the record was in flight when the master was lost"
-    follower.replica.transitions.become_master(9, follower._now(), Effects())
+    follower.replica.transitions.become_master(nth_term(9), follower._now(), Effects())
     effects = follower.tick(0.1)
     assert [effect for effect in effects.records if isinstance(effect.event, NodeDownloadProgress)]
 
@@ -113,7 +114,7 @@ def test_response_from_previous_master_leaves_outbox_unchanged():
     master_effects = master.step(RequestReceived(follower.replica.build_envelope(report.message), "q"))
     (reply,) = [send.message for send in master_effects.messages if isinstance(send, SendResponse)]
     outbox_before = list(follower.replica.follower.outbox)
-    follower.step(MessageReceived(master.replica.build_envelope(Heartbeat(term=2, master="c", head=21))))
+    follower.step(MessageReceived(master.replica.build_envelope(Heartbeat(term=nth_term(2), master="c", head=21))))
     follower.step(ResponseReceived(report.request_id, master.replica.build_envelope(reply)))
     assert outbox_before
     assert follower.replica.follower.outbox == outbox_before
@@ -139,14 +140,18 @@ def test_log_tail_from_previous_term_does_not_confirm_log_match():
     cluster_id = node.replica.state.cluster_id
     old_master = ReplicaHarness("a", (), make_voter_state(master="a"))
     node.deliver_response(
-        Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=3, head=20), old_master
+        Hello,
+        Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=nth_term(3), head=20),
+        old_master,
     )
     (request,) = get_sent_requests(node, GetLogTail)
-    node.step(MessageReceived(old_master.replica.build_envelope(Heartbeat(term=4, master="c", head=21))))
-    node.step(ResponseReceived(request.request_id, old_master.replica.build_envelope(LogTail(head=20, term=3))))
+    node.step(MessageReceived(old_master.replica.build_envelope(Heartbeat(term=nth_term(4), master="c", head=21))))
+    node.step(
+        ResponseReceived(request.request_id, old_master.replica.build_envelope(LogTail(head=20, term=nth_term(3))))
+    )
     assert not node.replica.follower.link.log_matches
-    node.step(MessageReceived(old_master.replica.build_envelope(Heartbeat(term=4, master="c", head=21))))
-    node.deliver_response(GetLogTail, LogTail(head=20, term=4), old_master)
+    node.step(MessageReceived(old_master.replica.build_envelope(Heartbeat(term=nth_term(4), master="c", head=21))))
+    node.deliver_response(GetLogTail, LogTail(head=20, term=nth_term(4)), old_master)
     assert node.replica.follower.link.log_matches
 
 
@@ -154,9 +159,9 @@ def test_candidate_ignores_votes_after_log_term_advances():
     node = make_voter()
     node.tick()
     stale_request = get_sent_requests(node, VoteRequest)[0]
-    node.replica.context.log.term = 4  # records from term 4 arrived, but the append failed
+    node.replica.context.log.term = nth_term(4)  # records from term 4 arrived, but the append failed
     for pre_vote in (True, False):
-        response = VoteResponse(term=4, is_pre_vote=pre_vote, granted=True)
+        response = VoteResponse(term=nth_term(4), is_pre_vote=pre_vote, granted=True)
         node.step(
             ResponseReceived(
                 stale_request.request_id, ReplicaHarness("b", (), make_voter_state()).replica.build_envelope(response)
@@ -171,11 +176,11 @@ def test_rollback_journal_lists_instance_created_without_client_command():
     state, master_state = make_state(instances=(lost, kept)), make_state(instances=(kept,))
     node = ReplicaHarness("b", ("a:7101",), state).start()
     node.tick()
-    master_state.term = 2
+    master_state.term = nth_term(2)
     master = ReplicaHarness("a", (), master_state)
-    welcome = Welcome(cluster_id="c-test", master="a", master_address="a:7101", term=2, head=100)
+    welcome = Welcome(cluster_id="c-test", master="a", master_address="a:7101", term=nth_term(2), head=100)
     node.deliver_response(Hello, welcome, master)
-    node.deliver_response(GetLogTail, LogTail(head=100, term=2, snapshot_needed=True), master)
+    node.deliver_response(GetLogTail, LogTail(head=100, term=nth_term(2), snapshot_needed=True), master)
     effects = node.deliver_response(GetSnapshot, make_snapshot(master), master)
     (rollback,) = [entry for entry in effects.journal if entry.kind == "undone"]
     assert rollback.fields["why"] == "acknowledged while partitioned (created i-lost)"
@@ -185,7 +190,7 @@ def test_master_rejects_submissions_from_other_terms():
     """Earlier submissions may have been lost with the previous master and must be resubmitted first."""
     master, follower = make_master_and_follower()
     (report,) = [send.message for send in get_sent_requests(follower, SubmitRequest)]
-    for term, response_type in ((0, "Refusal"), (1, "Answers")):
+    for term, response_type in ((0, "Refusal"), (nth_term(1), "Answers")):
         request = report.model_copy(update={"term": term})
         effects = master.step(RequestReceived(follower.replica.build_envelope(request), "q"))
         assert [send.message.type for send in effects.messages if isinstance(send, SendResponse)] == [response_type]
@@ -207,14 +212,16 @@ def test_deposed_master_retries_hello_after_timeout():
     node = ReplicaHarness("a").start()
     peer_state = make_voter_state()
     peer_state.cluster_id = node.replica.state.cluster_id
-    hello = Hello(address="b:7101", facts=make_node_facts("b"), term=9, follower_count=2, since=9)
+    hello = Hello(address="b:7101", facts=make_node_facts("b"), term=nth_term(9), follower_count=2, since=nth_term(9))
     node.step(RequestReceived(ReplicaHarness("b", (), peer_state).replica.build_envelope(hello), "q"))
     assert not node.replica.is_master
     node.step(ResponseReceived(get_sent_requests(node, Hello)[0].request_id, None, "timeout"))
     assert collect_hello_addresses(node) == {"b:7101"}
     node.step(
         MessageReceived(
-            ReplicaHarness("c", (), peer_state).replica.build_envelope(PeerHeartbeat(address="c:7101", term=9, head=30))
+            ReplicaHarness("c", (), peer_state).replica.build_envelope(
+                PeerHeartbeat(address="c:7101", term=nth_term(9), head=30)
+            )
         )
     )
     assert collect_hello_addresses(node) == {"b:7101", "c:7101"}

@@ -26,13 +26,14 @@ def test_peer_is_suspect_after_three_missed_heartbeats():
     assert detector.is_suspect("a", SUSPECT_SECONDS + 0.01)
 
 
-def test_contact_from_older_incarnation_is_ignored():
+def test_contact_from_older_incarnation_is_ignored_while_the_newer_one_is_alive():
     detector = FailureDetector()
     detector.record_contact("a", 2, "a:2", 0.0)
-    assert detector.record_contact("a", 1, "a:1", 5.0) is None
+    assert detector.record_contact("a", 1, "a:1", SUSPECT_SECONDS) is None
     assert detector.peers["a"].address == "a:2"
     assert detector.peers["a"].seen_at == 0.0
     assert detector.record_contact("a", 3, "a:3", 6.0) is not None
+    assert detector.record_contact("a", 1, "a:1", 6.1 + SUSPECT_SECONDS).incarnation == 1
 
 
 def test_open_stream_count_resets_with_new_incarnation():

@@ -135,5 +135,17 @@ def test_node_stops_when_superseded_by_newer_incarnation_at_other_address(addres
     state = make_state(nodes=("b",))
     state.nodes["a"] = Node(facts=make_node_facts("a", addresses=(address,)), incarnation=incarnation)
     effects = Effects()
-    start_replica(state=state).identity.stop_if_superseded(effects)
+    start_replica(state=state).identity.check_logged_incarnation(effects)
     assert (effects.stop is not None) == stops
+
+
+@pytest.mark.parametrize("address", ["a:1", "b:1"])
+@pytest.mark.parametrize("incarnation", [2, 7])
+def test_restored_node_counts_on_from_the_incarnation_of_an_earlier_process(address, incarnation):
+    state = make_state(nodes=("b",))
+    facts = make_node_facts("a", addresses=(address,), started_at_ms=1000)
+    state.nodes["a"] = Node(facts=facts, incarnation=incarnation)
+    replica, effects = start_replica(state=state), Effects()
+    replica.context.set_facts(make_node_facts("a", started_at_ms=2000))
+    replica.identity.check_logged_incarnation(effects)
+    assert (effects.stop, replica.context.incarnation, replica.is_member) == (None, incarnation + 1, False)

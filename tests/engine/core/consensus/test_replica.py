@@ -48,7 +48,7 @@ from tests.support.builders import (
     make_status,
     make_task,
 )
-from tests.support.replica_harness import ReplicaHarness, make_master_and_follower, make_snapshot
+from tests.support.replica_harness import ReplicaHarness, make_master_and_follower, make_snapshot, nth_term
 
 
 def format_responses(effects: Effects) -> list[str]:
@@ -72,7 +72,7 @@ def test_joining_node_requests_snapshot_with_cluster_id_from_welcome():
     follower.tick()
     cluster_id = master.replica.state.cluster_id
     follower.deliver_response(
-        Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=1, head=2), master
+        Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=nth_term(1), head=2), master
     )
     assert follower.replica.build_envelope(GetSnapshot()).cluster == cluster_id
     reply = master.step(RequestReceived(follower.replica.build_envelope(GetSnapshot()), "q"))
@@ -89,7 +89,9 @@ def test_follower_joins_by_submitting_node_report():
 def test_log_gap_triggers_single_tail_request():
     master, follower = make_master_and_follower()
     master.submit(make_place_command())
-    assert follower.sent_requests(follower.deliver_heartbeat(3, master)) == [GetLogTail(first_index=3, previous_term=1)]
+    assert follower.sent_requests(follower.deliver_heartbeat(3, master)) == [
+        GetLogTail(first_index=3, previous_term=nth_term(1))
+    ]
     assert follower.sent_requests(follower.deliver_heartbeat(3, master)) == []
     follower.deliver_heartbeat(3, master)
     assert follower.replica.follower.link.phase == "following"
@@ -132,12 +134,14 @@ def test_batch_from_new_term_requires_log_match_check():
     master, follower = make_master_and_follower()
     master.submit(make_place_command(), "c1")
     follower.step(
-        MessageReceived(master.replica.build_envelope(LogBatch(term=1, lines=make_log_tail(master, 3).lines)))
+        MessageReceived(master.replica.build_envelope(LogBatch(term=nth_term(1), lines=make_log_tail(master, 3).lines)))
     )
     assert follower.replica.state.index == 3
-    effects = follower.step(MessageReceived(master.replica.build_envelope(LogBatch(term=2, lines=("never decoded",)))))
+    effects = follower.step(
+        MessageReceived(master.replica.build_envelope(LogBatch(term=nth_term(2), lines=("never decoded",))))
+    )
     assert effects.records == []
-    assert follower.sent_requests(effects) == [GetLogTail(first_index=4, previous_term=1)]
+    assert follower.sent_requests(effects) == [GetLogTail(first_index=4, previous_term=nth_term(1))]
     assert follower.replica.follower.link.phase == "catching"
 
 
@@ -146,7 +150,7 @@ def test_snapshot_with_wrong_hash_is_rejected():
     follower.tick()
     cluster_id = master.replica.state.cluster_id
     follower.deliver_response(
-        Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=1, head=2), master
+        Hello, Welcome(cluster_id=cluster_id, master="a", master_address="a:7101", term=nth_term(1), head=2), master
     )
     forged = make_snapshot(master).model_copy(update={"state_hash": "0" * 64})
     effects = follower.deliver_response(GetSnapshot, forged, master)
@@ -161,7 +165,7 @@ def test_published_records_are_deduplicated_and_ordered():
     master.submit(make_place_command(new=True), "c2")
     lines = [encode_record(record).decode().rstrip("\n") for record in master.log[3:]]
     for order in ([1], [1, 0], [0]):
-        batch = LogBatch(term=1, lines=tuple(lines[index] for index in order))
+        batch = LogBatch(term=nth_term(1), lines=tuple(lines[index] for index in order))
         follower.step(MessageReceived(master.replica.build_envelope(batch)))
     assert [record.index for record in follower.log] == [3, 4]
     assert follower.replica.state.hash() == master.replica.state.hash()
@@ -170,7 +174,9 @@ def test_published_records_are_deduplicated_and_ordered():
 def test_messages_from_other_cluster_are_dropped_or_rejected():
     master, follower = make_master_and_follower()
     peer = ReplicaHarness("x").start()
-    effects = follower.step(MessageReceived(peer.replica.build_envelope(Heartbeat(term=9, master="x", head=99))))
+    effects = follower.step(
+        MessageReceived(peer.replica.build_envelope(Heartbeat(term=nth_term(9), master="x", head=99)))
+    )
     assert effects.messages == []
     assert effects.journal[0].kind == "dropped"
     assert (
@@ -274,7 +280,7 @@ def test_second_placement_in_batch_is_rejected_when_memory_is_reserved():
         Submission(command_id=command.model_card.model_id, by=By(node="b"), command=command) for command in commands
     )
     effects = master.step(
-        RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=submissions)), "q")
+        RequestReceived(follower.replica.build_envelope(SubmitRequest(term=nth_term(1), submissions=submissions)), "q")
     )
     (response,) = [send.message for send in effects.messages if isinstance(send, SendResponse)]
     assert isinstance(response, SubmitResponse)
@@ -304,14 +310,18 @@ def test_unchanged_result_waits_for_preceding_records_to_be_durable():
     ]
     master.is_disk_full = True
     effects = master.step(
-        RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(submissions))), "q")
+        RequestReceived(
+            follower.replica.build_envelope(SubmitRequest(term=nth_term(1), submissions=tuple(submissions))), "q"
+        )
     )
     (response,) = [send.message for send in effects.messages if isinstance(send, SendResponse)]
     assert isinstance(response, SubmitResponse)
     assert [result.status for result in response.answers] == ["refused", "refused"]
     master.is_disk_full = False
     effects = master.step(
-        RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(submissions))), "q")
+        RequestReceived(
+            follower.replica.build_envelope(SubmitRequest(term=nth_term(1), submissions=tuple(submissions))), "q"
+        )
     )
     (response,) = [send.message for send in effects.messages if isinstance(send, SendResponse)]
     assert isinstance(response, SubmitResponse)
@@ -395,7 +405,9 @@ def test_delayed_duplicate_report_does_not_revert_newer_status():
             for status in statuses
         ]
         master.step(
-            RequestReceived(follower.replica.build_envelope(SubmitRequest(term=1, submissions=tuple(reports))), "q")
+            RequestReceived(
+                follower.replica.build_envelope(SubmitRequest(term=nth_term(1), submissions=tuple(reports))), "q"
+            )
         )
 
     submit("Running", "Ready")

@@ -135,6 +135,7 @@ def test_input_round_trips(kind, examples):
                 ControlResponse,
                 StartGeneration,
                 PollResponse,
+                TransferRequest,
             }:
                 assert is_equivalent(before, after)
 

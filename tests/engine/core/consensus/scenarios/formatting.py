@@ -66,7 +66,7 @@ class TranscriptFormatter:
         return [self.shorten_ids(f"{node_name} {entry}") for entry in lines]
 
     def _format_fields(self, fields: dict[str, object]) -> str:
-        return "".join(f" {value}" for value in fields.values())
+        return "".join(f" {format_term(value) if key == 'term' else value}" for key, value in fields.items())
 
     def format_state(self, state: State) -> list[str]:
         lines = [
