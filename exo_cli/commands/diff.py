@@ -8,8 +8,7 @@ from exo_cli.cmdutil.placement_file import (
     FileOption,
     PruneOption,
     load_model_specs,
-    plan_changes,
-    retry_while_stale,
+    submit_models,
 )
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -26,10 +25,10 @@ def diff(
 ) -> None:
     """Show what exo apply would change. Exits with 10 if there are differences, or 9 if they do not fit."""
     host = Host.of(ctx)
-    specs = load_model_specs(file)
+    models = load_model_specs(file)
     with host.connect() as client:
-        plan = retry_while_stale(lambda: plan_changes(client, specs, prune=prune))
-    changes = [change for change in plan.changes if change.action != "unchanged"]
-    host.show_list(CHANGE, {"items": [change.item for change in changes]}, "no changes")
+        applied = submit_models(host, client, models, prune=prune, dry_run=True)
+    changes = [change for change in applied["items"] if change["action"] != "unchanged"]
+    host.show_list(CHANGE, {"items": changes}, "no changes")
     if changes:
         raise typer.Exit(ExitCode.DIFFERS)

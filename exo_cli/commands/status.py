@@ -53,6 +53,8 @@ def status(
         faults = (fault for fault in item.get("faults") or () if "remedy" in fault)
         for hint in dict.fromkeys(Hint(fault["remedy"], fault.get("advice", "")) for fault in faults):
             host.console.hint(hint)
+        for overruled in item.get("overruled") or ():
+            host.console.hint(Hint(overruled["remedy"], "restores the overruled options"))
 
 
 def _poll_until_healthy(host: Host, timeout_seconds: float) -> rpc.ItemResult[rpc.Status]:
@@ -100,6 +102,9 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
     yield "instances", _format_state_counts(item.get("instances"), item.get("instance_states"))
     for instance in item.get("shortened_contexts") or ():
         yield "context", views.format_placement(instance)
+    for overruled in item.get("overruled") or ():
+        reason = "lost to later options from the other side of a partition"
+        yield "overruled", views.format_cell(f"{overruled['model']} ({overruled['options']}) {reason}")
     yield "chats", views.format_cell(item.get("chats"))
     downloads = item.get("downloads") or []
     yield "downloads", str(len(downloads))
@@ -111,7 +116,7 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
         yield "dropped", ", ".join(f"{count} {views.format_cell(reason)}" for reason, count in dropped.items())
     for fault in item.get("faults") or ():
         label = "starting" if fault.get("starting") else "fault"
-        yield label, views.format_fault(fault)
+        yield "rollout" if fault.get("kind") == "rollout" else label, views.format_fault(fault)
     for link in item.get("broken_links") or ():
         if link.get("fallback"):  # A broken link without a fallback address is among the faults above.
             yield "link", f"{views.format_cell(link.get('id'))} {views.format_cell(link.get('what'))}"

@@ -34,7 +34,8 @@ def wait(
     targets: Annotated[
         list[str],
         typer.Argument(
-            metavar="TARGET", help="instance/ID, runner/ID, task/ID, node/NAME, an ID prefix or a model name."
+            metavar="TARGET",
+            help="instance/ID, runner/ID, task/ID, node/NAME, rollout/MODEL, an ID prefix or a model name.",
         ),
     ],
     goal: Annotated[
@@ -57,9 +58,9 @@ def wait(
 ) -> None:
     """Wait for resources to reach a condition.
 
-    An instance is ready when all its runners are serving, and a node when it accepts new work. PATH=VALUE matches a
-    field of the target's JSON output, e.g. status=loading. Targets need not exist yet, and a condition counts even if
-    it holds only briefly.
+    An instance is ready when all its runners are serving, a model when any rollout of it has also finished, and a node
+    when it accepts new work. PATH=VALUE matches a field of the target's JSON output, e.g. status=loading. Targets need
+    not exist yet, and a condition counts even if it holds only briefly.
 
     Exits with 7 and the reason as soon as a target can no longer reach the condition, or with 6 on timeout.
     """

@@ -59,15 +59,6 @@ class Version(TypedDict):
     platform: str
 
 
-class Change(TypedDict):
-    """The effect of `exo apply` on an instance: created, changed, unchanged or deleted."""
-
-    instance_id: str | None
-    model: str
-    action: str
-    why: str | None
-
-
 class Image(TypedDict):
     """A PNG file that `exo image` wrote, and the seed that reproduces it."""
 

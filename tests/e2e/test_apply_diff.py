@@ -99,7 +99,7 @@ def test_concurrent_runs_from_two_nodes_converge(new_home, script):
 
         with ThreadPoolExecutor(3) as pool:
             reports = list(pool.map(apply, [*homes, homes[1]]))
-        created = [item["instance_id"] for items in reports for item in items if item["action"] == "created"]
+        created = {item["instance_id"] for items in reports for item in items if item["action"] == "created"}
         deleted = {item["instance_id"] for items in reports for item in items if item["action"] == "deleted"}
         assert (len(created), len(deleted)) == (n_created, n_deleted)
         homes[0].exo("diff", "-f", "-", stdin=manifest).ok()
@@ -123,18 +123,23 @@ def test_edits_converge_among_drains_and_losses_and_end_no_answer(new_home, scri
         check_cluster_equals(models, desk.call("instances")["items"], hosts)
         desk.exo("diff", "--prune", "-f", "-", stdin=text).ok()
 
+    def wait_until_spread():
+        def list_hosts():
+            return sorted(name for item in desk.call("instances")["items"] for name in item["node_names"])
+
+        wait_until(lambda: list_hosts() == ["desk", "lap"], "a replica on each node", 120)
+
     models = {"org/a": {"replicas": 2, "context": 512}}
     apply_while_streaming(models)
     desk.exo("node", "drain", "lap").ok()
     desk.exo("node", "uncordon", "lap").ok()
-    desk.exo("diff", "-f", "-", stdin=format_models(models)).failed(10)
-    with_keep_alive = format_models(models) + "\nkeep-alive = '1h'"
-    assert "on another host" in desk.exo("diff", "-f", "-", stdin=with_keep_alive).failed(10).out
+    wait_until_spread()
     apply_while_streaming(models)
     lap.kill()
     with desk.fast_forward():
         wait_until(lambda: len(desk.nodes()) == 1, "the loss of lap")
     lap.start(engine=engine, name="lap", peer=desk)
+    wait_until_spread()
     apply_while_streaming(models)
     models["org/a"] = {"replicas": 1, "context": 256}
     apply_while_streaming(models)

@@ -230,7 +230,8 @@ class SimExecutor:
 
     def _find_load_failure(self, process: SimRunner) -> dict[str, object] | None:
         world, name = self.world, self.node.name
-        if "bad-load" in process.instance.model_card.model_id:
+        card = process.instance.model_card
+        if "bad-load" in card.model_id or (card.digest or "").startswith("bad"):
             cause = "engine_error" if world.has_failure_causes else None
             return {
                 "error_message": "no such tensor",

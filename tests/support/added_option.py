@@ -33,7 +33,7 @@ def check_client(folder):
     assert params == {"model": "tiny", "beam_width": 4, "dry_run": False}
     assert ["--beams"] in [each.opts for each in typer.main.get_command(models.app).commands["add"].params]
     (file := folder / "models.toml").write_text("[models.tiny]\nbeams = 4\n")
-    assert load_model_specs(str(file))[0].params == {"model": "tiny", "beam_width": 4}
+    assert load_model_specs(str(file))[0]["beam_width"] == 4
     return params
 
 

@@ -2,6 +2,7 @@
 
 from hypothesis import strategies as st
 
+from exo_cli.engine.core.declaration import Declaration, ModelSpec, Rollout
 from exo_cli.engine.core.events import (
     DeleteReason,
     InstanceCreated,
@@ -10,12 +11,14 @@ from exo_cli.engine.core.events import (
     InstanceTerminating,
     KeepAliveChanged,
     MajorityRequired,
+    ModelsDeclared,
     NodeCordoned,
     NodeDownloadProgress,
     NodeGatheredInfo,
     NodeJoined,
     NodeTimedOut,
     NodeUncordoned,
+    RolloutUpdated,
     RunnerStatusUpdated,
     SuccessorNamed,
     TaskCreated,
@@ -57,7 +60,13 @@ PROGRESS = st.builds(
 )
 TASK = st.builds(make_task, st.sampled_from(TASKS), INSTANCE, st.sampled_from(TaskStatus))
 EDGE = st.builds(Edge, source=NODE, sink=NODE, address=st.sampled_from(["x:1", "y:1"]))
+_PLACEMENT_IDS = st.lists(INSTANCE, max_size=2, unique=True).map(tuple)
+ROLLOUT = st.builds(Rollout, unplaced_ids=_PLACEMENT_IDS, obsolete_ids=_PLACEMENT_IDS)
+SPEC = st.builds(ModelSpec, model_card=st.sampled_from(MODELS).map(make_card), replicas=st.just(2))
+DECLARATION = st.builds(Declaration, declaration_id=st.just("d-1"), spec=SPEC, rollout=ROLLOUT)
 EVENTS = st.one_of(
+    st.builds(ModelsDeclared, declarations=st.tuples(DECLARATION)),
+    st.builds(RolloutUpdated, model_id=st.sampled_from(MODELS), rollout=ROLLOUT),
     st.builds(InstanceCreated, instance=PLACED_INSTANCE),
     st.builds(InstanceDeleted, instance_id=INSTANCE, reason=st.sampled_from(DeleteReason)),
     st.builds(InstancesYielding, instance_ids=st.lists(INSTANCE, max_size=2).map(tuple)),

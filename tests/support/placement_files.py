@@ -29,6 +29,22 @@ def format_models(models):
     return "\n".join(lines)
 
 
+def list_differences(table, items, ignoring=()):
+    """Return how a model's listed instances differ from its table, or from None for a model that must be absent."""
+    table = table or {"replicas": 0}
+    differences = [f"{len(items)} replicas"] if len(items) != table["replicas"] else []
+    for item in items:
+        keep_alive = next(
+            (key for key, seconds in _KEEP_ALIVE_SECONDS.items() if seconds == item["keep_alive_seconds"])
+        )
+        values = {"context": item["context_tokens"], "pin": item.get("pin", False), "keep-alive": keep_alive}
+        values["digest"] = item.get("digest")
+        differences += [f"{key} {value}" for key, value in values.items() if table.get(key, value) != value]
+        if "nodes" not in ignoring and not {*item["node_names"]} <= {*table.get("nodes", item["node_names"])}:
+            differences.append(f"nodes {item['node_names']}")
+    return differences
+
+
 def check_cluster_equals(models, items, hosts_by_id):
     """Check the listed instances against each stated value, and that replicas are spread evenly."""
     assert Counter(item["model"] for item in items) == {name: table["replicas"] for name, table in models.items()}

@@ -3,14 +3,15 @@
 A placement is carried by its instance (by two during a drain), or is in `State.pending_placements`, or has ended.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from exo_cli.engine.core.declaration import Declaration, Rollout
 from exo_cli.engine.core.events import DeleteReason, PendingReason
 from exo_cli.engine.core.health import ConditionKind, Impact, describe_condition, impact_of
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.core.state import PendingPlacement, State
+from exo_cli.engine.core.state import PendingPlacement, State, is_serving
 
 DOWNLOAD_GRACE_SECONDS = 600.0
 """How long a placement waits for its lost nodes before it may start a large download."""
@@ -72,6 +73,38 @@ def unloaded_instances(state: State) -> list[Instance]:
     """Return the saved instance of each model that is not placed now, or only as an adopted replica."""
     placed_ids = {each.served_card.model_id for each in desired_instances(state) if not each.is_adopted}
     return [instance for model_id, instance in state.saved_placements.items() if model_id not in placed_ids]
+
+
+def model_placements(state: State, model_id: str, *, with_adopted: bool = False) -> dict[str, Instance]:
+    """Return the newest instance of each placement of a model, by placement ID."""
+    instances = (each for each in desired_instances(state) if each.served_card.model_id == model_id)
+    return {instance.placement_id: instance for instance in instances if with_adopted or not instance.is_adopted}
+
+
+def instances_of(state: State, placement_ids: Collection[str]) -> list[Instance]:
+    """Return the instances of some placements, oldest first."""
+    return [instance for instance in state.instances.values() if instance.placement_id in placement_ids]
+
+
+def serving_instances(state: State, placement_ids: Collection[str]) -> list[Instance]:
+    """Return the instances of some placements that can answer, and are not being deleted."""
+    return [each for each in instances_of(state, placement_ids) if is_serving(state, each) and not each.is_terminating]
+
+
+def count_unready(state: State, rollout: Rollout) -> int:
+    """Return how many replicas should serve and do not. An unloaded one is not counted."""
+    serving_ids = {instance.placement_id for instance in serving_instances(state, rollout.replica_ids)}
+    return len(rollout.wanted_ids) - len(serving_ids)
+
+
+def find_declaration(state: State, placement_id: str) -> Declaration | None:
+    """Return the declaration that lists a placement, as a replica or as obsolete."""
+    return next((each for each in state.declarations.values() if placement_id in each.rollout.placement_ids), None)
+
+
+def is_obsolete(state: State, placement_id: str) -> bool:
+    """Return whether a rollout is to end a placement."""
+    return any(placement_id in declaration.rollout.obsolete_ids for declaration in state.declarations.values())
 
 
 def describe_pending(state: State, pending: PendingPlacement) -> str:

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from exo_cli.engine.core.declaration import Declaration, Rollout
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.health import Condition
@@ -37,10 +38,26 @@ class DeleteReason(StrEnum):
 
 
 class InstanceCreated(FrozenModel):
-    """A model was placed."""
+    """A model was placed. If that changes its `declaration`, one record has both."""
 
     type: Literal["InstanceCreated"] = "InstanceCreated"
     instance: Instance
+    declaration: Declaration | None = omitted_if_unset(None)
+
+
+class ModelsDeclared(FrozenModel):
+    """The desired state of these models changed, all at once."""
+
+    type: Literal["ModelsDeclared"] = "ModelsDeclared"
+    declarations: tuple[Declaration, ...]
+
+
+class RolloutUpdated(FrozenModel):
+    """A model's rollout was blocked or stopped, or changed its plan; see `scheduler.converger`."""
+
+    type: Literal["RolloutUpdated"] = "RolloutUpdated"
+    model_id: ModelName
+    rollout: Rollout
 
 
 class InstanceDeleted(FrozenModel):
@@ -91,9 +108,9 @@ class PlacementBlocked(FrozenModel):
 
 
 class PlacementRestored(FrozenModel):
-    """A placement from the losing side of a partition became pending. `instance` is the one that it had there.
+    """A placement from the losing side of a partition, or one that a stopped rollout had displaced, became pending.
 
-    If that instance is still serving, `incarnations` has those of its nodes, and the placement is paused.
+    If its last `instance` is still serving, `incarnations` has those of its nodes, and the placement is paused.
     """
 
     type: Literal["PlacementRestored"] = "PlacementRestored"
@@ -384,6 +401,8 @@ Event = Annotated[
     | InstanceTerminating
     | KeepAliveChanged
     | InstancesYielding
+    | ModelsDeclared
+    | RolloutUpdated
     | TuningSaved
     | PlacementAdopted
     | PlacementBlocked

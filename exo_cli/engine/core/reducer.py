@@ -13,7 +13,14 @@ from datetime import datetime
 from typing import Any, Final
 
 from exo_cli.engine.core.adoption import ServerStatus
-from exo_cli.engine.core.desired_state import desired_instances, placement_instances
+from exo_cli.engine.core.declaration import Declaration, Rollout
+from exo_cli.engine.core.desired_state import (
+    desired_instances,
+    find_declaration,
+    is_obsolete,
+    model_placements,
+    placement_instances,
+)
 from exo_cli.engine.core.events import (
     ConditionCleared,
     ConditionRaised,
@@ -25,6 +32,7 @@ from exo_cli.engine.core.events import (
     InstanceTerminating,
     KeepAliveChanged,
     MajorityRequired,
+    ModelsDeclared,
     NodeCordoned,
     NodeDownloadProgress,
     NodeGatheredInfo,
@@ -40,6 +48,7 @@ from exo_cli.engine.core.events import (
     Record,
     RecoveryAction,
     RecoveryDecided,
+    RolloutUpdated,
     RunnerStatusUpdated,
     SuccessorNamed,
     TaskCreated,
@@ -72,6 +81,7 @@ from exo_cli.engine.core.runners import (
     RunnerWarmingUp,
 )
 from exo_cli.engine.core.state import (
+    MAX_DECLARATIONS,
     MAX_ENDED_PLACEMENTS,
     MAX_OUTCOMES,
     MAX_SAVED_PLACEMENTS,
@@ -364,7 +374,70 @@ def _on_instance_created(state: State, event: InstanceCreated, index: int, at: d
         state.endings.pop(event.instance.instance_id, None)
         state.past_instances.pop(event.instance.instance_id, None)
     _touch_instance(state, event.instance.instance_id, at)
-    _save_placement(state, event.instance, is_new_choice=event.instance.instance_id == event.instance.placement_id)
+    if event.declaration is not None:
+        _store_declaration(state, event.declaration, at)
+    is_new_replica = _mark_placed(state, event.instance.placement_id)
+    is_first_instance = event.instance.instance_id == event.instance.placement_id
+    _save_placement(state, event.instance, is_new_choice=is_first_instance or is_new_replica)
+
+
+def _on_models_declared(state: State, event: ModelsDeclared, index: int, at: datetime | None) -> None:
+    for declaration in event.declarations:
+        _store_declaration(state, declaration, at)
+
+
+def _on_rollout_updated(state: State, event: RolloutUpdated, index: int, at: datetime | None) -> None:
+    if (declaration := state.declarations.get(event.model_id)) is not None:
+        _set_declaration(state, copy_with(declaration, {"rollout": event.rollout}))
+
+
+def _store_declaration(state: State, declaration: Declaration, at: datetime | None) -> None:
+    """Make a declaration the newest, and forget the oldest one without placements if there are too many."""
+    _set_declaration(state, copy_with(declaration, {"since": declaration.since or at}))
+    state.declarations[declaration.model_id] = state.declarations.pop(declaration.model_id)
+    unused_ids = [model_id for model_id, each in state.declarations.items() if not each.rollout.placement_ids]
+    if len(state.declarations) > MAX_DECLARATIONS and unused_ids[:1] not in ([], [declaration.model_id]):
+        del state.declarations[unused_ids[0]]
+
+
+def _set_declaration(state: State, declaration: Declaration, reason: DeleteReason = DeleteReason.MOVED) -> None:
+    """Replace a declaration. The unplaced replicas that it drops end, in case a rival master has placed them."""
+    if (previous := state.declarations.get(declaration.model_id)) is not None:
+        kept_ids = {*declaration.rollout.placement_ids}
+        for placement_id in previous.rollout.unplaced_ids:
+            if placement_id not in kept_ids:
+                state.ended_placements.setdefault(placement_id, reason)
+                _evict_oldest(state.ended_placements, MAX_ENDED_PLACEMENTS)
+    state.declarations[declaration.model_id] = declaration
+
+
+def _mark_placed(state: State, placement_id: str) -> bool:
+    """Count a placement as a replica if a declaration was waiting for it, and return whether one was."""
+    declaration = find_declaration(state, placement_id)
+    if declaration is None or placement_id not in declaration.rollout.unplaced_ids:
+        return False
+    _set_declaration(state, copy_with(declaration, {"rollout": declaration.rollout.with_replica(placement_id)}))
+    return True
+
+
+def _remove_from_declaration(state: State, placement_id: str, reason: DeleteReason, last: Instance | None) -> None:
+    """Take an ended placement out of its declaration. Unless it was only unloaded, one replica fewer is wanted."""
+    declaration = find_declaration(state, placement_id)
+    if declaration is None and last is not None and not last.is_adopted:
+        declaration = state.declarations.get(last.served_card.model_id)
+    if declaration is None:
+        return
+    rollout = declaration.rollout.without(placement_id)
+    n_replicas = declaration.spec.replicas
+    if placement_id in declaration.rollout.wanted_ids and reason not in {DeleteReason.IDLE, DeleteReason.EVICTED}:
+        n_replicas -= 1
+    is_replaced_anyway = reason is DeleteReason.DRAINED and rollout.unplaced_ids
+    if reason.is_requested and not is_replaced_anyway and not model_placements(state, declaration.model_id):
+        n_replicas = 0
+    updates: dict[str, object] = {"spec": copy_with(declaration.spec, {"replicas": n_replicas}), "rollout": rollout}
+    if declaration.spec.replicas and not n_replicas:  # This also cancels a rollout, so the old version stays.
+        updates |= {"rollout": Rollout(), "is_exclusive": False, "overruled": None}
+    _set_declaration(state, copy_with(declaration, updates), reason)
 
 
 def _save_placement(state: State, instance: Instance, *, is_new_choice: bool = False) -> None:
@@ -399,7 +472,14 @@ def _touch_instance(state: State, instance_id: str, at: datetime | None) -> None
 
 
 def _on_keep_alive_changed(state: State, event: KeepAliveChanged, index: int, at: datetime | None) -> None:
-    _update_instance(state, event.instance_id, {"keep_alive_seconds": event.keep_alive_seconds})
+    updates = {"keep_alive_seconds": event.keep_alive_seconds}
+    _update_instance(state, event.instance_id, updates)
+    instance = state.instances.get(event.instance_id)
+    if instance is None or event.keep_alive_seconds == UNLOAD_WHEN_IDLE_SECONDS:
+        return
+    declaration = state.declarations.get(instance.served_card.model_id)
+    if declaration is not None and declaration.rollout.wanted_ids == (instance.placement_id,):
+        _set_declaration(state, copy_with(declaration, {"spec": copy_with(declaration.spec, updates)}))
 
 
 def _on_tuning_saved(state: State, event: TuningSaved, index: int, at: datetime | None) -> None:
@@ -482,14 +562,19 @@ def _mark_pending(
 def _end_placement(state: State, placement_id: str, reason: DeleteReason, last: Instance | None) -> None:
     """End a placement. Unless its `last` instance was only unloaded, forget it, and save another of that model."""
     state.pending_placements.pop(placement_id, None)
+    declaration = find_declaration(state, placement_id)
+    is_dropped = declaration is not None and not declaration.spec.replicas
+    if is_obsolete(state, placement_id) and (reason is DeleteReason.DRAINED or is_dropped):
+        reason = DeleteReason.MOVED  # The declaration says what became of the model, also across a partition.
     state.ended_placements[placement_id] = reason
     _evict_oldest(state.ended_placements, MAX_ENDED_PLACEMENTS)
+    _remove_from_declaration(state, placement_id, reason, last)
     if last is None or last.is_adopted or reason in {DeleteReason.IDLE, DeleteReason.EVICTED}:
         return
     model_id = last.served_card.model_id
     others = [each for each in desired_instances(state) if each.served_card.model_id == model_id]
     saved = state.saved_placements.get(model_id)
-    is_model_deleted = reason.is_requested and all(other.is_adopted for other in others)
+    is_model_deleted = (reason.is_requested or is_dropped) and all(other.is_adopted for other in others)
     if saved is not None and (saved.placement_id == placement_id or is_model_deleted):
         del state.saved_placements[model_id]
         for other in reversed(others):
@@ -514,6 +599,7 @@ def _on_placement_restored(state: State, event: PlacementRestored, index: int, a
     state.ended_placements.pop(event.instance.placement_id, None)
     reason = PendingReason.REJOINING if event.incarnations else PendingReason.RESCHEDULING
     _mark_pending(state, event.instance, at, event.incarnations, reason)
+    _mark_placed(state, event.instance.placement_id)
 
 
 def _on_placement_deleted(state: State, event: PlacementDeleted, index: int, at: datetime | None) -> None:
@@ -658,6 +744,8 @@ _EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None]
     InstanceDeleted: _on_instance_deleted,
     InstanceTerminating: _on_instance_terminating,
     InstancesYielding: _on_instances_yielding,
+    ModelsDeclared: _on_models_declared,
+    RolloutUpdated: _on_rollout_updated,
     TuningSaved: _on_tuning_saved,
     KeepAliveChanged: _on_keep_alive_changed,
     PlacementAdopted: _on_placement_adopted,

@@ -13,6 +13,7 @@ from typing import TypeVar, cast, dataclass_transform
 
 from pydantic import ConfigDict, Field, TypeAdapter
 
+from exo_cli.engine.core.declaration import Declaration
 from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingReason
 from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.health import Condition
@@ -31,6 +32,7 @@ MAX_OUTCOMES = 1000
 MAX_TOMBSTONES = 100
 MAX_TUNINGS = 100
 MAX_SAVED_PLACEMENTS = 100
+MAX_DECLARATIONS = 200
 MAX_ENDED_PLACEMENTS = 1000
 
 
@@ -125,7 +127,7 @@ class Outcome(FrozenModel):
 class Ending(FrozenModel):
     """The tombstone of a deleted instance: the reason, the settings to place it again, and its nodes in rank order.
 
-    Only a drained instance has the time of its deletion and its model's path, for requests that await its successor.
+    Only a drained instance has `since` and `path`, which nothing reads but stored snapshots contain.
     """
 
     reason: DeleteReason
@@ -167,6 +169,8 @@ class State:
 
     `used_at` is when each instance was placed or last started or finished a request. `endings` holds the tombstones of
     recently deleted instances. Both are excluded from the hash, so that older logs keep their hashes.
+
+    `declarations` has what the operator wants of each model, by its ID.
 
     `saved_placements` has, by model ID, the instance whose files and options an unloaded model returns with. `yielding`
     has the instances whose turn is over; see `scheduler.turns`.
@@ -213,6 +217,7 @@ class State:
     yielding: tuple[str, ...] = ()
     roster: dict[str, int] = field(default_factory=dict[str, int])
     cordon_generations: dict[str, int] = field(default_factory=dict[str, int])
+    declarations: dict[str, Declaration] = field(default_factory=dict[str, Declaration])
 
     def copy(self) -> "State":
         """Return an independent copy of the state that shares only immutable values."""
@@ -386,6 +391,7 @@ _DUMPED_IF_SET = frozenset(
         "memory_limits",
         "roster",
         "cordon_generations",
+        "declarations",
     }
 )
 

@@ -6,6 +6,7 @@ import trio
 
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.handlers.apply import ApplyHandlers
 from exo_cli.engine.rpc.handlers.benchmark import BenchmarkHandlers
 from exo_cli.engine.rpc.handlers.cluster import DrainHandlers, LeadershipHandlers, MembershipHandlers
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
@@ -18,7 +19,6 @@ from exo_cli.engine.rpc.handlers.logs import LogFileHandlers
 from exo_cli.engine.rpc.handlers.model_info import ModelInfoHandlers
 from exo_cli.engine.rpc.handlers.models import model_methods
 from exo_cli.engine.rpc.handlers.restart import RestartHandlers
-from exo_cli.engine.rpc.handlers.rollout import RolloutHandlers
 from exo_cli.engine.rpc.handlers.secret_rotation import SecretRotationHandlers
 from exo_cli.engine.rpc.handlers.self_test import SelfTestHandlers
 from exo_cli.engine.rpc.handlers.speed import SpeedHandlers
@@ -66,8 +66,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.runner_logs, logs.runner_logs),
         **bind(rpc.log_page, logs.local_lines),
         **bind(rpc.place, instances.place),
-        **bind(rpc.plan_rollout, RolloutHandlers(node).plan),
-        **bind(rpc.plan_spread, RolloutHandlers(node).plan_spread),
+        **bind(rpc.apply, ApplyHandlers(node).apply),
         **bind(rpc.delete, instances.delete),
         **bind(rpc.forget, instances.forget_runner),
         **bind(rpc.set_keep_alive, instances.set_keep_alive),

@@ -12,6 +12,7 @@ from typing import Any, Literal, TypeVar
 
 import trio
 
+from exo_cli.engine.core.declaration import Declaration
 from exo_cli.engine.core.desired_state import desired_instances, placement_status
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.instance import Instance
@@ -171,6 +172,16 @@ async def resolve_model_source(node: ModelHost, name: str) -> str:
 def find_saved(state: State, name: str) -> Instance | None:
     """Return the instance of the newest saved placement of a model's name or path."""
     return next((each for each in reversed(state.saved_placements.values()) if serves_model(each, name)), None)
+
+
+def find_rollouts(state: State, name: str) -> list[Declaration]:
+    """Return the declarations with an unfinished rollout that a model's name or path, or a replica's ID, selects."""
+    unfinished = (each for each in state.declarations.values() if each.rollout.is_running or each.rollout.error_message)
+    return [
+        each
+        for each in unfinished
+        if name in {each.spec.served_card.path, *each.rollout.unplaced_ids} or is_name_of(name, each.model_id)
+    ]
 
 
 # Instances and runners

@@ -32,7 +32,7 @@ def endpoint(tmp_path):
         (lambda client: client.call(rpc.restart_node(node="lap")), "'node'.*mean 'node_id'"),
         (lambda client: client.call(rpc.uncordon(force=True)), "'force'.*keywords are: node_id, reset_limits"),
         (lambda client: client.call(rpc.stop(node_id="lap")), "'node_id'.*takes no keywords"),
-        (lambda client: client.call(rpc.plan_rollout(create=[{"replicas": 2}])), "'create.replicas'"),
+        (lambda client: client.call(rpc.apply(models=[{"replica": 2}])), "'models.replica'"),
         (lambda client: client.call("add_preset", nodes=["a"]), "'nodes'"),
         (lambda client: Host(Console()).plan(client, {"model": "m", "dryrun": 1}), "'dryrun'.*mean 'dry_run'"),
         (lambda client: client.call(rpc.place(model="m", context=1, context_tokens=2)), "differ"),

@@ -35,8 +35,8 @@ def test_an_option_is_named_in_few_files():
     # These choose a value that fits, instead of passing the option on.
     choosers = ("scheduler/placement_advice.py", "placement/reports.py", "protocol/rpc/*.py", "launch/*.py")
     choosers += ("rpc/recommendations.py", "batch/replicas.py")
-    # These tell by the value whether two caches or answers are interchangeable.
-    comparers = ("scheduler/transfers.py", "rpc/weights.py", "batch/requests.py")
+    # These tell by the value whether two caches, answers or replicas are interchangeable.
+    comparers = ("scheduler/model_specs.py", "scheduler/transfers.py", "rpc/weights.py", "batch/requests.py")
     others = [path for path in files if not any(map(path.match, choosers + comparers))]
     assert 0 < sum("kv_bits" in path.read_text("utf-8") for path in others) <= 10
 

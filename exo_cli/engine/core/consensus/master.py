@@ -23,11 +23,13 @@ from exo_cli.engine.core.events import By, Event, InstancesYielding, Record
 from exo_cli.engine.core.health import Impact, impact_of
 from exo_cli.engine.core.placement.eligibility import is_expired
 from exo_cli.engine.core.protocol.commands import (
+    AdvanceRollouts,
     Command,
     MergePlacements,
     MoveInstance,
     PlaceInstance,
     PromoteNode,
+    RebalancePlacement,
     ReconcilePlacement,
     ReloadInstance,
     ReportDownload,
@@ -42,9 +44,11 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.messages import CommandResult, LogBatch, SubmitRequest
-from exo_cli.engine.core.scheduler.decider import check_precondition, decide, orphan_cleanup_commands, reject_no_quorum
+from exo_cli.engine.core.scheduler.converger import RolloutTracker
+from exo_cli.engine.core.scheduler.decider import decide, orphan_cleanup_commands, reject_no_quorum
 from exo_cli.engine.core.scheduler.drainer import DrainTracker
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance, find_retried_placement
+from exo_cli.engine.core.scheduler.rebalancer import RebalanceTracker
 from exo_cli.engine.core.scheduler.rescheduler import RescheduleTracker
 from exo_cli.engine.core.scheduler.turns import TurnQueue
 from exo_cli.engine.core.state import Outcome, with_reachable_nodes
@@ -79,6 +83,8 @@ class MasterRole:
         self._timed_out_nodes: set[str] = set()
         self._drainer = DrainTracker()
         self._rescheduler = RescheduleTracker()
+        self._rollouts = RolloutTracker()
+        self._rebalancer = RebalanceTracker()
         self._turns = TurnQueue()
         self._next_write_test_at = float("-inf")  # when to append again if the log has become unwritable
         self.lag_monitor = LagMonitor(context.node_id, context.membership)
@@ -197,8 +203,6 @@ class MasterRole:
         context = self._context
         command, command_id = submission.command, submission.command_id
         if isinstance(command, ReportNode) and (rejection := self._admit_or_reject_join(command, now, effects)):
-            return rejection
-        if rejection := check_precondition(context.tentative, submission.precondition):
             return rejection
         if _is_client_command(command) and (unreachable_voters := self._progress.blocking_voters(now.seconds)):
             return reject_no_quorum([context.state.name_of(voter) for voter in unreachable_voters])
@@ -327,6 +331,8 @@ class MasterRole:
         self._timed_out_nodes.clear()
         self.lag_monitor = LagMonitor(self._context.node_id, self._context.membership)
         self._rescheduler = RescheduleTracker()
+        self._rollouts = RolloutTracker()
+        self._rebalancer = RebalanceTracker()
         self._turns = TurnQueue()
 
     # Maintenance -------------------------------------------------------------------------------------------------
@@ -354,7 +360,19 @@ class MasterRole:
         for move in moves:
             command_id = f"move-{move.instance_id}-{context.tentative.index}"
             self._decide_internal_command(move, command_id, now, effects)
+        self._converge(now, effects)  # This follows the drains, so that a replica gets the memory freed for it.
         self._clean_up_orphans(now, effects)
+
+    def _converge(self, now: Now, effects: Effects) -> None:
+        """Take the next step of the running rollouts, and move the replicas that have a better place."""
+        if not self._context.term_started:
+            return
+        state = self._context.tentative
+        if self._rollouts.is_due(state, partial(self._is_heard_by_any_member, now), now.seconds):
+            self._decide_internal_command(AdvanceRollouts(), f"rollout-{state.term}-{state.index}", now, effects)
+        for command in self._rebalancer.due_commands(state, now.seconds):
+            command_id = f"rebalance-{command.placement_id}-{state.term}-{state.index}"
+            self._decide_internal_command(command, command_id, now, effects)
 
     def _remove_timed_out_nodes(self, now: Now, effects: Effects) -> None:
         """Unsubscribe from each timed-out peer that no member can reach. If the peer is a member, log it as lost."""
@@ -457,6 +475,8 @@ _IDEMPOTENT_COMMANDS = (
     | UnloadInstance
     | MoveInstance
     | ReconcilePlacement
+    | AdvanceRollouts
+    | RebalancePlacement
     | MergePlacements
 )
 

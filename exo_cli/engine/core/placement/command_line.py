@@ -1,8 +1,11 @@
-"""A placement command as the `exo place` command line and the RPC parameters that would make it."""
+"""A placement as the `exo place` command line, the RPC parameters or the table of a file that would make it."""
 
+import json
 import shlex
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.declaration import ModelSpec
+from exo_cli.engine.core.lib.units import format_duration
 from exo_cli.engine.core.placement.engines import AUTO, engine_profile
 from exo_cli.engine.core.placement_options import PlacementOptions, option_values, options_of
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -44,3 +47,22 @@ def format_place_command(command: PlaceInstance, name: str | None = None, *, nam
         if value is not None:
             arguments += options[key].format(value)
     return shlex.join(["exo", "place", name or format_model_argument(command.model_card), *arguments])
+
+
+def format_model_table(spec: ModelSpec) -> list[str]:
+    """Return the lines of a placement file that declare a spec: its header, its replicas and its stated options."""
+    values: dict[str, object] = {"replicas": spec.replicas}
+    for key, option in options_of(PlacementOptions).items():
+        if key not in spec.stated or not option.in_files:
+            continue
+        value = getattr(spec, key)
+        if isinstance(value, ModelCard):
+            value = format_model_argument(value)
+        elif key == "nodes":
+            value = [name or node_id for node_id, name in zip(spec.nodes, spec.node_names, strict=True)]
+        elif key == "keep_alive_seconds":
+            value = format_duration(value) if value else "forever"
+        values[option.flag.removeprefix("--")] = value
+    # JSON's strings, numbers, booleans and lists are also TOML.
+    header = f"[models.{json.dumps(format_model_argument(spec.model_card), ensure_ascii=False)}]"
+    return [header, *(f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in values.items())]

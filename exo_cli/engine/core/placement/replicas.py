@@ -21,7 +21,6 @@ def satisfies_command(instance: Instance, command: PlaceInstance) -> bool:
     return (
         instance.model_card.model_id == command.model_card.model_id
         and not instance.is_terminating
-        and command.amends in (None, instance.placement_id)
         and instance.engine == command.engine
         and _has_options(instance, command)
         and len(instance.shards) >= command.min_nodes

@@ -10,9 +10,10 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.declaration import Declaration, ModelSpec
 from exo_cli.engine.core.events import By, DownloadProgress, NodeCordoned, NodeUncordoned, PlacementRestored
 from exo_cli.engine.core.fallbacks import Fallback
-from exo_cli.engine.core.ids import Identifier
+from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Draft, Instance, RequestedStrategy, ResolvedOptions, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 from exo_cli.engine.core.placement_options import PlacementOptions
@@ -36,7 +37,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
         dropped_head: See `Placement`.
         has_float32_cache: See `Placement`.
         takes_turns: See `scheduler.turns`.
-        amends: The placement to reuse. It takes over the node constraints of this command.
+        amends: Unused, but recordings of format 8 have it.
     """
 
     type: Literal["PlaceInstance"] = "PlaceInstance"
@@ -54,6 +55,34 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     amends: Identifier | None = omitted_if_unset(None)
     dropped_head: Fallback | None = omitted_if_unset(None)
     has_float32_cache: bool = omitted_if_unset(False)
+
+
+class DeclareModels(FrozenModel):
+    """Make these specs the whole desired state of their models. The master then converges on it.
+
+    Attributes:
+        prune: Also delete every other model, and the adopted replicas of these.
+        other_formats: Maps each model that is only another weight format of a listed one to that one's ID.
+    """
+
+    type: Literal["DeclareModels"] = "DeclareModels"
+    specs: tuple[ModelSpec, ...]
+    prune: bool = False
+    other_formats: dict[ModelName, ModelName] = Field(default_factory=dict[str, str])
+
+
+class AdvanceRollouts(FrozenModel):
+    """Take the next step of every running rollout."""
+
+    type: Literal["AdvanceRollouts"] = "AdvanceRollouts"
+
+
+class RebalancePlacement(FrozenModel):
+    """Move a replica away from the others, or back to its declared nodes."""
+
+    type: Literal["RebalancePlacement"] = "RebalancePlacement"
+    placement_id: Identifier
+    allow_download: bool = False
 
 
 class DeleteInstance(FrozenModel):
@@ -160,6 +189,7 @@ class MergePlacements(FrozenModel):
     """Apply the placements and cordons of a partition's losing side. Both sides placed the models of `duplicates`.
 
     The instances in `serving` take the place of the winning side's. Those of `drained` finish their requests.
+    `declarations` are those that the winning side has not seen.
     """
 
     type: Literal["MergePlacements"] = "MergePlacements"
@@ -169,6 +199,7 @@ class MergePlacements(FrozenModel):
     duplicates: tuple[Identifier, ...] = ()
     serving: tuple[PlacementRestored, ...] = omitted_if_unset(())
     cordons: tuple[NodeCordoned | NodeUncordoned, ...] = omitted_if_unset(())
+    declarations: tuple[Declaration, ...] = omitted_if_unset(())
 
 
 class RestartInstance(FrozenModel):
@@ -250,6 +281,9 @@ class ReportTask(FrozenModel):
 
 Command = Annotated[
     PlaceInstance
+    | DeclareModels
+    | AdvanceRollouts
+    | RebalancePlacement
     | DeleteInstance
     | SetKeepAlive
     | ReconfigureInstance
@@ -275,17 +309,11 @@ Command = Annotated[
 ]
 
 
-class Precondition(FrozenModel):
-    """Holds while `placement_ids` are exactly the placements of `models`. It makes a command a compare-and-swap."""
-
-    models: tuple[str, ...]
-    placement_ids: tuple[Identifier, ...]
-
-
 class Submission(FrozenModel):
     """A command with its origin and its ID, which serves as the idempotency key."""
 
     command_id: Identifier
     by: By
     command: Command
-    precondition: Precondition | None = omitted_if_unset(None)
+    precondition: dict[str, tuple[str, ...]] | None = omitted_if_unset(None)
+    """Unused, but recordings of format 8 have it."""

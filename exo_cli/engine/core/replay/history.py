@@ -20,6 +20,7 @@ from exo_cli.engine.core.events import (
     InstanceTerminating,
     KeepAliveChanged,
     MajorityRequired,
+    ModelsDeclared,
     NodeCordoned,
     NodeDownloadProgress,
     NodeGatheredInfo,
@@ -33,6 +34,7 @@ from exo_cli.engine.core.events import (
     PlacementRestored,
     Record,
     RecoveryDecided,
+    RolloutUpdated,
     RunnerStatusUpdated,
     SuccessorNamed,
     TaskCreated,
@@ -117,10 +119,7 @@ def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
         case KeepAliveChanged() | InstanceTerminating() | PlacementAdopted() | RecoveryDecided():
             yield "instance", event.instance_id
         case TaskCreated():
-            yield "task", event.task_id
-            yield "instance", event.task.instance_id
-            if runner_id := get_task_runner_id(event.task):
-                yield "runner", runner_id
+            yield from _iter_new_task_entities(event)
         case TaskStatusUpdated() | TaskDeleted():
             yield "task", event.task_id
             if (task := state.tasks.get(event.task_id)) is not None:
@@ -150,8 +149,24 @@ def iter_related_entities(state: State, event: Event) -> Iterator[EntityKey]:
             yield "node", event.master
         case VotersChanged():
             yield from (("node", node_id) for node_id in event.voters)
+        case ModelsDeclared() | RolloutUpdated():
+            yield from _iter_declared_models(event)
         case MajorityRequired() | TuningSaved() | InstancesYielding():
             pass
+
+
+def _iter_new_task_entities(event: TaskCreated) -> Iterator[EntityKey]:
+    yield "task", event.task_id
+    yield "instance", event.task.instance_id
+    if runner_id := get_task_runner_id(event.task):
+        yield "runner", runner_id
+
+
+def _iter_declared_models(event: ModelsDeclared | RolloutUpdated) -> Iterator[EntityKey]:
+    if isinstance(event, RolloutUpdated):
+        yield "model", event.model_id
+    else:
+        yield from (("model", declaration.model_id) for declaration in event.declarations)
 
 
 def _iter_instance_entities(instance: Instance) -> Iterator[EntityKey]:
@@ -198,8 +213,8 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False) -> s
             return _describe_deletion(state, event)
         case InstancesYielding():
             return f"instances that yield to a queued model: {', '.join(event.instance_ids) or 'none'}"
-        case TuningSaved(tuning=tuning):
-            return f"{tuning.model_id} tuned on {', '.join(tuning.node_ids)}: {tuning.options.format() or 'defaults'}"
+        case ModelsDeclared() | RolloutUpdated() | TuningSaved():
+            return _describe_model_event(event)
         case KeepAliveChanged(keep_alive_seconds=seconds):
             duration = "until it is deleted" if seconds is None else f"for {seconds} s when idle"
             return f"instance {event.instance_id} kept alive {duration}"
@@ -282,6 +297,20 @@ def _describe_recovery(event: RecoveryDecided) -> str:
     return "; ".join([decision, *(limit.describe(limit.node_id) for limit in event.limits)])
 
 
+def _describe_model_event(event: ModelsDeclared | RolloutUpdated | TuningSaved) -> str:
+    if isinstance(event, TuningSaved):
+        tuning = event.tuning
+        return f"{tuning.model_id} tuned on {', '.join(tuning.node_ids)}: {tuning.options.format() or 'defaults'}"
+    if isinstance(event, ModelsDeclared):
+        counts = (f"{each.model_id} with replicas = {each.spec.replicas}" for each in event.declarations)
+        return f"declared {', '.join(counts)}"
+    if event.rollout.error_message:
+        return f"rollout of {event.model_id} stopped: {event.rollout.error_message}"
+    if event.rollout.obstacle:
+        return f"rollout of {event.model_id} is blocked: {event.rollout.obstacle}"
+    return f"rollout of {event.model_id} continues"
+
+
 def _describe_placement_event(event: PlacementAdopted | PlacementBlocked | PlacementRestored | PlacementDeleted) -> str:
     match event:
         case PlacementAdopted() if tokens := event.placement.min_context_tokens:
@@ -294,7 +323,7 @@ def _describe_placement_event(event: PlacementAdopted | PlacementBlocked | Place
             reason = describe_pending_reason(event.reason, event.missing_bytes)
             return f"placement {event.placement_id} is pending: {reason}"
         case PlacementRestored(instance=instance):
-            return f"placement {instance.placement_id} of {instance.model_card.model_id} restored after a partition"
+            return f"placement {instance.placement_id} of {instance.model_card.model_id} restored"
         case PlacementDeleted():
             return f"placement {event.placement_id} deleted: {event.reason}"
 

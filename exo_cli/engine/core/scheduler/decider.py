@@ -7,7 +7,7 @@ invalid transition never becomes an event. A repeated command gets the same resu
 from collections.abc import Collection, Iterator, Sequence
 from typing import assert_never
 
-from exo_cli.engine.core.desired_state import desired_instances, placement_status, unloaded_instances
+from exo_cli.engine.core.desired_state import placement_status, unloaded_instances
 from exo_cli.engine.core.diagnostics import NO_QUORUM
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
@@ -32,15 +32,17 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.ledger import find_over_limit, find_overcommitments, without_instances
 from exo_cli.engine.core.placement.refusal import reject_overcommitment
 from exo_cli.engine.core.protocol.commands import (
+    AdvanceRollouts,
     Command,
     CordonNode,
+    DeclareModels,
     DeleteInstance,
     ForgetRunner,
     MergePlacements,
     MoveInstance,
     PlaceInstance,
-    Precondition,
     PromoteNode,
+    RebalancePlacement,
     ReconcilePlacement,
     ReconfigureInstance,
     ReloadInstance,
@@ -58,7 +60,18 @@ from exo_cli.engine.core.protocol.commands import (
     UnloadInstance,
 )
 from exo_cli.engine.core.runners import RunnerShutdown, is_valid_transition
-from exo_cli.engine.core.scheduler import drainer, instances, link_tracker, partition_merge, pause, rescheduler, tuning
+from exo_cli.engine.core.scheduler import (
+    converger,
+    declarations,
+    drainer,
+    instances,
+    link_tracker,
+    partition_merge,
+    pause,
+    rebalancer,
+    rescheduler,
+    tuning,
+)
 from exo_cli.engine.core.scheduler.instances import Decision
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
@@ -69,20 +82,6 @@ def reject_no_quorum(unreachable_voters: Sequence[str]) -> Rejection:
     """Build the rejection that a strict cluster returns until it regains its quorum."""
     diagnostic = NO_QUORUM.fill(hosts=", ".join(unreachable_voters))
     return Rejection("unavailable", diagnostic.cause, diagnostic.remedy, ExitCode.UNAVAILABLE)
-
-
-def check_precondition(state: State, precondition: Precondition | None) -> Rejection | None:
-    """Reject a change if its models' placements are no longer those that it was planned for. Else return None."""
-    if precondition is None:
-        return None
-    model_ids = set(precondition.models)
-    affected = (instance for instance in desired_instances(state) if instance.served_card.model_id in model_ids)
-    if {instance.placement_id for instance in affected if not instance.is_terminating} == set(
-        precondition.placement_ids
-    ):
-        return None
-    reason = "the placements have changed since this change was planned"
-    return Rejection("placements_changed", reason, "exo runners", ExitCode.CONFLICT)
 
 
 def decide_promote(state: State, command: PromoteNode) -> Decision:
@@ -134,6 +133,12 @@ def _dispatch(state: State, command: Command, command_id: str, busy: Collection[
     match command:
         case PlaceInstance():
             return instances.decide_place(state, command, command_id, busy)
+        case DeclareModels():
+            return declarations.decide_declare(state, command, command_id)
+        case AdvanceRollouts():
+            return converger.decide_rollout_step(state, command_id)
+        case RebalancePlacement():
+            return rebalancer.decide_rebalance(state, command, command_id)
         case DeleteInstance():
             return instances.decide_delete(state, command)
         case SetKeepAlive():
@@ -157,7 +162,7 @@ def _dispatch(state: State, command: Command, command_id: str, busy: Collection[
         case ReconcilePlacement():
             return rescheduler.decide_reconcile(state, command, command_id)
         case MergePlacements():
-            return partition_merge.decide_merge(state, command)
+            return partition_merge.decide_merge(state, command, command_id)
         case RestartInstance():
             return _decide_restart(state, command, command_id)
         case ForgetRunner():

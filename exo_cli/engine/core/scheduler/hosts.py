@@ -22,6 +22,14 @@ def host_names(state: State, node_ids: Sequence[str]) -> tuple[str, ...]:
     return tuple(names.get(node_id, "") for node_id in node_ids)
 
 
+def follow_declared_hosts(state: State, node_ids: Sequence[str], names: Sequence[str]) -> tuple[str, ...]:
+    """Return `node_ids` with each absent node replaced by the member that has its name."""
+    ids_by_name = _members_by_name(state)
+    new_ids = {old: ids_by_name[name] for old, name in zip(node_ids, names, strict=False) if name in ids_by_name}
+    current_ids = [node_id if node_id in state.nodes else new_ids.get(node_id, node_id) for node_id in node_ids]
+    return tuple(current_ids) if len({*current_ids}) == len(node_ids) else tuple(node_ids)
+
+
 def _find_new_ids(state: State, pending: PendingPlacement, constraints: Placement) -> dict[str, str]:
     """Return `{old ID: new ID}` for each host that a pending placement needs and that has rejoined with a new ID."""
     ids_by_name = _members_by_name(state)

@@ -5,7 +5,7 @@ A placement is the desired state that successive instances implement. It is pend
 
 from collections.abc import Collection
 
-from exo_cli.engine.core.desired_state import placement_instances, placement_status
+from exo_cli.engine.core.desired_state import find_declaration, placement_instances, placement_status
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
@@ -15,6 +15,7 @@ from exo_cli.engine.core.events import (
     InstanceDeleted,
     InstanceTerminating,
     KeepAliveChanged,
+    ModelsDeclared,
     NodeDownloadProgress,
     PlacementAdopted,
     PlacementDeleted,
@@ -41,6 +42,7 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
 from exo_cli.engine.core.scheduler.hosts import follow_hosts, host_names
+from exo_cli.engine.core.scheduler.model_specs import declare_placed
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
@@ -86,7 +88,7 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
 def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
     """Return the events that place a model, evictions first. If a matching instance exists, reuse it instead."""
     if existing := find_existing_instance(state, command):
-        return _amendment_events(state, existing, command)
+        return _amendment_events(state, existing, command, command_id)
     if find_retried_placement(state, command, command_id):  # This command has already taken effect.
         return ()
     evicted, plan = plan_with_evictions(state, command, busy)
@@ -96,6 +98,17 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
         event for instance in evicted for event in deletion_events(state, instance.instance_id, DeleteReason.EVICTED)
     ]
     instance = plan.to_instance(command_id)
+    instance = copy_with(instance, {"placement": build_placement(state, command, instance)})
+    declaration = declare_placed(without_instances(state, evicted), command, instance, command_id)
+    if declaration:  # It takes effect after the evictions.
+        for other in evicted:
+            declaration = copy_with(declaration, {"rollout": declaration.rollout.without(other.placement_id)})
+    retries = _retry_download_events(state, instance)
+    return (*evictions, *retries, InstanceCreated(instance=instance, declaration=declaration))
+
+
+def build_placement(state: State, command: PlaceInstance, instance: Instance) -> Placement:
+    """Return the placement of the first instance of a command."""
     is_default_context = command.is_default_context or command.context_tokens is None
     placement = Placement(
         placement_id=instance.instance_id,
@@ -107,8 +120,7 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
         dropped_head=command.dropped_head,
         has_float32_cache=command.has_float32_cache,
     )
-    placement = copy_with(placement, read_constraints(state, command))
-    return (*evictions, *creation_events(state, copy_with(instance, {"placement": placement})))
+    return copy_with(placement, read_constraints(state, command))
 
 
 def read_constraints(state: State, command: PlaceInstance) -> dict[str, object]:
@@ -129,8 +141,8 @@ def has_constraints_of(state: State, instance: Instance, command: PlaceInstance)
     return instance.placement is None or copy_with(instance.placement, constraints) == instance.placement
 
 
-def _amendment_events(state: State, instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
-    """Return the event, if one is needed, that saves or pins a reused instance, or raises its minimum context length.
+def _amendment_events(state: State, instance: Instance, command: PlaceInstance, command_id: str) -> tuple[Event, ...]:
+    """Return any events that save or pin a reused instance, or raise its minimum context length.
 
     If exo chose the instance's context length, then a replacement may get a shorter one, but never below this minimum.
     """
@@ -138,14 +150,16 @@ def _amendment_events(state: State, instance: Instance, command: PlaceInstance) 
     if placement is None:
         return ()
     updates: dict[str, object] = {"is_saved": placement.is_saved or command.is_saved}
-    if command.amends:
-        updates |= read_constraints(state, command)
     if command.pin is not None:
         updates["pin"] = command.pin
     if placement.default_context_tokens and command.context_tokens and not command.is_default_context:
         updates["min_context_tokens"] = max(command.context_tokens, placement.min_context_tokens)
     updated = copy_with(placement, updates)
-    return () if updated == placement else (PlacementAdopted(instance_id=instance.instance_id, placement=updated),)
+    if updated == placement:
+        return ()
+    adopted = PlacementAdopted(instance_id=instance.instance_id, placement=updated)
+    declaration = declare_placed(state, command, copy_with(instance, {"placement": updated}), command_id)
+    return (ModelsDeclared(declarations=(declaration,)), adopted) if declaration else (adopted,)
 
 
 def find_retried_placement(state: State, command: PlaceInstance, command_id: str) -> str | None:
@@ -261,6 +275,8 @@ def decide_delete(state: State, command: DeleteInstance) -> Decision:
             return termination_events(state, instance.placement_id)
         reason = DeleteReason.IDLE if command.unload else DeleteReason.REQUESTED
         return placement_deletion_events(state, instance.placement_id, reason)
+    if find_declaration(state, command.instance_id):  # It is a replica that has not been placed yet.
+        return (PlacementDeleted(placement_id=command.instance_id),)
     # The runners of a deleted instance stay in the state until they have shut down.
     is_shutting_down = any(instance_id_from_runner_id(runner_id) == command.instance_id for runner_id in state.runners)
     return () if is_shutting_down else _reject_unknown_instance(command.instance_id)

@@ -7,12 +7,20 @@ winning side's.
 A placement is the desired state that successive instances implement. It is active while it has an instance or waits for
 one. When it ends, it leaves a tombstone in `ended_placements`, which discards the oldest tombstones once it is full.
 If both sides newly placed the same model, the losing side's placement is a duplicate, and the merge drops it.
+The later of the two sides' declarations then decides which options the model gets.
 """
 
-from exo_cli.engine.core.desired_state import desired_instances, placement_instances, unloaded_instances
+from exo_cli.engine.core.desired_state import (
+    desired_instances,
+    find_declaration,
+    is_obsolete,
+    placement_instances,
+    unloaded_instances,
+)
 from exo_cli.engine.core.events import (
     DeleteReason,
     Event,
+    ModelsDeclared,
     NodeCordoned,
     NodeUncordoned,
     PendingReason,
@@ -22,6 +30,8 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol.commands import MergePlacements
+from exo_cli.engine.core.reducer import fold_event
+from exo_cli.engine.core.scheduler.declarations import is_known, merge_declaration
 from exo_cli.engine.core.scheduler.instances import placement_deletion_events, termination_events
 from exo_cli.engine.core.scheduler.pause import find_pause, pause_events
 from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, State, is_serving
@@ -47,7 +57,10 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
         if generation > snapshot.cordon_generation(node_id) and not snapshot.is_strict:
             event_type = NodeCordoned if node_id in local.cordons else NodeUncordoned
             cordons.append(event_type(node_id=node_id, generation=generation))
-    if not (deleted_ids or drained_ids or to_reschedule or duplicate_ids or serving or cordons):
+    declarations = [
+        each for each in local.declarations.values() if not (snapshot.is_strict or is_known(snapshot, each))
+    ]
+    if not any((deleted_ids, drained_ids, to_reschedule, duplicate_ids, serving, cordons, declarations)):
         return None
     return MergePlacements(
         deleted=tuple(deleted_ids),
@@ -57,6 +70,7 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
         # The incarnations let the master detect whether an instance's nodes have restarted since.
         serving=tuple(PlacementRestored(instance=each, incarnations=local.incarnations_of(each)) for each in serving),
         cordons=tuple(cordons),
+        declarations=tuple(declarations),
     )
 
 
@@ -91,7 +105,12 @@ def _find_missing_instances(local: State, snapshot: State) -> tuple[list[Instanc
         is_from_old_log = instance.placement is None  # Old logs do not record placements, so there is none to restore.
         if is_from_old_log or not _allows_rescheduling(instance):
             continue
-        if instance.served_card.model_id in unpaired_snapshot_models:
+        declaration = find_declaration(local, instance.placement_id)
+        if find_declaration(snapshot, instance.placement_id):  # The winning side has yet to place this replica.
+            missing.append(instance)
+        elif declaration and is_known(snapshot, declaration):  # The winning side carries it out in its own way.
+            duplicate_ids.append(instance.placement_id)
+        elif instance.served_card.model_id in unpaired_snapshot_models:
             unpaired_snapshot_models.remove(instance.served_card.model_id)
             duplicate_ids.append(instance.placement_id)
         else:
@@ -178,8 +197,21 @@ def _is_instance_admissible(state: State, instance: Instance) -> bool:
     return not any(node_id in state.cordons for node_id in instance.node_ids)
 
 
-def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
+def decide_merge(state: State, command: MergePlacements, command_id: str) -> tuple[Event, ...]:
     """Return the events that apply a losing side's changes to the winning side's `state`, unless already applied."""
+    events = _merge_placements(state, command)
+    unknown = [declaration for declaration in command.declarations if not is_known(state, declaration)]
+    if not unknown:
+        return tuple(events)
+    merged_state = state.copy()
+    for event in events:
+        fold_event(merged_state, event, state.index, None)
+    merges = [merge_declaration(merged_state, declaration, command_id) for declaration in unknown]
+    amendments = [event for _, amendments in merges for event in amendments]
+    return *events, *amendments, ModelsDeclared(declarations=tuple(declaration for declaration, _ in merges))
+
+
+def _merge_placements(state: State, command: MergePlacements) -> list[Event]:
     events: list[Event] = [each for each in command.cordons if each.generation > state.cordon_generation(each.node_id)]
     unloaded_ids = {instance.placement_id for instance in unloaded_instances(state)}
     for placement_id in command.deleted:
@@ -200,7 +232,7 @@ def decide_merge(state: State, command: MergePlacements) -> tuple[Event, ...]:
             for rival in placement_instances(state, keep_serving_event.instance.placement_id):
                 events += pause_events(state, rival, DeleteReason.MOVED)
             events.append(keep_serving_event)
-    return tuple(events)
+    return events
 
 
 def _active_placements(state: State) -> dict[str, Instance]:
@@ -210,7 +242,9 @@ def _active_placements(state: State) -> dict[str, Instance]:
 def _list_endings(state: State) -> dict[str, DeleteReason]:
     """Return why each placement has ended, counting those that only finish their requests."""
     terminating_ids = (each.placement_id for each in state.instances.values() if each.is_terminating)
-    return state.ended_placements | dict.fromkeys(terminating_ids, DeleteReason.DRAINED)
+    return state.ended_placements | {
+        key: DeleteReason.MOVED if is_obsolete(state, key) else DeleteReason.DRAINED for key in terminating_ids
+    }
 
 
 def _is_new_to(state: State, placement_id: str) -> bool:

@@ -3,7 +3,6 @@
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
 from typing import NamedTuple
 
 from exo_cli.engine.core.desired_state import describe_pending, placement_status
@@ -24,8 +23,6 @@ from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.request_migration import is_deleted_by_user
 from exo_cli.engine.core.state import PendingPlacement, State, is_serving
 
-SUCCESSOR_WAIT_SECONDS = 15.0
-"""How long a request waits for `exo apply` to place the successor of an instance that it had to delete first."""
 _IMAGE_CAPABILITIES = {"image", "image_edit"}
 
 NameMatcher = Callable[[str, str], bool]
@@ -42,7 +39,6 @@ class RouteRequest:
         context_tokens: The minimum context size.
         may_place: Whether the request may place a missing model.
         awaited_id: The instance that the request last waited for.
-        successor_deadline: When the request stops waiting for that instance's successor, in monotonic seconds.
     """
 
     capability: Capability
@@ -52,7 +48,6 @@ class RouteRequest:
     may_place: bool = False
     awaited_id: str = ""
     awaited_placement_id: str = ""
-    successor_deadline: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +61,6 @@ class NodeView:
         diagnose: Explains a pending placement. It plans, so it is called only when needed.
     """
 
-    now_seconds: float
-    now: datetime
     stale: Mapping[str, rpc.Fault]
     has_working_master: bool
     disabled_error: ExoError | None
@@ -85,10 +78,7 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Decide again later, about `request`. Progress of a `starting` instance extends the request's deadline.
-
-    An empty `reason` leaves the last one in force.
-    """
+    """Decide again later, about `request`. Progress of a `starting` instance extends the request's deadline."""
 
     request: RouteRequest
     reason: str
@@ -135,7 +125,7 @@ def decide(state: State, request: RouteRequest, view: NodeView) -> Route | Wait 
         return Fail(reload_failed_error(faults[0]))
     if starting or pending:
         return _wait_for_instance(state, request, view, starting, pending)
-    if decision := _wait_for_apply(state, request, view):
+    if decision := _wait_for_rollout(state, request, view):
         return decision
     if instances:
         return Fail(_failed_instance_error(state, instances[0]))
@@ -224,9 +214,7 @@ def _wait_for_instance(
         return Fail(_pending_error(pending[0], view))
     else:
         return Fail(_server_down_error(state, starting[0]))
-    request = replace(
-        request, awaited_id=instance.instance_id, awaited_placement_id=instance.placement_id, successor_deadline=None
-    )
+    request = replace(request, awaited_id=instance.instance_id, awaited_placement_id=instance.placement_id)
     return Wait(request, f"waiting for {instance.instance_id}: {progress}", starting)
 
 
@@ -252,26 +240,31 @@ def _describe_hold(state: State, placement: PendingPlacement, view: NodeView) ->
     return f"{cause}; {format_hint_inline(remedy)}" if remedy else cause
 
 
-def _wait_for_apply(state: State, request: RouteRequest, view: NodeView) -> Wait | Fail | None:
-    """Wait if `exo apply` has just deleted the model's last instance, and may place a successor.
+def _wait_for_rollout(state: State, request: RouteRequest, view: NodeView) -> Wait | Fail | None:
+    """Wait if the master has yet to place a declared replica of the model. Fail if the awaited one was drained instead.
 
-    Placing the model on demand now would ignore the file's options, and take the successor's memory.
+    Placing the model on demand would ignore the declared options, and take that replica's memory.
     """
-    awaited = placement_status(state, request.awaited_placement_id or request.awaited_id)
-    has_successor = any(find_candidates(state, replace(request, may_place=False), view.is_name_of))
-    if awaited.ended is DeleteReason.DRAINED and not has_successor:
-        deadline = request.successor_deadline or view.now_seconds + SUCCESSOR_WAIT_SECONDS
-        if view.now_seconds < deadline:
-            return Wait(replace(request, successor_deadline=deadline), "")
-        return Fail(instance_deleted_error(request.awaited_id))
-    placed_ids = {instance.served_card.model_id for instance in state.instances.values()}
-    latest_by_model = {ending.model_id: (key, ending) for key, ending in state.endings.items()}
-    for model_id, (instance_id, ending) in latest_by_model.items():
-        if ending.since is None or ending.reason is DeleteReason.REQUESTED or model_id in placed_ids:
+    for model_id, declaration in state.declarations.items():
+        rollout, card = declaration.rollout, declaration.spec.served_card
+        is_named = request.model in {None, card.path, *rollout.unplaced_ids} or view.is_name_of(
+            request.model or "", model_id
+        )
+        if not is_named or not rollout.unplaced_ids or rollout.error_message or not card.supports(request.capability):
             continue
-        is_named = request.model is None or request.model == ending.path or view.is_name_of(request.model, model_id)
-        if is_named and abs(view.now - ending.since).total_seconds() < SUCCESSOR_WAIT_SECONDS:
-            return Wait(request, f"waiting in case exo apply replaces {instance_id}")
+        if not rollout.obstacle:
+            return Wait(request, f"waiting for the rollout of {model_id}")
+        if not request.may_place:  # Otherwise the request can evict idle models, which a rollout never does.
+            return Fail(
+                UnavailableError(f"{model_id} is pending: {rollout.obstacle}", "exo status", code="placement_pending")
+            )
+    awaited = placement_status(state, request.awaited_placement_id or request.awaited_id)
+    tombstone = state.endings.get(request.awaited_id)
+    if awaited.ended and tombstone and tombstone.reason is DeleteReason.DRAINED:
+        is_wanted = any(each.spec.replicas for key, each in state.declarations.items() if key == tombstone.model_id)
+        has_successor = any(find_candidates(state, replace(request, may_place=False), view.is_name_of))
+        if not has_successor and not is_wanted:
+            return Fail(instance_deleted_error(request.awaited_id))
     return None
 
 

@@ -14,10 +14,12 @@ from dataclasses import replace
 from datetime import datetime
 from math import inf
 
+from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import (
     DOWNLOAD_GRACE_SECONDS,
     PAUSE_SECONDS,
     describe_pending_reason,
+    find_declaration,
     placement_instances,
 )
 from exo_cli.engine.core.errors import ExitCode, Rejection
@@ -25,6 +27,7 @@ from exo_cli.engine.core.events import (
     DeleteReason,
     DownloadKind,
     Event,
+    ModelsDeclared,
     PendingReason,
     PlacementAdopted,
     PlacementBlocked,
@@ -44,6 +47,7 @@ from exo_cli.engine.core.placement.score import LARGE_DOWNLOAD_BYTES
 from exo_cli.engine.core.protocol.commands import ReconcilePlacement, ReloadInstance
 from exo_cli.engine.core.scheduler.hosts import follow_hosts
 from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
+from exo_cli.engine.core.scheduler.model_specs import CARD_KEYS
 from exo_cli.engine.core.scheduler.pause import fits_again
 from exo_cli.engine.core.scheduler.recovery import Recovery, count_retry_seconds, decide_recovery, needs_recovery
 from exo_cli.engine.core.state import Cordon, PendingPlacement, State, is_serving, with_reachable_nodes
@@ -160,7 +164,7 @@ def _reschedule(
     stays_paused = pending.is_paused and not ends_pause
     plan_or_blocked = plan_to_fit(state, lost, allow_download=allow_download, may_shorten_context=not stays_paused)
     if isinstance(plan_or_blocked, Plan):
-        return creation_events(state, _build_replacement(lost, plan_or_blocked, command_id))
+        return creation_events(state, build_replacement(lost, plan_or_blocked, command_id))
     blocked: PlacementBlocked = plan_or_blocked
     if lost.overcommits and not stays_paused and blocked.reason is not PendingReason.DOWNLOAD_DEFERRED:
         # Requests would wait for memory that was never free. Unloaded, the model stays saved and is offered again.
@@ -183,7 +187,7 @@ def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: s
     """Replace a pending placement's instance at a user's request, or return a rejection if no plan fits."""
     lost = follow_hosts(state, pending)  # This is the lost instance, with the new node ID of any reinstalled host.
     plan = _require_plan(state, lost)
-    return plan if isinstance(plan, Rejection) else creation_events(state, _build_replacement(lost, plan, command_id))
+    return plan if isinstance(plan, Rejection) else creation_events(state, build_replacement(lost, plan, command_id))
 
 
 def decide_reload(state: State, command: ReloadInstance, command_id: str, busy: Collection[str]) -> Decision:
@@ -197,10 +201,21 @@ def decide_reload(state: State, command: ReloadInstance, command_id: str, busy: 
         placement = copy_with(placement, {"default_context_tokens": n_tokens})
     fields = {key: getattr(command, key) for key in ("model_card", "adapter", "draft", "context_tokens")}
     changed = copy_with(instance, fields | {"placement": placement})
+    declared = _declare_new_weights(state, changed)
     if not isinstance(events := replace_in_place(state, changed, command_id), Rejection):
-        return events
+        return (*declared, *events)
     plan = _require_plan(without_instances(state, [instance]), changed)  # The model has grown, or has other layers.
-    return plan if isinstance(plan, Rejection) else _move_events(state, changed, plan, command_id)
+    return plan if isinstance(plan, Rejection) else (*declared, *_move_events(state, changed, plan, command_id))
+
+
+def _declare_new_weights(state: State, changed: Instance) -> tuple[Event, ...]:
+    """Return the event, if one is needed, that gives a reloaded replica's declaration the new cards."""
+    declaration = find_declaration(state, changed.placement_id)
+    if declaration is None or changed.placement_id not in declaration.rollout.replica_ids:
+        return ()
+    keys = (key for key in CARD_KEYS if isinstance(getattr(declaration.spec, key), ModelCard))
+    spec = copy_with(declaration.spec, {key: getattr(changed, key) for key in keys})
+    return () if spec == declaration.spec else (ModelsDeclared(declarations=(copy_with(declaration, {"spec": spec}),)),)
 
 
 def _require_plan(state: State, lost: Instance) -> Plan | Rejection:
@@ -216,7 +231,8 @@ def _get_placement(instance: Instance) -> Placement:
     return instance.placement or Placement(placement_id=instance.instance_id)
 
 
-def _build_replacement(lost: Instance, plan: Plan, command_id: str) -> Instance:
+def build_replacement(lost: Instance, plan: Plan, command_id: str) -> Instance:
+    """Return the instance of a plan that carries on the placement of `lost`."""
     placement = _get_placement(lost)
     placement = copy_with(placement, {"original_shards": placement.original_shards or lost.shards})
     return copy_with(plan.to_instance(command_id, lost), {"placement": placement})
@@ -302,7 +318,7 @@ def replace_in_place(state: State, changed: Instance, command_id: str) -> Decisi
 
 def _move_events(state: State, instance: Instance, plan: Plan, command_id: str) -> tuple[Event, ...]:
     # Create first, so that the placement never ends. After a torn write, the drainer deletes the old instance.
-    replacement = copy_with(_build_replacement(instance, plan, command_id), {"replaces": instance.instance_id})
+    replacement = copy_with(build_replacement(instance, plan, command_id), {"replaces": instance.instance_id})
     return (*creation_events(state, replacement), *deletion_events(state, instance.instance_id, DeleteReason.MOVED))
 
 

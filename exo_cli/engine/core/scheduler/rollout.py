@@ -1,7 +1,4 @@
-"""Rollout planning for `exo apply`: whether a set of new instances fits, and which old ones must go first.
-
-The plan is a simulation of the `place` and `delete` commands that the client then submits.
-"""
+"""Rollout planning: whether a set of new instances fits, and which old ones must go first."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -14,11 +11,9 @@ from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.placement.evictions import find_minimal_evictions
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT
 from exo_cli.engine.core.placement.score import is_nearly_as_good
-from exo_cli.engine.core.scheduler.instances import matching_instances
 from exo_cli.engine.core.scheduler.placement_advice import add_advice
 from exo_cli.engine.core.scheduler.placement_request import (
     PlacementRequest,
-    list_variants,
     plan_request,
     refuse_request,
 )
@@ -72,35 +67,6 @@ def plan_rollout(
     return _evict_first(baseline, eviction_order)  # No deletion can wait.
 
 
-def plan_spread(state: State, requests: Sequence[PlacementRequest]) -> dict[int, Instance]:
-    """Return, by a request's position, a replica that shares more hosts with the others than its replacement would.
-
-    The replacement must fit beside it. Each move lowers the total of shared hosts, so repeated moves come to an end.
-    """
-    moves = dict[int, Instance]()
-    for position, request in enumerate(requests):
-        if (plan := plan_request(state, request)) is None:
-            continue
-        plan = default_context_plan(plan)
-        replicas = [
-            each for variant in list_variants(state, request) for each in matching_instances(state, variant.command)
-        ]
-        if any(failed.node_id in plan.node_ids for replica in replicas for failed in replica.failed_plans):
-            continue
-        newest_by_nodes = {each.node_ids: each for each in replicas if is_serving(state, each)}
-        for replica in newest_by_nodes.values():
-            # `plan` may avoid the replica's host only for lack of memory, so the plan without the replica must agree.
-            if (vacated := plan_request(without_instances(state, [replica]), request)) is None:
-                continue
-            measure = vacated.problem.measure_sharing
-            if max(measure(plan.node_ids), measure(vacated.node_ids)) < measure(replica.node_ids):
-                moves[position] = replica
-                instance = plan.to_instance(f"spread-{position}")
-                state = replace(state, instances=state.instances | {instance.instance_id: instance})
-                break
-    return moves
-
-
 def _sort_for_eviction(
     state: State, requests: Sequence[PlacementRequest], obsolete: Sequence[Instance]
 ) -> list[Instance]:
@@ -114,10 +80,10 @@ def _sort_for_eviction(
             served_card = request.command.adapter or model_format.card  # An adapter is served under its own ID.
             rollout_model_ids.add(served_card.model_id)
 
-    def eviction_cost(instance: Instance) -> tuple[bool, bool, bool]:
+    def eviction_cost(instance: Instance) -> tuple[bool, bool, bool, bool]:
         is_model_in_rollout = instance.served_card.model_id in rollout_model_ids
         has_active_tasks = is_in_use(state, instance, busy=())  # Count only the tasks that the state shows.
-        return is_serving(state, instance), is_model_in_rollout, has_active_tasks
+        return not instance.is_terminating, is_serving(state, instance), is_model_in_rollout, has_active_tasks
 
     return sorted(obsolete, key=eviction_cost)
 
@@ -167,7 +133,7 @@ def _select_evictions(
 
     def allows_good_plan(evicted: Sequence[Instance]) -> bool:
         plan = plan_request(without_instances(state, evicted), request)
-        return plan is not None and _matches_baseline(plan, baseline)
+        return plan is not None and matches_baseline(plan, baseline)
 
     def allows_any_plan(evicted: Sequence[Instance]) -> bool:
         return plan_request(without_instances(state, evicted), request) is not None
@@ -178,7 +144,7 @@ def _select_evictions(
     return ()
 
 
-def _matches_baseline(plan: Plan, baseline: Plan) -> bool:
+def matches_baseline(plan: Plan, baseline: Plan) -> bool:
     """Return whether a plan matches `baseline` in its model, context, node count, GPU use and spread of replicas."""
     has_same_model = plan.problem.card.model_id == baseline.problem.card.model_id
     # A default context starts at `CONTEXT_DEFAULT` tokens and is extended later. Only `baseline` has been extended yet.

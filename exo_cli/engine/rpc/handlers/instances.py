@@ -55,7 +55,6 @@ from exo_cli.engine.core.protocol.instance_json import (
 from exo_cli.engine.core.protocol.messages import CommandResult
 from exo_cli.engine.core.scheduler.instances import (
     find_existing_instance,
-    has_constraints_of,
     matching_instances,
     plan_with_evictions,
     select_context,
@@ -80,6 +79,7 @@ from exo_cli.engine.rpc.handlers.placement_resolver import (
 from exo_cli.engine.rpc.names import (
     expand_alias,
     find_preset,
+    find_rollouts,
     match_runners,
     resolve_instance,
     resolve_instance_or_host,
@@ -99,7 +99,7 @@ _QUICK_HASH_SECONDS = 10.0
 _ItemT = TypeVar("_ItemT", bound=rpc.Outcome)
 
 
-def _cards_without_digest(command: PlaceInstance) -> dict[str, ModelCard]:
+def cards_without_digest(command: PlaceInstance) -> dict[str, ModelCard]:
     """Return the command's local models (those not from the hub) that have no digest yet, by field name.
 
     Only a local model's card has an `origin`, the node that has its files. Its `revision` is the digest of those files.
@@ -196,8 +196,6 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
         **cast("rpc.Empty", memory_fit.json_fields),  # The cast lets untyped fields into a TypedDict.
         "request": _build_exact_params(instance, command, resolved.name),  # Params that reproduce this plan.
     }
-    if amendable_ids := [match.instance_id for match in matches if not has_constraints_of(state, match, command)]:
-        item["amendable_instances"] = amendable_ids
     if not existing:
         _add_gpu_advice_to_item(state, resolved.request, instance, item)
     if second_machine:
@@ -289,9 +287,7 @@ class InstanceHandlers:
         if not is_recovery and (error := no_quorum_error(self._node)):
             raise error
         command_id = params.get("command_id") or random_id("x")
-        precondition = cast("rpc.Conditional", params).get("precondition")
-        fields = {"command_id": command_id, "by": origin, "precondition": precondition}
-        result = await self._node.submit(Submission.model_validate({**fields, "command": command}))
+        result = await self._node.submit(Submission(command_id=command_id, by=origin, command=command))
         if result.status == "refused" and result.refusal is not None:
             raise rejection_to_error(result.refusal)
         if result.status == "unknown":
@@ -419,7 +415,7 @@ class InstanceHandlers:
 
     async def _add_digests_if_needed(self, command: PlaceInstance) -> PlaceInstance:
         """Hash the files of the command's local models, and return it with the digests by which peers fetch them."""
-        unhashed_cards = _cards_without_digest(command)
+        unhashed_cards = cards_without_digest(command)
         if not unhashed_cards:
             return command
         # Other nodes can join at any time if this node has a cluster secret.
@@ -485,9 +481,13 @@ class InstanceHandlers:
         try:
             item = resolve_instance(query, self._node.state, items)
         except NotFoundError:
-            if unloaded is None:
+            unplaced = [each for each in find_rollouts(self._node.state, query) if each.rollout.unplaced_ids]
+            if unplaced:
+                item = {"instance_id": unplaced[0].rollout.unplaced_ids[0], "model": unplaced[0].model_id}
+            elif unloaded:
+                item = {"instance_id": unloaded.instance_id, "model": unloaded.served_card.model_id}
+            else:
                 raise
-            item = {"instance_id": unloaded.instance_id, "model": unloaded.served_card.model_id}
         command = DeleteInstance(
             instance_id=item["instance_id"], unload=bool(params.get("unload")), drain=bool(params.get("drain"))
         )

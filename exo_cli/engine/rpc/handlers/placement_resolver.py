@@ -80,7 +80,7 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _MAX_STAND_IN_CONTEXT = 1 << 17
 _OPTIONS = options_of(PlacementOptions)
-_PARAM_FLAGS = {"planned_at": "--plan", "amends": "amends"} | {key: option.flag for key, option in _OPTIONS.items()}
+_PARAM_FLAGS = {"planned_at": "--plan"} | {key: option.flag for key, option in _OPTIONS.items()}
 
 
 def build_place_command(
@@ -442,7 +442,7 @@ class PlacementResolver:
         best_engine = await plan_in_thread(self._node, _choose_variant, request)  # This resolves "auto".
         if best_engine.error:
             raise best_engine.error
-        command = await self._check_models(best_engine.command)
+        command = await self.check_models(best_engine.command)
         is_gguf = bool(model_format.headers)  # Headers are read only from GGUF files.
         if not is_gguf:  # The check may have replaced the card's estimated sizes with measured ones.
             model_format = replace(model_format, card=command.model_card)
@@ -480,7 +480,7 @@ class PlacementResolver:
         was_told_to_unload = deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
         return node_default if was_deleted_by_user or was_told_to_unload else deletion.keep_alive_seconds
 
-    async def _check_models(self, command: PlaceInstance) -> PlaceInstance:
+    async def check_models(self, command: PlaceInstance) -> PlaceInstance:
         """Check that the mlx engine can load the model and its draft, and raise if it cannot.
 
         Some architectures also get a *split check*, which measures the model's sizes and finds where a pipeline can cut

@@ -134,8 +134,6 @@ class RequestRouter:
         node = self._node
         stale = await check_weights(node, find_candidates(node.state, query, is_name_of).instances)
         return NodeView(
-            now_seconds=trio.current_time(),
-            now=node.now().at,
             stale=stale,
             has_working_master=node.replica.has_working_master(trio.current_time()),
             disabled_error=disabled_error(node),

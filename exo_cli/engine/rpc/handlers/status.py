@@ -5,7 +5,7 @@ from typing import cast
 
 import trio
 
-from exo_cli.engine.core.desired_state import desired_instances, unloaded_instances
+from exo_cli.engine.core.desired_state import desired_instances, model_placements, unloaded_instances
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.hints import format_hint_inline
 from exo_cli.engine.core.instance import Instance
@@ -188,10 +188,8 @@ class StatusHandlers:
             item["capabilities"] = list(instance_capabilities(state, instance))
             if instance.instance_id in state.instances:  # Otherwise it is a pending placement.
                 item.update(cast("rpc.Instance", describe_residency(state, instance)))
-        if unloaded := unloaded_instances(state):
-            response["unloaded"] = [
-                {"instance_id": each.instance_id, "model": each.served_card.model_id} for each in unloaded
-            ]
+        if unloaded := _list_unloaded(state):
+            response["unloaded"] = unloaded
         if resolved_name:
             response["matches"] = _find_serving_ids(state, resolved_name, presets)
             if params.get("details"):
@@ -222,6 +220,15 @@ class StatusHandlers:
         if query and not items:
             raise NotFoundError(f"no placement matches {query!a}", "exo runners")
         return {"revision": state.index, "items": items}
+
+
+def _list_unloaded(state: State) -> list[rpc.Instance]:
+    """List the models without an instance that are saved, or whose declared replicas are unplaced."""
+    ids_by_model = {each.served_card.model_id: each.instance_id for each in unloaded_instances(state)}
+    for model_id, declaration in state.declarations.items():
+        if declaration.rollout.unplaced_ids and not model_placements(state, model_id):
+            ids_by_model[model_id] = declaration.rollout.unplaced_ids[0]
+    return [{"instance_id": instance_id, "model": model_id} for model_id, instance_id in ids_by_model.items()]
 
 
 def _find_serving_ids(state: State, name: str, presets: Iterable[Preset]) -> list[str]:

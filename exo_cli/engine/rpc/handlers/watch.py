@@ -39,6 +39,7 @@ from exo_cli.engine.core.protocol.instance_json import (
     instance_items,
     runner_items,
 )
+from exo_cli.engine.core.protocol.rollout_json import STOPPED_ADVICE, STOPPED_REMEDY, rollout_items
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
@@ -49,7 +50,14 @@ from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, Ge
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.status import runner_items_with_logs
-from exo_cli.engine.rpc.names import resolve_instance, resolve_item, resolve_model_name, resolve_node, serves_model
+from exo_cli.engine.rpc.names import (
+    find_rollouts,
+    resolve_instance,
+    resolve_item,
+    resolve_model_name,
+    resolve_node,
+    serves_model,
+)
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.progress import node_progress_items
 from exo_cli.engine.rpc.wait_notices import WaitNotifier, format_notice
@@ -132,6 +140,20 @@ def _blocked_ring_error(state: State, instance: Instance) -> ExoError | None:
     )
 
 
+def _rollout_error(model_id: str, item: rpc.Rollout | None, state: State) -> ExoError | None:
+    """Return the error that ends a wait for a rollout: it has stopped, or the instance that it waits for is stuck."""
+    if item is None:
+        return None
+    rollout = state.declarations[model_id].rollout
+    if rollout.error_message:
+        message = f"the rollout of {model_id} has stopped: {rollout.error_message}"
+        return BadStateError(message, Hint(STOPPED_REMEDY, STOPPED_ADVICE), code="instance_failed")
+    instance = state.instances.get(item["instance_id"] or "")
+    if instance is None or rollout.obsolete_ids or rollout.displaced:  # The master will stop it if it fails.
+        return None
+    return _instance_error(instance.instance_id, state)
+
+
 def _task_items(_node: RpcContext, state: State) -> list[JsonObject]:
     """List the generation tasks in the replicated state, which has their outcome but no live progress."""
     generations = (cast("GenerationTask", task) for task in state.tasks.values() if type(task) in GENERATION_TYPES)
@@ -197,7 +219,16 @@ RESOURCE_KINDS: Mapping[str, ResourceKind[Any]] = {
         lambda item, _state: item["state"] == "alive",
         lambda _node_id, _item, _state: None,
     ),
+    "rollout": ResourceKind[rpc.Rollout](
+        ("model",),
+        "exo status",
+        lambda _node, state: rollout_items(state),
+        lambda item, _state: item["status"] == "ready",
+        lambda item, _state: item["status"] in {"rolling", "ready"},
+        _rollout_error,
+    ),
 }
+_BARE_NAME_KINDS = ("instance", "runner", "task", "node")
 """A name without a kind is resolved in this order."""
 
 
@@ -275,7 +306,7 @@ def _parse_target(target: str) -> tuple[tuple[str, ...], str]:
     """Return the kinds of resource that `target` may be, and its name. Raises UsageError."""
     kind, slash, name = target.partition("/")
     if target and not slash:  # A bare name may be of any kind.
-        return tuple(RESOURCE_KINDS), target
+        return _BARE_NAME_KINDS, target
     if kind in RESOURCE_KINDS and name:
         return (kind,), name
     if slash and kind not in RESOURCE_KINDS and _is_model_reference(target):
@@ -431,7 +462,8 @@ class WaitTarget:
 
     def node_progress(self, state: State) -> list[rpc.NodeProgress]:
         """Return the progress on each node, if the target is an instance that is starting."""
-        instance = state.instances.get(self._id or "")
+        is_rollout = self._candidate_kinds == ("rollout",)
+        instance = self.awaited_instance(state) if is_rollout else state.instances.get(self._id or "")
         is_starting = self.condition != "deleted" and self.item.get("status") not in {"ready", "failed"}
         return node_progress_items(state, instance) if instance and is_starting and not self.is_done else []
 
@@ -596,10 +628,16 @@ class WatchHandlers:
         if not (typed_names := params.get("targets")):
             raise UsageError("no targets to wait for", "exo wait --help")
         names = [await resolve_model_name(self._node, name) for name in typed_names]
-        return [WaitTarget(self._node, target, condition) for name in names for target in self._expand_replicas(name)]
+        return [
+            WaitTarget(self._node, target, condition)
+            for name in names
+            for target in self._expand_model(name, condition)
+        ]
 
-    def _expand_replicas(self, target: str) -> list[str]:
-        """Expand a model with several instances into one target per current instance."""
+    def _expand_model(self, target: str, condition: str) -> list[str]:
+        """Expand a model into its unfinished rollout, or into one target per instance if it has several."""
+        if condition == "ready" and (rollouts := find_rollouts(self._node.state, target)):
+            return [f"rollout/{declaration.model_id}" for declaration in rollouts]
         # `serves_model` also accepts a placement ID, which names one instance and so is not expanded.
         replicas = [
             f"instance/{instance.instance_id}"

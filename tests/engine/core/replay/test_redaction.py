@@ -42,7 +42,7 @@ HARDWARE_FIELDS = {
     "name",
     "llamacpp_name",
 }
-MESSAGE_FIELDS = {"error_message", "last_error", "detail", "cause", "remedy", "problem", "split_refusal"}
+MESSAGE_FIELDS = {"error_message", "last_error", "detail", "cause", "remedy", "problem", "split_refusal", "obstacle"}
 
 
 def get_union_members(union):

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from exo_cli.engine.core.declaration import Declaration, ModelSpec, Rollout
 from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.events import DeleteReason, InstanceDeleted, PendingReason
@@ -12,12 +13,10 @@ from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.request_routing import Fail, NodeView, Place, Route, RouteRequest, Wait, decide
 from exo_cli.engine.core.state import Failures, PendingPlacement
-from tests.support.builders import make_card, make_instance, make_record, make_state, wall_time
+from tests.support.builders import make_card, make_instance, make_record, make_state
 
 REQUEST = RouteRequest("completion", name="m", model="m")
 VIEW = NodeView(
-    now_seconds=100,
-    now=wall_time(0),
     stale={},
     has_working_master=True,
     disabled_error=None,
@@ -60,12 +59,18 @@ def deleted(reason):
     return state
 
 
+def declared(**fields):
+    rollout = Rollout(unplaced_ids=("j",), **fields)
+    declaration = Declaration(declaration_id="d", spec=ModelSpec(model_card=make_card("org/m")), rollout=rollout)
+    return replace(deleted(DeleteReason.DRAINED), declarations={"org/m": declaration})
+
+
 def summarize(decision):
     match decision:
         case Route(instances):
             return "route " + " ".join(instance.instance_id for instance in instances)
         case Wait(_, reason):
-            return reason or "wait"
+            return reason
         case Place(_, name):
             return f"place {name}"
         case Fail(error):
@@ -105,11 +110,14 @@ def summarize(decision):
         (failing(count=2, cause=FailureCause.SERVER), {}, {}, "fail not_ready"),
         (pending(PendingReason.RESCHEDULING), {}, {}, "waiting for i: rescheduling"),
         (pending(PendingReason.INSUFFICIENT_MEMORY), MAY_PLACE, {}, "fail placement_pending"),
-        # exo apply
-        (deleted(DeleteReason.DRAINED), MAY_PLACE, {}, "waiting in case exo apply replaces i"),
-        (deleted(DeleteReason.DRAINED), MAY_PLACE, {"now": wall_time(16)}, "place m"),
-        (deleted(DeleteReason.DRAINED), AWAITS, {}, "wait"),
-        (deleted(DeleteReason.DRAINED), AWAITS | {"successor_deadline": 100}, {}, "fail instance_deleted"),
+        # A rollout
+        (deleted(DeleteReason.DRAINED), MAY_PLACE, {}, "place m"),
+        (deleted(DeleteReason.DRAINED), AWAITS, {}, "fail instance_deleted"),
+        (declared(), AWAITS, {}, "waiting for the rollout of org/m"),
+        (declared(), {"name": "other", "model": "other"}, {}, "fail no_instance"),
+        (declared(obstacle="no room"), {}, {}, "fail placement_pending"),
+        (declared(obstacle="no room"), AWAITS, {}, "place m"),
+        (declared(error_message="failed"), {}, {}, "fail no_instance"),
     ],
 )
 def test_decision(state, request_fields, view_fields, expected):

@@ -87,10 +87,9 @@ async def run_chat(node):
 
 
 @pytest.mark.parametrize("reason", DeleteReason)
-async def test_waiting_request_distinguishes_user_deletion_from_unload(reason, monkeypatch):
+async def test_waiting_request_distinguishes_user_deletion_from_unload(reason):
     """Clients may place a model again after `no_instance`, but not after `instance_deleted`."""
     node = FakeNode("Loading", InstanceDeleted(instance_id="i", reason=reason))
-    monkeypatch.setattr("exo_cli.engine.core.scheduler.request_routing.SUCCESSOR_WAIT_SECONDS", 0)
     code = "instance_deleted" if reason in {DeleteReason.REQUESTED, DeleteReason.DRAINED} else "no_instance"
     assert await run_chat(node) == (["waiting"], code)
 

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from exo_cli.engine.core.consensus.proposals import rejected_result
+from exo_cli.engine.core.declaration import Declaration, ModelSpec, Rollout
 from exo_cli.engine.core.errors import ExoError, Rejection
 from exo_cli.engine.core.events import DeleteReason, InstanceDeleted, TaskCreated
 from exo_cli.engine.core.instance import Placement
@@ -23,7 +24,6 @@ from tests.support.builders import (
     make_record,
     make_state,
     make_task,
-    wall_time,
 )
 
 LAYER_MIB = 600  # At this layer size, only one model fits on the node.
@@ -199,38 +199,28 @@ async def test_closed_instance_answers_without_a_master(is_terminating):
     assert await route_request(node) == ("m", [])
 
 
-@pytest.mark.parametrize(("successor_at", "expected"), [(65, "m"), (1000, "instance_deleted")])
-async def test_request_waits_for_the_successor_of_a_terminating_instance(successor_at, expected, autojump_clock):
+@pytest.mark.parametrize("is_declared", [True, False])
+async def test_request_waits_for_a_declared_successor_only(is_declared, autojump_clock):
     node = make_closing_node(is_terminating=True)
+    if is_declared:
+        spec, rollout = ModelSpec(model_card=make_card("m")), Rollout(unplaced_ids=("j",), obsolete_ids=("i",))
+        node.state.declarations["m"] = Declaration(declaration_id="d", spec=spec, rollout=rollout)
 
     async def wait_changed(_seconds):
         await trio.sleep(1)
         if trio.current_time() == 60:
             apply(node.state, make_record(InstanceDeleted(instance_id="i", reason=DeleteReason.DRAINED), 99))
-        if trio.current_time() == successor_at:
+        if trio.current_time() == 120:
             successor = make_instance("j", card=make_card("m"))
             node.state = make_state(nodes="a", instances=[successor], runners={"j-0": "Ready"})
 
     node.wait_changed = wait_changed
     outcome = await route_request(node, **PLACING)
-    assert outcome == (expected, ["waiting for i: finishing its requests before it is deleted"])
+    draining = "waiting for i: finishing its requests before it is deleted"
+    assert outcome == (
+        ("m", [draining, "waiting for the rollout of m"]) if is_declared else ("instance_deleted", [draining])
+    )
     assert node.clients == []
-
-
-@pytest.mark.parametrize(("successor_at", "expected"), [(5, "m"), (1000, "no_instance")])
-async def test_request_that_arrives_after_a_drain_waits_for_a_successor(successor_at, expected, autojump_clock):
-    node = make_closing_node(is_terminating=True)
-    apply(node.state, make_record(InstanceDeleted(instance_id="i", reason=DeleteReason.DRAINED), 99))
-
-    async def wait_changed(_seconds):
-        await trio.sleep(1)
-        if trio.current_time() == successor_at:
-            successor = make_instance("j", card=make_card("m"))
-            node.state = make_state(nodes="a", instances=[successor], runners={"j-0": "Ready"})
-
-    node.wait_changed = wait_changed
-    node.now = lambda: SimpleNamespace(at=wall_time(trio.current_time()))
-    assert await route_request(node) == (expected, ["waiting in case exo apply replaces i"])
 
 
 async def test_oversized_model_is_rejected():

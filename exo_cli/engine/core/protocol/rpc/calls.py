@@ -23,8 +23,6 @@ QUERIES = {
     ),
     "identify_model": Call("Like `instances` with `details`, but report the progress of hashing.", ("model",)),
     "why": Call("Explain what the planner is doing or waiting for."),
-    "plan_rollout": Call("Order the creations and deletions of a change, without applying it."),
-    "plan_spread": Call("List the replicas that could move to a host of their own."),
     "models": Call("List this node's stored models and presets, or only `model`.", ("model", "presets", "details")),
     "cluster_models": Call("List the stored models of every node."),
     "model_info": Call(
@@ -51,6 +49,7 @@ QUERIES = {
     "complete": Call("List shell completions."),
 }
 CHANGES = {
+    "apply": Call("Declare the desired state of `models`. The master converges on it; `wait` for `rollout/MODEL`."),
     "drain": Call(
         "Cordon a node and move its instances. `force` deletes those that remain after the timeout (default: 600 s).",
         ("node_id", "timeout_seconds", "force"),
@@ -99,7 +98,7 @@ CHANGES = {
     "cancel_task": Call("Cancel a request."),
 }
 CALLS = QUERIES | CHANGES
-METADATA_KEYWORDS = ("command_id", "client", "user", "precondition")
+METADATA_KEYWORDS = ("command_id", "client", "user")
 
 
 def list_keywords(name: str, params: Any) -> dict[str, object]:

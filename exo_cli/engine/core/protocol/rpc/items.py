@@ -200,12 +200,43 @@ class Download(TypedDict):
     total_bytes: int
 
 
+class Change(TypedDict):
+    """The effect of `exo apply` on an instance: created, changed, unchanged or deleted."""
+
+    instance_id: str | None
+    model: str
+    action: str
+    why: str | None
+
+
+class Rollout(TypedDict):
+    """How far a model is from its declaration: ready, rolling, blocked or stopped. It waits for `instance_id`."""
+
+    model: str
+    declaration_id: str
+    status: str
+    replicas: int
+    ready_replicas: int
+    obsolete_replicas: int
+    instance_id: str | None
+    progress: str
+
+
+class OverruledDeclaration(TypedDict):
+    """A model's `options` that lost to later ones when a partition healed. The command `remedy` restores them."""
+
+    model: str
+    options: str
+    remedy: str
+
+
 class Status(MasterLink):
     """A summary of the cluster, as seen by one node. An absent host was lost or stopped, and may return."""
 
     health: str
     faults: list[Fault]
     broken_links: NotRequired[list[BrokenLink]]
+    overruled: NotRequired[list[OverruledDeclaration]]
     server: NotRequired[Server]
     cluster_id: str | None
     master: str | None
@@ -467,7 +498,6 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     `gpu_alternative` has the shorter contexts with which a new instance on CPUs would use a GPU.
     `max_concurrent_requests` is set for llama.cpp, where the plan fixes it. `replaced_because` says how an earlier
     instance of the placement failed, until this one has served. A `terminating` one is deleted once it is idle.
-    `amendable_instances` are those of a plan's `matching_instances` that were placed with other node constraints.
     """
 
     instance_id: Required[str]
@@ -505,7 +535,6 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     shards: list[Shard]
     request: JsonObject
     matching_instances: list[str]
-    amendable_instances: list[str]
     tokens_per_second: float | None
     speed_source: str | None
     links: list[Edge]

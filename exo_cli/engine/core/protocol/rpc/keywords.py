@@ -35,16 +35,17 @@ def check_keywords(name: str, params: JsonObject) -> JsonObject:
     """Return the parameters of the method `name`, with `context` as `context_tokens`.
 
     Raises:
-        UsageError: a keyword is unknown, also inside `placement` or `create`.
+        UsageError: a keyword is unknown, also inside `placement` or `models`.
     """
     checked = _check_level(name, params, _list_accepted(name))
     if isinstance(placement := checked.get("placement"), dict):
         options = [*options_of(PlacementOptions), "context_is_minimum"]
         checked["placement"] = _check_level(name, placement, options, "placement.")
-    if isinstance(creations := checked.get("create"), list):
-        checked["create"] = [
-            _check_level(name, each, _list_accepted("place"), "create.") if isinstance(each, dict) else each
-            for each in creations
+    if name == "apply" and isinstance(models := checked.get("models"), list):
+        file_options = (key for key, option in options_of(PlacementOptions).items() if option.in_files)
+        keys = ["model", "name", "replicas", *file_options]
+        checked["models"] = [
+            _check_level(name, each, keys, "models.") if isinstance(each, dict) else each for each in models
         ]
     return checked
 

@@ -64,12 +64,6 @@ class CommandMetadata(TypedDict, total=False):
     user: str | None
 
 
-class Conditional(TypedDict, total=False):
-    """Fail with `placements_changed` unless the `models` of `precondition` have exactly its `placement_ids`."""
-
-    precondition: JsonObject
-
-
 class Timeouts(TypedDict, total=False):
     """A total time limit (0 checks once), or else a limit on the time without progress."""
 
@@ -248,7 +242,7 @@ class InstanceList(ListResult[items.Instance]):
     unloaded: NotRequired[list[items.Instance]]
 
 
-class PlaceParams(CommandMetadata, Conditional, total=False):
+class PlaceParams(CommandMetadata, total=False):
     """A model or preset to place. Every placement option of `exo place --help` is accepted.
 
     Attributes:
@@ -258,7 +252,6 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
         stored_only: Refuse a model that would have to be downloaded from the hub.
         context_is_minimum: Only for a placement on demand; see `RoutingParams`.
         capability: Fail unless the instance would serve this kind of request.
-        amends: The ID of a matching placement, which takes over these node constraints.
         planned_at: The revision of the saved plan that these parameters apply.
         dry_run: Return the plan instead of applying it; with `all`, list every alternative.
     """
@@ -292,7 +285,6 @@ class PlaceParams(CommandMetadata, Conditional, total=False):
     stored_only: bool
     context_is_minimum: bool
     capability: str
-    amends: str
     planned_at: int
     dry_run: bool
     all: bool
@@ -306,24 +298,27 @@ class Placement(Revision, total=False):
     unmeasured_nodes: list[str]
 
 
-class RolloutParams(Conditional, total=False):
-    """The parameters of `place` for each instance to `create`, in order, and the IDs of those to `delete`."""
+class ApplyParams(CommandMetadata, total=False):
+    """The desired state of some models.
 
-    create: list[JsonObject]
-    delete: list[str]
+    Attributes:
+        models: For each, its `replicas` and the parameters of `place`. Errors call it by its `name`.
+        prune: Also delete every other model, and adopted replicas.
+        dry_run: Only return the changes.
+    """
+
+    models: list[JsonObject]
+    prune: bool
+    dry_run: bool
 
 
-class RolloutStep(TypedDict):
-    """The instances that must be deleted before one is created."""
+class Applied(Revision):
+    """The changes that the master will make, and the `rollouts` that make them."""
 
-    delete_first: list[str]
-
-
-class SpreadStep(TypedDict):
-    """A replica that shares a host, and that the request at `position` in `create` would replace elsewhere."""
-
-    position: int
-    instance_id: str
+    rollouts: list[items.Rollout]
+    items: list[items.Change]
+    notes: list[str]
+    warnings: list[str]
 
 
 class WeightsParams(TypedDict, total=False):
@@ -336,7 +331,7 @@ class WeightsParams(TypedDict, total=False):
 check_weights = Method("check_weights", WeightsParams, ListResult[items.Fault], Never)
 
 
-class InstanceParams(CommandMetadata, Conditional, total=False):
+class InstanceParams(CommandMetadata, total=False):
     """An instance or runner. A `keep_alive_seconds` of 0 removes the idle timeout.
 
     A deletion with `unload` keeps the saved placement, and one with `drain` lets running requests finish first.
@@ -367,8 +362,7 @@ instances = Method("instances", ModelParams, InstanceList, Never)
 identify_model = Method("identify_model", ModelParams, InstanceList, ProgressEvent)
 why = Method("why", WhyParams, ListResult[items.Reason], Never)
 place = Method("place", PlaceParams, Placement, ProgressEvent)
-plan_rollout = Method("plan_rollout", RolloutParams, ListResult[RolloutStep], Never)
-plan_spread = Method("plan_spread", RolloutParams, ListResult[SpreadStep], Never)
+apply = Method("apply", ApplyParams, Applied, ProgressEvent)
 delete = Method("delete", InstanceParams, ItemResult[items.Instance], Never)
 set_keep_alive = Method("keep", InstanceParams, ItemResult[items.Instance], Never)
 restart = Method("restart", InstanceParams, ItemResult[items.Instance | items.Runner], Never)

@@ -1,0 +1,81 @@
+"""JSON views of rollouts, for `exo status` and `exo wait`."""
+
+from collections.abc import Iterator
+
+from exo_cli.engine.core.declaration import Declaration
+from exo_cli.engine.core.desired_state import count_unready, instances_of
+from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.placement.command_line import format_model_table
+from exo_cli.engine.core.placement.ledger import has_failed_permanently
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.instance_json import instance_status
+from exo_cli.engine.core.state import State, is_serving
+
+STOPPED_REMEDY, STOPPED_ADVICE = "exo apply -f FILE", "apply the previous file, or a corrected one"
+
+
+def rollout_items(state: State) -> list[rpc.Rollout]:
+    """Return the progress of every declaration."""
+    return [rollout_item(state, declaration) for declaration in state.declarations.values()]
+
+
+def rollout_item(state: State, declaration: Declaration) -> rpc.Rollout:
+    """Return a declaration's progress. Its `instance_id` is the instance that the rollout waits for, if any."""
+    rollout = declaration.rollout
+    n_unready = count_unready(state, rollout)
+    n_ready = len(rollout.wanted_ids) - n_unready
+    clauses = [f"{n_ready} of {format_count(declaration.spec.replicas, 'replica')} ready"]
+    if rollout.obsolete_ids:
+        clauses.append(f"{len(rollout.obsolete_ids)} to be deleted")
+    instances = instances_of(state, rollout.placement_ids)
+    failed = [each for each in instances_of(state, rollout.replica_ids) if has_failed_permanently(state, each)]
+    starting = [each for each in instances if not is_serving(state, each) and not each.is_terminating]
+    awaited = next(iter([*failed, *starting, *(each for each in instances if each.is_terminating)]), None)
+    status = "rolling" if rollout.is_running or n_unready else "ready"
+    detail = f"{awaited.instance_id}: {instance_status(state, awaited)[1]}" if awaited else None
+    if rollout.error_message:
+        status, detail = "stopped", rollout.error_message
+    elif rollout.obstacle and not awaited:
+        status, detail = "blocked", rollout.obstacle
+    return {
+        "model": declaration.model_id,
+        "declaration_id": declaration.declaration_id,
+        "status": status,
+        "replicas": declaration.spec.replicas,
+        "ready_replicas": n_ready,
+        "obsolete_replicas": len(rollout.obsolete_ids),
+        "instance_id": awaited.instance_id if awaited else None,
+        "progress": "; ".join(filter(None, (", ".join(clauses), detail))),
+    }
+
+
+def rollout_faults(state: State) -> Iterator[rpc.Fault]:
+    """Yield a fault for each unfinished rollout. One that only needs time is marked as `starting`."""
+    for declaration in state.declarations.values():
+        if not declaration.rollout.is_running and not declaration.rollout.error_message:
+            continue
+        item = rollout_item(state, declaration)
+        verb = {"stopped": "has stopped", "blocked": "is blocked"}.get(item["status"], "is in progress")
+        fault: rpc.Fault = {
+            "id": declaration.model_id,
+            "kind": "rollout",
+            "what": f"the rollout of {declaration.model_id} {verb}: {item['progress']}",
+            "fatal": item["status"] == "stopped",
+        }
+        if item["status"] == "stopped":
+            yield {**fault, "remedy": STOPPED_REMEDY, "advice": STOPPED_ADVICE}
+        elif item["status"] == "blocked":
+            yield {**fault, "remedy": "exo node list", "advice": "make room, or apply a file that needs less"}
+        else:
+            yield {**fault, "starting": True}
+
+
+def overruled_items(state: State) -> Iterator[rpc.OverruledDeclaration]:
+    """Yield each declaration that lost a partition merge, with the command that restores it."""
+    for model_id, declaration in state.declarations.items():
+        if declaration.overruled:
+            header, *settings = format_model_table(declaration.overruled)
+            lines = " ".join(map(quote, (header, *settings)))
+            remedy = f"printf '%s\\n' {lines} | exo apply -f -"
+            yield {"model": model_id, "options": ", ".join(settings), "remedy": remedy}

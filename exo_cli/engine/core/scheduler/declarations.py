@@ -1,0 +1,211 @@
+"""Decide `DeclareModels` and partition merges: which placements a declaration keeps, and which it replaces.
+
+Nothing is loaded or drained here. `converger` carries out the rollout that a declaration lists.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.declaration import MAX_ANCESTORS, Declaration, ModelSpec, Rollout
+from exo_cli.engine.core.desired_state import desired_instances, model_placements, unloaded_instances
+from exo_cli.engine.core.events import (
+    DeleteReason,
+    Event,
+    KeepAliveChanged,
+    ModelsDeclared,
+    PlacementAdopted,
+    PlacementDeleted,
+)
+from exo_cli.engine.core.ids import derive_id
+from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement.command_line import format_model_table
+from exo_cli.engine.core.placement.ledger import has_failed_permanently
+from exo_cli.engine.core.protocol.commands import DeclareModels
+from exo_cli.engine.core.scheduler.hosts import follow_hosts
+from exo_cli.engine.core.scheduler.instances import has_constraints_of, read_constraints
+from exo_cli.engine.core.scheduler.model_specs import CARD_KEYS, matches_spec, next_declaration, spec_command, with_pin
+from exo_cli.engine.core.state import MAX_DECLARATIONS, State, is_serving
+
+
+def decide_declare(state: State, command: DeclareModels, command_id: str) -> tuple[Event, ...]:
+    """Return the events that declare a file's models together; none if they are already declared that way."""
+    declarations = list[Declaration]()
+    for spec in command.specs:
+        model_ids = [spec.model_id, *(key for key, owner in command.other_formats.items() if owner == spec.model_id)]
+        placements = dict[str, Instance]()
+        for model_id in model_ids:
+            placements |= model_placements(state, model_id, with_adopted=command.prune)
+        declarations.append(_redeclare(state, spec, placements, command_id))
+    listed_ids = {spec.model_id for spec in command.specs}
+    for model_id, spec in _list_present_models(state).items():
+        if model_id in command.other_formats:  # The listed format has taken over its placements.
+            if model_id in state.declarations:
+                declarations.append(_redeclare(state, spec, {}, command_id))
+        elif command.prune and model_id not in listed_ids:
+            placements = model_placements(state, model_id, with_adopted=True)
+            declarations.append(_redeclare(state, spec, placements, command_id))
+
+    events = [event for declaration in declarations for event in _amend_replicas(state, declaration)]
+    unwanted_ids = {each.model_id for each in declarations if not each.spec.replicas} | command.other_formats.keys()
+    events += _forget_unloaded(state, unwanted_ids)
+    if all(_is_in_force(state, declaration) for declaration in declarations):
+        return tuple(events)
+    exclusive = tuple(copy_with(declaration, {"is_exclusive": True}) for declaration in declarations)
+    return ModelsDeclared(declarations=exclusive), *events
+
+
+def _list_present_models(state: State) -> dict[str, ModelSpec]:
+    """Return a spec without replicas for each model that is placed, saved or declared."""
+    declared = (declaration.spec for declaration in state.declarations.values() if declaration.spec.replicas)
+    sources: list[Instance | ModelSpec] = [*desired_instances(state), *state.saved_placements.values(), *declared]
+    specs = (ModelSpec(model_card=each.model_card, adapter=each.adapter, replicas=0) for each in sources)
+    return {spec.model_id: spec for spec in specs}
+
+
+def _forget_unloaded(state: State, model_ids: Collection[str]) -> Iterator[Event]:
+    for saved in unloaded_instances(state):
+        if saved.served_card.model_id in model_ids:
+            yield PlacementDeleted(placement_id=saved.placement_id, reason=DeleteReason.DRAINED)
+
+
+def _redeclare(
+    state: State, spec: ModelSpec, placements: Mapping[str, Instance], command_id: str, n_unloaded: int = 0
+) -> Declaration:
+    """Return a declaration that keeps the best of the `placements` that match `spec`, and replaces the others."""
+    previous = state.declarations.get(spec.model_id)
+    earlier = previous.rollout if previous else Rollout()
+    candidates = list[Instance]()
+    for placement_id, instance in placements.items():
+        pending = state.pending_placements.get(placement_id)
+        is_usable = placement_id != earlier.bridge_id and not has_failed_permanently(state, instance)
+        if is_usable and matches_spec(state, follow_hosts(state, pending) if pending else instance, spec):
+            candidates.append(instance)
+    retained = _select_retained(state, candidates, spec.replicas, earlier.replica_ids)
+    if retained:  # New replicas get the very files of the others, which also have their digests and measured sizes.
+        keys = (key for key in CARD_KEYS if isinstance(getattr(spec, key), ModelCard))
+        spec = copy_with(spec, {key: getattr(retained[0], key) for key in keys})
+    replica_ids = tuple(instance.placement_id for instance in retained)
+    rollout = Rollout(
+        replica_ids=replica_ids,
+        unplaced_ids=new_replica_ids(state, spec, command_id, spec.replicas - n_unloaded - len(retained)),
+        obsolete_ids=tuple(placement_id for placement_id in placements if placement_id not in replica_ids),
+        displaced=earlier.displaced if spec.replicas else (),
+    )
+    return next_declaration(state, spec, rollout, command_id)
+
+
+def new_replica_ids(state: State, spec: ModelSpec, command_id: str, count: int) -> tuple[str, ...]:
+    """Return unused placement IDs. The term keeps rival masters from choosing the same."""
+    return tuple(derive_id("i", command_id, str(state.term), spec.model_id, str(number)) for number in range(count))
+
+
+def _select_retained(
+    state: State, candidates: Sequence[Instance], n_replicas: int, current_ids: Collection[str]
+) -> list[Instance]:
+    """Return the replicas to keep: serving ones first, and then those that share the fewest nodes."""
+    remaining = list(candidates)
+    n_retained_by_node = Counter[str]()
+
+    def rank(instance: Instance) -> tuple[bool, bool, int, bool]:
+        is_pending = instance.placement_id in state.pending_placements
+        n_shared = sum(n_retained_by_node[node_id] for node_id in instance.node_ids)
+        return not is_serving(state, instance), is_pending, n_shared, instance.placement_id not in current_ids
+
+    retained = list[Instance]()
+    while remaining and len(retained) < n_replicas:
+        best = min(remaining, key=rank)
+        remaining.remove(best)
+        n_retained_by_node.update(best.node_ids)
+        retained.append(best)
+    return retained
+
+
+def _is_in_force(state: State, declaration: Declaration) -> bool:
+    """Return whether the model's current declaration has the same spec, and is on its way to the same placements."""
+    current = state.declarations.get(declaration.model_id)
+    if current is None or current.rollout.error_message or current.overruled:
+        return False
+    old, new = current.rollout, declaration.rollout
+    has_same_placements = {*old.replica_ids} == {*new.replica_ids} and {*old.obsolete_ids} == {*new.obsolete_ids}
+    has_same_spec = current.spec == declaration.spec or current.spec.replicas == declaration.spec.replicas == 0
+    return has_same_spec and has_same_placements and len(old.unplaced_ids) == len(new.unplaced_ids)
+
+
+def _amend_replicas(state: State, declaration: Declaration) -> Iterator[Event]:
+    """Yield the events that give the retained replicas the stated options that need no reload."""
+    spec = declaration.spec
+    command = spec_command(state, spec)
+    states_constraints = not {"nodes", "min_nodes", "strategy"}.isdisjoint(spec.stated)
+    for instance in desired_instances(state):
+        if instance.placement is None or instance.placement_id not in declaration.rollout.replica_ids:
+            continue
+        updates: dict[str, object] = {"is_saved": True}
+        updates |= {key: getattr(spec, key) for key in ("pin", "reschedule") if key in spec.stated}
+        is_pending = instance.placement_id in state.pending_placements
+        if (states_constraints or is_pending) and not has_constraints_of(state, instance, command):
+            updates |= read_constraints(state, command)
+        if "context_tokens" in spec.stated:
+            updates["default_context_tokens"] = None  # No replacement may shorten it.
+        placement = copy_with(instance.placement, updates)
+        if placement != instance.placement:
+            yield PlacementAdopted(instance_id=instance.instance_id, placement=placement)
+        if "keep_alive_seconds" in spec.stated and instance.keep_alive_seconds != spec.keep_alive_seconds:
+            yield KeepAliveChanged(instance_id=instance.instance_id, keep_alive_seconds=spec.keep_alive_seconds)
+
+
+# Partition merges
+
+
+def is_known(state: State, theirs: Declaration) -> bool:
+    """Return whether a state has or has had a declaration. If it has forgotten too much to tell, assume so."""
+    ours = state.declarations.get(theirs.model_id)
+    if ours is None:
+        return len(state.declarations) >= MAX_DECLARATIONS
+    if theirs.declaration_id in (*ours.ancestor_ids, ours.declaration_id):
+        return True
+    has_lost_track = len(ours.ancestor_ids) == MAX_ANCESTORS and {*ours.lineage}.isdisjoint(theirs.lineage)
+    return has_lost_track and _rank_for_merge(theirs) < _rank_for_merge(ours)
+
+
+def _rank_for_merge(declaration: Declaration) -> tuple[bool, float, str]:
+    """Prefer the later declaration. `exo delete` ends only the placements that it names, so its remains never win."""
+    is_deleted = not declaration.spec.replicas and not declaration.is_exclusive
+    return not is_deleted, declaration.since.timestamp() if declaration.since else 0.0, declaration.declaration_id
+
+
+def merge_declaration(state: State, theirs: Declaration, command_id: str) -> tuple[Declaration, list[Event]]:
+    """Return a model's declaration after a merge, and the events that amend its placements.
+
+    `state` is the winning side's, and already has the losing side's placements and deletions.
+    """
+    ours = state.declarations.get(theirs.model_id)
+    winner, loser = theirs, None
+    if ours and ours.declaration_id not in theirs.ancestor_ids:  # Neither side knew the other's.
+        loser, winner = sorted((ours, theirs), key=_rank_for_merge)
+    n_deleted = sum(state.ended_placements.get(key) is DeleteReason.REQUESTED for key in winner.rollout.wanted_ids)
+    spec = copy_with(winner.spec, {"replicas": winner.spec.replicas - n_deleted})
+    overruled = winner.overruled
+    if loser and loser.spec.replicas:
+        if loser.spec.pin:
+            spec = with_pin(spec, pin=True)
+        if format_model_table(loser.spec) != format_model_table(spec):
+            overruled = loser.spec
+
+    placements = model_placements(state, spec.model_id)
+    if not winner.is_exclusive:
+        listed_ids = {*theirs.rollout.placement_ids, *(ours.rollout.placement_ids if ours else ())}
+        placements = {key: instance for key, instance in placements.items() if key in listed_ids}
+    ancestor_ids = dict.fromkeys((*winner.ancestor_ids, *((loser.declaration_id,) if loser else ())))
+    declaration = copy_with(
+        _redeclare(state, spec, placements, command_id, winner.n_unloaded),
+        {
+            "declaration_id": winner.declaration_id,
+            "ancestor_ids": tuple(ancestor_ids)[-MAX_ANCESTORS:],
+            "since": winner.since,
+            "is_exclusive": winner.is_exclusive,
+            "overruled": overruled,
+        },
+    )
+    return declaration, list(_amend_replicas(state, declaration))

@@ -1,0 +1,162 @@
+"""The RPC handler of `exo apply`: resolve a file's models, check that they fit together, and declare them."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import cast
+
+import trio
+
+from exo_cli.engine.core.declaration import ModelSpec
+from exo_cli.engine.core.desired_state import model_placements
+from exo_cli.engine.core.errors import BadDataError, InfeasibleError, UsageError
+from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.placement import without_instances
+from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.protocol.commands import DeclareModels, PlaceInstance
+from exo_cli.engine.core.protocol.rollout_json import rollout_item
+from exo_cli.engine.core.scheduler.change_preview import blame_file, list_changes, preview_declaration
+from exo_cli.engine.core.scheduler.instances import find_existing_instance
+from exo_cli.engine.core.scheduler.model_specs import build_spec, matches_spec
+from exo_cli.engine.core.scheduler.placement_request import choose_variant
+from exo_cli.engine.core.scheduler.rollout import RolloutStep
+from exo_cli.engine.core.state import State
+from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers, cards_without_digest
+from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, ResolvedPlacement, plan_in_thread
+from exo_cli.engine.store.catalogue import list_model_ids
+from exo_cli.engine.store.progress import emit_progress
+
+_HELP_HINT = "exo apply --help"
+
+
+class ApplyHandlers:
+    """Resolves each model as `place` does, and submits them all in one command."""
+
+    def __init__(self, node: RpcContext) -> None:
+        self._node = node
+        self._commands = InstanceHandlers(node)
+
+    async def apply(self, params: rpc.ApplyParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.Applied:
+        """Declare `models`, and return the changes that the master will make.
+
+        Raises:
+            BadDataError: a model's options are invalid, or it is listed twice.
+            InfeasibleError: the models do not fit together, even after all deletions.
+        """
+        node = self._node
+        notes = list[str]()
+        with emit_progress(emit):
+            command, presets = await self._build_command(params, notes)
+        before = node.state.copy()
+        preview = await trio.to_thread.run_sync(preview_declaration, before, command)
+        if preview.early_deletions:  # Do not delete working instances for a download that cannot succeed.
+            await self._check_disks(preview.steps)
+        after = preview.state
+        if not params.get("dry_run"):
+            await self._commands.wait_applied(await self._commands.submit(command, params))
+            after = node.state.copy()
+        model_ids = [model_id for model_id in preview.model_ids if model_id in after.declarations]
+        changes = list_changes(before, after, command, preview, is_dry_run=bool(params.get("dry_run")))
+        for change in changes:
+            if change["action"] == "created" and change["instance_id"] and change["model"] in presets:
+                record = node.store.presets.record_placement
+                await trio.to_thread.run_sync(record, presets[change["model"]], change["instance_id"])
+        return {
+            "revision": node.state.index,
+            "items": changes,
+            "rollouts": [rollout_item(after, after.declarations[model_id]) for model_id in model_ids],
+            "notes": notes,
+            "warnings": [
+                f"{model_id} cannot answer until its new version has loaded, because no node has room for both"
+                for model_id in preview.interrupted_ids
+            ],
+        }
+
+    async def _build_command(self, params: rpc.ApplyParams, notes: list[str]) -> tuple[DeclareModels, dict[str, str]]:
+        """Return the command, and the preset by which a model was named, by its ID. Append to `notes`."""
+        specs = list[ModelSpec]()
+        names, presets, other_formats = dict[str, str](), dict[str, str](), dict[str, str]()
+        for model in params.get("models", []):
+            name = str(model.get("name") or model.get("model"))
+            try:
+                spec, resolved = await self._resolve(model)
+            except UsageError as error:
+                raise BadDataError(f"--file: {name}: {error.message.removeprefix('--')}", _HELP_HINT) from None
+            except InfeasibleError as error:
+                advice = Hint("exo node list", f"then change the options of {name} in the file")
+                raise blame_file(error, f"cannot apply the file: {name}", advice) from None
+            if spec.model_id in names:
+                raise BadDataError(f"--file: {names[spec.model_id]} and {name} are the same model", _HELP_HINT)
+            names[spec.model_id] = name
+            specs.append(spec)
+            if resolved.preset:
+                presets[spec.model_id] = resolved.preset.name
+            format_ids = list_model_ids(model["model"])  # A catalog name can stand for an MLX and a GGUF model.
+            if spec.model_id in format_ids:
+                other_formats |= dict.fromkeys(format_ids, spec.model_id)
+            if not find_existing_instance(self._node.state, resolved.command):
+                notes += filter(None, (resolved.notes.get("format_note"), resolved.notes.get("tuning_note")))
+        unlisted = {model_id: owner for model_id, owner in other_formats.items() if model_id not in names}
+        return DeclareModels(specs=tuple(specs), prune=bool(params.get("prune")), other_formats=unlisted), presets
+
+    async def _resolve(self, model: JsonObject) -> tuple[ModelSpec, ResolvedPlacement]:
+        node = self._node
+        options = {key: value for key, value in model.items() if key not in {"name", "replicas"} and value is not None}
+        n_replicas = model.get("replicas", 1)
+        if type(n_replicas) is not int or n_replicas < 0 or "model" not in options:
+            raise UsageError("each entry needs a model, and replicas must be a number from 0", _HELP_HINT)
+        resolver = PlacementResolver(node)
+        resolved = await resolver.resolve(cast("rpc.PlaceParams", {**options, "force": True}))  # Deletions may follow.
+        command = await plan_in_thread(node, _choose_command, resolved)
+        spec = build_spec(node.state, command, n_replicas, resolved.params.keys())
+        placements = model_placements(node.state, spec.model_id).values()
+        if not n_replicas or any(matches_spec(node.state, instance, spec) for instance in placements):
+            return spec, resolved
+        command = await resolver.check_models(copy_with(command, {"new": True}))
+        if len(node.state.nodes) > 1 or node.has_cluster_secret:  # Peers fetch a local model by its digest.
+            hashed = {key: await node.store.pin(card) for key, card in cards_without_digest(command).items()}
+            command = copy_with(command, hashed)
+        return build_spec(node.state, command, n_replicas, resolved.params.keys()), resolved
+
+    async def _check_disks(self, steps: Sequence[RolloutStep]) -> None:
+        """Raise InfeasibleError if a node lacks the disk space for a planned download.
+
+        The planner's `shards_without_disk` is only an estimate, because the planner does not see the files on the
+        nodes' disks. This check asks the nodes how much of each model they already store.
+        """
+        shards_to_check = [(step.plan.problem, shard) for step in steps for shard in step.plan.shards_without_disk]
+        if not shards_to_check:
+            return
+        stored_models = (await ClusterModelHandlers(self._node).cluster_models(_params={}, _emit=None))["items"]
+        for problem, shard in shards_to_check:
+            card = problem.card
+            facts = problem.state.nodes[shard.node_id].facts
+            shard_bytes = card.storage_bytes * len(shard.layers) // card.n_layers
+            missing_bytes = shard_bytes - _count_stored_bytes(stored_models, shard.node_id, card.model_id)
+            if missing_bytes > (facts.free_disk_bytes or 0):
+                raise InfeasibleError(
+                    f"{facts.name} must download {format_bytes(missing_bytes)} of {card.model_id}, "
+                    f"but has {format_bytes(facts.free_disk_bytes)} of free disk space",
+                    "exo models list --cluster",
+                )
+
+
+def _choose_command(state: State, resolved: ResolvedPlacement) -> PlaceInstance:
+    """Return the command for a resolved format, without tuned options, since those depend on each replica's nodes.
+
+    Unless an instance already satisfies it, its engine is chosen as if the model's old instances were gone.
+    """
+    request = replace(resolved.request, formats=resolved.request.formats[:1])
+    if find_existing_instance(state, resolved.command):
+        return choose_variant(state, request).command
+    model_id = (resolved.command.adapter or resolved.command.model_card).model_id
+    return choose_variant(without_instances(state, model_placements(state, model_id).values()), request).command
+
+
+def _count_stored_bytes(copies: Sequence[rpc.NodeModel], node_id: str, model_id: str) -> int:
+    node_copies = (copy for copy in copies if copy.get("node_id") == node_id and copy["model"] == model_id)
+    return max((copy.get("on_disk_bytes") or 0 for copy in node_copies), default=0)
