@@ -1,6 +1,5 @@
 """`exo history`: list, search, print and delete the conversations that `exo chat` has saved."""
 
-from bisect import bisect_left
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from itertools import islice
@@ -23,6 +22,7 @@ _DEFAULT_LAST = 20
 _EXCERPT_CHARACTERS = 200
 _EXCERPT_COLUMNS = 40
 _CHARACTERS_BEFORE_MATCH = 12
+_MAX_FOLDED_CHARACTERS = 3  # the most that `casefold` makes of one character
 _CONVERSATION = Kind(
     "Conversation",
     "conversation",
@@ -81,15 +81,24 @@ def search(
         host.console.info(f"these are the newest {last}; --last 0 lists all")
 
 
+def _find_ignoring_case(text: str, word: str) -> int:
+    """Return the position of `word` in `text`, or 0. Folding makes some characters longer, such as ß."""
+    position = 0
+    folded_distance = text.casefold().find(word.casefold())
+    while folded_distance > 0:
+        step = max(1, folded_distance // _MAX_FOLDED_CHARACTERS)  # This cannot pass the match.
+        folded_distance -= len(text[position : position + step].casefold())
+        position += step
+    return position
+
+
 def _summarize(saved: SavedChat, words: Sequence[str] = ()) -> Conversation:
     messages = saved.snapshot["messages"]
     prompts = [message["content"] for message in messages if message["role"] == "user"]
     text = prompts[0] if prompts else ""
     if words:
         text = "\n".join(message["content"] for message in messages)
-        folded_position = text.casefold().find(words[0].casefold())
-        # Folding makes some characters longer, such as ß.
-        position = bisect_left(range(len(text)), folded_position, key=lambda end: len(text[:end].casefold()))
+        position = _find_ignoring_case(text, words[0])
         if position > _CHARACTERS_BEFORE_MATCH:
             text = f"…{text[position - _CHARACTERS_BEFORE_MATCH :]}"
     return {

@@ -51,6 +51,7 @@ def test_searches_are_literal_and_controls_are_escaped(chat, exo, monkeypatch):
     for text in ("STRASSE", "0%", "a_b", '"x" or\'', "猫"):
         assert list_ids(exo, "search", text, "hello") == ["1"]
     assert list_ids(exo, "search", "role") == []
+    assert exo("history", "search", "STRASSE", "-o", "value=.excerpt").out.startswith(f"…{'ß' * 11} Straße")
     assert "猫 \\x1b[2J [red]" in exo("history", "search", "猫").out
     assert list_ids(exo, "search", "hello", "--last=1") == ["2"]
     monkeypatch.setattr("exo_cli.ui.console.Console.on_terminal", True)
