@@ -10,6 +10,7 @@ If both sides newly placed the same model, the losing side's placement is a dupl
 The later of the two sides' declarations then decides which options the model gets.
 """
 
+from exo_cli.engine.core.consensus.terms import term_epoch
 from exo_cli.engine.core.desired_state import (
     desired_instances,
     find_declaration,
@@ -53,13 +54,12 @@ def diff_placements(local: State, snapshot: State, *, is_running: bool = False) 
     serving = [instance for instance in serving if not _is_rejoining(snapshot, instance.placement_id)]
     to_reschedule = [each for each in missing_instances if each not in serving and _allows_rescheduling(each)]
     cordons = list[NodeCordoned | NodeUncordoned]()
+    lacked_quorum = _lacked_quorum(local, snapshot)
     for node_id, generation in local.cordon_generations.items():
-        if generation > snapshot.cordon_generation(node_id) and not snapshot.is_strict:
+        if generation > snapshot.cordon_generation(node_id) and not lacked_quorum:
             event_type = NodeCordoned if node_id in local.cordons else NodeUncordoned
             cordons.append(event_type(node_id=node_id, generation=generation))
-    declarations = [
-        each for each in local.declarations.values() if not (snapshot.is_strict or is_known(snapshot, each))
-    ]
+    declarations = [each for each in local.declarations.values() if not (lacked_quorum or is_known(snapshot, each))]
     if not any((deleted_ids, drained_ids, to_reschedule, duplicate_ids, serving, cordons, declarations)):
         return None
     return MergePlacements(
@@ -127,10 +127,19 @@ def _list_new_instances(state: State, *, new_to: State) -> list[Instance]:
     return [instance for instance in _active_placements(state).values() if _is_new_to(new_to, instance.placement_id)]
 
 
+def _lacked_quorum(local: State, snapshot: State) -> bool:
+    """Return whether the cluster is strict, so that the losing side's changes were never acknowledged, or are void.
+
+    A sole voter needs nobody's vote. If it was restored from a backup, it can win although it lacks acknowledged ones.
+    """
+    may_be_restored = len(snapshot.voters) == 1 and term_epoch(snapshot.term) == term_epoch(local.term)
+    return snapshot.is_strict and not may_be_restored
+
+
 def _may_restore_placements(local: State, snapshot: State) -> bool:
     """Return whether the merge may add local placements to the winning side."""
-    if snapshot.is_strict:
-        return False  # The cluster requires a quorum, so no user was told that a losing side's placement succeeded.
+    if _lacked_quorum(local, snapshot):
+        return False
     if len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS:
         return True  # The snapshot remembers every placement that has ended, so the merge cannot revive one.
     # The snapshot has discarded old tombstones. Restoring is safe only if `local` has applied those old deletions.
