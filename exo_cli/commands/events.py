@@ -63,21 +63,20 @@ def events(
     hook_argv = None if command is None else _parse_exec_command(command)
 
     cursor = parse_cursor(after or "")
-    # The node applies a cursor or an index, and the loop below filters by a time.
     after_index, after_time = (cursor.last_index, None) if cursor else _parse_after(after)
-    # Read from the oldest record, unless an index is given or only new events are wanted.
-    reads_whole_log = after_index is None and (after_time is not None or not follow)
-    params = rpc.EventsParams(follow=follow, after=after_index, cursor=after if cursor else None, whole=reads_whole_log)
+    params = rpc.EventsParams(
+        follow=follow,
+        after=after_index,
+        after_time=None if after_time is None else after_time.isoformat(),
+        cursor=after if cursor else None,
+        whole=after is None and not follow,
+        types=types or None,
+    )
 
     n_failed = 0
     with host.connect() as client:
         reconnecting_client = ReconnectingClient(client, host.console.info, reconnect_timeout)
         for record in _stream_records(host, reconnecting_client, params, rewind=rewind):
-            if after_time is not None and datetime.fromisoformat(record["at"]) <= after_time:
-                continue
-            after_time = None  # Stop filtering: later records may have earlier times if the clock was set back.
-            if types and record["event"]["type"] not in types:
-                continue
             if hook_argv is None:
                 host.console.json_line(record)
             elif not _run_event_hook(host, hook_argv, record):

@@ -56,4 +56,5 @@ def _replay_state(host: Host, at: int | str) -> object:
     log = host.paths.log
     if not log.exists():
         raise NotFoundError(f"no event log on this machine yet ({log})", "exo node start --detach")
-    return get_json_path(replay(str(log), at=at, cache=host.paths.sidecars), "item.state")
+    result = replay(str(log), at=at, cache=host.paths.sidecars, warn=host.console.warning)
+    return get_json_path(result, "item.state")

@@ -279,8 +279,8 @@ def test_model_is_not_down_when_the_target_of_its_drain_dies(form_cluster):
     mini.kill()
     wait_for_absence(lap, "mini")
     [incident] = read_incidents(lap)
-    assert (incident["host"], incident["status"]) == ("mini", "ongoing")
-    assert "tiny kept serving on lap" in incident["effect"]
+    assert (incident["host"], incident["status"]) == ("mini", "recovered")
+    assert "tiny kept serving" in incident["effect"]
 
 
 def test_dead_source_of_a_download_is_named(form_cluster):

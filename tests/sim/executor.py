@@ -57,6 +57,7 @@ class SimRunner:
     has_exited: bool = False
     has_weights: bool = False
     is_suspended: bool = False
+    was_told_to_stop: bool = False
     is_stale: bool = False
     """The process lives, but every request fails, as after a cleaner has removed its socket."""
     n_failures: int = 0
@@ -154,6 +155,7 @@ class SimExecutor:
         if process.has_exited:  # the process already exited
             self._report_status_after(0.01, process, "Shutdown")
             return
+        process.was_told_to_stop = True
         is_blocked = process.status in {"Connecting", "WarmingUp"}
         self._report_status_after(0.01, process, "ShuttingDown")
         # A runner blocked on its siblings ignores the request and is killed after the grace period.

@@ -22,6 +22,7 @@ from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 from exo_cli.engine.core.topology import is_significant_change
+from tests.sim.downtime import check_downtime
 from tests.sim.node import SimNode
 from tests.sim.placements import check_placements
 from tests.sim.workload import Clients
@@ -44,6 +45,8 @@ def check_all(world: World, clients: Clients) -> None:
     check_instances_settled(world, clients)
     check_no_pending_work(world)
     check_conditions_cleared(world)
+    master = next(node for node in world.nodes.values() if node.replica.is_master)
+    check_downtime(world, reconstruct_log(world, master))
     if paused := {chat.name: chat.waiting_for for chat in clients.chats if chat.waiting_for}:
         world.fail(f"requests neither resumed nor failed: {paused}")
 

@@ -170,6 +170,11 @@ class SimNode:
         if any(node.has_moved for node in nodes):
             self.deliver(PeersDiscovered(tuple(node.address for node in nodes if node is not self)))
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the event loop runs and has handled every input."""
+        return not (self.is_frozen or self._is_busy or self._inbox or self._pending_effects)
+
     def now(self) -> Now:
         return Now(self.world.now + self._skew, wall_time(self.world.now + self.clock_offset_seconds))
 
@@ -178,6 +183,7 @@ class SimNode:
             if not self.is_frozen:
                 self.monitors.tick()
                 self.deliver(Tick())
+                self.world.downtime.observe_processes()
                 if self.world.links:  # A transfer needs a link of a known rate.
                     self.handoffs.tick()
             self.world.call_later(self.tick_seconds, lambda: self._tick(incarnation))
@@ -206,6 +212,7 @@ class SimNode:
         effects = self.stepper.step(replica_input, self.now())
         index = self.replica.state.index
         if index != previous_index:
+            self.world.downtime.observe(self.replica.state)
             ended = self.replica.state.ended_placements.items()
             self.deleted_placements |= {key for key, reason in ended if reason.is_requested}
             if index > self.disk.last_index and effects.reset_log is None:

@@ -20,6 +20,7 @@ from exo_cli.engine.core.consensus.routes import RouteTable
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.messages import ErrorResponse, Message, decode_envelope, encode_envelope
 from exo_cli.engine.node.recorder import Recorder
+from tests.sim.downtime import DowntimeRecord
 from tests.sim.rare_states import RareState
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ class World:
         self.deleted_instances: set[str] = set()
         self.placement_ids: dict[str, str] = {}
         self.epochs = self.restores = 0
+        self.downtime = DowntimeRecord(self)
         self.rare_states: Counter[RareState] = Counter()
         self.admin_operations = False
         self.has_impairments = False

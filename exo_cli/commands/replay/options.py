@@ -188,14 +188,12 @@ class ReplayArgs(ReplayOptions):
         start = self._range_start
         if not isinstance(start, datetime):
             return start
-        from exo_cli.engine.replay.time_range import find_first_index, find_last_index
+        from exo_cli.engine.replay.time_range import locate_start
 
-        if (index := find_first_index(self.path, start)) is not None:
-            return index
-        if not self.follow:  # With --follow, such records may still come.
+        boundary = locate_start(self.path, start, self.host.console.warning)
+        if boundary.is_last and not self.follow:  # With --follow, such records may still come.
             self.host.console.info(f"the log has no record since {start.isoformat(timespec='seconds')}")
-        end_of_log = find_last_index(self.path, start)
-        return end_of_log + 1
+        return 0 if boundary.last_index is None else boundary.last_index + 1
 
     @cached_property
     def last_index(self) -> int | None:
@@ -207,7 +205,7 @@ class ReplayArgs(ReplayOptions):
             raise UsageError("--to is earlier than --from", "exo replay --events --from 1h --to 10m")
         from exo_cli.engine.replay.time_range import find_last_index
 
-        return find_last_index(self.path, end)
+        return find_last_index(self.path, end, self.host.console.warning)
 
     @property
     def time_range(self) -> tuple[datetime | None, datetime | None]:

@@ -71,6 +71,7 @@ def replay_log(args: ReplayArgs, query: ReplayQuery) -> Result[Replay]:
         skip_unknown=args.skip_unknown,
         query=query,
         cache=args.host.paths.sidecars,
+        warn=args.host.console.warning,
     )
     warn_of_torn_tail(args.host, result["item"]["torn_tail"])
     fill_in_log_path(args, result["item"]["incidents"], args.path)

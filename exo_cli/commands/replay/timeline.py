@@ -93,7 +93,9 @@ def run_stepper(args: ReplayArgs) -> int:
 def _resolve_at_option(args: ReplayArgs) -> int | None:
     """Convert --at, a timestamp or an index (-1 is the last record), to a record index. Return None if it is unset."""
     at, _first, _last = resolve_negative_indexes(args.path, args.stop_point, first=None, last=None)
-    return find_last_index(args.path, parse_timestamp(at)) if isinstance(at, str) else at
+    if isinstance(at, str):
+        return find_last_index(args.path, parse_timestamp(at), args.host.console.warning)
+    return at
 
 
 def _run_stepper_loop(screen: Screen, cursor: LogCursor, position: int, names: Names, *, color: bool) -> None:

@@ -7,6 +7,7 @@ if TYPE_CHECKING:
 
     from exo_cli.engine.core.events import Record
     from exo_cli.engine.core.protocol.log_format import SegmentFooter, SegmentHeader
+    from exo_cli.engine.log.times import Stamp
 
 
 class EventLog(Protocol):
@@ -40,6 +41,9 @@ class EventLog(Protocol):
 
     def term_at(self, index: int) -> int | None:
         """Return the term at `index`, or None outside [first_index - 1, last_index]. Raises BadDataError."""
+
+    def list_stamps(self) -> "list[Stamp]":
+        """Return the index and time of the readable records, or of a `StampSample` of them, in order."""
 
     @property
     def is_full(self) -> bool:

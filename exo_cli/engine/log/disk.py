@@ -36,6 +36,7 @@ from exo_cli.engine.log.segment import (
     write_durably,
 )
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
+from exo_cli.engine.log.times import Stamp
 from exo_cli.engine.system.filesystem.files import sync_path
 from exo_cli.engine.system.home.paths import PidLock
 
@@ -106,7 +107,7 @@ class DiskLog:
         offset = self._writer.end_offset
         self._writer.write(b"".join(lines))
         for record, line in zip(records, lines, strict=True):
-            self._segments[-1].index_record(record.index, offset)
+            self._segments[-1].index_record(record.index, offset, record.at)
             offset += len(line)
             self.last_index, self.last_term = record.index, record.term
 
@@ -137,6 +138,9 @@ class DiskLog:
             return None
         records = self.read(index, limit_bytes=1)  # The smallest limit still returns one record.
         return records[0].term if records else None
+
+    def list_stamps(self) -> list[Stamp]:
+        return [stamp for segment in self._segments for stamp in segment.list_stamps()]
 
     @property
     def is_full(self) -> bool:
@@ -304,7 +308,7 @@ class DiskLog:
             case Record(index=index) as record:
                 if index != self.last_index + 1:
                     raise _out_of_order_error(entry, f"expected record {self.last_index + 1}, got {index}")
-                segment.index_record(index, entry.offset)
+                segment.index_record(index, entry.offset, record.at)
                 self.last_index, self.last_term = index, record.term
             case SegmentFooter():
                 pass

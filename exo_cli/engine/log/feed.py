@@ -1,5 +1,6 @@
 """Reads the log for one client, and fails instead of continuing on a history that the client has not seen."""
 
+from datetime import datetime
 from itertools import islice
 
 from exo_cli.engine.core.errors import ConflictError, NotFoundError
@@ -9,15 +10,29 @@ from exo_cli.engine.core.protocol.event_cursor import CURSOR_EXPIRED, EventCurso
 from exo_cli.engine.core.state import State
 from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.repair import find_shared_position, iter_term_ends
+from exo_cli.engine.log.times import TimeBoundary, find_start
 
 READ_BATCH_BYTES = 1 << 17
 """Batches are small, because reads block appends."""
+_SEARCH_BATCH_BYTES = 1 << 14
 _MAX_EARLIER_TERMS = 8
 
 
 def get_head(state: State) -> EventCursor:
     """Return the cursor of the last record that `state` reflects."""
     return EventCursor(state.index, state.term, state.cluster_id)
+
+
+def locate_time(log: EventLog, since: datetime, now: datetime) -> TimeBoundary:
+    """Return where the records from a time onward begin. Read only those between two of the log's sampled stamps."""
+    stamps = dict(log.list_stamps())
+    sampled_index = find_start(stamps.items(), since, now).last_index
+    index = log.first_index if sampled_index is None else sampled_index + 1
+    while index not in stamps and (records := log.read(index, limit_bytes=_SEARCH_BATCH_BYTES)):
+        next_sampled = [record.index for record in records if record.index in stamps]
+        stamps.update((record.index, record.at) for record in records)
+        index = next_sampled[0] if next_sampled else records[-1].index + 1
+    return find_start(sorted(stamps.items()), since, now)
 
 
 class EventFeed:

@@ -15,6 +15,7 @@ from exo_cli.engine.core.protocol.log_format import (
     encode_record,
 )
 from exo_cli.engine.log.segment import LogLimits
+from exo_cli.engine.log.times import Stamp, read_stamps
 
 
 class MemoryLog:
@@ -68,6 +69,9 @@ class MemoryLog:
         if not self.first_index - 1 <= index <= self.last_index:
             return None
         return self._base_term if index < self.first_index else self.read(index, limit_bytes=1)[0].term
+
+    def list_stamps(self) -> list[Stamp]:
+        return [stamp for line in self._lines for stamp in read_stamps(line)]
 
     @property
     def is_full(self) -> bool:

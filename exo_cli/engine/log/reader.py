@@ -162,6 +162,13 @@ def scan_log(
                 yield from scanner.scan()
 
 
+def read_blocks(path: Path, block_bytes: int) -> Iterator[bytes]:
+    """Yield a log file's content, as `scan_log` sees it, in blocks of whole lines. Raises the errors of `scan_log`."""
+    with _open_segment(path) as file, translate_read_errors(str(path)):
+        while block := file.read(block_bytes):
+            yield block + file.readline(MAX_LOG_LINE_BYTES)
+
+
 def _open_segment(path: Path) -> io.BufferedReader:
     """Open a segment, or its compressed copy if it was compressed since the directory was listed."""
     compressed = path.with_name(path.name + ZSTD_SUFFIX)

@@ -8,6 +8,7 @@ from array import array
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 
 import zstandard
@@ -17,6 +18,7 @@ from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentHeader, decode_line
 from exo_cli.engine.log.reader import list_segments
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
+from exo_cli.engine.log.times import Stamp, StampSample, read_stamps
 from exo_cli.engine.system.filesystem.files import quote_path, sync_path
 
 _INDEX_STRIDE = 64
@@ -25,20 +27,28 @@ _BUFFER_BYTES = 1 << 16
 
 
 class Segment:
-    """A segment file with a sparse in-memory index: the byte offset of every 64th record."""
+    """A segment file with a sparse in-memory index: the byte offset of every 64th record, and a sample of times."""
 
     def __init__(self, path: Path) -> None:
         """Parse `first_index` from the file name. The file is read on demand."""
         self.path = path
         self.first_index = int(path.stem)
         self._offsets: array[int] | None = None
+        self._stamps = StampSample()
 
-    def index_record(self, index: int, offset: int) -> None:
-        """Update the sparse index. Must be called for every record, in order."""
+    def index_record(self, index: int, offset: int, at: datetime | None) -> None:
+        """Update the sparse index. Must be called for every record, in order. A corrupt record may lack `at`."""
         if self._offsets is None:
             self._offsets = array("Q")
         if (index - self.first_index) % _INDEX_STRIDE == 0:
             self._offsets.append(offset)
+        if at is not None:
+            self._stamps.add(index, at)
+
+    def list_stamps(self) -> list[Stamp]:
+        """Return the sample of the records' times."""
+        self._load_offsets()
+        return self._stamps.list_stamps()
 
     def read(self, first_index: int, last_index: int, limit_bytes: int) -> tuple[list[Record], int]:
         """Return this segment's records in [first_index, last_index] and their size in bytes.
@@ -119,7 +129,7 @@ class Segment:
             with self.path.open("rb", buffering=_BUFFER_BYTES) as file:
                 for raw in file:
                     if raw.startswith(_RECORD_PREFIX):
-                        self.index_record(index, offset)
+                        self.index_record(index, offset, next((at for _, at in read_stamps(raw)), None))
                         index += 1
                     offset += len(raw)
         return self._offsets

@@ -4,31 +4,26 @@
 requested results along the way. Findings are violated invariants. "Upstream" is the original exo project.
 """
 
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
-import zstandard
-
 from exo_cli.engine.core.errors import ExitCode, NotFoundError
-from exo_cli.engine.core.hints import quote
-from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.reports import Replay, Result
 from exo_cli.engine.core.replay.upstream import diff_upstream_state
-from exo_cli.engine.core.state import load
 from exo_cli.engine.replay.abandoned import make_lookup_error
-from exo_cli.engine.replay.index import Sidecar, locate_checkpoint, open_or_build_sidecar
-from exo_cli.engine.replay.parallel import fold_in_parallel
-from exo_cli.engine.replay.query import ReplayQuery, make_no_timestamps_error, parse_timestamp
+from exo_cli.engine.replay.index import Sidecar
+from exo_cli.engine.replay.query import ReplayQuery, parse_timestamp
 from exo_cli.engine.replay.source import (
     LogSource,
     SkipPolicy,
     UpstreamClient,
     create_fold,
-    fold_native_log,
+    fold_lines,
     fold_source,
+    is_pipe,
+    make_empty_log_error,
 )
+from exo_cli.engine.replay.time_range import Warn, locate_end, make_no_timestamps_error
 
 
 def replay(
@@ -41,6 +36,7 @@ def replay(
     skip_unknown: bool = False,
     query: ReplayQuery | None = None,
     cache: Path | None = None,
+    warn: Warn = lambda _message: None,
 ) -> Result[Replay]:
     """Replay a log and return its state, incidents, findings, query results and exit code.
 
@@ -48,7 +44,8 @@ def replay(
         at: The timestamp or record index at which to stop. A negative index counts from the end.
         check: Check the invariants, and fail if one is violated.
         strict: Fail on an incomplete last record, and on an unknown event in a log of upstream (the original) exo.
-        cache: The directory for sidecars, which are SQLite indexes of large logs.
+        cache: The directory for sidecars, which hold the checkpoints of large logs.
+        warn: Receives a warning if the log's clock leaves the record at the time `at` in doubt.
 
     Raises:
         NotFoundError: the log, index or queried entity does not exist.
@@ -58,29 +55,29 @@ def replay(
     """
     query = query or ReplayQuery()
     at = query.resolve_indexes(path, at)
-    must_read_in_order = check or skip_bad or skip_unknown
-    use_sidecar = query.can_use_sidecar(at) and not must_read_in_order
+    if isinstance(at, str) and not is_pipe(path):
+        boundary = locate_end(path, parse_timestamp(at), warn)
+        if boundary.last_index is not None:
+            at = None if boundary.is_last else boundary.last_index
+    skip_policy = SkipPolicy(skip_bad, skip_unknown)
+    # Timelines and entity histories (`explain`) include findings, so they need the invariant checks too.
+    needs_checks = check or query.timeline or query.explain is not None
     with LogSource(path) as source:
-        # Fastest: resume from a checkpoint in the sidecar index.
-        sidecar = open_or_build_sidecar(source, cache) if use_sidecar and cache is not None else None
-        if sidecar is not None:
-            with closing(sidecar):
-                try:
-                    return _replay_from_sidecar(source, sidecar, path, at, query, strict=strict)
-                except (sqlite3.Error, zstandard.ZstdError, ValueError):
-                    sidecar.discard()  # corrupt sidecar: fall back to reading the log
-
-        # Next best: replay the segments in parallel.
-        final_state_only = query.needs_final_state_only(at) and not must_read_in_order
-        if final_state_only and (parallel_fold := fold_in_parallel(source)) is not None:
-            query.attach(parallel_fold, at)
-            report = query.build_report(parallel_fold.result(), path)
-            return _build_result(parallel_fold, report, check=False, strict=strict)
-
-        # Slowest: read the whole log in order.
-        fold, required_index = _fold_in_order(
-            source, query, at, SkipPolicy(skip_bad, skip_unknown), check=check, strict=strict
-        )
+        # `remote` is set if the log comes from a running upstream server. Its index is -1 before the first event.
+        if at is None and source.remote is not None and source.remote.index >= 0:
+            at = source.remote.index  # Stop at the state that the server reported, since its log may have grown.
+        fold = create_fold(source, check=needs_checks)
+        # A checkpoint has neither the state of the checks nor the effect of skipped lines.
+        is_plain_fold = not (needs_checks or any(skip_policy) or source.is_upstream)
+        if cache is not None and is_plain_fold and source.files:
+            sidecar = Sidecar(source, cache)
+            has_resumed = sidecar.resume(fold, query.find_first_needed_index(at))
+            required_index = query.attach(fold, at)
+            if not fold_lines(fold, sidecar.iter_lines(fold), skip_policy) and not has_resumed:
+                raise make_empty_log_error(source)
+        else:
+            required_index = query.attach(fold, at)
+            fold_source(fold, source, skip_policy, strict=strict)
     if isinstance(at, str) and not fold.timed:
         raise make_no_timestamps_error()
     _check_stop_point(path, fold, exact_index=required_index, max_index=query.stop_index)
@@ -90,25 +87,7 @@ def replay(
     return result
 
 
-def _fold_in_order(
-    source: LogSource, query: ReplayQuery, at: int | str | None, skip_policy: SkipPolicy, *, check: bool, strict: bool
-) -> tuple[LogFold, int | None]:
-    """Replay a log from its start up to `at`, which is a record index, a timestamp, or None for the whole log.
-
-    Return the fold and `required_index`. If that index is not None, the caller must check that the fold ended there.
-    """
-    # `remote` is set if the log comes from a running upstream server. Its index is -1 before the first event.
-    if at is None and source.remote is not None and source.remote.index >= 0:
-        at = source.remote.index  # Stop at the state that the server reported, since its log may have grown.
-    # Timelines and entity histories (`explain`) include findings, so they need the invariant checks too.
-    needs_checks = check or query.timeline or query.explain is not None
-    fold = create_fold(source, check=needs_checks)
-    required_index = query.attach(fold, at)  # This sets where the fold stops, and returns that index if `at` gave it.
-    fold_source(fold, source, skip_policy, strict=strict)
-    return fold, required_index
-
-
-def _check_stop_point(path: str, fold: LogFold, *, exact_index: int | None, max_index: int | None = None) -> None:
+def _check_stop_point(path: str, fold: LogFold, *, exact_index: int | None, max_index: int | None) -> None:
     """Raise NotFoundError unless the replay stopped at `exact_index`, and not after `max_index`. None skips a check."""
     if exact_index is not None and fold.state.index != exact_index:
         raise _make_missing_record_error(path, fold, exact_index)
@@ -127,29 +106,6 @@ def _add_upstream_differences(result: Result[Replay], fold: LogFold, remote: Ups
     result["item"]["upstream_differences"] = differences
     if differences:
         result["exit_code"] = ExitCode.DIFFERS
-
-
-def _replay_from_sidecar(
-    source: LogSource, sidecar: Sidecar, path: str, at: int | str | None, query: ReplayQuery, *, strict: bool
-) -> Result[Replay]:
-    """Replay a log from the nearest checkpoint in its sidecar index, up to `at`: a record index or a timestamp."""
-    fold = LogFold()
-    query.attach(fold, at)
-    stop_index = at if isinstance(at, int) else None
-    stop_time = format_rfc3339(parse_timestamp(at)) if isinstance(at, str) else None
-    checkpoint = sidecar.find_checkpoint(record=stop_index, time=stop_time)
-    if checkpoint is None:
-        raise NotFoundError(f"the log {path} has no record at {at}", f"exo replay {quote(path)}")
-    fold.resume(load(checkpoint.state), checkpoint.metadata, checkpoint.incidents)
-    query.load_history(sidecar, fold)
-    fold_native_log(fold, source, SkipPolicy(), locate_checkpoint(source, checkpoint))
-    _check_stop_point(path, fold, exact_index=stop_index)
-    fold_result = fold.result()
-    wants_entity_history = query.explain is not None
-    if wants_entity_history:  # A history includes findings. This fold has run no checks, so use the stored findings.
-        fold_result["findings"] = sidecar.get("findings")
-        fold_result["notes"] = sidecar.get("notes")
-    return _build_result(fold, query.build_report(fold_result, path), check=False, strict=strict)
 
 
 def _make_missing_record_error(path: str, fold: LogFold, missing_index: int) -> NotFoundError:

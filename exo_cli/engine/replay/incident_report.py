@@ -1,6 +1,6 @@
 """Describe a log's incidents for output: cause, effect, time to recovery and the commands to run next.
 
-An incident is a root fault, the further faults that it caused, and its outages: the periods in which a model did not
+An incident is a root fault, the further faults that it caused, and its outages: the periods in which a replica did not
 serve. Its `condition`, if any, is a logged impairment of a node or link. `cleared` is when the fault ended, and `end`
 when the outages had too. It `is_retired` if its machine left the cluster permanently. The journal is a node's local
 diagnostic file. A fold is a replayed log; `fold.is_done` means that it stopped at a requested index or time.
@@ -10,7 +10,7 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from copy import deepcopy
+from copy import copy, deepcopy
 from datetime import UTC, datetime
 from itertools import chain
 from pathlib import Path
@@ -36,6 +36,7 @@ from exo_cli.engine.core.replay.incidents import (
 from exo_cli.engine.core.replay.recurrence import Pattern, measure_pattern, merge_recurrences
 from exo_cli.engine.core.replay.root_cause import combine, group_by_root_cause
 from exo_cli.engine.core.replay.signals import summarize_error
+from exo_cli.engine.core.state import with_reachable_nodes
 from exo_cli.engine.replay.abandoned import replay_abandoned_logs
 from exo_cli.engine.replay.journal import iter_unlogged_signals, read_journal_entries
 from exo_cli.engine.replay.names import Names
@@ -49,7 +50,7 @@ MAX_REJECTIONS = 20
 _RECORDS_BEFORE = 5
 _RECORDS_AFTER = 10
 _NO_RECORD = Position(-1, None)
-_KINDS_THAT_NEED_A_MASTER = HOST_KINDS - {"version_mismatch"} | {"cluster_down", "placement_pending"}
+_KINDS_THAT_NEED_A_MASTER = HOST_KINDS - {"version_mismatch"} | {"cluster_down", "placement_pending", "placement_lost"}
 _ROLLED_BACK_INSTANCE = re.compile(r"created (i-\w+)[,)]")
 REPLAY_COMMAND = "exo replay LOG"
 """The start of a suggested replay command. The CLI substitutes the path that it was given."""
@@ -65,12 +66,15 @@ class Period(NamedTuple):
 
     def overlaps(self, incident: Incident) -> bool:
         """Return whether an incident, from its start to its end or any later report of it, overlaps the period."""
-        if self.last is not None and incident.start.index > self.last:
-            return False  # It began after the period.
         end = incident.end
-        if end is None or self.first is None:
-            return True  # It is ongoing, or the period has no start.
-        return max(end.index, incident.detected.index) >= self.first
+        last_index = None if end is None else max(end.index, incident.detected.index)
+        return self.overlaps_indexes(incident.start.index, last_index)
+
+    def overlaps_indexes(self, first_index: int, last_index: int | None) -> bool:
+        """Return whether a range of records overlaps the period. Without `last_index`, the range is ongoing."""
+        if self.last is not None and first_index > self.last:
+            return False
+        return last_index is None or self.first is None or last_index >= self.first
 
 
 WHOLE_LOG = Period()
@@ -81,8 +85,9 @@ def describe_incidents(
 ) -> list[reports.Incident]:
     """Return the incidents of a replayed log, of its journal and of abandoned records, oldest first."""
     names = Names.of_fold(fold)
+    fold, missing_since = _add_unlogged_faults(fold, path)
     # A recurring fault is counted and dated within the period.
-    incidents = merge_recurrences(filter(period.overlaps, _collect_incidents(fold, path)))
+    incidents = merge_recurrences(filter(period.overlaps, _collect_incidents(fold, missing_since)))
     items = [_describe_incident(incident, fold, names) for incident in incidents]
     # Without a master, a lost node cannot be retired and a model cannot be placed, so that remedy comes first.
     if blocker := next((item for item in items if item["kind"] in {"no_quorum", "no_master"}), None):
@@ -102,15 +107,55 @@ def describe_incidents(
     return items
 
 
-def _collect_incidents(fold: LogFold, path: str) -> list[Incident]:
-    """Group the faults of a log by cause, with those that its node has journaled since for lack of a master."""
+def describe_downtime(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> list[reports.Downtime]:
+    """Return the downtime of all models that overlaps a period, oldest first."""
+    fold, _ = _add_unlogged_faults(fold, path)
+    items: list[reports.Downtime] = []
+    for downtime in fold.incidents.downtime.list_all():
+        start, end = downtime.start, downtime.end
+        if not period.overlaps_indexes(start.index, None if end is None else end.index):
+            continue
+        status = "recovered" if downtime.has_recovered else "ended"
+        items.append(
+            {
+                "model": shorten_model_name(downtime.model_id),
+                "model_id": downtime.model_id,
+                "status": "ongoing" if end is None else status,
+                "at": format_rfc3339(start.at),
+                "since_index": start.index,
+                "until_at": None if end is None else format_rfc3339(end.at),
+                "until_index": None if end is None else end.index,
+                "seconds": _measure_seconds(start, end),
+            }
+        )
+    return items
+
+
+def _add_unlogged_faults(fold: LogFold, path: str) -> tuple[LogFold, dict[str, datetime]]:
+    """Return a copy of a fold with the faults that its node has journaled since, for lack of a master.
+
+    Also return when each node went missing that no master could log as lost.
+    """
     state = fold.state
-    signals = list(iter_unlogged_signals(path, fold.last_at, state.index)) if fold.last_at and not fold.is_done else []
-    tracker = deepcopy(fold.incidents) if signals else fold.incidents
+    if fold.last_at is None or fold.is_done:
+        return fold, {}
+    missing_since: dict[str, datetime] = {}
+    if signals := list(iter_unlogged_signals(path, fold.last_at, state.index)):
+        fold = copy(fold)
+        fold.incidents = deepcopy(fold.incidents)
     for signal, at in signals:
-        tracker.observe(signal, state.index, at)
+        fold.incidents.observe(signal, state.index, at)
+        if signal.kind == "node_lost":
+            missing_since[signal.node_id] = at
+            fold.incidents.observe_state(with_reachable_nodes(state, lambda key: key not in missing_since), at)
+    return fold, missing_since
+
+
+def _collect_incidents(fold: LogFold, missing_since: Mapping[str, datetime]) -> list[Incident]:
+    """Group the faults of a log by cause. The nodes in `missing_since` have left the cluster without a master."""
+    state = fold.state
+    tracker = fold.incidents
     incidents = group_by_root_cause(tracker.incidents, tracker.deleted_instances | tracker.instances)
-    missing_since = {signal.node_id: at for signal, at in signals if signal.kind == "node_lost"}
     is_locked_out = any(fault.root_cause == "other" for fault in tracker.iter_uncleared("condition"))
     if not missing_since or is_locked_out:  # Its peers then have a master, and a second one would split the cluster.
         return incidents
@@ -374,37 +419,49 @@ def _measure_seconds(start: Position, end: Position | None) -> float | None:
 
 
 def _describe_outage(outage: Outage, fold: LogFold) -> str:
-    """Say in one clause what happened to an outage's model, and how the outage ended or why it continues."""
-    model = outage.model_id
+    """Say in one clause whether an outage's model was down, and what became of the replica."""
+    model = outage.served_id
+    replica = f"its replica {outage.instance_ids[0]}"
+    outcome = _describe_outcome(outage, fold)
+    periods = [downtime for downtime in fold.incidents.downtime.list_all() if downtime.overlaps(outage)]
+    if not periods:
+        return f"{model} kept serving, but {replica} {outcome}"
+    first, last = periods[0], periods[-1]
+    began_later = first.start.index > outage.start.index
+    has_ended_sooner = last.has_recovered and last.end and (outage.end is None or last.end.index < outage.end.index)
+    if last.end is None or not (began_later or has_ended_sooner):
+        return f"{model} {outcome}"
+    seconds = _measure_seconds(first.start, first.end)
+    length = f"for {format_elapsed(seconds)}" if len(periods) == 1 and seconds is not None else "for part of the time"
+    return f"{model} was down {length}, and {replica} {outcome}"
+
+
+def _describe_outcome(outage: Outage, fold: LogFold) -> str:
+    """Say how an outage ended or why it continues, as a predicate."""
     nodes = ", ".join(outage.node_ids)
     is_replaced = len(outage.instance_ids) > 1
     down_state = f"pending ({outage.blocker})" if outage.blocker else "down"
-    if outage.serving_ids:
-        return f"{model} kept serving on {', '.join(outage.serving_ids)}, but its move was held up"
-    if outage.replica_ids:
-        outcome = "was held up" if outage.status == "recovered" else "failed"
-        return f"{model} kept serving, but the change that added {outage.instance_ids[0]} {outcome}"
     match outage.status:
         case "recovered" if outage.is_resumed:
-            return f"{model} was paused until its nodes were back"
+            return "was paused until its nodes were back"
         case "recovered" if is_replaced:
-            return f"{model} was {down_state} until it was placed again on {nodes}"
+            return f"was {down_state} until it was placed again on {nodes}"
         case "recovered":
-            return f"{model} was {down_state} until it loaded"
+            return f"was {down_state} until it loaded"
         case "superseded":
-            return f"{model} was {down_state}, and stayed so for another reason"
+            return f"was {down_state}, and stayed so for another reason"
         case "deleted":
-            return f"{model} was {down_state} until it was deleted"
+            return f"was {down_state} until it was deleted"
         case "pending" if pending := fold.state.pending_placements.get(outage.placement_id):
-            return f"{model} is pending ({diagnose_placement(fold, pending).cause})"
+            return f"is pending ({diagnose_placement(fold, pending).cause})"
         case "unplaced":
-            return f"{model} was deleted and not placed again"
+            return "was deleted and not placed again"
         case "down" if has_given_up(outage, fold):
-            return f"{model} is down and is no longer retried"
+            return "is down and is no longer retried"
         case _ if is_replaced:
-            return f"{model} was placed again on {nodes} but is not ready"
+            return f"was placed again on {nodes} but is not ready"
         case _:
-            return f"{model} is down"
+            return "is down"
 
 
 def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]:
@@ -417,7 +474,8 @@ def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]
     start = incident.start
     from_option = ["--from", str(max(0, start.index - _RECORDS_BEFORE))]
     is_from_snapshot = (fold.timed and start.at is None) or start.index < (fold.first_index or 0)
-    if is_from_snapshot or not incident.node_id or incident.kind in {"master_changed", "request_migrated"}:
+    has_no_subject = not incident.node_id or incident.kind in {"master_changed", "request_migrated", "clock_jumped"}
+    if is_from_snapshot or has_no_subject:
         return ["--events", *from_option, "--to", str(start.index + _RECORDS_AFTER)]
     subject = incident.runner_id if incident.kind in RUNNER_KINDS else names.select_host_argument(incident.node_id)
     return ["--explain", subject, *from_option]

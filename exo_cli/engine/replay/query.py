@@ -1,12 +1,13 @@
 """Replay queries: entity histories, filtered events, statistics, timelines and planner explanations.
 
 A fold replays a log and passes each event to its observers. An entity is a node, model, instance, runner, task or
-download. A sidecar is the cached SQLite index of a large log. A journal is a node's local diagnostic file, which notes
-rejections and failures that may never reach the log. A request is a generation task, and goes by its task ID.
+download. A journal is a node's local diagnostic file, which notes rejections and failures that may never reach the log.
+A request is a generation task, and goes by its task ID.
 """
 
+import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import chain
@@ -32,11 +33,11 @@ from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from exo_cli.engine.core.state import State
 from exo_cli.engine.replay.abandoned import make_lookup_error
 from exo_cli.engine.replay.causes import explain_causes
-from exo_cli.engine.replay.incident_report import Period, describe_incidents, incident_mentions
-from exo_cli.engine.replay.index import Sidecar
+from exo_cli.engine.replay.incident_report import Period, describe_downtime, describe_incidents, incident_mentions
 from exo_cli.engine.replay.journal import iter_unlogged_entries, read_journal_entries, tail_runner_log
 from exo_cli.engine.replay.names import NAMED_TYPES, Names
 from exo_cli.engine.replay.source import is_pipe, read_last_index
+from exo_cli.engine.replay.time_range import make_no_timestamps_error, read_clock
 from exo_cli.engine.store.catalogue import shorten_model_name
 from exo_cli.engine.system.filesystem.files import quote_path
 
@@ -122,7 +123,7 @@ class ReplayQuery:
         if isinstance(at, str):
             if not fold.timed:
                 raise make_no_timestamps_error()
-            fold.stop_after_time(parse_timestamp(at))
+            fold.stop_after_time(parse_timestamp(at), now=read_clock())
         requested_index = at if isinstance(at, int) else None
         range_end_index = self.stop_index
         earliest_index = min((index for index in (requested_index, range_end_index) if index is not None), default=None)
@@ -182,48 +183,18 @@ class ReplayQuery:
                 return False
         return True
 
-    def can_use_sidecar(self, at: int | str | None) -> bool:
-        """Return whether to answer from a sidecar. `at` is the index or timestamp at which the replay stops, if any.
-
-        A sidecar has state checkpoints, the history of each entity, and the findings at the end of the log.
-        """
-        if self._needs_every_event:
-            return False
-        replays_to_end = at is None
-        if self.explain is not None:
-            return replays_to_end  # `--explain` shows findings, and the stored ones hold only for the end of the log.
-        # Otherwise only `--at` and `--why` start from a checkpoint. A plain replay reads the whole log.
-        return not replays_to_end or self.why is not None
-
-    def needs_final_state_only(self, at: int | str | None) -> bool:
-        """Return whether the query needs only the state at the end of the log."""
-        return at is None and self.explain is None and not self._needs_every_event
+    def find_first_needed_index(self, at: int | str | None) -> float:
+        """Return the index of the first record that the fold must see. A checkpoint can stand for the earlier ones."""
+        if isinstance(at, str) or self._is_why_task:  # A request is compared with all earlier ones.
+            return 0
+        indexes = [index for index in (at, self.stop_index) if index is not None]
+        if self.stats or self.on_event is not None:
+            indexes.append(self.first or 0)
+        return min(indexes, default=math.inf)
 
     @property
     def _is_why_task(self) -> bool:
         return bool(_TASK_ID.match(self.why or ""))  # `--why` was given what looks like a task ID.
-
-    @property
-    def _needs_every_event(self) -> bool:
-        return self._is_why_task or self.stats or self.timeline or self.on_event is not None or self.last is not None
-
-    def load_history(self, sidecar: Sidecar, fold: LogFold) -> None:
-        """Load the `--explain` history from a sidecar instead of observing every event."""
-        if self._history is None:
-            return
-        indexes_by_entity = _find_record_indexes(sidecar, self._history.id_prefix, Names.of_fold(fold))
-        entities_by_index: dict[int, list[EntityKey]] = {}
-        for entity, indexes in indexes_by_entity.items():
-            for index in indexes:
-                if self._is_in_range(index):
-                    entities_by_index.setdefault(index, []).append(entity)
-                else:  # The range has no end when a sidecar is used. An error message may cite this earlier match.
-                    self._last_match_before_range = max(index, self._last_match_before_range or 0)
-        # `add_row` drops rows once a history gets long. Add cheap placeholders, then read only the rows that it kept.
-        for index in sorted(entities_by_index):
-            placeholder = cast("EventRow", {"index": index})
-            self._history.add_row(entities_by_index[index], placeholder)
-        self._history.fill_rows(sidecar.read_rows)
 
     def build_report(self, result: FoldResult, path: str) -> Replay:
         """Add the incidents and the query's answers to a finished replay's `result`, in place. Raises NotFoundError."""
@@ -233,6 +204,7 @@ class ReplayQuery:
         report["incidents"] = describe_incidents(self._fold, path, period, self.peer_logs)
         tracker = self._fold.incidents  # The tracker remembers all host names, but only a limited number of incidents.
         report["incidents_omitted"] = tracker.count_omitted(first_index)
+        report["downtime"] = describe_downtime(self._fold, path, period)
         report["hosts"] = tracker.host_names
         if self._history is not None:
             self._check_history_in_range(self._history, path)
@@ -283,11 +255,6 @@ class ReplayQuery:
         return timeline
 
 
-def make_no_timestamps_error() -> UsageError:
-    """Build the error for `--at TIME` on a log without timestamps."""
-    return UsageError("upstream exo logs have no timestamps: use a record index", "exo replay --help")
-
-
 def resolve_negative_indexes(
     path: str, at: int | str | None, first: int | None, last: int | None
 ) -> tuple[int | str | None, int | None, int | None]:
@@ -331,17 +298,6 @@ def _parse_filter(text: str) -> tuple[str, str]:
             "exo replay LOG --filter type=RunnerStatusUpdated",
         )
     return key, value
-
-
-def _find_record_indexes(sidecar: Sidecar, query: str, names: Names) -> Mapping[EntityKey, Sequence[int]]:
-    """Find entities by ID prefix or by name. Map each entity to the indexes of the records that mention it."""
-    indexes_by_entity = sidecar.find_postings(id_prefix=query)
-    for entity_type in NAMED_TYPES:
-        for entity in sidecar.list_entities(entity_type):
-            if names.matches(query, entity):
-                _, entity_id = entity
-                indexes_by_entity[entity] = sidecar.find_postings(id_prefix=entity_id)[entity]
-    return indexes_by_entity
 
 
 def _build_request_report(analyzer: RequestAnalyzer, names: Names, path: str) -> RequestReport:

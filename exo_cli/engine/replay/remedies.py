@@ -139,6 +139,8 @@ def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str 
             outcome = "restarts have not helped" if is_incident_ongoing else "it recovers, but keeps failing"
             logs_command = f"exo runners logs {quote(incident.runner_id)}"
             return Hint(logs_command, f"{outcome}; this shows what the runner did before each failure")
+        case _ if incident.kind == "clock_jumped":
+            return Hint("exo doctor", f"let {host} set its clock from the network")
         case _ if incident.kind == "files_damaged":
             verify_command = f"exo models verify {quote(incident.model_id)}"
             return Hint(verify_command, f"check the disk of {host}, and what else writes to it")

@@ -374,17 +374,25 @@ def fold_source(fold: LogFold, source: LogSource, skip_policy: SkipPolicy, *, st
     if source.remote is not None and fold.state.index < source.remote.index and not fold.is_done:
         raise source.remote.make_truncated_error(fold.state.index)
     if not has_entries:
-        hint = f"ls -l {quote_path(source.name)}" if source.files else "exo replay --help"
-        raise BadDataError(f"{source.name} contains no event log", hint)
+        raise make_empty_log_error(source)
 
 
-def fold_native_log(
-    fold: LogFold, source: LogSource, skip_policy: SkipPolicy, start: ScanPosition | None = None
-) -> bool:
-    """Feed a native log to a fold, from `start` if given. Return whether any entry was read."""
+def make_empty_log_error(source: LogSource) -> BadDataError:
+    """Build the error for a source without a single line of a log."""
+    hint = f"ls -l {quote_path(source.name)}" if source.files else "exo replay --help"
+    return BadDataError(f"{source.name} contains no event log", hint)
+
+
+def fold_native_log(fold: LogFold, source: LogSource, skip_policy: SkipPolicy) -> bool:
+    """Feed a native log to a fold. Return whether any entry was read."""
+    return fold_lines(fold, source.iter_lines(skip_policy), skip_policy)
+
+
+def fold_lines(fold: LogFold, entries: Iterator[ScanItem], skip_policy: SkipPolicy) -> bool:
+    """Feed the lines of a native log to a fold, until it is done. Return whether any entry was read."""
     feed = fold.feed
     has_entries = False
-    for entry in source.iter_lines(skip_policy, start):
+    for entry in entries:
         if not isinstance(entry, ScannedLine):
             _record_unreadable_entry(fold, entry)
             if fold.is_done:

@@ -21,10 +21,8 @@ from exo_cli.engine.core.tasks import Migration, TaskStatus
 from exo_cli.engine.core.topology import Edge, Endpoint
 from exo_cli.engine.log.journal import LINK_CONDITIONS_ENTRY, MISSING_VOTERS_ENTRY, Journal
 from exo_cli.engine.log.segment import LogLimits
-from exo_cli.engine.replay import index, parallel, replay
-from exo_cli.engine.replay.incident_report import describe_incidents
+from exo_cli.engine.replay import index, replay
 from exo_cli.engine.replay.query import ReplayQuery
-from exo_cli.engine.replay.source import LogSource
 from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.presets import Preset, PresetStore
 from exo_cli.engine.system.home.paths import find_paths
@@ -457,23 +455,12 @@ def test_outage_that_precedes_the_log_is_reported(exo, write_log, tmp_path):
 
 
 @pytest.mark.long
-def test_incident_spans_parallel_partitions(write_log, monkeypatch):
-    log = write_log(FAILOVER, LogLimits(segment_bytes=1))
-    expected = replay(log)["item"]["incidents"]
-    monkeypatch.setattr(parallel, "MIN_PARALLEL_BYTES", 0)
-    monkeypatch.setattr(parallel, "usable_cpu_count", lambda: 3)
-    with LogSource(log) as source:
-        assert describe_incidents(parallel.fold_in_parallel(source), log) == expected
-
-
-@pytest.mark.long
 def test_sidecar_restores_incidents_and_names(write_log, monkeypatch, tmp_path):
-    for name, value in {"MIN_INDEXED_BYTES": 0, "QUIET_SECONDS": -60, "CHECKPOINT_INTERVAL": 1}.items():
-        monkeypatch.setattr(index, name, value)
+    monkeypatch.setattr(index, "CHECKPOINT_BYTES", 1)
     log, cache = write_log(FAILOVER), tmp_path / "cache"
     for at in range(len(FAILOVER)):
         assert replay(log, at=at, cache=cache) == replay(log, at=at)
-    for query in ({"explain": "laptop.local"}, {"explain": "qwen3-4b"}, {"why": "i-old"}):
+    for query in ({"why": "laptop.local"}, {"why": "qwen3-4b"}, {"why": "i-old"}):
         assert replay(log, query=ReplayQuery(**query), cache=cache) == replay(log, query=ReplayQuery(**query))
     assert list(cache.glob("*.sqlite"))
 
@@ -558,18 +545,24 @@ def test_journal_is_found_without_exo_home(exo, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("deleted_ids", "effect"),
-    [([], "added i-new failed"), (["i-new"], "added i-new failed"), (["i-old"], "is down and is no longer retried")],
+    [
+        ([], "qwen3-4b kept serving, but its replica i-new is down and is no longer retried"),
+        (["i-new"], "qwen3-4b kept serving, but its replica i-new was down until it was deleted"),
+        (["i-old"], "qwen3-4b is down and is no longer retried"),
+    ],
 )
 def test_failed_rollout_is_no_outage_while_the_old_instance_serves(exo, write_log, deleted_ids, effect):
     failure = report("i-new-0", "Failed", error_message="cannot load", is_permanent=True)
     deletions = [events.InstanceDeleted(instance_id=key, reason="drained") for key in deleted_ids]
     [incident] = read_incidents(exo, write_log([*SERVING, place("i-new", placement_id="i-new"), failure, *deletions]))
-    assert incident["effect"].endswith(effect)
+    assert incident["effect"] == effect
 
 
 @pytest.mark.parametrize(("later", "nodes"), [([], ""), ([join("n-b", 2)], " --nodes n-b")])
 def test_ended_placement_is_offered_with_its_options(exo, write_log, later, nodes):
     placement = Placement(placement_id="i-old", nodes=("n-b",), reschedule=False, pin=True)
     created = events.InstanceCreated(instance=make_instance("i-old", ("n-b",), make_card("m"), placement=placement))
-    [incident] = read_incidents(exo, write_log([*CLUSTER, created, *LOSS[2:], *later]))
+    *ended, incident = read_incidents(exo, write_log([*CLUSTER, created, *LOSS[2:], *later]))
+    assert [item["status"] for item in ended] == ["ended"] * len(later)  # A node that is back is not to blame.
+    assert (incident["kind"], incident["status"]) == ("placement_lost" if later else "node_lost", "ongoing")
     assert incident["remedy"] == f"exo place m{nodes} --context 512 --pin --no-reschedule"

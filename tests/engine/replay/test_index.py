@@ -1,216 +1,200 @@
-"""The sidecar index gives the same results as a full fold."""
+"""A replay that resumes from a checkpoint gives the same results as a full one, and reads less."""
 
 import os
-import random
 import shutil
 import sqlite3
 import sys
 from contextlib import closing
-from itertools import count
+from itertools import islice
 
 import pytest
 
-from bench.synthetic_logs import generate_events, write_segments
+from bench.synthetic_logs import SyntheticCluster, generate_events, write_segments
 from exo_cli.engine.core.errors import ExoError
-from exo_cli.engine.core.events import RunnerStatusUpdated
 from exo_cli.engine.core.protocol.log_format import decode_line, encode_footer
-from exo_cli.engine.core.runners import RunnerShutdown
+from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import index, replay
 from exo_cli.engine.replay.query import ReplayQuery
 
-N_EVENTS = 3000
-
-
-def is_shutdown(event):
-    return isinstance(event, RunnerStatusUpdated) and isinstance(event.runner_status, RunnerShutdown)
-
-
-@pytest.fixture(scope="module")
-def healthy_log(tmp_path_factory):
-    return write_segments(
-        tmp_path_factory.mktemp("logs") / "log", generate_events(N_EVENTS), LogLimits(segment_bytes=150_000)
-    )
+N_EVENTS = 1200
+LIMITS = LogLimits(segment_bytes=70_000)
+MAX_RECORDS_PER_CHECKPOINT = 250
 
 
 @pytest.fixture(scope="module")
-def faulty_log(tmp_path_factory):
-    """Every third runner never shuts down."""
-    counter = count()
-    events = [event for event in generate_events(N_EVENTS) if not is_shutdown(event) or next(counter) % 3]
-    return write_segments(tmp_path_factory.mktemp("logs") / "log", events, LogLimits(segment_bytes=150_000))
+def intact_log(tmp_path_factory):
+    """A log with both compressed and uncompressed segments."""
+    return write_segments(tmp_path_factory.mktemp("logs") / "log", generate_events(N_EVENTS), LIMITS)
 
 
-@pytest.fixture(autouse=True)
-def _index_short_logs(monkeypatch):
-    monkeypatch.setattr(index, "MIN_INDEXED_BYTES", 0)
-    monkeypatch.setattr(index, "QUIET_SECONDS", 0)
-    monkeypatch.setattr(index, "CHECKPOINT_INTERVAL", 512)
+@pytest.fixture
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setattr(index, "CHECKPOINT_BYTES", 25_000)
+    return tmp_path / "cache"
+
+
+@pytest.fixture
+def log(intact_log, tmp_path, cache):
+    """A mutable copy of the log, which has been indexed."""
+    path = shutil.copytree(intact_log, tmp_path / "log")
+    replay(str(path), cache=cache)
+    return path
+
+
+@pytest.fixture
+def lines_fed(monkeypatch):
+    lines, feed = [], LogFold.feed
+    monkeypatch.setattr(LogFold, "feed", lambda self, line, size=0: (lines.append(line), feed(self, line, size)))
+    return lines
 
 
 def replay_or_error(path, cache, at=None, **options):
+    rows = []
     try:
-        return replay(str(path), at=at, query=ReplayQuery(**options), cache=cache)
+        query = ReplayQuery(on_event=rows.append if options.pop("events", False) else None, **options)
+        return replay(str(path), at=at, query=query, cache=cache), rows
     except ExoError as error:
         return type(error), str(error), error.hints
 
 
-def get_entity_ids(path):
-    state = replay(str(path))["item"]["state"]
-    return [*state["runners"], *state["instances"], *state["nodes"], *state["past_instances"]]
+QUERIES = [
+    {},
+    {"why": "tiny"},
+    {"why": "nothing"},
+    {"at": 0},
+    {"at": 700},
+    {"at": -1},
+    {"at": 1 << 70},
+    {"at": "2026-01-01T00:03:20.1Z"},
+    {"at": "2030-01-01"},
+    {"first": -50},
+    {"first": 900, "last": 950, "events": True},
+    {"first": 1100, "stats": True},
+]
 
 
-def test_index_is_as_private_as_a_log(tmp_path):
-    log = write_segments(tmp_path / "log", list(generate_events(20)), LogLimits())
-    replay_or_error(log, tmp_path / "cache", 3)
-    assert [file.stat().st_mode & 0o777 for file in (tmp_path / "cache").iterdir()] == [0o600]
+@pytest.mark.parametrize("query", QUERIES, ids=str)
+def test_query_resumes_from_a_checkpoint(log, cache, lines_fed, query):
+    result = replay_or_error(log, cache, **query)
+    assert len(lines_fed) < MAX_RECORDS_PER_CHECKPOINT
+    assert result == replay_or_error(log, None, **query)
 
 
-@pytest.mark.long
-def test_indexed_queries_match_full_fold(healthy_log, tmp_path):
-    cache, rng = tmp_path / "cache", random.Random(1)
-    for at in (0, 1, 511, 512, 513, N_EVENTS - 1, N_EVENTS, 1 << 70, -1, -N_EVENTS, *rng.sample(range(N_EVENTS), 5)):
-        assert replay_or_error(healthy_log, cache, at) == replay_or_error(healthy_log, None, at), at
-    for at in ("2025-01-01T00:00:00Z", "2026-01-01T00:03:20.1Z", "2026-01-01T00:03:20.2Z", "2030-01-01"):
-        assert replay_or_error(healthy_log, cache, at) == replay_or_error(healthy_log, None, at), at
-    for name in [
-        *rng.sample(get_entity_ids(healthy_log), 8),
-        "tiny",
-        "t-",
-        "i-",
-        "n-0",
-        "t-000000000900",
-        "nothing",
-        "",
-    ]:
-        assert replay_or_error(healthy_log, cache, explain=name) == replay_or_error(healthy_log, None, explain=name), (
-            name
-        )
-        assert replay_or_error(healthy_log, cache, why=name) == replay_or_error(healthy_log, None, why=name), name
-    bounded = {"explain": "n-0", "first": 100, "last": -100}
-    assert replay_or_error(healthy_log, cache, **bounded) == replay_or_error(healthy_log, None, **bounded)
-    assert [path.suffix for path in cache.iterdir()] == [".sqlite"]
+@pytest.mark.parametrize("query", [{"why": "t-000000000100"}, {"explain": "n-0"}, {"at": "2025-01-01"}], ids=str)
+def test_query_that_needs_the_start_gets_it(log, cache, query):
+    assert replay_or_error(log, cache, **query) == replay_or_error(log, None, **query)
 
 
-@pytest.mark.long
-def test_indexed_explain_includes_findings(faulty_log, tmp_path):
-    findings = replay(str(faulty_log), check=True)["item"]["findings"]
-    assert findings
-    for finding in findings[:5]:
-        result = replay_or_error(faulty_log, tmp_path, explain=finding["id"])
-        assert result == replay_or_error(faulty_log, None, explain=finding["id"])
-        assert result["item"]["history"]["findings"] == [finding]
+def test_index_outlives_appends_rotation_and_compression(log, cache, lines_fed):
+    compressed = list(log.glob("*.zst"))
+    shutil.rmtree(log)
+    write_segments(log, islice(SyntheticCluster(0).events(), N_EVENTS + 600), LIMITS)
+    assert len(list(log.glob("*.zst"))) > len(compressed)
+    result = replay_or_error(log, cache, why="tiny")
+    assert 600 <= len(lines_fed) < 600 + MAX_RECORDS_PER_CHECKPOINT
+    assert result == replay_or_error(log, None, why="tiny")
 
 
-@pytest.mark.long
-def test_index_handles_log_ending_on_checkpoint(tmp_path):
-    """A footer with a wrong hash follows the last checkpoint. Queries that stop before it must not report it."""
-    path, cache = (
-        write_segments(tmp_path / "log", generate_events(1025), LogLimits(segment_bytes=100_000)),
-        tmp_path / "cache",
-    )
-    newest = max(path.iterdir())
-    *lines, last = newest.read_bytes().splitlines(keepends=True)
-    newest.write_bytes(b"".join([*lines, encode_footer(decode_line(last).model_copy(update={"state_hash": "0"}))]))
-    assert replay_or_error(path, cache, -1) == replay_or_error(path, None, -1)
-    assert replay_or_error(path, cache, why="i-") == replay_or_error(path, None, why="i-")
-    assert replay_or_error(path, cache, why="i-")["exit_code"] == 13
-    assert len(list(cache.iterdir())) == 1
+def list_uncompressed(log):
+    return sorted(log.glob("*.log"))
 
 
-@pytest.mark.long
-def test_equivalent_paths_share_one_index(healthy_log, tmp_path, monkeypatch):
-    monkeypatch.chdir(healthy_log.parent)
-    (tmp_path / "link").symlink_to(healthy_log)
-    cache, inodes = tmp_path / "cache", set()
-    for path in (healthy_log, healthy_log.name, f"./{healthy_log.name}", tmp_path / "link"):
-        assert replay_or_error(path, cache, 2000) == replay_or_error(path, None, 2000)
-        inodes |= {file.stat().st_ino for file in cache.iterdir()}
-    assert len(inodes) == 1
+def add_torn_tail(log):
+    with list_uncompressed(log)[-1].open("ab") as file:
+        file.write(b'{"index":5')
 
 
-@pytest.mark.long
-@pytest.mark.skipif(sys.platform == "darwin", reason="macOS requires UTF-8 file names")
-def test_log_with_non_utf8_path_is_indexed(healthy_log, tmp_path):
-    log, cache = shutil.copytree(healthy_log, tmp_path / os.fsdecode(b"l\xff")), tmp_path / "cache"
-    assert (
-        replay_or_error(log, cache, 2000)
-        == replay_or_error(log, cache, 2000)
-        == replay_or_error(healthy_log, None, 2000)
-    )
-    assert len(list(cache.iterdir())) == 1
+def truncate_middle_segment(log):
+    list_uncompressed(log)[0].write_bytes(list_uncompressed(log)[0].read_bytes()[:-5])
 
 
-@pytest.mark.long
-def test_log_with_gap_is_not_indexed(healthy_log, tmp_path):
-    path, cache = tmp_path / "events.log", tmp_path / "cache"
-    lines = max(healthy_log.iterdir()).read_bytes().splitlines(keepends=True)
-    path.write_bytes(b"".join(lines[:9] + lines[10:]))
-    assert replay_or_error(path, cache, why="i-") == replay_or_error(path, None, why="i-")
-    assert list(cache.iterdir()) == []
+def corrupt_footer_hash(log):
+    *lines, last = list_uncompressed(log)[0].read_bytes().splitlines(keepends=True)
+    wrong = encode_footer(decode_line(last).model_copy(update={"state_hash": "0" * 64}))
+    list_uncompressed(log)[0].write_bytes(b"".join(lines) + wrong)
 
 
-@pytest.mark.long
-def test_index_is_rebuilt_when_log_changes(healthy_log, tmp_path):
-    copy, cache = tmp_path / "log", tmp_path / "cache"
-    shutil.copytree(healthy_log, copy)
-    before = replay_or_error(copy, cache, -1)
-    newest = max(copy.iterdir())
-    lines = newest.read_bytes().splitlines(keepends=True)
-    newest.write_bytes(b"".join(lines[:-20]))
-    assert replay_or_error(copy, cache, -1) == replay_or_error(copy, None, -1) != before
-    os.utime(newest, (1, 1))
-    [sidecar] = cache.iterdir()
-    inode = sidecar.stat().st_ino
-    replay_or_error(copy, cache, -1)
-    assert [file.stat().st_ino for file in cache.iterdir()] != [inode]
+def remove_segment(log):
+    sorted(log.iterdir())[1].unlink()
 
 
-@pytest.mark.long
-def test_corrupt_index_is_rebuilt(healthy_log, tmp_path):
-    cache = tmp_path / "cache"
-    first = replay_or_error(healthy_log, cache, 2000)
-    [sidecar] = cache.iterdir()
-    for junk in (b"", b"junk" * 1000, sidecar.read_bytes()[:5000]):
-        sidecar.write_bytes(junk)
-        assert replay_or_error(healthy_log, cache, 2000) == first
-    sidecar.unlink()
-    assert replay_or_error(healthy_log, cache, 2000) == first
+def prune_oldest_segment(log):
+    min(log.iterdir()).unlink()
 
 
-@pytest.mark.long
-def test_corrupt_checkpoint_falls_back_to_log_and_rebuilds_index(healthy_log, tmp_path):
-    cache = tmp_path / "cache"
-    first = replay_or_error(healthy_log, cache, 2000)
-    [sidecar] = cache.iterdir()
-    with closing(sqlite3.connect(sidecar)) as connection:
-        [(state,)] = connection.execute(
-            "SELECT state FROM checkpoint WHERE record <= 2000 ORDER BY record DESC LIMIT 1"
-        )
-        connection.execute("UPDATE checkpoint SET state = ?", (state[:-9] + bytes([state[-9] ^ 4]) + state[-8:],))
-        connection.commit()
-    assert replay_or_error(healthy_log, cache, 2000) == first
-    assert not sidecar.exists()
-    assert replay_or_error(healthy_log, cache, 2000) == first
-    assert sidecar.exists()
+def flip_bit(log):
+    raw = bytearray(min(log.iterdir()).read_bytes())
+    raw[len(raw) // 2] ^= 1
+    min(log.iterdir()).write_bytes(raw)
 
 
-@pytest.mark.long
-def test_partly_corrupt_log_is_not_indexed(healthy_log, tmp_path):
-    broken, cache = shutil.copytree(healthy_log, tmp_path / "log"), tmp_path / "cache"
-    last = max(broken.iterdir())
-    last.write_bytes(last.read_bytes().replace(b'{"index":2990,', b'{"index":29x0,'))
-    assert replay_or_error(broken, cache, 100) == replay_or_error(broken, None, 100)
-    assert list(cache.iterdir()) == []
+def restore_other_history(log):
+    shutil.rmtree(log)
+    write_segments(log, generate_events(N_EVENTS, seed=1), LIMITS)
 
 
-def test_unwritable_cache_falls_back_to_full_fold(healthy_log, tmp_path):
-    cache = tmp_path / "file"
-    cache.write_text("not a directory")
-    assert replay_or_error(healthy_log, cache, 17) == replay_or_error(healthy_log, None, 17)
+@pytest.mark.parametrize(
+    "change",
+    [
+        add_torn_tail,
+        truncate_middle_segment,
+        corrupt_footer_hash,
+        remove_segment,
+        prune_oldest_segment,
+        flip_bit,
+        restore_other_history,
+    ],
+)
+def test_index_hides_no_change_of_the_log(log, cache, change):
+    before = replay_or_error(log, cache)
+    change(log)
+    assert replay_or_error(log, cache) == replay_or_error(log, cache) == replay_or_error(log, None) != before
 
 
-def test_recently_written_log_is_not_indexed(healthy_log, tmp_path, monkeypatch):
-    monkeypatch.setattr(index, "QUIET_SECONDS", 1e9)
-    assert replay_or_error(healthy_log, tmp_path / "cache", 17) == replay_or_error(healthy_log, None, 17)
+def test_index_is_as_private_as_a_log(log, cache):
+    assert [file.stat().st_mode & 0o777 for file in cache.iterdir()] == [0o600]
+
+
+def test_small_log_has_no_index(intact_log, tmp_path):
+    replay(str(intact_log), cache=tmp_path / "cache")
     assert not (tmp_path / "cache").exists()
+
+
+def test_equivalent_paths_share_one_index(log, cache, tmp_path, monkeypatch):
+    monkeypatch.chdir(log.parent)
+    (tmp_path / "link").symlink_to(log)
+    for path in (log.name, tmp_path / "link"):
+        assert replay_or_error(path, cache, 1000) == replay_or_error(path, None, 1000)
+    assert len(list(cache.iterdir())) == 1
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS requires UTF-8 file names")
+def test_log_with_non_utf8_path_is_indexed(intact_log, cache, tmp_path):
+    log = shutil.copytree(intact_log, tmp_path / os.fsdecode(b"l\xff"))
+    assert replay_or_error(log, cache) == replay_or_error(log, cache) == replay_or_error(intact_log, None)
+    assert len(list(cache.iterdir())) == 1
+
+
+def corrupt_checkpoints(sidecar):
+    with closing(sqlite3.connect(sidecar)) as connection, connection:
+        connection.execute("UPDATE checkpoint SET fold = substr(fold, 1, 100)")
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [corrupt_checkpoints, lambda path: path.write_bytes(b""), lambda path: path.write_bytes(b"junk" * 1000)],
+    ids=["checkpoints", "empty", "junk"],
+)
+def test_corrupt_index_is_rebuilt(log, cache, lines_fed, damage):
+    first = replay_or_error(log, cache)
+    damage(next(cache.iterdir()))
+    assert replay_or_error(log, cache) == first
+    lines_fed.clear()
+    assert replay_or_error(log, cache) == first
+    assert len(lines_fed) < MAX_RECORDS_PER_CHECKPOINT
+
+
+def test_unwritable_cache_falls_back_to_full_fold(intact_log, cache):
+    cache.write_text("not a directory")
+    assert replay_or_error(intact_log, cache) == replay_or_error(intact_log, None)

@@ -7,7 +7,15 @@ from datetime import datetime
 from typing import Any, cast
 
 from exo_cli.engine.core.diagnostics import Diagnostic
-from exo_cli.engine.core.events import Event, Record, RunnerStatusUpdated
+from exo_cli.engine.core.events import (
+    Event,
+    NodeDownloadProgress,
+    Record,
+    RunnerStatusUpdated,
+    TaskCreated,
+    TaskDeleted,
+    TaskStatusUpdated,
+)
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.invariants.checker import InvariantChecker
 from exo_cli.engine.core.invariants.deadlock import check_deadlocks
@@ -24,8 +32,10 @@ from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter,
 from exo_cli.engine.core.reducer import apply, fold_event
 from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.incidents import IncidentTracker
+from exo_cli.engine.core.replay.incidents.faults import CLOCK_JUMP
+from exo_cli.engine.core.replay.incidents.history import put_bounded
 from exo_cli.engine.core.replay.reports import FoldResult, Notes, TornTail
-from exo_cli.engine.core.replay.signals import SIGNAL_EXTRACTORS, SignalSink, iter_snapshot_signals
+from exo_cli.engine.core.replay.signals import SIGNAL_EXTRACTORS, iter_snapshot_signals, make_clock_signal
 from exo_cli.engine.core.replay.upstream import Fields, UpstreamTranslator
 from exo_cli.engine.core.runners import RunnerShutdown
 from exo_cli.engine.core.state import State, load
@@ -37,6 +47,8 @@ EventObserver = Callable[[State, IndexedEvent, int], None]
 DOMINANT_MIN_EVENTS, DOMINANT_MIN_SHARE = 300, 0.2
 # How many stopped runners are remembered, to detect one that reappears.
 MAX_STOPPED_RUNNERS = 10_000
+# These events fill most of a log, and change whether a model can answer only if they yield a signal.
+_ROUTINE_EVENTS = frozenset({RunnerStatusUpdated, TaskCreated, TaskStatusUpdated, TaskDeleted, NodeDownloadProgress})
 
 
 class LogFold:
@@ -64,6 +76,7 @@ class LogFold:
         # Where to stop. By default, the whole log is read.
         self._stop_index = math.inf
         self._stop_time: datetime | None = None
+        self._horizon: datetime | None = None  # A later time than this is in the future.
         self.is_done = False  # Whether the stop index or time has been reached.
 
         # What is known about the log being read.
@@ -74,7 +87,6 @@ class LogFold:
         self._stopped_runners: dict[str, None] = {}  # An ordered set of the IDs of runners that have shut down.
 
         # The helpers that process each event.
-        self.on_signal: SignalSink = self.incidents.observe  # Receives each change in availability.
         self._observers: list[EventObserver] = []
         self._checks_invariants = check
         self._checker: InvariantChecker | None = None  # Created on first use.
@@ -84,9 +96,13 @@ class LogFold:
         """Register a callback that receives the preceding state, the event and its size in bytes, for each event."""
         self._observers.append(observer)
 
-    def stop_after_time(self, at: datetime) -> None:
-        """Stop before the first record later than `at`, and set `is_done`."""
+    def stop_after_time(self, at: datetime, *, now: datetime) -> None:
+        """Stop before the first record later than `at`, and set `is_done`.
+
+        This is for a log that cannot be read ahead. A jump of its clock beyond `now` does not stop the fold.
+        """
         self._stop_time = at
+        self._horizon = max(at, now) + CLOCK_JUMP
 
     def stop_at(self, index: int) -> None:
         """Stop after the record at `index`: set `is_done` and ignore further lines."""
@@ -139,13 +155,13 @@ class LogFold:
             "last_at": format_rfc3339(self.last_at),
             "findings": [finding.to_dict() for finding in self.findings.sorted_by_index()],
             "left_out": self.findings.n_omitted,
+            "stopped_runners": list(self._stopped_runners),
         }
 
     def resume(self, state: State, checkpoint: Mapping[str, Any], incidents: IncidentTracker) -> None:
         """Continue from a saved state, its checkpoint and the incidents up to it."""
         self.format = checkpoint["format"]
         self.incidents = incidents
-        self.on_signal = incidents.observe
         self.state = state
         self._has_header = True
         self.is_done = state.index >= self._stop_index
@@ -158,6 +174,7 @@ class LogFold:
         for finding in checkpoint["findings"]:
             self.findings.add(Finding(**finding))
         self.findings.n_omitted = checkpoint["left_out"]
+        self._stopped_runners = dict.fromkeys(checkpoint["stopped_runners"])
 
     def advance_time(self, at: datetime) -> None:
         """Run the convergence and deadlock checks as if no further event had arrived by `at`."""
@@ -207,8 +224,10 @@ class LogFold:
                 return
             self._report_out_of_order(record)
         if self._stop_time is not None and record.at > self._stop_time:
-            self.is_done = True
-            return
+            has_jumped = self.first_index is not None and self._horizon is not None and record.at > self._horizon
+            if not has_jumped:
+                self.is_done = True
+                return
         if self.first_index is None:
             self.first_index = index
         if not self.timed:  # An exported upstream log, whose timestamps are placeholders.
@@ -216,11 +235,10 @@ class LogFold:
             return
 
         # Tell the incident tracker and the observers, while the state is still the one before the record.
+        if self.last_at is not None and record.at < self.last_at and self.last_at - record.at > CLOCK_JUMP:
+            self.incidents.observe(make_clock_signal(state, record, self.last_at), index, record.at)
         self.last_at = record.at
-        extract_signal = SIGNAL_EXTRACTORS.get(type(record.event))  # A signal is a change in availability.
-        signal = extract_signal(state, record.event) if extract_signal else None
-        if signal:
-            self.on_signal(signal, index, record.at)
+        affects_availability = self._track_event(record.event, index, record.at)
         if self._observers:
             indexed_event = IndexedEvent(index, record.event, record.at, record.term, record.by, record.cause)
             self._notify_observers(indexed_event, self._current_line_bytes)
@@ -232,14 +250,13 @@ class LogFold:
             checker.after_apply(state, affected_entities, record.event, index, record.at)
         else:
             apply(state, record)
+        if affects_availability:
+            self.incidents.observe_state(state, record.at)
         self.events += 1  # The number of events applied.
 
     def _apply_untimed_event(self, event: Event, index: int, size: int) -> None:
         """Apply an event that has no timestamp or author."""
-        extract = SIGNAL_EXTRACTORS.get(type(event))
-        signal = extract(self.state, event) if extract else None
-        if signal:
-            self.on_signal(signal, index, None)
+        affects_availability = self._track_event(event, index, None)
         if self._observers:
             self._notify_observers(IndexedEvent(index, event), size)
         if not self._checks_invariants:
@@ -250,21 +267,29 @@ class LogFold:
             fold_event(self.state, event, index, None)
             checker.after_apply(self.state, affected_entities, event, index, None)
         self.state.index = index
+        if affects_availability:
+            self.incidents.observe_state(self.state, None)
         self.events += 1
 
     def _notify_observers(self, indexed_event: IndexedEvent, size: int) -> None:
         """Pass an event to the observers. Set `is_back` on the status of a runner that reappears after its shutdown."""
         event = indexed_event.event
-        if type(event) is RunnerStatusUpdated:
-            if type(event.runner_status) is RunnerShutdown:
-                self._stopped_runners[event.runner_id] = None  # The dict serves as an ordered set.
-                if len(self._stopped_runners) > MAX_STOPPED_RUNNERS:
-                    oldest_id = next(iter(self._stopped_runners))
-                    del self._stopped_runners[oldest_id]
-            elif event.runner_id not in self.state.runners and event.runner_id in self._stopped_runners:
+        if type(event) is RunnerStatusUpdated and type(event.runner_status) is not RunnerShutdown:
+            is_back = event.runner_id not in self.state.runners and event.runner_id in self._stopped_runners
+            if is_back:
                 indexed_event = replace(indexed_event, is_back=True)
         for observer in self._observers:
             observer(self.state, indexed_event, size)
+
+    def _track_event(self, event: Event, index: int, at: datetime | None) -> bool:
+        """Note a stopped runner, and pass on an event's signal. Return whether a model's availability may change."""
+        if type(event) is RunnerStatusUpdated and type(event.runner_status) is RunnerShutdown:
+            put_bounded(self._stopped_runners, event.runner_id, None, MAX_STOPPED_RUNNERS)
+        extract_signal = SIGNAL_EXTRACTORS.get(type(event))
+        if extract_signal and (signal := extract_signal(self.state, event)):
+            self.incidents.observe(signal, index, at)
+            return True
+        return type(event) not in _ROUTINE_EVENTS
 
     def _start_checker(self) -> InvariantChecker:
         self._checker = InvariantChecker(self.state, self.findings, timed=self.timed)
@@ -303,7 +328,8 @@ class LogFold:
         self.state = state
         self._is_gap_free = True
         for signal in iter_snapshot_signals(state):
-            self.on_signal(signal, state.index, None)
+            self.incidents.observe(signal, state.index, None)
+        self.incidents.observe_state(state, None)
         self._verify_state_hash(header.state_hash, header.base_index, header.version)
         if self._checker is not None:
             self._checker.install_snapshot(state)

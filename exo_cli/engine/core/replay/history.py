@@ -3,7 +3,7 @@
 Functions that take an event expect the state before it is applied.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
@@ -416,12 +416,6 @@ class EntityHistory:
             # Drop the second quarter, so that the start and the end of the history remain.
             self.n_omitted += MAX_HISTORY_ROWS // 4
             del self._rows[MAX_HISTORY_ROWS // 4 : MAX_HISTORY_ROWS // 2]
-
-    def fill_rows(self, load_rows: Callable[[Iterable[int]], Iterable[EventRow]]) -> None:
-        """Replace index-only placeholder rows with the full rows from `load_rows`."""
-        indexes = [event_row["index"] for _, event_row in self._rows]
-        id_sets = [entity_ids for entity_ids, _ in self._rows]
-        self._rows = list(zip(id_sets, load_rows(indexes), strict=True))
 
     @property
     def resume_index(self) -> int | None:

@@ -107,6 +107,22 @@ class Incident(TypedDict):
     advice: str | None
 
 
+class Downtime(TypedDict):
+    """A period in which a model was wanted and no replica could answer. Its first load is such a period too.
+
+    `status` is ongoing, recovered, or ended if the model was deleted or unloaded.
+    """
+
+    model: str
+    model_id: str
+    status: str
+    at: str | None
+    since_index: int
+    until_at: str | None
+    until_index: int | None
+    seconds: float | None
+
+
 class Diagnosis(TypedDict):
     """What went wrong in a log."""
 
@@ -264,6 +280,7 @@ class Replay(FoldResult):
 
     incidents: list[Incident]
     incidents_omitted: int
+    downtime: list[Downtime]
     hosts: dict[str, str]
     upstream_differences: NotRequired[list[StateDifference]]
     history: NotRequired[History]

@@ -1,7 +1,7 @@
 """Group the faults that have one cause into one incident, attributed to that cause.
 
 A fault is an `Incident` that runs from `start` to `cleared`. A merged incident is a copy of its root fault, with the
-other faults in `consequences`. An outage is a period in which a placement (a deployed model) did not serve. Times are
+other faults in `consequences`. An outage is a period in which a placement (one replica) did not serve. Times are
 log positions, and an `end` or `cleared` of None means ongoing. `a.is_within(s, b)` means `a <= b + s` seconds.
 A condition is a fault that is a lasting health problem, such as a slow disk.
 """
@@ -30,8 +30,10 @@ _CAUSAL_ORDER: Final[Sequence[IncidentKind]] = (
     "cluster_recovered",
     "connection_lost",
     "placement_pending",
+    "placement_lost",
     "request_migrated",
     "log_gap",
+    "clock_jumped",
 )
 _NODE_LOSS_AFTEREFFECTS: Final = frozenset({"master_changed", "address_changed", "placement_pending"})
 
@@ -71,7 +73,7 @@ def _merge_outages(first: Outage, second: Outage) -> Outage:
     """Merge two outages of one placement: keep the one that ends later, but start from the instance of `first`."""
     last = max(second, first, key=lambda outage: float("inf") if outage.end is None else outage.end.index)
     instance_ids = list(dict.fromkeys([first.instance_ids[0], last.latest_instance_id]))
-    return replace(last, instance_ids=instance_ids, blocker=last.blocker or first.blocker)
+    return replace(last, start=first.start, instance_ids=instance_ids, blocker=last.blocker or first.blocker)
 
 
 def _merge_coinciding_faults(faults: Sequence[Incident]) -> Iterator[Incident]:
@@ -144,7 +146,14 @@ def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
     is_new_failure = fault.kind != "placement_pending"  # That kind restates an old failure, as when a partition heals.
     if is_new_failure and affected_ids & recovered_ids:
         return False  # A placement recovered and then failed again, so the second failure has a new cause.
-    return any(_is_same_membership_event(earlier, fault) for earlier in group)
+    return any(_is_same_membership_event(earlier, fault) or _is_same_load_failure(earlier, fault) for earlier in group)
+
+
+def _is_same_load_failure(earlier: Incident, later: Incident) -> bool:
+    """Return whether two replicas of one model could not load at the same time, with the same error."""
+    if not earlier.kind == later.kind == "placement_failed" or earlier.cause != later.cause:
+        return False
+    return earlier.outages[0].served_id == later.outages[0].served_id and _ends_after(earlier.end, later.start)
 
 
 def _is_same_membership_event(earlier: Incident, later: Incident) -> bool:
@@ -236,10 +245,11 @@ def _select_representative(root: Incident, group: Sequence[Incident]) -> Inciden
 
 
 def _cut_superseded_outages(incident: Incident, incidents: Sequence[Incident]) -> Iterator[Incident]:
-    """Yield any new incidents for models whose node has left, and then `incident` with its superseded outages ended.
+    """Yield any new incidents for replicas that outlast the fault, then `incident` with those outages ended.
 
     An outage is superseded if the incident's faults are over, but the model stays down for a second reason. The second
-    reason is either one of `incidents`, or the departure of the model's node from the cluster.
+    reason is either one of `incidents`, the departure of the model's node from the cluster, or that the cluster does
+    not place the model again.
     """
     if (faults_ended_at := _find_last_cleared(incident)) is None:
         yield incident  # A fault is ongoing, so the incident is still to blame for all its outages.
@@ -253,6 +263,11 @@ def _cut_superseded_outages(incident: Incident, incidents: Sequence[Incident]) -
             cause = f"it ran on {incident.node_id}, which is no longer a member"
             departure = Incident("placement_pending", "other", faults_ended_at, node_id="", cause=cause)
             yield replace(departure, cleared=faults_ended_at, is_retired=True, outages=[outage])
+            outages.append(replace(outage, status="superseded", end=faults_ended_at))
+        elif outage.status == "unplaced":  # The node is back, so only a user can end this outage.
+            cause = f"it was deleted when {incident.node_id or 'its node'} went away, and is not set to be rescheduled"
+            loss = Incident("placement_lost", "other", faults_ended_at, node_id="", cause=cause)
+            yield replace(loss, cleared=faults_ended_at, outages=[outage])
             outages.append(replace(outage, status="superseded", end=faults_ended_at))
         else:
             outages.append(outage)

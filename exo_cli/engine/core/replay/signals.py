@@ -1,6 +1,6 @@
 """Extract availability signals, the input of incident tracking, from events and snapshots.
 
-A signal depends only on one event and the state before it, so the partitions of a log can be scanned in parallel.
+A signal depends only on one event and the state before it.
 """
 
 import re
@@ -25,6 +25,7 @@ from exo_cli.engine.core.events import (
     PlacementBlocked,
     PlacementDeleted,
     PlacementRestored,
+    Record,
     RunnerStatusUpdated,
     TaskCreated,
     TaskStatusUpdated,
@@ -35,8 +36,10 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import CONDITION_TYPES, Condition, ConditionKind
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.units import format_elapsed
 from exo_cli.engine.core.links import diagnose_link, find_blocked_hop
 from exo_cli.engine.core.placement.command_line import format_place_command
+from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
 from exo_cli.engine.core.scheduler.instances import restore_command, without_node_constraints
 from exo_cli.engine.core.state import State, is_serving
@@ -54,6 +57,7 @@ _SIGKILL = 9
 
 SignalKind = Literal[
     "snapshot",
+    "clock_set_back",
     "node_reported",
     "node_lost",
     "node_refused",
@@ -84,6 +88,7 @@ class Signal(NamedTuple):
     """A change in availability. Each kind sets only the fields that apply to it.
 
     Attributes:
+        served_id: The model that requests name, which is the adapter if the instance has one.
         detail: An error message, a reason, or a node's name.
         remedy: The `Hint` that cures a fault whose cause is in `detail`.
         peer_id: The node at the other end of a connection, or the new master.
@@ -104,6 +109,7 @@ class Signal(NamedTuple):
     node_id: str = ""
     instance_id: str = ""
     model_id: str = ""
+    served_id: str = ""
     placement_id: str = ""
     detail: str = ""
     peer_id: str = ""
@@ -129,10 +135,6 @@ class Signal(NamedTuple):
     is_stopping: bool = False
     had_clean_stop: bool = False
     place_commands: tuple[str, ...] = ()
-
-
-SignalSink = Callable[[Signal, int, datetime | None], None]
-"""Receives a signal with the index and time of its record."""
 
 
 def summarize_error(message: str | None) -> str:
@@ -173,6 +175,16 @@ def iter_snapshot_signals(state: State) -> Iterator[Signal]:
         yield _make_condition_signal(state, "condition_raised", condition)
 
 
+def make_clock_signal(state: State, record: Record, previous_at: datetime) -> Signal:
+    """Return the signal for a record that is dated before its predecessor. Masters date the records."""
+    step = f"from {format_rfc3339(previous_at)} to {format_rfc3339(record.at)}"
+    if type(record.event) is TermStarted and record.event.master != state.master:
+        amount = format_elapsed((previous_at - record.at).total_seconds())
+        cause = f"its clock is {amount} behind that of the last master, {state.master}, so time went {step}"
+        return Signal("clock_set_back", record.event.master, detail=cause)
+    return Signal("clock_set_back", state.master, detail=f"its clock went {step}")
+
+
 def _make_condition_signal(state: State, kind: SignalKind, condition: Condition) -> Signal:
     """Return a condition's signal. Its `peer_id` is the master, whose clock timestamps the record."""
     return Signal(kind, condition.node_id, peer_id=state.master, conditions=(condition.model_dump_json(),))
@@ -202,6 +214,7 @@ def _make_instance_signal(instance: Instance) -> Signal:
         "instance_created",
         instance_id=instance.instance_id,
         model_id=instance.model_card.model_id,
+        served_id=instance.served_card.model_id,
         placement_id=instance.placement_id,
         path=instance.model_card.path or "",
         node_ids=instance.node_ids,

@@ -1,6 +1,8 @@
 """RPC handlers for the raw state and the event stream."""
 
 import json
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import trio
@@ -10,7 +12,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.event_cursor import EventCursor, parse_cursor
 from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.log.contract import EventLog
-from exo_cli.engine.log.feed import EventFeed, get_head
+from exo_cli.engine.log.feed import EventFeed, get_head, locate_time
 from exo_cli.engine.rpc.context import RpcContext
 
 _CATCH_UP_SECONDS = 3.0
@@ -28,13 +30,16 @@ class EventLogHandlers:
         return {"revision": state.index, "cursor": str(get_head(state)), "item": state.dump()}
 
     async def events(self, params: rpc.EventsParams, emit: rpc.Emit[rpc.RecordEvent]) -> rpc.Revision:
-        """Emit `begun`, then a `record` event for each later committed record; `follow` awaits more."""
+        """Emit `begun`, then a `record` event for each later committed record that matches; `follow` awaits more."""
         given = parse_cursor(params.get("cursor") or "")
         if given is None and "cursor" in params:
             raise UsageError("cursor must have the form INDEX:TERM:CLUSTER_ID")
         after = params.get("after")
         if after is not None and after < -1:
             raise UsageError("after must be a record index or -1")
+        after_time = _parse_time(params.get("after_time"))
+        types = params.get("types")
+        now = self._node.now().at
 
         is_ahead = False
         if given is not None:
@@ -49,18 +54,25 @@ class EventLogHandlers:
                 if not params.get("follow"):
                     return {"revision": after}
                 await self._wait_for_index(after)
-            cursor, warning = await self._node.read_log(partial(_find_start, params))
+            cursor, warning = await self._node.read_log(partial(_find_start, params, after_time, now))
         feed = await self._node.read_log(partial(EventFeed, cursor))
         if not is_ahead:
             begun: rpc.RecordEvent = {"type": "begun", "after": cursor.last_index, "cursor": str(cursor)}
             await emit({**begun, "warning": warning} if warning else begun)
+        awaited_time = after_time if after_time is not None and after_time > now else None
         while True:
             records = await self._node.read_log(feed.read)
             for record in records:
-                item = json.loads(encode_record(record))
-                del item["crc"]
-                cursor = EventCursor(record.index, record.term, feed.cursor.cluster_id)
-                await emit({"type": "record", "record": item, "cursor": str(cursor)})
+                if awaited_time is not None and record.at > awaited_time:
+                    awaited_time = None
+                if awaited_time is None and (not types or record.event.type in types):
+                    item = json.loads(encode_record(record))
+                    del item["crc"]
+                    cursor = EventCursor(record.index, record.term, feed.cursor.cluster_id)
+                    await emit({"type": "record", "record": item, "cursor": str(cursor)})
+            if records and cursor != feed.cursor:  # A client that reconnects must not fall behind the retained log.
+                cursor = feed.cursor
+                await emit({"type": "skipped", "cursor": str(cursor)})
             if records:
                 continue
             if not params.get("follow"):
@@ -73,9 +85,30 @@ class EventLogHandlers:
             await self._node.wait_changed(1.0)
 
 
-def _find_start(params: rpc.EventsParams, log: EventLog, head: EventCursor) -> tuple[EventCursor, str | None]:
-    """Return the cursor for a request without one, and a warning if its index is ambiguous."""
+def _parse_time(text: str | None) -> datetime | None:
+    """Parse the parameter `after_time`. Raises UsageError."""
+    if text is None:
+        return None
+    with suppress(ValueError, OverflowError):
+        at = datetime.fromisoformat(text)
+        if at.tzinfo is not None:
+            return at.astimezone(UTC)
+    raise UsageError("after_time must be an RFC 3339 time with an offset")
+
+
+def _find_start(
+    params: rpc.EventsParams, after_time: datetime | None, now: datetime, log: EventLog, head: EventCursor
+) -> tuple[EventCursor, str | None]:
+    """Return the cursor for a request without one, and a warning if its index or time is ambiguous."""
     after = params.get("after")
+    if after is None and after_time is not None:
+        since = after_time + timedelta(microseconds=1) if after_time < now else after_time
+        boundary = locate_time(log, since, now)
+        index = log.first_index - 1 if boundary.last_index is None else boundary.last_index
+        if index >= head.last_index:
+            return head, boundary.doubt
+        term = log.term_at(index)
+        return EventCursor(index, head.term if term is None else term, head.cluster_id), boundary.doubt
     if after is None:
         if not params.get("whole"):
             return head, None

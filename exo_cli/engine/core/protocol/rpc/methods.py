@@ -609,21 +609,27 @@ class StateResult(ItemResult[JsonObject]):
 
 
 class EventsParams(Cursor, total=False):
-    """Start after `cursor`, or else after the index `after`, which is -1 for the beginning.
+    """Start after `cursor`, or else after the index `after` (-1 is the beginning) or the RFC 3339 `after_time`.
 
     The default is the latest record, or with `whole` the oldest retained. If a cursor's history was replaced, the
     stream fails with `cursor_expired`. Its details have the `shared_cursor` of the last shared record, if known.
+    With `types`, only the records with such an event are sent.
     """
 
     cursor: str | None
+    after_time: str | None
+    types: list[str] | None
     whole: bool
     follow: bool
 
 
 class RecordEvent(Cursor):
-    """`begun` with the starting index, then one `record` per committed record, as `exo schema Record` describes it."""
+    """`begun` with the starting index, then one `record` per committed record, as `exo schema Record` describes it.
 
-    type: Literal["begun", "record"]
+    `skipped` moves the cursor past records that the request's filters leave out.
+    """
+
+    type: Literal["begun", "record", "skipped"]
     record: NotRequired[JsonObject]
     cursor: NotRequired[str]
     warning: NotRequired[str]

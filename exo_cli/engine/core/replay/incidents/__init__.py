@@ -1,8 +1,8 @@
 """Correlate availability signals into incidents, in bounded memory.
 
 The tracker has an incident for each fault, with an outage for each instance that it affected. An outage lasts until
-that instance or its replacement is ready, or until the model is deleted. `root_cause` groups related incidents, and
-`recurrence` those that repeat.
+that instance or its replacement is ready, or until the model is deleted. `downtime` says when a whole model was down.
+`root_cause` groups related incidents, and `recurrence` those that repeat.
 """
 
 from exo_cli.engine.core.replay.incidents.faults import (

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final, Literal
 
 from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
@@ -13,6 +13,8 @@ from exo_cli.engine.core.replay.signals import Signal
 MAX_REQUESTS = 256
 # Smaller backward steps are the usual difference between the clocks of two masters.
 CLOCK_STEP_SECONDS = 2.0
+# A larger step is an incident of its own.
+CLOCK_JUMP = timedelta(seconds=10)
 # Faults of one kind are a pattern if they are at most this far apart.
 RECURRENCE_SECONDS = 6 * 3600.0
 # A fault is logged up to this long after it began, because it is detected by a timeout.
@@ -42,9 +44,11 @@ IncidentKind = Literal[
     "placement_pending",
     "placement_rejected",
     "placement_dropped",
+    "placement_lost",
     "download_failed",
     "request_migrated",
     "log_gap",
+    "clock_jumped",
     "files_damaged",
     "condition",
 ]
@@ -112,6 +116,7 @@ class InstanceInfo:
     """An instance's identity and availability. `interrupted` holds requests not yet attributed to an incident."""
 
     model_id: str
+    served_id: str
     path: str
     placement_id: str
     node_ids: tuple[str, ...]
@@ -128,7 +133,9 @@ class InstanceInfo:
     @classmethod
     def from_signal(cls, signal: Signal) -> "InstanceInfo":
         """Describe the instance that a signal introduces."""
-        return cls(signal.model_id, signal.path, signal.placement_id, signal.node_ids, signal.runner_ids)
+        return cls(
+            signal.model_id, signal.served_id, signal.path, signal.placement_id, signal.node_ids, signal.runner_ids
+        )
 
     @property
     def is_serving(self) -> bool:
@@ -138,23 +145,22 @@ class InstanceInfo:
 
 @dataclass(slots=True)
 class Outage:
-    """A period in which a model did not serve.
+    """A period in which one replica did not serve. Whether its model, `served_id`, was down is up to `downtime`.
 
     `instance_ids` holds the instance and its latest replacement, if any. A "pending" model will be rescheduled, and an
     "unplaced" one will not. A "superseded" outage outlasted its fault and continues in another incident. `blocker` is
-    the last reason that rescheduling had to wait. If only the target of a move failed, `serving_ids` has the nodes of
-    the original. If only an added placement failed, `replica_ids` has the instances that serve its model.
+    the last reason that rescheduling had to wait.
     """
 
     model_id: str
+    served_id: str
     placement_id: str
     instance_ids: list[str]
     node_ids: tuple[str, ...]
+    start: Position
     status: Literal["down", "pending", "unplaced", "recovered", "deleted", "superseded"] = "down"
     blocker: str = ""
     is_resumed: bool = False
-    serving_ids: tuple[str, ...] = ()
-    replica_ids: tuple[str, ...] = ()
     end: Position | None = None
 
     @property
@@ -278,12 +284,12 @@ class Incident:
         """Return the ends of the outages or faults that must be over before the incident is. None means ongoing."""
         if self.occurrences:  # A recurring incident is over when all of its occurrences are.
             return [occurrence.end for occurrence in self.occurrences]
-        outage_ends = [outage.end for outage in self.outages if self.runner_id or not outage.serving_ids]
+        outage_ends = [outage.end for outage in self.outages]
         if self.condition:  # If the root cause is a condition, such as packet loss, all conditions must clear too.
             return outage_ends + [fault.cleared for fault in self.faults if fault.condition]
         if outage_ends:  # Any other incident is over once its outages are, even if the fault itself persists.
             return outage_ends
-        return self._list_fault_ends()  # No model went down, so the faults themselves decide.
+        return self._list_fault_ends()  # No replica went down, so the faults themselves decide.
 
     def _list_fault_ends(self) -> list[Position | None]:
         """Return when the root cause and each of its consequences ended, leaving out conditions. None means ongoing."""

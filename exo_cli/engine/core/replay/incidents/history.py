@@ -101,14 +101,10 @@ class FaultHistory:
 
     def open_outage(self, incident: Incident, instance_id: str, instance: InstanceInfo) -> None:
         """Add an instance's outage to `incident`, with the requests that were interrupted or moved to a replica."""
-        outage = Outage(instance.model_id, instance.placement_id, [instance_id], instance.node_ids)
-        for other_id, other in self.instances.items():
-            if instance.was_ready or not other.is_serving:
-                continue
-            if other.placement_id == instance.placement_id:
-                outage.serving_ids = () if incident.node_id in other.node_ids else other.node_ids
-            elif other.model_id == instance.model_id and instance_id == instance.placement_id:
-                outage.replica_ids += (other_id,)
+        start = instance.down_since or incident.detected
+        outage = Outage(
+            instance.model_id, instance.served_id, instance.placement_id, [instance_id], instance.node_ids, start
+        )
         incident.outages.append(outage)
         if instance.deleted is not None:
             self.apply_deletion(outage, instance)

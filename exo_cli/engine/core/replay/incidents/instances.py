@@ -118,14 +118,8 @@ def on_instance_down(history: FaultHistory, signal: Signal, now: Position) -> No
     """Record when an instance stopped serving, and which requests it dropped. Blame any recent address change."""
     if (instance := history.instances.get(signal.instance_id)) is not None:
         instance.down_since = instance.down_since or now
-        _forget_replica(history, signal.instance_id)
         _open_outage_if_address_changed(history, signal.instance_id, instance, now)
     _record_interrupted_requests(history, signal, now)
-
-
-def _forget_replica(history: FaultHistory, instance_id: str) -> None:
-    for _, outage in history.list_open_outages():
-        outage.replica_ids = tuple(key for key in outage.replica_ids if key != instance_id)
 
 
 def _open_outage_if_address_changed(
@@ -199,7 +193,6 @@ def on_instance_deleted(history: FaultHistory, signal: Signal, now: Position) ->
     instance.delete_reason = reason
     instance.drained_node_id = signal.node_id
     instance.place_commands = signal.place_commands
-    _forget_replica(history, signal.instance_id)
     surviving_placement_ids = signal.placement_ids  # A placement that survives the deletion gets another instance.
     instance.is_rescheduled = instance.placement_id in surviving_placement_ids
     put_bounded(history.deleted_instances, signal.instance_id, instance, MAX_DELETED_INSTANCES)

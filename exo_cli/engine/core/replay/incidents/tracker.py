@@ -1,7 +1,7 @@
 """Dispatch availability signals to the code that tracks each kind of fault."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache
 from typing import Final
@@ -10,26 +10,38 @@ from pydantic import TypeAdapter
 
 from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.replay.incidents import conditions, instances, nodes
+from exo_cli.engine.core.replay.incidents.downtime import DowntimeHistory
 from exo_cli.engine.core.replay.incidents.faults import Incident, Position
 from exo_cli.engine.core.replay.incidents.history import FaultHistory
 from exo_cli.engine.core.replay.signals import Signal, SignalKind
+from exo_cli.engine.core.state import State
 
 
 @dataclass(slots=True)
 class IncidentTracker(FaultHistory):
-    """A fault history that follows a log's signals, and can be saved."""
+    """A fault history that follows a log's signals and its models' downtime, and can be saved."""
 
+    downtime: DowntimeHistory = field(default_factory=DowntimeHistory)
     last_at: datetime | None = None
     setback_seconds: float = 0.0
 
     def observe(self, signal: Signal, index: int, at: datetime | None) -> None:
-        """Pass the next signal to its handler, and add up the backward steps of the log's clock."""
+        """Pass the next signal to its handler."""
+        _HANDLERS[signal.kind](self, signal, self._advance_to(index, at))
+
+    def observe_state(self, state: State, at: datetime | None) -> None:
+        """Update the models' downtime from the state after a record or snapshot."""
+        self.downtime.observe(state, self._advance_to(state.index, at))
+        self.downtime.trim(outage for incident in self.incidents for outage in incident.outages)
+
+    def _advance_to(self, index: int, at: datetime | None) -> Position:
+        """Return a record's position, and add up the backward steps of the log's clock."""
         if at is not None:
             at = at.replace(tzinfo=UTC) if at.tzinfo is None else at
             if self.last_at is not None and at < self.last_at:
                 self.setback_seconds += (self.last_at - at).total_seconds()
             self.last_at = at
-        _HANDLERS[signal.kind](self, signal, Position(index, at, self.setback_seconds))
+        return Position(index, at, self.setback_seconds)
 
     def dump(self) -> bytes:
         """Serialize the tracker for `load`."""
@@ -61,8 +73,14 @@ def _on_snapshot(history: FaultHistory, signal: Signal, now: Position) -> None:
     conditions.on_snapshot(history, signal, now)
 
 
+def _on_clock_set_back(history: FaultHistory, signal: Signal, now: Position) -> None:
+    note = "the times of the records before or after the jump are wrong"
+    history.add_incident(Incident("clock_jumped", "other", now, signal.node_id, signal.detail, cleared=now, note=note))
+
+
 _HANDLERS: Final[Mapping[SignalKind, Callable[[FaultHistory, Signal, Position], None]]] = {
     "snapshot": _on_snapshot,
+    "clock_set_back": _on_clock_set_back,
     "node_reported": nodes.on_node_reported,
     "node_lost": nodes.on_node_lost,
     "node_refused": nodes.on_node_refused,
