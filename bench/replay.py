@@ -1,11 +1,10 @@
-"""Benchmark replay: throughput, scaling with runner count, and memory and query time at a million events."""
+"""Benchmark replay: throughput, scaling with runner count, memory at a million events, and the cost of queries."""
 
 import os
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
 from itertools import count
 from pathlib import Path
@@ -29,6 +28,7 @@ from exo_cli.engine.replay import replay
 
 EVENTS = 100_000
 LONG_LOG_EVENTS, SHORT_LOG_EVENTS = 1_000_000, 10_000
+QUERIED_LOG_EVENTS = 300_000
 SINGLE_SEGMENT = LogLimits(segment_bytes=1 << 40)
 STARTUP_STATUSES: tuple[RunnerStatus, ...] = (
     RunnerIdle(),
@@ -159,41 +159,27 @@ def measure_memory_scaling(directory: Path) -> Iterator[Measurement]:
 
 
 def measure_queries(directory: Path) -> Iterator[Measurement]:
-    """Measure query latency on a million events: without a sidecar index, while building it, and with it."""
-    log_dir = str(directory / "long")
-    for segment in (directory / "long").iterdir():
-        os.utime(segment, (0, 0))  # a recently modified log gets no sidecar
-    # A target index forces a single-process fold.
-    serial_seconds = time_call(lambda: replay(log_dir, at=LONG_LOG_EVENTS - 1))
-    yield Measurement("serial fold of 1 M events", serial_seconds, unit="s")
-    parallel_seconds = time_call(lambda: replay(log_dir))
-    yield Measurement("parallel fold of 1 M events", parallel_seconds, unit="s")
-    if (os.cpu_count() or 1) > 1:
-        yield Measurement("serial / parallel", serial_seconds / parallel_seconds, 1.5)
-    yield Measurement("--check of 1 M events", time_call(lambda: replay(log_dir, check=True)), unit="s")
-    item = replay(log_dir, at=LONG_LOG_EVENTS // 2)["item"]
-    assert isinstance(item, dict)
-    runner = next(iter(item["state"]["runners"]))
+    """Compare the CPU time of queries on 300,000 records with that of a replay without an index."""
+    log_dir = write_segments(directory / "queried", generate_events(QUERIED_LOG_EVENTS))
 
-    def time_query(*args: str) -> float:
-        command = [sys.executable, "-m", "exo_cli", "replay", log_dir, *args]
-        environment = {**os.environ, "EXO_HOME": str(directory / "home")}
-        return time_call(lambda: subprocess.run(command, check=True, capture_output=True, env=environment))
+    def time_query(home: str, *args: str) -> float:
+        command = [sys.executable, "-m", "exo_cli", "replay", str(log_dir), *args]
+        before = os.times()
+        subprocess.run(command, check=True, capture_output=True, env={**os.environ, "EXO_HOME": str(directory / home)})
+        after = os.times()
+        return after.children_user + after.children_system - before.children_user - before.children_system
 
-    yield Measurement("first query, building the sidecar", time_query("--at", "5"), unit="s")
-    queries = {"--at": ("--at", str(LONG_LOG_EVENTS // 2)), "--explain": ("--explain", runner)}
-    queries["--why"] = ("--at", str(LONG_LOG_EVENTS // 2), "--why", runner)
+    replay_seconds = time_query("first")
+    yield Measurement("first replay of 300,000 records, CPU", replay_seconds, unit="s")
+    yield Measurement("first --why / first replay", time_query("second", "--why", "tiny") / replay_seconds, 1.2, False)
+    since = START_TIME + timedelta(milliseconds=200 * QUERIED_LOG_EVENTS) - timedelta(minutes=10)
+    queries = {
+        "--why": ("--why", "tiny"),
+        "--at": ("--at", str(QUERIED_LOG_EVENTS // 2)),
+        "--from 10 minutes before the end": ("--from", since.isoformat()),
+    }
     for name, args in queries.items():
-        yield Measurement(
-            f"{name} with the sidecar, whole process", min(time_query(*args) for _ in range(3)), 1, False, unit="s"
-        )
-
-
-def time_call(work: Callable[[], object]) -> float:
-    """Return the wall time of a call in seconds."""
-    start = time.monotonic()
-    work()
-    return time.monotonic() - start
+        yield Measurement(f"later {name} / first replay", time_query("first", *args) / replay_seconds, 0.35, False)
 
 
 def run() -> list[Measurement]:

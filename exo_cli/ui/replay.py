@@ -84,6 +84,7 @@ MAX_VALUE_CHARS = 300
 # Collapse a sequence of up to MAX_PERIOD events that repeats at least MIN_REPEATS times.
 MIN_REPEATS, MAX_PERIOD = 3, 8
 MAX_UNREADY_LISTED = 3
+MAX_WAITING_LISTED = 2
 _NUMBER = re.compile(r"(?<![\w-])[0-9]+(?![\w-])")
 
 
@@ -307,6 +308,16 @@ def format_planner_reasons(reasons: Sequence[Reason]) -> list[str]:
         else:
             lines.append(f"  {_describe_next_action(reason['rules'])}")
     return [sanitize(line) for line in lines]
+
+
+def format_waiting_runners(reasons: Sequence[Reason]) -> Iterator[str]:
+    """Yield one line for each of the first runners that are not serving, with its next action or blocker."""
+    from exo_cli.engine.core.runners import SERVING  # Imported lazily, because it loads pydantic.
+
+    waiting = [reason for reason in reasons if reason["status"] not in SERVING]
+    for reason in waiting[:MAX_WAITING_LISTED]:
+        action = "deadlock" if reason["stuck"] else _describe_next_action(reason["rules"])
+        yield sanitize(f"{reason['runner_id']} on {reason['node_id']}: {action}")
 
 
 def _describe_next_action(rules: Sequence[Rule]) -> str:

@@ -1,27 +1,35 @@
 """Format the incidents and causes that `exo replay` reports."""
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Final
 
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
-from exo_cli.engine.core.replay.reports import Cause, Consequence, Incident
+from exo_cli.engine.core.replay.reports import Cause, Consequence, Downtime, Incident
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import truncate
 
 MAX_LISTED = 20
 MAX_CONSEQUENCES_LISTED = 5
 MAX_RELATED_LISTED = 3
+MAX_BRIEF_CAUSES = 3
+MAX_BRIEF_INCIDENTS = 2
 _REMEDY_ROWS: Final = ("effect", "advice", "remedy")
 
 
 def format_incident_list(
-    incidents: Sequence[Incident], n_omitted: int = 0, limit: int = MAX_LISTED, *, brief_columns: int | None = None
+    incidents: Sequence[Incident],
+    n_omitted: int = 0,
+    limit: int = MAX_LISTED,
+    *,
+    brief_columns: int | None = None,
+    max_remedies: int = MAX_LISTED,
 ) -> Iterator[str]:
     """List up to `limit` incidents under a heading, preferring ongoing and recent ones. Ends with a blank line.
 
-    With `brief_columns`, each takes two lines of that width, and the remedies follow the list.
+    With `brief_columns`, each takes two lines of that width, and the last `max_remedies` remedies follow the list.
     """
     if not incidents:
         return
@@ -34,22 +42,24 @@ def format_incident_list(
     ranked_indexes = sorted(range(len(incidents)), key=lambda index: (incidents[index]["status"] == "ongoing", index))
     shown = [incidents[index] for index in sorted(ranked_indexes[-limit:])]
     if brief_columns is not None:
-        yield from _format_briefly(shown, brief_columns)
+        yield from _format_briefly(shown, brief_columns, max_remedies)
         return
     for incident in shown:
         yield from map(sanitize, _format_incident(incident))
         yield ""
 
 
-def _format_briefly(incidents: Sequence[Incident], columns: int) -> Iterator[str]:
+def _format_briefly(incidents: Sequence[Incident], columns: int, max_remedies: int) -> Iterator[str]:
     for incident in incidents:
         start = re.sub(r"^\d+-(.+)T(\d+:\d+).*", r"\1 \2", format_start(incident))
         outcome = format_outcome(incident, "  [{}]")
         yield truncate(sanitize(f"{start}  {format_title(incident)}"), max(20, columns - len(outcome))) + outcome
         yield truncate(sanitize(f"  {incident['cause']}"), columns)
     yield ""
-    for incident in incidents:
-        if incident["remedy"]:
+    with_remedy = [incident for incident in incidents if incident["remedy"]]
+    urgent = sorted(with_remedy, key=lambda incident: incident["status"] == "ongoing")[-max_remedies:]
+    for incident in with_remedy:
+        if incident in urgent:
             yield sanitize(format_title(incident))
             yield from (sanitize(f"  {label}: {incident[label]}") for label in _REMEDY_ROWS if incident[label])
             yield ""
@@ -159,17 +169,50 @@ def format_outcome(incident: Incident, template: str = "{}") -> str:
     return template.format(f"recovered after {format_elapsed(incident['recovery_seconds'])}")
 
 
-def format_causes(causes: Sequence[Cause]) -> Iterator[str]:
-    """Yield the answer to `--why`: a line with each instance's or host's status and cause, then related incidents."""
-    incidents: list[Incident] = []
-    for cause in causes:
+def format_causes(
+    causes: Sequence[Cause], downtime: Sequence[Downtime], *, brief_columns: int | None = None
+) -> Iterator[str]:
+    """Yield the answer to `--why`: each instance's or host's status and cause, the downtime, and related incidents.
+
+    With `brief_columns`, the answer is cut to fit a screen of that width, and lists ready instances only if all are.
+    """
+    shown = causes
+    if brief_columns is not None:
+        unready = [cause for cause in causes if cause["status"] != "ready"]
+        shown = (unready or causes)[:MAX_BRIEF_CAUSES]
+    for cause in shown:
         hosts = ", ".join(cause["hosts"])
         subject = " on ".join(filter(None, (cause["model"], hosts)))
         verb = "was" if cause["status"] == "deleted" else "is"
         yield sanitize(f"{subject} ({cause['id']}) {verb} {cause['status']}: {cause['cause']}")
-        incidents += [incident for incident in cause["incidents"] if incident not in incidents]
+    if statuses := Counter(cause["status"] for cause in causes if cause not in shown):
+        yield f"and {statuses.total()} more: {', '.join(f'{count} {status}' for status, count in statuses.items())}"
+    for model in dict.fromkeys(cause["model"] for cause in shown):
+        if periods := [period for period in downtime if period["model"] == model]:
+            yield sanitize(_format_downtime(periods[-1]))
     yield ""
-    yield from format_related_incidents(incidents)
+    yield from _format_incidents_of_causes(causes, brief_columns)
+
+
+def _format_incidents_of_causes(causes: Sequence[Cause], brief_columns: int | None) -> Iterator[str]:
+    incidents: list[Incident] = []
+    for cause in causes:
+        incidents += [incident for incident in cause["incidents"] if incident not in incidents]
+    incidents.sort(key=lambda incident: (incident["since_index"] is None, incident["since_index"]))
+    limit = MAX_LISTED if brief_columns is None else MAX_BRIEF_INCIDENTS
+    related: list[Incident] = [{**incident, "next": ""} for incident in incidents]
+    if brief_columns is not None:
+        related = [{**incident, "effect": ""} for incident in related]  # The lines above have said that.
+    yield from format_incident_list(related, limit=limit, brief_columns=brief_columns, max_remedies=1)
+
+
+def _format_downtime(period: Downtime) -> str:
+    start = _format_position(period["at"], period["since_index"])
+    if period["status"] == "ongoing":
+        return f"{period['model']} has been down since {start}"
+    if period["seconds"] is None:
+        return f"{period['model']} was last down from {start} to record {period['until_index']}"
+    return f"{period['model']} was last down at {start}, for {format_elapsed(period['seconds'])}"
 
 
 def format_related_incidents(incidents: Sequence[Incident]) -> Iterator[str]:

@@ -126,18 +126,19 @@ RECORDS = [
 EVENT_FRAMES = [
     {"type": "begun", "after": -1},
     *({"type": "record", "record": record, "cursor": record["cursor"]} for record in RECORDS),
+    {"type": "skipped", "cursor": "2:1:c"},
 ]
 
 
-def test_events_prints_filtered_json_lines(exo, node):
+def test_events_prints_json_lines_and_leaves_filters_to_the_node(exo, node):
     requests = node(events=reply_with_events(*EVENT_FRAMES, outcome={})).requests
     assert [json.loads(line) for line in exo("events").out.splitlines()] == RECORDS
-    assert [json.loads(line) for line in exo("events", "--type", "NodeJoined").out.splitlines()] == RECORDS[:1]
+    exo("events", "--type", "NodeJoined", "--after", "2026-01-01T12:00:00Z")
     exo("events", "--follow")
     exo("events", "--follow", "--after", "5")
     assert [request["params"] for request in requests] == [
         {"follow": False, "whole": True},
-        {"follow": False, "whole": True},
+        {"follow": False, "whole": False, "after_time": "2026-01-01T12:00:00+00:00", "types": ["NodeJoined"]},
         {"follow": True, "whole": False},
         {"follow": True, "after": 5, "whole": False},
     ]

@@ -127,13 +127,20 @@ def print_incidents(args: ReplayArgs, item: Diagnosis) -> None:
 
 
 def _print_causes(args: ReplayArgs, item: Replay, names: Names) -> None:
-    """Print the answer to --why: the causes, then the reasons of each node's planner."""
-    cause_lines = list(replay_incidents.format_causes(item["causes"]))
-    if not item["why"]:
-        cause_lines = cause_lines[:-1]  # Nothing follows, so drop the final blank line.
+    """Print the answer to --why on one screen, or with --verbose in full and with the rules of each node's planner."""
+    console = args.host.console
     for reason in item["why"]:
         reason["node_id"] = names.format_host(reason["node_id"])
-    args.print_lines(cause_lines, ui_replay.format_planner_reasons(item["why"]))
+    columns = None if console.verbose else console.columns or sys.maxsize
+    lines = list(replay_incidents.format_causes(item["causes"], item["downtime"], brief_columns=columns))
+    if not console.verbose:
+        lines += ui_replay.format_waiting_runners(item["why"])
+        lines.append("--verbose shows every instance, the incidents in full and the planner's rules")
+    elif item["why"]:
+        lines += ui_replay.format_planner_reasons(item["why"])
+    else:
+        lines.pop()  # Nothing follows, so drop the final blank line.
+    args.print_lines(lines)
 
 
 def _print_query_results(args: ReplayArgs, item: Replay, names: Names) -> None:

@@ -55,10 +55,8 @@ def replay(
     """
     query = query or ReplayQuery()
     at = query.resolve_indexes(path, at)
-    if isinstance(at, str) and not is_pipe(path):
-        boundary = locate_end(path, parse_timestamp(at), warn)
-        if boundary.last_index is not None:
-            at = None if boundary.is_last else boundary.last_index
+    if isinstance(at, str):
+        at = _resolve_time(path, at, warn)
     skip_policy = SkipPolicy(skip_bad, skip_unknown)
     # Timelines and entity histories (`explain`) include findings, so they need the invariant checks too.
     needs_checks = check or query.timeline or query.explain is not None
@@ -85,6 +83,19 @@ def replay(
     if source.remote is not None:  # The log came from a running upstream server.
         _add_upstream_differences(result, fold, source.remote)
     return result
+
+
+def _resolve_time(path: str, at: str, warn: Warn) -> int | str | None:
+    """Return the index of the last record up to a time, or None if that is the whole log.
+
+    Return the time itself, for the fold to watch, if the log is a pipe or begins later.
+    """
+    if is_pipe(path):
+        return at
+    boundary = locate_end(path, parse_timestamp(at), warn)
+    if boundary.last_index is None:
+        return at
+    return None if boundary.is_last else boundary.last_index
 
 
 def _check_stop_point(path: str, fold: LogFold, *, exact_index: int | None, max_index: int | None) -> None:

@@ -125,6 +125,7 @@ def _match_runners(fold: LogFold, names: Names, query: str, node: str) -> dict[s
             if not is_on_node:
                 continue
             entities = [("instance", instance_id), ("runner", runner_id), ("node", node_id), ("model", info.model_id)]
+            entities.append(("model", info.served_id))
             ids_and_names = [entity_id for _, entity_id in entities]
             ids_and_names += [names.format_host(node_id), shorten_model_name(info.model_id)]
             if any(names.matches(query, entity) for entity in entities):
@@ -220,7 +221,7 @@ def _make_cause(
 ) -> Cause:
     return {
         "id": instance_id,
-        "model": shorten_model_name(info.model_id),
+        "model": shorten_model_name(info.served_id),
         "hosts": [names.format_host(node_id) for node_id in info.node_ids],
         "status": status,
         "cause": names.substitute(explanation),

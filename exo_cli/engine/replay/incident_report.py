@@ -352,7 +352,7 @@ def _iter_effects(incident: Incident, fold: LogFold) -> Iterator[str]:
     """Yield the clauses that say what an incident did to models, requests and nodes, and how it ended."""
     if incident.note:
         yield incident.note
-    yield from dict.fromkeys(_describe_outage(outage, fold) for outage in incident.outages)
+    yield from _describe_outages(incident.outages, fold)
     if models := ", ".join(_list_impaired_models(incident)):
         verb = "affects" if incident.end is None else "affected"
         yield f"it {verb} {models}"
@@ -418,22 +418,33 @@ def _measure_seconds(start: Position, end: Position | None) -> float | None:
     return end.seconds_since(start)
 
 
-def _describe_outage(outage: Outage, fold: LogFold) -> str:
-    """Say in one clause whether an outage's model was down, and what became of the replica."""
-    model = outage.served_id
-    replica = f"its replica {outage.instance_ids[0]}"
-    outcome = _describe_outcome(outage, fold)
+def _describe_outages(outages: Sequence[Outage], fold: LogFold) -> Iterator[str]:
+    """Yield clauses that say whether each outage's model was down, and what became of the replicas."""
+    replica_ids: dict[tuple[str, str | None, str], list[str]] = {}
+    for outage in outages:
+        key = outage.served_id, _describe_availability(outage, fold), _describe_outcome(outage, fold)
+        replica_ids.setdefault(key, []).append(outage.instance_ids[0])
+    for (model, availability, outcome), ids in replica_ids.items():
+        if availability is None:
+            yield f"{model} {outcome}"
+        else:
+            replicas = f"its replica {ids[0]}" if len(ids) == 1 else f"each of {len(ids)} replicas"
+            yield f"{model} {availability} {replicas} {outcome}"
+
+
+def _describe_availability(outage: Outage, fold: LogFold) -> str | None:
+    """Say how a model fared during a replica's outage, up to a conjunction. Return None if it shared that outage."""
     periods = [downtime for downtime in fold.incidents.downtime.list_all() if downtime.overlaps(outage)]
     if not periods:
-        return f"{model} kept serving, but {replica} {outcome}"
+        return "kept serving, but"
     first, last = periods[0], periods[-1]
     began_later = first.start.index > outage.start.index
     has_ended_sooner = last.has_recovered and last.end and (outage.end is None or last.end.index < outage.end.index)
     if last.end is None or not (began_later or has_ended_sooner):
-        return f"{model} {outcome}"
+        return None
     seconds = _measure_seconds(first.start, first.end)
     length = f"for {format_elapsed(seconds)}" if len(periods) == 1 and seconds is not None else "for part of the time"
-    return f"{model} was down {length}, and {replica} {outcome}"
+    return f"was down {length}, and"
 
 
 def _describe_outcome(outage: Outage, fold: LogFold) -> str:

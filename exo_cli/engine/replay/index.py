@@ -109,8 +109,9 @@ class Sidecar:
         for boundary in self._boundaries:
             for entry in entries:
                 yield entry
-                is_line = type(entry) is ScannedLine
-                if is_line and entry.offset + entry.size == boundary.offset and entry.path == boundary.path:
+                if type(entry) is not ScannedLine:
+                    continue
+                if entry.offset + entry.size == boundary.offset and entry.path == boundary.path:
                     self._save(fold, boundary, entry.number)
                     break
         yield from entries

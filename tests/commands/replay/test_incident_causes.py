@@ -488,7 +488,8 @@ def test_no_symptom_precedes_its_cause(faults):
 
 
 def test_backward_clock_step_leaves_the_duration_unknown():
-    [incident] = replay(*SERVING, *LOSS, -3560, join("n-b"), *BACK)
+    incident, jump = replay(*SERVING, *LOSS, -3560, join("n-b"), *BACK)
+    assert (jump["kind"], jump["host"]) == ("clock_jumped", "studio")
     assert (incident["status"], incident["recovery_seconds"]) == (RECOVERED, None)
     assert "the clock was set back" in incident["effect"]
     assert "0.0 s" not in "".join(format_incident_list([incident]))

@@ -34,8 +34,9 @@ def test_explain_prints_trace_and_final_status(exo):
 
 
 def test_why_names_the_blocking_runner(exo):
-    out = exo("replay", STALE, "--at", "33", "--why", "runner-8e81973e0becd7b0").out
-    assert f"warm up                waits for {RUNNER} on node" in out
+    query = ("replay", STALE, "--at", "33", "--why", "runner-8e81973e0becd7b0")
+    assert f": waits for {RUNNER} on node" in exo(*query).out
+    assert f"warm up                waits for {RUNNER} on node" in exo(*query, "--verbose").out
     outcome = exo("replay", STALE, "--why", RUNNER)
     assert outcome.code == 0
     assert "was deleted" in outcome.out.splitlines()[0]

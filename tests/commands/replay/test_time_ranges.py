@@ -2,13 +2,18 @@
 
 import json
 import time
-from datetime import datetime
+from datetime import datetime, timedelta
+from pathlib import Path
 
 import pytest
 
-from bench.synthetic_logs import write_segments
+from bench.synthetic_logs import START_TIME, encode_segment_header, write_segments
 from exo_cli.cmdutil import log_position
-from tests.commands.replay.test_incidents import FAILOVER, RECORDINGS
+from exo_cli.engine.core import events
+from exo_cli.engine.core.protocol.log_format import encode_record
+from exo_cli.engine.core.state import State
+from exo_cli.engine.replay import replay
+from tests.commands.replay.test_incidents import CRASH, FAILOVER, RECORDINGS, SERVING
 
 
 @pytest.fixture
@@ -58,3 +63,55 @@ def test_empty_or_invalid_range_is_reported(exo, log, options, code, message):
 
 def test_upstream_log_has_no_times(exo):
     assert "no timestamps" in exo("replay", str(RECORDINGS / "clean.bin"), "--events", "--from", "10m").err
+
+
+YEARS = 2 * 365 * 86400
+JUMPS = {"ahead": 50 * YEARS, "an hour ahead": 3600, "reset": -25 * YEARS}
+
+
+def write_jumping_log(path, jump_seconds):
+    """Records are 100 s apart, and the 8th and 9th have a wrong clock. A runner crashes in the 11th."""
+    idle = events.TaskDeleted(task_id="t-none")
+    lines = [encode_segment_header(State())]
+    for index, event in enumerate([*SERVING, idle, idle, idle, CRASH]):
+        at = START_TIME + timedelta(seconds=100 * index + (jump_seconds if index in {7, 8} else 0))
+        lines.append(encode_record(events.Record(index=index, term=1, at=at, by=events.By(node="n-a"), event=event)))
+    path.write_bytes(b"".join(lines))
+    return str(path)
+
+
+@pytest.mark.parametrize("jump", JUMPS)
+@pytest.mark.parametrize("options", ["--to 1s", "--at 1s", "--from 2026-01-01T00:10:50Z --to 2026-01-01T00:20:00Z"])
+def test_clock_jump_is_named_and_hides_no_incident(exo, tmp_path, jump, options):
+    log = write_jumping_log(tmp_path / "log", JUMPS[jump])
+    incidents = json.loads(exo("replay", log, "-o", "json", *options.split()).out)["item"]["incidents"]
+    assert [item["kind"] for item in incidents] == ["clock_jumped", "runner_crashed"]
+
+
+@pytest.mark.parametrize(
+    ("jump", "option", "seconds", "first", "last", "is_in_doubt"),
+    [
+        ("ahead", "--to", 450, 0, 4, False),
+        ("ahead", "--to", 750, 0, 8, True),
+        ("ahead", "--to", 950, 0, 9, False),
+        ("ahead", "--from", 750, 7, 10, True),
+        ("ahead", "--from", 950, 10, 10, False),
+        ("an hour ahead", "--to", 750, 0, 8, True),
+        ("an hour ahead", "--from", 950, 7, 10, True),
+        ("reset", "--to", 450, 0, 4, False),
+        ("reset", "--to", 750, 0, 8, False),
+        ("reset", "--from", 750, 7, 10, True),
+        ("reset", "--from", 950, 10, 10, False),
+    ],
+)
+def test_range_has_every_record_that_may_lie_in_it(exo, tmp_path, jump, option, seconds, first, last, is_in_doubt):
+    at = (START_TIME + timedelta(seconds=seconds)).isoformat()
+    outcome = exo("replay", write_jumping_log(tmp_path / "log", JUMPS[jump]), "--events", "-o", "jsonl", option, at)
+    assert [json.loads(line)["index"] for line in outcome.out.splitlines()] == list(range(first, last + 1))
+    assert ("too many records" in outcome.err) == is_in_doubt
+
+
+def test_jump_into_the_future_does_not_end_a_piped_log(tmp_path, monkeypatch):
+    with Path(write_jumping_log(tmp_path / "log", JUMPS["ahead"])).open() as stream:
+        monkeypatch.setattr("sys.stdin", stream)
+        assert replay("-", at="2026-01-01T00:15:50Z")["revision"] == 9

@@ -38,7 +38,6 @@ class EventLogHandlers:
         if after is not None and after < -1:
             raise UsageError("after must be a record index or -1")
         after_time = _parse_time(params.get("after_time"))
-        types = params.get("types")
         now = self._node.now().at
 
         is_ahead = False
@@ -60,6 +59,14 @@ class EventLogHandlers:
             begun: rpc.RecordEvent = {"type": "begun", "after": cursor.last_index, "cursor": str(cursor)}
             await emit({**begun, "warning": warning} if warning else begun)
         awaited_time = after_time if after_time is not None and after_time > now else None
+        return await self._stream(feed, params, awaited_time, emit)
+
+    async def _stream(
+        self, feed: EventFeed, params: rpc.EventsParams, awaited_time: datetime | None, emit: rpc.Emit[rpc.RecordEvent]
+    ) -> rpc.Revision:
+        """Emit a feed's records of the requested types, from the first that is later than any `awaited_time`."""
+        types = params.get("types")
+        cursor = feed.cursor
         while True:
             records = await self._node.read_log(feed.read)
             for record in records:

@@ -1,12 +1,13 @@
 """Streaming committed records to clients, from any index and without gaps."""
 
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
 import trio
 
 from exo_cli.engine.core.errors import BadDataError, ConflictError, NotFoundError, UsageError
-from exo_cli.engine.core.events import TaskDeleted
+from exo_cli.engine.core.events import NodeTimedOut, TaskDeleted
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.log.disk import DiskLog
@@ -17,6 +18,7 @@ from exo_cli.engine.rpc.handlers.event_log import EventLogHandlers
 from tests.support.builders import make_record, make_state
 
 BASE_INDEX = 4
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 
 class FakeNode:
@@ -37,6 +39,18 @@ class FakeNode:
             [make_record(TaskDeleted(task_id=f"t-{index}"), index) for index in range(first, first + count)]
         )
         self.state.index = self.log.last_index - 1
+
+    def append_at(self, ages_seconds):
+        """Append and apply a record of each age. Return the index of the first."""
+        first = self.log.last_index + 1
+        records = [make_record(TaskDeleted(task_id=f"t-{first + n}"), first + n) for n in range(len(ages_seconds))]
+        times = [NOW - timedelta(seconds=age) for age in ages_seconds]
+        self.log.append([record.model_copy(update={"at": at}) for record, at in zip(records, times, strict=True)])
+        self.state.index = self.log.last_index
+        return first
+
+    def now(self):
+        return SimpleNamespace(at=NOW)
 
     async def wait_changed(self, _seconds):
         if not self.batches:
@@ -70,7 +84,8 @@ async def collect_events(node, **params):
 
     with trio.CancelScope() as node.cancel_scope:
         await EventLogHandlers(node).events(params, emit)
-    start, *records = events
+    node.cursor = events[-1].get("cursor")
+    start, *records = [event for event in events if event["type"] != "skipped"]
     assert start["type"] == "begun"
     node.warning = start.get("warning")
     assert [item["record"]["event"]["task_id"] for item in records] == [
@@ -82,6 +97,48 @@ async def collect_events(node, **params):
 async def test_committed_records_are_emitted_once(node):
     assert await collect_events(node, after=BASE_INDEX) == (4, [5, 6])
     assert await collect_events(node) == (6, [])
+
+
+def ago(seconds):
+    return (NOW - timedelta(seconds=seconds)).isoformat()
+
+
+async def test_time_is_found_without_reading_the_log(node, monkeypatch):
+    first = node.append_at(range(3000, 0, -1))
+    batches, read = [], node.log.read
+    monkeypatch.setattr(
+        node.log, "read", lambda *args, **options: batches.append(read(*args, **options)) or batches[-1]
+    )
+    assert await collect_events(node, after_time=ago(3)) == (first + 2997, [first + 2998, first + 2999])
+    assert sum(map(len, batches)) < 300
+    assert node.warning is None
+    for age in (1, 64, 65, 1500, 3000):
+        assert (await collect_events(node, after_time=ago(age)))[1] == list(range(first + 3001 - age, first + 3000))
+    assert (await collect_events(node, after_time="2000-01-01T00:00:00Z"))[0] == BASE_INDEX
+
+
+@pytest.mark.parametrize("jump_seconds", [-(10**8), 10**9], ids=["ahead", "reset"])
+async def test_clock_jump_hides_no_event(node, jump_seconds):
+    first = node.append_at([*range(400, 300, -1), *[jump_seconds] * 5, *range(200, 0, -1)])
+    assert (await collect_events(node, after_time=ago(350)))[1] == list(range(first + 51, first + 305))
+    assert (await collect_events(node, after_time=ago(250)))[1] == list(range(first + 100, first + 305))
+    assert "too many records" in node.warning
+    assert (await collect_events(node, after_time=ago(3)))[1] == [first + 303, first + 304]
+    assert node.warning is None
+
+
+async def test_follower_waits_for_a_future_time(node):
+    node.batches = [2]
+    assert (await collect_events(node, after_time=ago(-60), follow=True))[1] == []
+    with pytest.raises(UsageError, match="RFC 3339"):
+        await collect_events(node, after_time="12:00")
+
+
+async def test_cursor_advances_past_filtered_records(node):
+    node.log.append([make_record(NodeTimedOut(node_id="b"), 8)])
+    node.state.index = 8
+    assert await collect_events(node, after=5, types=["TaskDeleted"]) == (5, [6, 7])
+    assert node.cursor == "8:1:c"
 
 
 async def test_follow_emits_new_records(node):
