@@ -8,8 +8,7 @@ The record uses none of replay's code. It has two sources, both keyed by the log
 
 from typing import TYPE_CHECKING
 
-from exo_cli.engine.core.events import DeleteReason
-from exo_cli.engine.core.protocol.log_format import decode_line
+from exo_cli.engine.core.events import DeleteReason, Record
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.state import State
 from exo_cli.engine.replay.incident_report import describe_downtime
@@ -74,6 +73,9 @@ def _find_down_models(state: State, ready_runner_ids: set[str]) -> set[str]:
         target.setdefault(instance.served_card.model_id, []).append(works and not _is_cut(state, instance))
     for pending in state.pending_placements.values():
         answers.setdefault(pending.instance.served_card.model_id, [])
+    for model_id, declaration in state.declarations.items():
+        if declaration.rollout.unplaced_ids and not declaration.rollout.error_message:
+            answers.setdefault(model_id, [])
     for model_id in {ending.model_id for ending in state.endings.values()}:
         ending = state.latest_tombstone(model_id)
         if state.ended_placements.get(ending.placement_id) is DeleteReason.NODE_LOST:
@@ -96,10 +98,9 @@ def _is_cut(state: State, instance) -> bool:
     return False
 
 
-def check_downtime(world: "World", lines: list[bytes]) -> None:
+def check_downtime(world: "World", records: list[Record]) -> None:
     """Check that replaying a history, from its first record, gives the downtime that the simulator recorded."""
     fold = LogFold()
-    records = [decode_line(line) for line in lines]
     for record in records:
         fold.feed(record)
     periods = describe_downtime(fold, "-")

@@ -45,8 +45,6 @@ def check_all(world: World, clients: Clients) -> None:
     check_instances_settled(world, clients)
     check_no_pending_work(world)
     check_conditions_cleared(world)
-    master = next(node for node in world.nodes.values() if node.replica.is_master)
-    check_downtime(world, reconstruct_log(world, master))
     if paused := {chat.name: chat.waiting_for for chat in clients.chats if chat.waiting_for}:
         world.fail(f"requests neither resumed nor failed: {paused}")
 
@@ -67,6 +65,7 @@ def check_logs_converged(world: World) -> list[Event]:
     if len(masters) != 1:
         world.fail(f"expected one master, got {[member.name for member in masters]}")
     records = [decode_line(line) for line in reconstruct_log(world, masters[0])]
+    check_downtime(world, records)
     state, events, term = State(), list[Event](), 0
     streaks = FailureStreaks(findings := Findings())
     for index, record in enumerate(records):

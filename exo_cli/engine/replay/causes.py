@@ -11,6 +11,7 @@ from exo_cli.engine.core.desired_state import placement_instances
 from exo_cli.engine.core.events import DeleteReason, DownloadKind
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
+from exo_cli.engine.core.protocol.rollout_json import rollout_faults
 from exo_cli.engine.core.protocol.rpc import Reason
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import InstanceInfo
@@ -71,12 +72,28 @@ def explain_causes(
         status, explanation = _explain_deleted(fold, instance_id, info, incidents)
         causes.append(_make_cause(instance_id, info, names, incidents, status=status, explanation=explanation))
 
+    if not node:
+        causes += _explain_rollouts(fold, query, names, incidents)
     if not node and not any(cause["id"] in fold.state.instances for cause in causes):
         causes += _explain_dropped(query, names, incidents)
     if causes or node:  # A question that is limited to a node is only about instances.
         return causes, verdicts
     node_ids = [node_id for node_id in names.hosts if names.matches(query, ("node", node_id))]
     return [_make_host_cause(node_id, fold, names, incidents) for node_id in node_ids], verdicts
+
+
+def _explain_rollouts(fold: LogFold, query: str, names: Names, incidents: Sequence[Incident]) -> Iterator[Cause]:
+    """Explain the unfinished rollout of a matching model, which may have no instance yet."""
+    for fault in rollout_faults(fold.state):
+        if names.matches(query, ("model", fault["id"])):
+            yield {
+                "id": fold.state.declarations[fault["id"]].declaration_id,
+                "model": shorten_model_name(fault["id"]),
+                "hosts": [],
+                "status": "not as declared",
+                "cause": names.substitute(fault["what"]),
+                "incidents": [each for each in incidents if incident_mentions(each, fault["id"])],
+            }
 
 
 def _explain_dropped(query: str, names: Names, incidents: Sequence[Incident]) -> Iterator[Cause]:

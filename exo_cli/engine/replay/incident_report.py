@@ -420,16 +420,19 @@ def _measure_seconds(start: Position, end: Position | None) -> float | None:
 
 def _describe_outages(outages: Sequence[Outage], fold: LogFold) -> Iterator[str]:
     """Yield clauses that say whether each outage's model was down, and what became of the replicas."""
-    replica_ids: dict[tuple[str, str | None, str], list[str]] = {}
+    groups: dict[tuple[str, str | None], dict[str, list[str]]] = {}
     for outage in outages:
-        key = outage.served_id, _describe_availability(outage, fold), _describe_outcome(outage, fold)
-        replica_ids.setdefault(key, []).append(outage.instance_ids[0])
-    for (model, availability, outcome), ids in replica_ids.items():
+        ids_by_outcome = groups.setdefault((outage.served_id, _describe_availability(outage, fold)), {})
+        ids_by_outcome.setdefault(_describe_outcome(outage, fold), []).append(outage.instance_ids[0])
+    for (model, availability), ids_by_outcome in groups.items():
         if availability is None:
-            yield f"{model} {outcome}"
-        else:
+            yield from (f"{model} {outcome}" for outcome in ids_by_outcome)
+            continue
+        clauses: list[str] = []
+        for outcome, ids in ids_by_outcome.items():
             replicas = f"its replica {ids[0]}" if len(ids) == 1 else f"each of {len(ids)} replicas"
-            yield f"{model} {availability} {replicas} {outcome}"
+            clauses.append(f"{replicas} {outcome}")
+        yield f"{model} {availability} {', and '.join(clauses)}"
 
 
 def _describe_availability(outage: Outage, fold: LogFold) -> str | None:
@@ -438,9 +441,12 @@ def _describe_availability(outage: Outage, fold: LogFold) -> str | None:
     if not periods:
         return "kept serving, but"
     first, last = periods[0], periods[-1]
+    is_replica_deleted = outage.status == "deleted"
+    if last.end is None:
+        return "is down, and" if is_replica_deleted else None
     began_later = first.start.index > outage.start.index
-    has_ended_sooner = last.has_recovered and last.end and (outage.end is None or last.end.index < outage.end.index)
-    if last.end is None or not (began_later or has_ended_sooner):
+    is_back_sooner = outage.end is None or last.end.index < outage.end.index
+    if not (began_later or (last.has_recovered and (is_back_sooner or is_replica_deleted))):
         return None
     seconds = _measure_seconds(first.start, first.end)
     length = f"for {format_elapsed(seconds)}" if len(periods) == 1 and seconds is not None else "for part of the time"

@@ -6,8 +6,10 @@ import pytest
 
 from bench.synthetic_logs import generate_events, write_segments
 from exo_cli.engine.core import events
+from exo_cli.engine.core.declaration import Declaration, ModelSpec, Rollout
 from exo_cli.engine.core.replay.incidents import downtime
 from tests.commands.replay.test_incidents import CLUSTER, LOSS, SERVING, STOPPING, link, on_cable, place, ready, report
+from tests.support.builders import make_card
 
 
 def add(name, node_id):
@@ -69,6 +71,21 @@ def test_incident_tells_the_models_downtime_from_the_replicas(read):
     first, second = read([*PAIR, fail("i-1"), fail("i-2"), up("i-2"), up("i-1")])["incidents"]
     assert first["effect"] == "qwen3-4b was down for 0.2 s, and its replica i-1 was down until it loaded"
     assert second["effect"] == "qwen3-4b was down until it loaded"
+
+
+def test_deleted_replica_is_not_taken_for_its_model(read):
+    [incident] = read([*CLUSTER, add("i-1", "n-a"), fail("i-1"), add("i-2", "n-b"), delete("i-1")])["incidents"]
+    assert incident["effect"] == "qwen3-4b is down, and its replica i-1 was down until it was deleted"
+
+
+def test_declared_model_without_room_is_down_and_why_says_so(exo, read, tmp_path):
+    rollout = Rollout(unplaced_ids=("i-1",), obstacle="needs 1.0 GiB more memory")
+    declaration = Declaration(declaration_id="d-1", spec=ModelSpec(model_card=make_card("m")), rollout=rollout)
+    [period] = read([*CLUSTER, events.ModelsDeclared(declarations=(declaration,))])["downtime"]
+    assert (period["model"], period["status"]) == ("m", "ongoing")
+    cause, since, *_ = exo("replay", str(tmp_path / "log"), "--why", "m").out.splitlines()
+    assert cause.endswith("is blocked: 0 of 1 replica ready; needs 1.0 GiB more memory")
+    assert since.startswith("m has been down since")
 
 
 def test_many_loads_do_not_push_out_the_downtime_of_an_incident(read, monkeypatch):

@@ -349,7 +349,6 @@ ACTIONS = [
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
 def test_no_foreign_byte_changes(exo, hub, tmp_path, monkeypatch, seed):
     monkeypatch.setattr(index, "MAX_SIDECARS", 0)
-    monkeypatch.setattr(index, "_STALE_TEMP_SECONDS", -1)
     rng = Random(seed)
     world = World(rng, tmp_path, hub, exo)
     for _ in range(3):

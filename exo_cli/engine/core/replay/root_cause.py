@@ -150,10 +150,12 @@ def _belongs_to(fault: Incident, group: Sequence[Incident]) -> bool:
 
 
 def _is_same_load_failure(earlier: Incident, later: Incident) -> bool:
-    """Return whether two replicas of one model could not load at the same time, with the same error."""
-    if not earlier.kind == later.kind == "placement_failed" or earlier.cause != later.cause:
+    """Return whether a replica that cannot load explains another with the same error, or the return of an old one."""
+    has_same_error = later.kind == "placement_failed" and later.cause == earlier.cause
+    if earlier.kind != "placement_failed" or not (has_same_error or later.kind == "placement_pending"):
         return False
-    return earlier.outages[0].served_id == later.outages[0].served_id and _ends_after(earlier.end, later.start)
+    model_ids = {outage.served_id for outage in earlier.outages}
+    return any(outage.served_id in model_ids for outage in later.outages) and _ends_after(earlier.end, later.start)
 
 
 def _is_same_membership_event(earlier: Incident, later: Incident) -> bool:

@@ -8,7 +8,12 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final, Literal, NamedTuple
 
-from exo_cli.engine.core.desired_state import describe_pending_reason, desired_instances, placement_instances
+from exo_cli.engine.core.desired_state import (
+    describe_pending_reason,
+    desired_instances,
+    find_declaration,
+    placement_instances,
+)
 from exo_cli.engine.core.events import (
     ConditionCleared,
     ConditionRaised,
@@ -368,6 +373,13 @@ def _on_placement_blocked(_state: State, event: PlacementBlocked) -> Signal:
     return Signal("placement_blocked", placement_id=event.placement_id, detail=reason)
 
 
+def _on_placement_restored(state: State, event: PlacementRestored) -> Signal:
+    declaration = find_declaration(state, event.instance.placement_id)
+    if declaration is not None and declaration.rollout.error_message:
+        return _make_pending_signal(event.instance, "it had made room for a version that cannot load")
+    return _make_pending_signal(event.instance, "it was placed during a partition")
+
+
 def _on_task_created(_state: State, event: TaskCreated) -> Signal | None:
     """Signal a request that resumes an interrupted one (a migration). Return None for any other task."""
     task = event.task
@@ -480,7 +492,7 @@ SIGNAL_EXTRACTORS: Final[Mapping[type, Callable[[State, Any], Signal | None]]] =
     InstanceCreated: lambda _, event: _make_instance_signal(event.instance),
     InstanceDeleted: _on_instance_deleted,
     PlacementBlocked: _on_placement_blocked,
-    PlacementRestored: lambda _, event: _make_pending_signal(event.instance, "it was placed during a partition"),
+    PlacementRestored: _on_placement_restored,
     PlacementDeleted: lambda _, event: Signal(
         "placement_deleted", placement_id=event.placement_id, detail=event.reason.value
     ),

@@ -74,6 +74,9 @@ def measure_availability(state: State) -> dict[str, bool]:
     availability = dict.fromkeys(_list_lost_models(state), False)
     for pending in state.pending_placements.values():
         availability[pending.instance.served_card.model_id] = False
+    for model_id, declaration in state.declarations.items():
+        if declaration.rollout.unplaced_ids and declaration.rollout.is_running:
+            availability[model_id] = False
     closed: list[Instance] = []
     for instance in state.instances.values():
         model_id = instance.served_card.model_id
