@@ -94,9 +94,10 @@ def build_replay_summary(item: reports.Replay, *, checked: bool) -> Table:
     findings = item["findings"]
     differences = item.get("upstream_differences")
     entity_counts = [format_count(len(state[f"{noun}s"]), noun) for noun in ("node", "instance", "runner", "task")]
+    window_note = ", a window of a longer log" if item["is_window"] else ""
     rows = [
         ("format", format_cell(item["format"])),
-        ("events", f"{item['events']} ({format_cell(item['first_index'])} to {item['last_index']})"),
+        ("events", f"{item['events']} ({format_cell(item['first_index'])} to {item['last_index']}){window_note}"),
         ("state", ", ".join(entity_counts)),
         ("state hash", item["state_hash"]),
         ("torn tail", format_cell(item["torn_tail"])),

@@ -12,7 +12,13 @@ def run_export(args: ReplayArgs) -> int:
     file = args.export or ""
     skip_policy = SkipPolicy(args.skip_bad, args.skip_unknown)
     n_events, torn_tail = export_log(
-        args.path, file, redact=args.redact, first=args.first_index, last=args.last_index, skip_policy=skip_policy
+        args.path,
+        file,
+        redact=args.redact,
+        first=args.first_index,
+        last=args.last_index,
+        skip_policy=skip_policy,
+        warn=args.host.console.warning,
     )
     warn_of_torn_tail(args.host, torn_tail)
     args.host.console.info(f"{format_count(n_events, 'event')} written to {'stdout' if file == '-' else file}")

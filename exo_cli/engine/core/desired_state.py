@@ -155,6 +155,10 @@ def describe_pending_reason(reason: PendingReason, missing_bytes: int) -> str:
             return "its nodes are rejoining after a partition"
         case PendingReason.INSUFFICIENT_NODES:
             return "too few available nodes match the placement's options"
+        case PendingReason.HELD:
+            return "held until a user resumes it"
+        case PendingReason.INSUFFICIENT_MEMORY if not missing_bytes:
+            return "needs more memory"
         case PendingReason.INSUFFICIENT_MEMORY:
             return f"needs {format_bytes(missing_bytes)} more memory"
         case PendingReason.DOWNLOAD_DEFERRED:

@@ -29,7 +29,8 @@ class DeleteReason(StrEnum):
     EVICTED = "evicted"
     MOVED = "moved"  # replaced by another instance
     DRAINED = "drained"  # requested, and carried out once its requests had finished
-    UNKNOWN = "unknown"  # upstream exo logs record no reason
+    FAILED = "failed"  # upstream exo gave up starting it
+    UNKNOWN = "unknown"  # older upstream exo logs record no reason
 
     @property
     def is_requested(self) -> bool:
@@ -86,6 +87,7 @@ class PendingReason(StrEnum):
     INSUFFICIENT_NODES = "insufficient_nodes"
     INSUFFICIENT_MEMORY = "insufficient_memory"
     DOWNLOAD_DEFERRED = "download_deferred"
+    HELD = "held"  # upstream exo waits for a user to resume it
     REJOINING = "rejoining"  # a partition has healed, and the nodes that kept serving are about to join
 
 

@@ -27,7 +27,7 @@ _ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 _CHUNK_BYTES = 256
 _WINDOW_BYTES = 128 << 20
 _PEEK_BYTES = 64
-_MSGPACK_FIXMAP_1 = 0x81
+_MSGPACK_FIXMAPS = (0x81, 0x82)  # Maps with one or two keys.
 _UNMARKED_UTF16 = re.compile(rb'\0?[\s{\[]\0[\s"{]\0')
 _BUG_REPORT = re.compile(rb'\s*\{\s*"kind":\s*"Report"')
 
@@ -186,7 +186,7 @@ def detect_format(stream: io.BufferedReader) -> SourceFormat:
         return "array"
     if head.startswith(b"{"):  # A native log is JSON lines.
         return "ours"
-    # A frame is a 4-byte length followed by a map with one key, the event's name.
-    if len(head) > 5 and head[4] == _MSGPACK_FIXMAP_1:
+    # A frame is a 4-byte length followed by a map whose key is the event's name, or whose keys are `idx` and `event`.
+    if len(head) > 5 and head[4] in _MSGPACK_FIXMAPS:
         return "frames"
     return "ours"

@@ -1,7 +1,7 @@
 """Streaming readers for upstream exo logs: length-prefixed msgpack (`events.bin`) and the JSON array of `/events`.
 
-Both are sequences of `{"EventName": {fields}}` and are read in constant memory. A truncated last record is a torn tail;
-any other invalid data is corruption.
+Both are sequences of `{"EventName": {fields}}` and are read in constant memory. An event may be wrapped with its
+index, as `{"idx": N, "event": {...}}`. A truncated last record is a torn tail; any other invalid data is corruption.
 """
 
 import codecs
@@ -26,17 +26,22 @@ RECORD_LIMIT_BYTES = 8 << 20
 _MAX_CONTAINERS = 1 << 20
 _CHUNK_CHARS = 1 << 16
 _LENGTH_BYTES = 4
+_MAX_INDEX = 1 << 53
 # A JSON error this close to the end of the buffer may only mean that a token is cut off.
 _MAX_PARTIAL_TOKEN_CHARS = 16
 
 
 class RawUpstreamEvent(NamedTuple):
-    """An untranslated upstream event. `offset` and `size` count bytes in msgpack and characters in JSON."""
+    """An untranslated upstream event. `offset` and `size` count bytes in msgpack and characters in JSON.
+
+    `logged_index` is None unless the log states it.
+    """
 
     kind: str
     fields: Fields
     offset: int
     size: int
+    logged_index: int | None = None
 
 
 def read_upstream_events(
@@ -105,10 +110,15 @@ def _is_truncated(body: bytes) -> bool:
 
 def _parse_event(value: Any, name: str, offset: int, size: int) -> RawUpstreamEvent:
     """Unpack a decoded `{"EventName": {fields}}` value from the log `name`. Raises BadDataError for other shapes."""
+    index = None
+    if isinstance(value, dict) and value.keys() == {"idx", "event"}:
+        index, value = value["idx"], value["event"]
+        if type(index) is not int or not 0 <= index < _MAX_INDEX:
+            raise _corruption_error(name, offset, "invalid event index")
     if isinstance(value, dict) and len(cast("Fields", value)) == 1:
         kind, fields = next(iter(cast("dict[object, object]", value).items()))
         if isinstance(kind, str) and isinstance(fields, dict):
-            return RawUpstreamEvent(kind, cast("Fields", fields), offset, size)
+            return RawUpstreamEvent(kind, cast("Fields", fields), offset, size, index)
     raise _corruption_error(name, offset, 'expected an event of the form {"EventName": {...}}')
 
 

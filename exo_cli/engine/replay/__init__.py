@@ -21,6 +21,7 @@ from exo_cli.engine.replay.source import (
     fold_lines,
     fold_source,
     is_pipe,
+    iter_upstream_warnings,
     make_empty_log_error,
 )
 from exo_cli.engine.replay.time_range import Warn, locate_end, make_no_timestamps_error
@@ -45,7 +46,8 @@ def replay(
         check: Check the invariants, and fail if one is violated.
         strict: Fail on an incomplete last record, and on an unknown event in a log of upstream (the original) exo.
         cache: The directory for sidecars, which hold the checkpoints of large logs.
-        warn: Receives a warning if the log's clock leaves the record at the time `at` in doubt.
+        warn: Receives a warning if the log's clock leaves the record at the time `at` in doubt, and for what an
+            upstream log lacks.
 
     Raises:
         NotFoundError: the log, index or queried entity does not exist.
@@ -62,7 +64,7 @@ def replay(
     needs_checks = check or query.timeline or query.explain is not None
     with LogSource(path) as source:
         # `remote` is set if the log comes from a running upstream server. Its index is -1 before the first event.
-        if at is None and source.remote is not None and source.remote.index >= 0:
+        if at is None and source.remote is not None and source.remote.index >= 0 and source.window is None:
             at = source.remote.index  # Stop at the state that the server reported, since its log may have grown.
         fold = create_fold(source, check=needs_checks)
         # A checkpoint has neither the state of the checks nor the effect of skipped lines.
@@ -76,11 +78,13 @@ def replay(
         else:
             required_index = query.attach(fold, at)
             fold_source(fold, source, skip_policy, strict=strict)
+    for warning in iter_upstream_warnings(fold, source):
+        warn(warning)
     if isinstance(at, str) and not fold.timed:
         raise make_no_timestamps_error()
     _check_stop_point(path, fold, exact_index=required_index, max_index=query.stop_index)
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
-    if source.remote is not None:  # The log came from a running upstream server.
+    if source.remote is not None and source.window is None:  # A running upstream server sent its whole log.
         _add_upstream_differences(result, fold, source.remote)
     return result
 

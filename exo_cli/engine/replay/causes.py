@@ -39,6 +39,7 @@ _DELETE_REASONS: Final[Mapping[str, str]] = {
     DeleteReason.DRAINED: "a user deleted it with exo apply",
     DeleteReason.EVICTED: "it was evicted",
     DeleteReason.MOVED: "it was moved to other nodes",
+    DeleteReason.FAILED: "it kept failing to start",
     DeleteReason.UNKNOWN: "the log records no reason",
 }
 

@@ -247,7 +247,8 @@ def test_no_{name}():
         IndexedEvent(index, adapter.validate_json(event), datetime.fromisoformat(at) if at else None)
         for index, (at, event) in enumerate(EVENTS, BASE["index"] + 1)
     ]
-    findings = InMemoryLog(timed={timed}, base=load(BASE)).check_invariants(events).sorted_by_index()
+    log = InMemoryLog(timed={timed}, is_window={is_window}, base=load(BASE))
+    findings = log.check_invariants(events).sorted_by_index()
     assert [(finding.kind, finding.id, finding.why) for finding in findings] == []
 """
 
@@ -265,6 +266,7 @@ def load_log_with_names(path: str, *, skip_bad: bool = False, skip_unknown: bool
         fold.add_observer(log.observe)
         fold_source(fold, source, SkipPolicy(skip_bad, skip_unknown))
         log.timed = fold.timed
+        log.is_window = fold.is_window
     return log, Names.of_fold(fold)
 
 
@@ -379,6 +381,7 @@ def _render_test(finding: Finding, log: InMemoryLog, indexed_events: Sequence[In
         base=json.dumps(log.base.dump()),
         events="\n".join(lines),
         timed=log.timed,
+        is_window=log.is_window,
     )
 
 

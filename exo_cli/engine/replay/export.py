@@ -33,7 +33,8 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.log.reader import check_outside_log_dir
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
 from exo_cli.engine.replay.query import resolve_negative_indexes
-from exo_cli.engine.replay.source import STANDARD_OUTPUT, LogSource, SkipPolicy, fold_source
+from exo_cli.engine.replay.source import STANDARD_OUTPUT, LogSource, SkipPolicy, fold_source, iter_upstream_warnings
+from exo_cli.engine.replay.time_range import Warn
 from exo_cli.engine.store.catalogue import load_builtin_catalog
 from exo_cli.engine.system.filesystem.files import check_new_file, open_atomic, quote_path
 from exo_cli.engine.system.software.vocabulary import load_vocabulary
@@ -52,11 +53,18 @@ def create_redactor(alias_key: str = "") -> Redactor:
 
 
 def export_log(
-    path: str, file: str, *, redact: bool, first: int | None = None, last: int | None = None, skip_policy: SkipPolicy
+    path: str,
+    file: str,
+    *,
+    redact: bool,
+    first: int | None = None,
+    last: int | None = None,
+    skip_policy: SkipPolicy,
+    warn: Warn = lambda _message: None,
 ) -> tuple[int, TornTail | None]:
     """Write records `first` to `last` (negative counts from the end) to a new file.
 
-    Return the number of events written and the omitted torn tail, if any.
+    Return the number of events written and the omitted torn tail, if any. `warn` learns what an upstream log lacks.
 
     Raises:
         UsageError: the file already exists.
@@ -74,6 +82,8 @@ def export_log(
         fold_source(fold, source, skip_policy)
         if not writer.n_records:
             raise BadDataError(f"{path} has no records in the requested range", f"exo replay {quote(path)}")
+    for warning in iter_upstream_warnings(fold, source):
+        warn(warning)
     return writer.n_records, fold.torn_tail
 
 
@@ -191,14 +201,16 @@ class UpstreamExportFold(UpstreamFold):
         self.add_observer(self._write_event)
         self.on_ignored_event = lambda _kind, _index, _size: self._write_noop()
 
-    def skip_event(self, *, unknown: bool) -> None:
+    def skip_event(self, kind: str, *, unknown: bool) -> None:
         """Skip an unusable event and export a no-op record in its place."""
         self._write_noop()
-        super().skip_event(unknown=unknown)
+        super().skip_event(kind, unknown=unknown)
 
     def _write_noop(self) -> None:
         noop = VotersChanged(voters=self.state.voters)
         self._write_event(self.state, IndexedEvent(self.state.index + 1, noop), 0)
 
     def _write_event(self, state: State, entry: IndexedEvent, _size: int) -> None:
+        if self.is_window and not self._header_template.is_window:
+            self._header_template = self._header_template.model_copy(update={"is_window": True})
         self._writer.write_record(entry.to_record(), state, self._header_template)

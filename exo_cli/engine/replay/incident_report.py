@@ -271,7 +271,7 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
         "pattern": _describe_pattern(pattern) if pattern.count > 1 else None,
         "cause": names.substitute(incident.cause),
         "consequences": _describe_consequences(incident, names),
-        "effect": names.substitute("; ".join(_iter_effects(incident, fold))) or "no model was affected",
+        "effect": names.substitute("; ".join(_iter_effects(incident, fold))) or _describe_no_effect(fold),
         "next": f"{REPLAY_COMMAND} {shlex.join(_suggest_query(incident, fold, names))}",
         "remedy": command or None,
         "advice": " ".join(names.substitute(advice).split()) or None,
@@ -321,6 +321,10 @@ def _describe_pattern(pattern: Pattern) -> reports.Pattern:
         "last_at": format_rfc3339(pattern.last.at),
         "last_index": pattern.last.index,
     }
+
+
+def _describe_no_effect(fold: LogFold) -> str:
+    return "no model in view was affected" if fold.is_window else "no model was affected"
 
 
 def _describe_consequences(incident: Incident, names: Names) -> list[reports.Consequence]:

@@ -363,7 +363,9 @@ def _answer_explain(
         "records": event_rows,
         "records_omitted": collector.n_omitted,
         "resume_index": collector.resume_index,
-        "final_state": describe_final_state(fold.state, entities[0], had_shutdown=had_shutdown),
+        "final_state": describe_final_state(
+            fold.state, entities[0], had_shutdown=had_shutdown, is_view_partial=fold.is_view_partial
+        ),
         "findings": findings,
         "incidents": [entry for entry in report["incidents"] if incident_mentions(entry, entity_id)],
         "journal": list(chain.from_iterable(journals)),

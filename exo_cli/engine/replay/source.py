@@ -8,7 +8,9 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property
 from io import BufferedReader, BytesIO
+from itertools import chain, islice
 from pathlib import Path
 from typing import BinaryIO, ClassVar, NamedTuple, TypeVar, cast
 from urllib.parse import urlsplit
@@ -17,9 +19,11 @@ from pydantic import ValidationError
 
 from exo_cli.engine.core.errors import BadDataError, UnavailableError, UsageError, format_validation_error
 from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentHeader
 from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
 from exo_cli.engine.core.replay.upstream import Fields, UnknownKindError, get_last_applied_index
+from exo_cli.engine.core.replay.window import WINDOW_EVENTS
 from exo_cli.engine.log.reader import (
     ScanItem,
     ScannedLine,
@@ -181,6 +185,7 @@ class LogSource:
         else:
             self.stream = open_source(Path(path))
         self.format: SourceFormat = "ours"
+        self._upstream_head: list[RawUpstreamEvent | TornTail] = []  # The entries that `window` has read ahead.
         try:
             if self.stream is not None:
                 self.format = detect_format(self.stream)
@@ -231,9 +236,28 @@ class LogSource:
 
     def iter_upstream_events(self) -> Iterator[RawUpstreamEvent | TornTail]:
         """Iterate over the events of an upstream exo log."""
-        assert self.stream is not None, "upstream logs are never directories"
-        entries = read_upstream_events(self.stream, self.format, self.name)
+        entries = chain(self._upstream_head, self._upstream_entries)
         return entries if LogSource.on_progress is None else self._iter_with_progress(entries, LogSource.on_progress)
+
+    @cached_property
+    def _upstream_entries(self) -> Iterator[RawUpstreamEvent | TornTail]:
+        assert self.stream is not None, "upstream logs are never directories"
+        return read_upstream_events(self.stream, self.format, self.name)
+
+    @cached_property
+    def window(self) -> list[RawUpstreamEvent] | None:
+        """The events of an upstream server that returns only its latest ones. None for any other source."""
+        if self.remote is None or not self.is_upstream:
+            return None
+        self._upstream_head = list(islice(self._upstream_entries, WINDOW_EVENTS + 1))
+        events = [entry for entry in self._upstream_head if isinstance(entry, RawUpstreamEvent)]
+        is_truncated = len(events) < len(self._upstream_head)
+        if is_truncated or len(events) > WINDOW_EVENTS:
+            return None
+        if events and events[0].logged_index is not None:
+            return events if events[0].logged_index > 0 else None
+        # A full window may have dropped events since the state was fetched.
+        return events if len(events) <= self.remote.index or len(events) == WINDOW_EVENTS else None
 
     def _iter_with_progress(
         self, entries: Iterator[_EntryT], on_progress: Callable[[int, float | None], None]
@@ -328,8 +352,11 @@ def read_last_index(path: str) -> int | None:
         return None
     with LogSource(path) as source:
         if source.is_upstream:
-            n_events = sum(isinstance(entry, RawUpstreamEvent) for entry in source.iter_upstream_events())
-            return n_events - 1
+            last_index = -1
+            for entry in source.iter_upstream_events():
+                if isinstance(entry, RawUpstreamEvent):
+                    last_index = last_index + 1 if entry.logged_index is None else entry.logged_index
+            return last_index
         for file in reversed(source.files):  # the newest segment may be empty or have a torn header
             # Try the tail first, where the line and record numbers are unknown. Its partial first line is skipped.
             tail_offset = max(0, file.stat().st_size - _TAIL_BYTES)
@@ -371,9 +398,9 @@ def fold_source(fold: LogFold, source: LogSource, skip_policy: SkipPolicy, *, st
     else:
         has_entries = fold_native_log(fold, source, skip_policy)
     # A server's events must reach the index of its state, unless the fold chose to stop earlier.
-    if source.remote is not None and fold.state.index < source.remote.index and not fold.is_done:
+    if source.remote and source.window is None and fold.state.index < source.remote.index and not fold.is_done:
         raise source.remote.make_truncated_error(fold.state.index)
-    if not has_entries:
+    if not has_entries and source.window is None:
         raise make_empty_log_error(source)
 
 
@@ -412,12 +439,19 @@ def fold_lines(fold: LogFold, entries: Iterator[ScanItem], skip_policy: SkipPoli
 
 def fold_upstream_log(fold: UpstreamFold, source: LogSource, skip_policy: SkipPolicy) -> bool:
     """Feed an upstream exo log to a fold. Return whether any event was read."""
+    _start_remote_log(fold, source)
     has_entries = False
     for entry in source.iter_upstream_events():
         if isinstance(entry, TornTail):
             _record_unreadable_entry(fold, entry)
             break
+        if entry.logged_index is not None and has_entries:
+            fold.move_to(entry.logged_index)
+        elif entry.logged_index is not None and source.remote is None:
+            fold.start_at(entry.logged_index)
         has_entries = True
+        if fold.is_done:
+            break
         try:
             fold.feed_upstream(entry.kind, entry.fields, entry.size)
         except ValueError as error:
@@ -425,10 +459,39 @@ def fold_upstream_log(fold: UpstreamFold, source: LogSource, skip_policy: SkipPo
             may_skip = skip_policy.skip_unknown if is_unknown else skip_policy.skip_bad
             if not may_skip:
                 raise _make_bad_event_error(source.name, fold, entry, error) from None
-            fold.skip_event(unknown=is_unknown)
+            fold.skip_event(entry.kind, unknown=is_unknown)
         if fold.is_done:
             break
+    else:
+        fold.end_events()
+        if source.remote is not None and source.window is not None:
+            fold.close_window(source.remote.state)
     return has_entries
+
+
+def _start_remote_log(fold: UpstreamFold, source: LogSource) -> None:
+    """If the log comes from a server, tell the fold whether it is whole, or else what preceded it."""
+    if source.remote is None:
+        return
+    window = source.window
+    if window is None:
+        fold.start_at(0)
+        return
+    first_index = (window[0].logged_index or 0) if window else 0
+    try:
+        fold.open_window(source.remote.state, ((event.kind, event.fields) for event in window), first_index)
+    except ValueError as error:
+        raise source.remote.make_bad_response_error("/state", str(error).splitlines()[0]) from None
+
+
+def iter_upstream_warnings(fold: LogFold, source: LogSource) -> Iterator[str]:
+    """Say what the replay of an upstream log could not see: its beginning, or events of unknown types."""
+    if fold.is_window:
+        effect = "findings need their cause in view" if source.window is None else "earlier entities come from /state"
+        yield f"{source.name} is a window of the latest events, not a whole log; {effect}"
+    if isinstance(fold, UpstreamFold):
+        for name, count in fold.unknown_types.items():
+            yield f"skipped {format_count(count, 'event')} of the unknown type {name!a}"
 
 
 def _make_bad_event_error(name: str, fold: LogFold, entry: RawUpstreamEvent, error: ValueError) -> BadDataError:

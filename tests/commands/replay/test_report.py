@@ -24,6 +24,17 @@ def test_check_exits_1_and_suggests_commands(exo):
     assert exo("replay", CLEAN, "--check").code == 0
 
 
+def test_text_names_a_window_and_its_unknown_events(exo, tmp_path):
+    path = tmp_path / "events.json"
+    path.write_text(json.dumps([*load_events("clean.bin")[30:73], {"Moon": {}}, {"Moon": {}}]))
+    for options in ([], ["--check"], ["--export", str(tmp_path / "out.log")]):
+        outcome = exo("replay", str(path), *options)
+        assert outcome.code == 0
+        assert "is a window of the latest events" in outcome.err
+        assert "warning: skipped 2 events of the unknown type 'Moon'" in outcome.err
+    assert json.loads(exo("replay", str(path), "-o", "json").out)["item"]["notes"]["unknown_event_types"] == {"Moon": 2}
+
+
 def test_explain_prints_trace_and_final_status(exo):
     lines = exo("replay", STALE, "--explain", RUNNER).out.splitlines()
     assert lines[0].startswith("       8  instance instance-3898d190f9ebdacc of ")

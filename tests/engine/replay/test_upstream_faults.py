@@ -70,14 +70,6 @@ FINDINGS = {
         [("ghost_node", B, 47)],
     ),
     "an instance is created twice": ([*READY, PLACED], [("overwritten_instance", INSTANCE, 41)]),
-    "a task refers to an unknown instance": (
-        [*READY, replace_in_event(TASK, INSTANCE, "instance-none")],
-        [("orphan_task", CHAT, 41)],
-    ),
-    "a status refers to an unknown runner": (
-        [*READY, status_event("runner-none", "RunnerIdle")],
-        [("stale_runner", "runner-none", 41)],
-    ),
     "a runner transitions backward": (
         [*READY, status_event(FIRST, "RunnerLoading")],
         [("illegal_transition", FIRST, 41)],

@@ -175,7 +175,7 @@ def test_result_is_independent_of_input_encoding(name, form, tmp_path, monkeypat
 
 
 def test_every_upstream_event_type_is_known():
-    assert len({*COUNTED_EVENT_TYPES, *TRANSLATORS}) == 23, "22 of version 0.3.70, and RunnerDeleted of older logs"
+    assert len({*COUNTED_EVENT_TYPES, *TRANSLATORS}) == 32, "22 of version 0.3.70, 1 of older logs and 9 of later ones"
     translator = UpstreamTranslator()
     for kind in (*COUNTED_EVENT_TYPES, *TRANSLATORS):
         if kind in COUNTED_EVENT_TYPES:

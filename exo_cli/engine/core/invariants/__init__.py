@@ -10,5 +10,7 @@ becomes a finding only after a deadline on the log's clock. In logs without time
 status and other entities until the end of the log. A violation that no healthy cluster produces, such as a status from
 an unknown runner, is reported immediately.
 
+Where records are missing, a violation is reported only if its cause is in view; see `view`.
+
 To add an invariant, extend `convergence.CONVERGENCE_RULES` or `safety.SAFETY_CHECKS`.
 """

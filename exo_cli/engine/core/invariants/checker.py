@@ -36,6 +36,7 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.health import ConditionKind
 from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.invariants.convergence import (
     CONVERGENCE_RULES,
     INDEX_UPDATERS,
@@ -51,6 +52,7 @@ from exo_cli.engine.core.invariants.convergence import (
 from exo_cli.engine.core.invariants.failure_streaks import FailureStreaks
 from exo_cli.engine.core.invariants.findings import Finding, Findings, Key
 from exo_cli.engine.core.invariants.safety import SAFETY_CHECKS, SafetyViolation
+from exo_cli.engine.core.invariants.view import PartialView
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import get_task_runner_id
@@ -245,12 +247,17 @@ def is_routine_status_update(state: State, event: RunnerStatusUpdated) -> bool:
     )
 
 
+def _is_shutting_down(state: State, runner_id: str) -> bool:
+    runner = state.runners.get(runner_id)
+    return runner is not None and type(runner.status) is RunnerShuttingDown
+
+
 @dataclass(slots=True)
 class _Violation:
     """A convergence rule violated by one entity.
 
     `event` caused the violation, or is None if the violation predates the log. `reported` means a finding exists;
-    `resolving` means the runner is already shutting down.
+    `resolving` means the runner is already shutting down. `is_proven` means that its cause is in view.
     """
 
     rule: ConvergenceRule
@@ -260,6 +267,7 @@ class _Violation:
     deadline: datetime | None = None
     reported: bool = False
     resolving: bool = False
+    is_proven: bool = True
 
     @property
     def key(self) -> Key:
@@ -285,6 +293,8 @@ class InvariantChecker:
     rule holds again, and is reported as a finding if it is still open at its deadline. A log without timestamps has no
     deadlines. An entity's "trace" lists the events that mention it. A "ghost node" is in the state without having
     joined. A "failure streak" is a run of consecutive requests that one runner has failed.
+
+    After `limit_view`, nothing is reported whose cause lies before the view; see `view`.
     """
 
     def __init__(self, state: State, findings: Findings, *, timed: bool = True) -> None:
@@ -294,6 +304,7 @@ class InvariantChecker:
         self._violations: dict[Key, _Violation] = {}
         self._deadline_queue: deque[_Violation] = deque()
         self._ghost_nodes: set[str] = set()
+        self._view: PartialView | None = None  # None while the state is complete.
         self._failure_streaks = FailureStreaks(findings)
         self.install_snapshot(state)
 
@@ -306,14 +317,36 @@ class InvariantChecker:
         for key, violation in list(self._violations.items()):
             if key not in snapshot_violations:
                 self._resolve_violation(violation, state.index)
+            elif not violation.is_proven:
+                self._seek_proof(state, violation, is_log_end=False)  # This dates it, if its cause is in view.
+                violation.is_proven = True
+                violation.resolving = _is_shutting_down(state, violation.id)
+        self._view = None
         new_keys = snapshot_violations - self._violations.keys()
         # Violations are reported in the order in which they were opened, so use a fixed order: by rule, then by ID.
         for rule in CONVERGENCE_RULES:
             for entity_id in sorted(new_id for kind, new_id in new_keys if kind == rule.kind):
-                self._violations[rule.kind, entity_id] = _Violation(rule, entity_id, state.index, event=None)
+                self._violations[rule.kind, entity_id] = _Violation(rule, entity_id, max(0, state.index), event=None)
         departed_ghost_nodes = self._ghost_nodes - state.nodes.keys()
         for node_id in sorted(departed_ghost_nodes):
             self._resolve_ghost_node(node_id, state.index)
+
+    def limit_view(self, state: State, start: int, *, is_state_accurate: bool = False) -> None:
+        """Declare that records before index `start` are missing, until the next snapshot.
+
+        `is_state_accurate` means that none of the missing records can have resolved a violation that is open.
+        """
+        self._view = PartialView(state, start)
+        if not is_state_accurate:
+            for violation in self._violations.values():
+                violation.is_proven = False
+
+    def shows_instance(self, state: State, instance: Instance) -> bool:
+        """Return whether enough is in view to judge an instance's progress."""
+        if self._view is None:
+            return True
+        creation = self._traces.get_trace(("instance", instance.instance_id))[:1]
+        return self._view.is_current(creation) and state.nodes.keys() >= set(instance.node_ids)
 
     @property
     def violations(self) -> set[Key]:
@@ -347,6 +380,8 @@ class InvariantChecker:
         # Collect what the event affects and removes, while the state still has it.
         if type(event) is RunnerStatusUpdated and is_routine_status_update(state, event):
             return NO_AFFECTED_ENTITIES  # A change between healthy statuses concerns none of the hooks below.
+        if self._view is not None:
+            self._view.observe(state, event)
         ids_to_recheck: list[tuple[ConvergenceRule, Iterable[str]]] = []
         for rule, get_affected_ids in hooks.rules:
             if entity_ids := get_affected_ids(self._reverse_index, state, event):
@@ -370,6 +405,8 @@ class InvariantChecker:
         if affected is NO_AFFECTED_ENTITIES:
             return
         ids_to_recheck, removed_entities = affected
+        if removed_entities:
+            self._traces.mark_removed(removed_entities, index)
         for rule, entity_ids in ids_to_recheck:
             for entity_id in entity_ids:
                 # Usually no violation is open, and skipping the lookup then saves time on every event.
@@ -381,12 +418,12 @@ class InvariantChecker:
                     self._open_violation(state, rule, entity_id, event, index, at)
         if has_timestamps and isinstance(event, MembershipEvent):  # A log without timestamps records no joins either.
             self._check_for_ghost_node(state, event, index)
-        if removed_entities:
-            self._traces.mark_removed(removed_entities, index)
 
     def _report_safety_violation(self, violation: SafetyViolation, index: int) -> None:
         kind, entity, diagnostic = violation
         trace = self._traces.get_trace(entity)
+        if self._view is not None and not self._view.is_current(trace[:-1]):
+            return  # The event may follow one that is missing.
         self.findings.add(Finding.from_diagnostic((kind, entity[1]), diagnostic, index, index, trace))
 
     def advance_time(self, state: State, at: datetime) -> None:
@@ -406,7 +443,7 @@ class InvariantChecker:
         self._failure_streaks.report_due()  # Report each streak that is long enough, without waiting for its deadline.
         for violation in self._violations.values():
             if self._is_due_at_end_of_log(violation):
-                self._report_violation(state, violation)
+                self._report_violation(state, violation, is_log_end=True)
             if violation.reported:
                 self.findings.active[violation.key].events = self._traces.get_trace(violation.entity)
         for node_id in self._ghost_nodes:
@@ -424,7 +461,10 @@ class InvariantChecker:
         """Track a new violation. Report it now if no healthy cluster produces it, and otherwise set its deadline."""
         violation = _Violation(rule, entity_id, index, event)
         self._violations[violation.key] = violation
-        if rule.is_immediate(state, event):
+        if self._view is not None:
+            violation.is_proven = False
+            self._seek_proof(state, violation, is_log_end=False)  # Only recent removals are remembered.
+        if rule.is_immediate(state, event) and violation.is_proven:
             self._report_violation(state, violation)
         elif at is not None:
             violation.deadline = at + CONVERGENCE_TIMEOUT
@@ -435,13 +475,34 @@ class InvariantChecker:
         if violation.reported:
             self.findings.resolve(violation.key, index, self._traces.get_trace(violation.entity))
 
-    def _report_violation(self, state: State, violation: _Violation) -> None:
-        """Add a finding for a violation, with its rule's explanation and remedy."""
-        violation.reported = True
-        rule = violation.rule
-        context = ViolationContext(
+    def _make_context(self, state: State, violation: _Violation) -> ViolationContext:
+        return ViolationContext(
             state, violation.id, violation.event, violation.since_index, self._traces.get_removal_index
         )
+
+    def _seek_proof(self, state: State, violation: _Violation, *, is_log_end: bool) -> None:
+        """Mark a violation as proven if both its entity and its cause are in view."""
+        if violation.is_proven or self._view is None:
+            return
+        if not self._view.is_current(self._traces.get_trace(violation.entity)):
+            return
+        context = self._make_context(state, violation)
+        cause_index = self._view.find_cause(violation.rule.kind, context, is_log_end=is_log_end)
+        if cause_index is None:
+            return
+        violation.is_proven = True
+        if cause_index > violation.since_index:  # Until then, the state only lacked what is out of view.
+            violation.since_index = cause_index
+            violation.event = None
+
+    def _report_violation(self, state: State, violation: _Violation, *, is_log_end: bool = False) -> None:
+        """Add a finding for a violation, with its rule's explanation and remedy, unless its cause is out of view."""
+        self._seek_proof(state, violation, is_log_end=is_log_end)
+        if not violation.is_proven:
+            return
+        violation.reported = True
+        rule = violation.rule
+        context = self._make_context(state, violation)
         remedy = rule.remedy(context) if callable(rule.remedy) else rule.remedy.replace("{id}", quote(context.id))
         diagnostic = Diagnostic(rule.explain(context), remedy)
         self.findings.add(Finding.from_diagnostic(violation.key, diagnostic, violation.since_index))
@@ -473,11 +534,14 @@ class InvariantChecker:
                 self._resolve_ghost_node(node_id, index)
             return
         has_created_node = state.nodes[node_id].since_index == index
-        if has_created_node:
-            self._ghost_nodes.add(node_id)
-            context = ViolationContext(state, node_id, event, index, self._traces.get_removal_index)
-            diagnostic = Diagnostic(explain_ghost_node_facts(context), RESTART_NODE_REMEDY)
-            self.findings.add(Finding.from_diagnostic((_GHOST_NODE, node_id), diagnostic, index))
+        if not has_created_node:
+            return
+        context = ViolationContext(state, node_id, event, index, self._traces.get_removal_index)
+        if self._view is not None and self._view.find_cause(_GHOST_NODE, context, is_log_end=False) is None:
+            return  # It may have joined out of view.
+        self._ghost_nodes.add(node_id)
+        diagnostic = Diagnostic(explain_ghost_node_facts(context), RESTART_NODE_REMEDY)
+        self.findings.add(Finding.from_diagnostic((_GHOST_NODE, node_id), diagnostic, index))
 
     def _resolve_ghost_node(self, node_id: str, index: int) -> None:
         self._ghost_nodes.discard(node_id)

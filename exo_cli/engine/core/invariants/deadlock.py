@@ -10,9 +10,9 @@ from datetime import datetime
 from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.invariants.checker import CONVERGENCE_TIMEOUT
+from exo_cli.engine.core.invariants.checker import CONVERGENCE_TIMEOUT, InvariantChecker
 from exo_cli.engine.core.invariants.convergence import format_failure
-from exo_cli.engine.core.invariants.findings import Finding, Findings
+from exo_cli.engine.core.invariants.findings import Finding
 from exo_cli.engine.core.runners import RunnerIdle
 from exo_cli.engine.core.scheduler.explain import explain_runner, is_stuck
 from exo_cli.engine.core.state import State
@@ -20,10 +20,14 @@ from exo_cli.engine.core.state import State
 NO_PROGRESS = "no_progress"
 
 
-def check_deadlocks(findings: Findings, state: State, at: datetime | None, *, timed: bool) -> None:
+def check_deadlocks(checker: InvariantChecker, state: State, at: datetime | None, *, timed: bool) -> None:
     """Report new deadlocks and resolve cleared ones. `at` is the time of the last record, or the current time."""
-    found = _find_deadlocks(state, at, is_upstream_log=not timed)
-    deadlocks = {(NO_PROGRESS, deadlock.id): deadlock for deadlock in found}
+    findings = checker.findings
+    deadlocks = {
+        (NO_PROGRESS, deadlock.id): deadlock
+        for deadlock in _find_deadlocks(state, at, is_upstream_log=not timed)
+        if checker.shows_instance(state, state.instances[deadlock.id])
+    }
     for key, active_finding in list(findings.active.items()):
         kind, _ = key
         if kind == NO_PROGRESS and key not in deadlocks:

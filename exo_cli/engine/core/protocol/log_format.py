@@ -15,7 +15,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.events import By, Event, Record
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 
 LOG_FORMAT_VERSION = 9
 MAX_LOG_LINE_BYTES = 64 << 20
@@ -37,6 +37,7 @@ class SegmentHeader(FrozenModel):
     """The first line of a segment: the cluster and node IDs, and a snapshot of the state at `base_index`.
 
     `timed` is written only if false, meaning that the records have no timestamps (logs imported from upstream exo).
+    `is_window` means that such a log had lost its beginning, so that `state` may be incomplete.
     """
 
     kind: Literal["exo-log"] = "exo-log"
@@ -50,6 +51,7 @@ class SegmentHeader(FrozenModel):
     state: dict[str, object]
     adopted_from: dict[str, int] | None = None
     timed: bool = True
+    is_window: bool = omitted_if_unset(False)
 
 
 class SegmentFooter(FrozenModel):

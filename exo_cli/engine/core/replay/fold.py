@@ -1,14 +1,17 @@
 """Rebuild the cluster state from a native or upstream exo log, as a pure fold in constant memory."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from datetime import datetime
 from typing import Any, cast
 
 from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.events import (
+    DeleteReason,
     Event,
+    InstanceDeleted,
     NodeDownloadProgress,
     Record,
     RunnerStatusUpdated,
@@ -30,13 +33,14 @@ from exo_cli.engine.core.invariants.safety import check_record_order, make_gap_f
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter, SegmentHeader, SegmentLine
 from exo_cli.engine.core.reducer import apply, fold_event
-from exo_cli.engine.core.replay.history import IndexedEvent
+from exo_cli.engine.core.replay.history import UNKNOWN_TIME, IndexedEvent
 from exo_cli.engine.core.replay.incidents import IncidentTracker
 from exo_cli.engine.core.replay.incidents.faults import CLOCK_JUMP
 from exo_cli.engine.core.replay.incidents.history import put_bounded
 from exo_cli.engine.core.replay.reports import FoldResult, Notes, TornTail
-from exo_cli.engine.core.replay.signals import SIGNAL_EXTRACTORS, iter_snapshot_signals, make_clock_signal
-from exo_cli.engine.core.replay.upstream import Fields, UpstreamTranslator
+from exo_cli.engine.core.replay.signals import SIGNAL_EXTRACTORS, Signal, iter_snapshot_signals, make_clock_signal
+from exo_cli.engine.core.replay.upstream import Fields, UpstreamTranslator, parse_event_time
+from exo_cli.engine.core.replay.window import WINDOW_EVENTS, WindowDetector, rewind_state
 from exo_cli.engine.core.runners import RunnerShutdown
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
@@ -47,6 +51,7 @@ EventObserver = Callable[[State, IndexedEvent, int], None]
 DOMINANT_MIN_EVENTS, DOMINANT_MIN_SHARE = 300, 0.2
 # How many stopped runners are remembered, to detect one that reappears.
 MAX_STOPPED_RUNNERS = 10_000
+MAX_UNKNOWN_TYPES = 32
 # These events fill most of a log, and change whether a model can answer only if they yield a signal.
 _ROUTINE_EVENTS = frozenset({RunnerStatusUpdated, TaskCreated, TaskStatusUpdated, TaskDeleted, NodeDownloadProgress})
 
@@ -81,6 +86,9 @@ class LogFold:
 
         # What is known about the log being read.
         self.timed = True  # Whether its records have real timestamps.
+        self.is_window = False  # Whether it is an upstream log that is known to have lost its beginning.
+        self._window_detector: WindowDetector | None = None  # Set for as long as that is an open question.
+        self._view_start: int | None = None  # The index before which records may be missing from the state.
         self._has_header = False
         self._is_gap_free = True  # Whether no record has been missed since the state was last loaded from a header.
         self._current_line_bytes = 0
@@ -91,6 +99,11 @@ class LogFold:
         self._checks_invariants = check
         self._checker: InvariantChecker | None = None  # Created on first use.
         self._translator = UpstreamTranslator()
+
+    @property
+    def is_view_partial(self) -> bool:
+        """Whether the state is known to lack the effect of some records, as in a window or after a gap."""
+        return self._view_start is not None and (self.is_window or self._view_start > 0)
 
     def add_observer(self, observer: EventObserver) -> None:
         """Register a callback that receives the preceding state, the event and its size in bytes, for each event."""
@@ -134,6 +147,7 @@ class LogFold:
         self._count_skipped("unknown_events" if unknown else "damaged_lines")
         if unknown:
             self.state.index += 1
+            self._limit_view(self.state.index + 1)
             message = f"record {self.state.index} has an unknown event type"
             diagnostic = Diagnostic(message, Hint("exo --version", "upgrade exo"))
             self.findings.add(make_log_finding("unknown_event", self.state.index, diagnostic))
@@ -152,6 +166,7 @@ class LogFold:
             "diverged": self.diverged,
             "is_whole": self._is_gap_free,
             "timed": self.timed,
+            "is_window": self.is_window,
             "last_at": format_rfc3339(self.last_at),
             "findings": [finding.to_dict() for finding in self.findings.sorted_by_index()],
             "left_out": self.findings.n_omitted,
@@ -170,6 +185,7 @@ class LogFold:
         self.diverged = checkpoint["diverged"]
         self._is_gap_free = checkpoint["is_whole"]
         self.timed = checkpoint["timed"]
+        self.is_window = checkpoint["is_window"]
         self.last_at = datetime.fromisoformat(checkpoint["last_at"]) if checkpoint["last_at"] else None
         for finding in checkpoint["findings"]:
             self.findings.add(Finding(**finding))
@@ -180,19 +196,20 @@ class LogFold:
         """Run the convergence and deadlock checks as if no further event had arrived by `at`."""
         if self._checker is not None:
             self._checker.advance_time(self.state, at)
-            check_deadlocks(self.findings, self.state, at, timed=self.timed)
+            check_deadlocks(self._checker, self.state, at, timed=self.timed)
 
     def result(self) -> FoldResult:
         """Finish the checks and return the result."""
         if self._checks_invariants:
             checker = self._checker or self._start_checker()
             checker.finish(self.state)
-            check_deadlocks(self.findings, self.state, self.last_at, timed=self.timed)
+            check_deadlocks(checker, self.state, self.last_at, timed=self.timed)
         return {
             "format": self.format,
             "events": self.events,
             "first_index": self.first_index,
             "last_index": self.state.index,
+            "is_window": self.is_window,
             "state_hash": self.state.hash(),
             "torn_tail": self.torn_tail,
             "state": self.state.dump(),
@@ -205,7 +222,8 @@ class LogFold:
         is_upstream_log = not self.timed  # Only the logs of upstream exo, a separate project, lack timestamps.
         is_about_cluster = finding.id != LOG_ENTITY_ID  # No API call can fix a finding about the log file itself.
         if is_upstream_log and is_about_cluster:
-            remedy, inspect_command = split_remedy(self._translator.suggest_remedy(finding.kind, finding.id))
+            hint = self._translator.suggest_remedy(finding.kind, finding.id, is_state_known=not self.is_view_partial)
+            remedy, inspect_command = split_remedy(hint)
             # `Finding.look` is the command with which the user can look into the problem.
             finding = replace(finding, remedy=remedy, look=inspect_command)
         return finding.to_dict()
@@ -231,7 +249,8 @@ class LogFold:
         if self.first_index is None:
             self.first_index = index
         if not self.timed:  # An exported upstream log, whose timestamps are placeholders.
-            self._apply_untimed_event(record.event, index, self._current_line_bytes)
+            stated_at = None if record.at == UNKNOWN_TIME else record.at
+            self._apply_untimed_event(record.event, index, self._current_line_bytes, stated_at)
             return
 
         # Tell the incident tracker and the observers, while the state is still the one before the record.
@@ -254,11 +273,16 @@ class LogFold:
             self.incidents.observe_state(state, record.at)
         self.events += 1  # The number of events applied.
 
-    def _apply_untimed_event(self, event: Event, index: int, size: int) -> None:
-        """Apply an event that has no timestamp or author."""
-        affects_availability = self._track_event(event, index, None)
+    def _apply_untimed_event(self, event: Event, index: int, size: int, stated_at: datetime | None) -> None:
+        """Apply an event that has no timestamp or author. `stated_at` is the time among its own fields, if any."""
+        if self._window_detector is not None and self._window_detector.observe(event):
+            self.is_window = True
+            self._window_detector = None
+        if type(event) is InstanceDeleted and event.reason is DeleteReason.NODE_LOST:
+            self.incidents.observe(Signal("instance_lost", instance_id=event.instance_id), index, stated_at)
+        affects_availability = self._track_event(event, index, stated_at)
         if self._observers:
-            self._notify_observers(IndexedEvent(index, event), size)
+            self._notify_observers(IndexedEvent(index, event, stated_at=stated_at), size)
         if not self._checks_invariants:
             fold_event(self.state, event, index, None)
         else:
@@ -268,7 +292,7 @@ class LogFold:
             checker.after_apply(self.state, affected_entities, event, index, None)
         self.state.index = index
         if affects_availability:
-            self.incidents.observe_state(self.state, None)
+            self.incidents.observe_state(self.state, stated_at)
         self.events += 1
 
     def _notify_observers(self, indexed_event: IndexedEvent, size: int) -> None:
@@ -278,6 +302,8 @@ class LogFold:
             is_back = event.runner_id not in self.state.runners and event.runner_id in self._stopped_runners
             if is_back:
                 indexed_event = replace(indexed_event, is_back=True)
+        if self.is_view_partial:
+            indexed_event = replace(indexed_event, is_view_partial=True)
         for observer in self._observers:
             observer(self.state, indexed_event, size)
 
@@ -293,12 +319,32 @@ class LogFold:
 
     def _start_checker(self) -> InvariantChecker:
         self._checker = InvariantChecker(self.state, self.findings, timed=self.timed)
+        if self._view_start is not None:
+            self._limit_view(self._view_start)
         return self._checker
+
+    def _limit_view(self, start: int) -> None:
+        """Note that the state may lack the effect of records before `start`. For an upstream log, that is 0."""
+        self._view_start = start
+        if self._checker is not None:
+            self._checker.limit_view(self.state, start, is_state_accurate=start == 0 and not self.is_window)
+
+    def _install_snapshot(self, state: State) -> None:
+        """Continue from a state that the records so far do not yield."""
+        self.state = state
+        self._view_start = None
+        for signal in iter_snapshot_signals(state):
+            self.incidents.observe(signal, state.index, None)
+        self.incidents.observe_state(state, None)
+        if self._checker is not None:
+            self._checker.install_snapshot(state)
 
     def _report_out_of_order(self, record: Record) -> None:
         for finding in check_record_order(self.state, record):
             self.findings.add(finding)
         self._is_gap_free = self._is_gap_free and record.index == self.state.index + 1
+        if record.index > self.state.index + 1:
+            self._limit_view(record.index)
 
     def _handle_header(self, header: SegmentHeader) -> None:
         """Adopt a header's state at the start of the log or after a gap. Otherwise, verify the state against it."""
@@ -325,14 +371,13 @@ class LogFold:
             raise BadLineError(f"invalid state in header: {str(error).splitlines()[0]}") from None
         if state.index != header.base_index:
             raise BadLineError(f"header state is at index {state.index}, expected {header.base_index}")
-        self.state = state
         self._is_gap_free = True
-        for signal in iter_snapshot_signals(state):
-            self.incidents.observe(signal, state.index, None)
-        self.incidents.observe_state(state, None)
+        self._install_snapshot(state)
         self._verify_state_hash(header.state_hash, header.base_index, header.version)
-        if self._checker is not None:
-            self._checker.install_snapshot(state)
+        if not self.timed:  # The exported log may turn out to be a window only after this header.
+            self.is_window = header.is_window
+            self._window_detector = WindowDetector(state)
+            self._limit_view(0)
 
     def _handle_footer(self, footer: SegmentFooter) -> None:
         """Verify the state against a segment's footer (its closing line), which names the last record written."""
@@ -341,6 +386,7 @@ class LogFold:
             description = f"a closing line for record {footer.index} appears"
             self.findings.add(make_gap_finding(index_after_gap, self.state.index, description))
             self._is_gap_free = False
+            self._limit_view(index_after_gap)
         elif self._is_gap_free:
             self._verify_state_hash(footer.state_hash, footer.index, version=None)  # A footer names no exo version.
 
@@ -388,7 +434,10 @@ UPSTREAM_FORMAT = "exo-explore/events"
 
 
 class UpstreamFold(LogFold):
-    """Folds an upstream exo event log, whose events have no timestamps or terms."""
+    """Folds an upstream exo event log, whose events have no timestamps or terms.
+
+    Unless its indexes or its server show otherwise, the log may be a window: the end of a longer one.
+    """
 
     format = UPSTREAM_FORMAT
 
@@ -397,6 +446,47 @@ class UpstreamFold(LogFold):
         super().__init__(check=check)
         self.timed = False
         self.on_ignored_event: Callable[[str, int, int], None] | None = None
+        self.unknown_types: Counter[str] = Counter()  # The skipped events of the first MAX_UNKNOWN_TYPES types.
+        self._window_detector = WindowDetector(self.state)
+        self._view_start = 0
+
+    def start_at(self, index: int) -> None:
+        """Declare the index of the first event. A log is whole if that is 0, and otherwise a window."""
+        self.state.index = index - 1
+        self.is_window = index > 0
+        self._window_detector = None
+        self._view_start = 0 if self.is_window else None
+        self.is_done = self.state.index >= self._stop_index
+
+    def open_window(self, upstream_state: Fields, events: Iterable[tuple[str, Fields]], first_index: int) -> None:
+        """Start from what a server's state shows of the time before its window. Raise ValueError if it is invalid."""
+        state = rewind_state(upstream_state, events, self._translator, max(0, first_index - 1))
+        state.index = first_index - 1
+        self.incidents.host_names.update(self._translator.host_names)
+        self._install_snapshot(state)
+        self.start_at(first_index)
+        self.is_window = True
+        self._view_start = 0
+
+    def close_window(self, upstream_state: Fields) -> None:
+        """End a window that `open_window` began. The state is complete, so whatever it lacks does not exist."""
+        for runner_id in self.state.runners.keys() - upstream_state["runners"].keys():
+            if self.state.instance_of_runner(runner_id) is None:  # The server has dropped it, so it is not stale.
+                del self.state.runners[runner_id]
+        self._view_start = None
+        if self._checker is not None:
+            self._checker.install_snapshot(self.state)
+
+    def move_to(self, index: int) -> None:
+        """Declare the index of the next event, and report it if it is out of order."""
+        if index == self.state.index + 1:
+            return
+        if index > self._stop_index:
+            self.is_done = True
+            return
+        self.findings.add(make_gap_finding(index, self.state.index, f"record {index} appears"))
+        self.state.index = index - 1
+        self._limit_view(index)
 
     def feed_upstream(self, kind: str, fields: Fields, size: int = 0) -> None:
         """Translate an upstream event of `size` bytes and apply it at the next index.
@@ -405,12 +495,12 @@ class UpstreamFold(LogFold):
             UnknownKindError: The event type is unknown.
             ValueError: The fields do not match the event type.
         """
-        event = self._translator.translate(kind, fields)
-        if self.first_index is None:
-            self.first_index = 0
         index = self.state.index + 1
+        if self.first_index is None:
+            self.first_index = index
+        event = self._translator.translate(kind, fields)
         if event is not None:
-            self._apply_untimed_event(event, index, size)
+            self._apply_untimed_event(event, index, size, parse_event_time(fields))
         else:
             if self.on_ignored_event is not None:
                 self.on_ignored_event(kind, index, size)
@@ -418,11 +508,25 @@ class UpstreamFold(LogFold):
             self.events += 1
         self.is_done = index == self._stop_index
 
-    def skip_event(self, *, unknown: bool) -> None:
-        """Count an unknown or corrupt event, which still consumes an index."""
+    def end_events(self) -> None:
+        """Note the end of the log. Unless its start is known, a log of exactly a window's length is one."""
+        if self._window_detector is not None and self.state.index + 1 == WINDOW_EVENTS:
+            self.is_window = True
+
+    def skip_event(self, kind: str, *, unknown: bool) -> None:
+        """Count an unknown or corrupt event of type `kind`, which still consumes an index."""
         self.state.index += 1
+        type_name = kind[:64]
+        if not unknown:
+            self._window_detector = None  # It would blame a lost beginning for what this event has introduced.
+            self._limit_view(self.state.index + 1)
+        elif type_name in self.unknown_types or len(self.unknown_types) < MAX_UNKNOWN_TYPES:
+            self.unknown_types[type_name] += 1
         self._count_skipped("unknown_events" if unknown else "damaged_events")
         self.is_done = self.state.index == self._stop_index
 
     def _build_notes(self) -> dict[str, object]:
-        return super()._build_notes() | {name: count for name, count in self._translator.counters.items() if count}
+        notes = super()._build_notes() | {name: count for name, count in self._translator.counters.items() if count}
+        if self.unknown_types:
+            notes["unknown_event_types"] = dict(self.unknown_types)
+        return notes

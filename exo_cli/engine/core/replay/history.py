@@ -80,7 +80,9 @@ UNKNOWN_TIME = datetime(1970, 1, 1, tzinfo=UTC)
 class IndexedEvent:
     """An event with its log index. Time, term and author are None in upstream exo logs.
 
-    `is_back` marks a status from a runner that had been removed, which the state alone cannot show.
+    `is_back` marks a status from a runner that had been removed, which the state alone cannot show. `stated_at` is the
+    time that a few upstream events have among their fields. With `is_view_partial`, the state may lack entities that
+    exist.
     """
 
     index: int
@@ -90,10 +92,12 @@ class IndexedEvent:
     by: By | None = None
     cause: int | None = None
     is_back: bool = False
+    stated_at: datetime | None = None
+    is_view_partial: bool = False
 
     def to_record(self) -> Record:
         """Convert to a log record, filling in UNKNOWN_TIME and UNKNOWN_AUTHOR where needed."""
-        at = self.at or UNKNOWN_TIME
+        at = self.at or self.stated_at or UNKNOWN_TIME
         by = self.by or UNKNOWN_AUTHOR
         return Record(index=self.index, term=self.term or 0, at=at, by=by, cause=self.cause, event=self.event)
 
@@ -202,11 +206,11 @@ def _iter_node_entities(state: State, node_id: str) -> Iterator[EntityKey]:
     yield from (("download", f"{node_id}/{model_id}") for model_id in state.downloads.get(node_id, ()))
 
 
-def describe_event(state: State, event: Event, *, is_revived: bool = False) -> str:
+def describe_event(state: State, event: Event, *, is_revived: bool = False, is_view_partial: bool = False) -> str:
     """Describe an event's effect on the state in one line. `is_revived` marks a previously removed runner."""
     match event:
         case RunnerStatusUpdated():
-            return _describe_runner_update(state, event, is_revived)
+            return _describe_runner_update(state, event, is_revived, is_view_partial)
         case InstanceCreated(instance=instance):
             return _describe_new_instance(instance)
         case InstanceDeleted() | InstanceTerminating():
@@ -351,7 +355,7 @@ def _describe_cluster_event(event: _ClusterEvent) -> str:
             return "the cluster now requires a quorum of voters"
 
 
-def _describe_runner_update(state: State, event: RunnerStatusUpdated, is_revived: bool) -> str:
+def _describe_runner_update(state: State, event: RunnerStatusUpdated, is_revived: bool, is_view_partial: bool) -> str:
     runner = state.runners.get(event.runner_id)
     if runner is not None:
         old_status: str = runner.status.type
@@ -361,7 +365,9 @@ def _describe_runner_update(state: State, event: RunnerStatusUpdated, is_revived
         old_status = "none"
     attempt = f" (attempt {event.attempt})" if event.attempt is not None else ""
     revived_note = "; revived after shutdown" if is_revived else ""
-    orphan_note = "" if state.instance_of_runner(event.runner_id) is not None else "; its instance does not exist"
+    orphan_note = ""
+    if state.instance_of_runner(event.runner_id) is None:
+        orphan_note = "; its instance is not in view" if is_view_partial else "; its instance does not exist"
     new_status = _format_runner_status(event.runner_status)
     return f"{event.runner_id}: {old_status} -> {new_status}{attempt}{revived_note}{orphan_note}"
 
@@ -431,22 +437,26 @@ def build_event_row(state: State, entry: IndexedEvent) -> EventRow:
     by = entry.by
     return {
         "index": entry.index,
-        "at": format_rfc3339(entry.at),
+        "at": format_rfc3339(entry.at or entry.stated_at),
         "term": entry.term,
         "by": by.node if by else None,
         "client": by.client if by else None,
         "cause": entry.cause,
         "type": entry.event.type,
-        "what": describe_event(state, entry.event, is_revived=entry.is_back),
+        "what": describe_event(state, entry.event, is_revived=entry.is_back, is_view_partial=entry.is_view_partial),
     }
 
 
-def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool = False) -> str:
+def describe_final_state(
+    state: State, entity: EntityKey, *, had_shutdown: bool = False, is_view_partial: bool = False
+) -> str:
     """Describe an entity's state at the end of the log. `had_shutdown` means the log has the runner's shutdown."""
     entity_type, entity_id = entity
     match entity_type:
         case "runner":
-            return _describe_final_runner_state(state, entity_id, had_earlier_shutdown=had_shutdown)
+            return _describe_final_runner_state(
+                state, entity_id, had_earlier_shutdown=had_shutdown, is_view_partial=is_view_partial
+            )
         case "instance" if entity_id in state.instances:
             return "it is placed"
         case "task" if entity_id in state.tasks:
@@ -466,13 +476,17 @@ def describe_final_state(state: State, entity: EntityKey, *, had_shutdown: bool 
             return "it is not in the state"
 
 
-def _describe_final_runner_state(state: State, runner_id: str, *, had_earlier_shutdown: bool) -> str:
+def _describe_final_runner_state(
+    state: State, runner_id: str, *, had_earlier_shutdown: bool, is_view_partial: bool
+) -> str:
     """Describe a runner's final status, noting if it outlived its instance or node."""
     runner = state.runners.get(runner_id)
     instance = state.instance_of_runner(runner_id)
     if runner is None:
         return "it is not in the state" + (", but its instance is" if instance is not None else "")
     status = f"it has been {runner.status.type} since record {runner.since_index}"
+    if is_view_partial:  # Its instance or node may only be out of view. If not, a finding says so.
+        return status
     shutdown_note = "no RunnerShutdown was logged"
     if had_earlier_shutdown:  # The log does have a shutdown, but the runner reported its current status after that.
         shutdown_note = "no RunnerShutdown followed"

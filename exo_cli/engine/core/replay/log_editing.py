@@ -26,9 +26,11 @@ class InMemoryLog:
     """A log's base state, its events (`placed`), and the snapshots that its node installed in mid-log (`adopted`).
 
     Each snapshot is keyed by the index of the following event. `timed` is whether the events have timestamps.
+    A window lacks the events before its first, and `base` may lack their entities.
     """
 
     timed: bool = True
+    is_window: bool = False
     base: State = field(default_factory=State)
     placed: list[IndexedEvent] = field(default_factory=list[IndexedEvent])
     adopted: dict[int, State] = field(default_factory=dict[int, State])
@@ -68,6 +70,8 @@ class InMemoryLog:
         state = self.base.copy()
         findings = Findings()
         checker = InvariantChecker(state, findings, timed=self.timed)
+        if self.is_window:
+            checker.limit_view(state, 0)
         for entry in placed:
             if (snapshot := self._find_snapshot_before(state, entry.index)) is not None:
                 state = snapshot.copy()
@@ -81,7 +85,7 @@ class InMemoryLog:
             state.index = index
         checker.finish(state)
         last_at = placed[-1].at if placed and self.timed else None
-        check_deadlocks(findings, state, last_at, timed=self.timed)
+        check_deadlocks(checker, state, last_at, timed=self.timed)
         return findings
 
     def apply_edits(self, without: Sequence[int], added: Sequence[tuple[int, Event]]) -> list[IndexedEvent]:

@@ -258,16 +258,18 @@ class Notes(TypedDict, total=False):
     """Counts that are not findings, such as skipped lines and leftover tasks. Other keys count by name too."""
 
     findings_omitted: int
+    unknown_event_types: dict[str, int]
     dominant_entity: DominantEntity
 
 
 class FoldResult(TypedDict):
-    """The state and findings at the end of a replay."""
+    """The state and findings at the end of a replay. `is_window` marks an upstream log that lacks its beginning."""
 
     format: str | None
     events: int
     first_index: int | None
     last_index: int
+    is_window: bool
     state_hash: str
     torn_tail: TornTail | None
     state: JsonObject

@@ -266,7 +266,8 @@ def _cut_superseded_outages(incident: Incident, incidents: Sequence[Incident]) -
             departure = Incident("placement_pending", "other", faults_ended_at, node_id="", cause=cause)
             yield replace(departure, cleared=faults_ended_at, is_retired=True, outages=[outage])
             outages.append(replace(outage, status="superseded", end=faults_ended_at))
-        elif outage.status == "unplaced":  # The node is back, so only a user can end this outage.
+        elif outage.status == "unplaced" and incident.kind != "placement_lost":
+            # The node is back, so only a user can end this outage.
             cause = f"it was deleted when {incident.node_id or 'its node'} went away, and is not set to be rescheduled"
             loss = Incident("placement_lost", "other", faults_ended_at, node_id="", cause=cause)
             yield replace(loss, cleared=faults_ended_at, outages=[outage])

@@ -75,6 +75,7 @@ SignalKind = Literal[
     "instance_ready",
     "instance_down",
     "instance_deleted",
+    "instance_lost",
     "placement_pending",
     "placement_blocked",
     "placement_deleted",

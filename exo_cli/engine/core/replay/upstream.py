@@ -1,8 +1,8 @@
-"""Translate upstream exo (exo-explore/exo 0.3.70) events, and compare the replayed state with its `/state`.
+"""Translate upstream exo (exo-explore/exo) events, and compare the replayed state with its `/state`.
 
 Upstream logs have no timestamps or authors, and an event's index is its position. An event that does not affect our
 state is only counted; exo-recordings(7) lists every type. Translation mirrors upstream's `apply.py` for runners,
-instances, downloads, tasks and nodes.
+instances, downloads, tasks and nodes, as of 0.3.70. The deployments of its later source become placements.
 
 On malformed input, the parsers raise KeyError, TypeError, AttributeError, ValueError, OverflowError or RecursionError.
 `UpstreamTranslator.translate` converts them all to ValueError.
@@ -11,6 +11,7 @@ On malformed input, the parsers raise KeyError, TypeError, AttributeError, Value
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from datetime import UTC, datetime
 from typing import Any, cast
 
 from exo_cli.engine.core.cards import ModelCard
@@ -24,6 +25,10 @@ from exo_cli.engine.core.events import (
     NodeDownloadProgress,
     NodeGatheredInfo,
     NodeTimedOut,
+    PendingReason,
+    PlacementAdopted,
+    PlacementBlocked,
+    PlacementDeleted,
     RunnerStatusUpdated,
     TaskCreated,
     TaskDeleted,
@@ -32,7 +37,7 @@ from exo_cli.engine.core.events import (
     TopologyEdgeDeleted,
 )
 from exo_cli.engine.core.hints import Hint, quote
-from exo_cli.engine.core.instance import Instance, Shard
+from exo_cli.engine.core.instance import Instance, Placement, Shard
 from exo_cli.engine.core.replay.reports import StateDifference
 from exo_cli.engine.core.runners import TRANSITIONS, RunnerShutdown
 from exo_cli.engine.core.state import State
@@ -86,7 +91,23 @@ def parse_instance(value: Any) -> Instance:
         strategy="tensor" if "TensorShardMetadata" in shard_kinds else "pipeline",
         context_tokens=max(1, int(card.get("context_length") or 0)),
         shards=tuple(sorted(shards, key=lambda shard: shard.rank)),
+        placement=_make_placement(payload["deployment_id"]) if payload.get("deployment_id") else None,
     )
+
+
+def _make_placement(deployment_id: str) -> Placement:
+    return Placement(placement_id=deployment_id, force=True)  # Upstream reserves no memory that could be checked.
+
+
+def parse_event_time(fields: Fields) -> datetime | None:
+    """Return the time that an event states, if any. Raise ValueError if it is invalid."""
+    if (text := fields.get("at")) is None:
+        return None
+    try:
+        at = datetime.fromisoformat(text)
+        return at.astimezone(UTC) if at.tzinfo else at.replace(tzinfo=UTC)
+    except (TypeError, ValueError, OverflowError):
+        raise ValueError(f"{str(text)[:64]!a} is not a valid time") from None
 
 
 def parse_model_card(card: Fields) -> ModelCard:
@@ -117,8 +138,9 @@ def parse_edge(fields: Fields) -> Edge | None:
 
 
 COUNTED_EVENT_TYPES = frozenset({
-    "ChunkGenerated", "CustomModelCardAdded", "CustomModelCardDeleted", "InputChunkReceived", "InstanceLinkCreated",
-    "InstanceLinkDeleted", "TaskAcknowledged", "TaskFailed", "TestEvent", "TracesCollected", "TracesMerged",
+    "ChunkGenerated", "CustomModelCardAdded", "CustomModelCardDeleted", "DeploymentCreated", "InputChunkReceived",
+    "InstanceLinkCreated", "InstanceLinkDeleted", "TaskAcknowledged", "TaskFailed", "TestEvent", "TracesCollected",
+    "TracesMerged",
 })  # fmt: skip
 ComparableState = dict[str, dict[str, object]]
 
@@ -237,16 +259,25 @@ class UpstreamTranslator:
         self._shards: dict[tuple[str, str], object] = {}
         self._command_ids: dict[str, str] = {}
 
-    def suggest_remedy(self, kind: str, subject: str) -> str:
+    @property
+    def host_names(self) -> dict[str, str]:
+        """The name of each node that has reported and not timed out."""
+        return {node_id: facts.name for node_id, facts in self._facts.items()}
+
+    def suggest_remedy(self, kind: str, subject: str, *, is_state_known: bool = True) -> str:
         """Return a curl command that fixes a finding through upstream's API. `subject` is the affected entity's ID.
 
         If no API call can fix the finding, return a `Hint`: a command that shows the state, plus advice to restart.
+        Unless the cluster's whole state is known, the advice is to confirm the finding first.
         """
         # Canceling a task takes its command ID, which is known only for the most recent tasks that logged one.
         if kind == "orphan_task" and (command_id := self._command_ids.get(subject)):
             return f"curl -X POST {_UPSTREAM_API_URL}/v1/cancel/{command_id}"
         if kind in {"no_progress", "overwritten_instance"}:
             return f"curl -X DELETE {quote(f'{_UPSTREAM_API_URL}/instance/{subject}')}"
+        if not is_state_known:
+            advice = "confirm it on the running cluster, whose state has what this window lacks"
+            return Hint(f"exo replay {_UPSTREAM_API_URL} --check", advice)
         subpaths_by_kind = {"stale_runner": f"/runners/{subject}", "orphan_task": f"/tasks/{subject}"}
         state_url = f"{_UPSTREAM_API_URL}/state" + subpaths_by_kind.get(kind, "")  # by default, the whole state
         return Hint(f"curl {quote(state_url)}", "restart every node: no API request can remove it")
@@ -309,13 +340,13 @@ class UpstreamTranslator:
             case _:
                 return {}
 
-    def _translate_node_timeout(self, fields: Fields) -> Event:
+    def _translate_node_timeout(self, fields: Fields, reason: str = "silent") -> Event:
         node_id = str(fields["node_id"])
         self._facts.pop(node_id, None)
         # Upstream never removes a node's identity and backends, so it leaks one entry per node start.
         has_identity = node_id in self._nodes_with_identity
         self.counters["identities_left"] += int(has_identity)
-        return NodeTimedOut(node_id=node_id)
+        return NodeTimedOut(node_id=node_id, reason=reason)
 
     def _translate_runner_status(self, fields: Fields) -> Event:
         runner_id = str(fields["runner_id"])
@@ -374,6 +405,39 @@ def _translate_instance_created(_: UpstreamTranslator, fields: Fields) -> Event:
     return InstanceCreated(instance=parse_instance(fields["instance"]))
 
 
+def _translate_instance_deleted(_: UpstreamTranslator, fields: Fields) -> Event:
+    reason = _DELETE_REASONS.get(fields.get("reason", ""), DeleteReason.UNKNOWN)
+    return InstanceDeleted(instance_id=fields["instance_id"], reason=reason)
+
+
+def _translate_deployment_placed(_: UpstreamTranslator, fields: Fields) -> Event:
+    return PlacementAdopted(instance_id=fields["instance_id"], placement=_make_placement(fields["deployment_id"]))
+
+
+def _translate_deployment_deleted(_: UpstreamTranslator, fields: Fields) -> Event:
+    return PlacementDeleted(placement_id=fields["deployment_id"])
+
+
+def _translate_deployment_status(_: UpstreamTranslator, fields: Fields) -> Event | None:
+    if (waiting := fields["waiting"]) is None:
+        return None  # The event only has a note, or ends a wait that another event also ends.
+    is_short_of_memory = waiting["kind"] == "DoesNotFit"
+    return _block_placement(fields, _get_shortage(is_short_of_memory))
+
+
+def _translate_placement_failed(_: UpstreamTranslator, fields: Fields) -> Event:
+    is_short_of_memory = "memory" in fields["error"].lower()
+    return _block_placement(fields, _get_shortage(is_short_of_memory))
+
+
+def _get_shortage(is_short_of_memory: bool) -> PendingReason:
+    return PendingReason.INSUFFICIENT_MEMORY if is_short_of_memory else PendingReason.INSUFFICIENT_NODES
+
+
+def _block_placement(fields: Fields, reason: PendingReason) -> Event:
+    return PlacementBlocked(placement_id=fields["deployment_id"], reason=reason)
+
+
 def _translate_task_created(translator: UpstreamTranslator, fields: Fields) -> Event:
     kind, payload = split_tagged_union(fields["task"])
     translator.remember_command(str(payload["task_id"]), payload.get("command_id"))
@@ -425,20 +489,34 @@ _STATUS_FIELDS = {
     "RunnerLoading": ("layers_loaded", "total_layers"),
     "RunnerFailed": ("error_message",),
 }
+_DELETE_REASONS = {
+    "NodeLost": DeleteReason.NODE_LOST,
+    "NodeLeft": DeleteReason.NODE_LOST,
+    "UserStopped": DeleteReason.REQUESTED,
+    "Duplicate": DeleteReason.MOVED,
+    "StartFailed": DeleteReason.FAILED,
+}
 TRANSLATORS: dict[str, Callable[[UpstreamTranslator, Fields], Event | None]] = {
     "TaskCreated": _translate_task_created,
     "TaskStatusUpdated": _translate_task_status,
     "TaskDeleted": lambda _, fields: TaskDeleted(task_id=fields["task_id"]),
     "InstanceCreated": _translate_instance_created,
-    "InstanceDeleted": lambda _, fields: InstanceDeleted(
-        instance_id=fields["instance_id"], reason=DeleteReason.UNKNOWN
-    ),
+    "InstanceDeleted": _translate_instance_deleted,
+    "DeploymentRemoved": _translate_deployment_deleted,
+    "DeploymentHeld": lambda _, fields: _block_placement(fields, PendingReason.HELD),
+    "DeploymentResumed": lambda _, fields: _block_placement(fields, PendingReason.RESCHEDULING),
+    "DeploymentStatus": _translate_deployment_status,
+    # Another version of deployments has these three instead.
+    "DeploymentDeleted": _translate_deployment_deleted,
+    "DeploymentPlaced": _translate_deployment_placed,
+    "DeploymentPlacementFailed": _translate_placement_failed,
     "RunnerStatusUpdated": UpstreamTranslator._translate_runner_status,
     # Logs from before March 2026 use this event instead of RunnerShutdown.
     "RunnerDeleted": lambda _, fields: RunnerStatusUpdated(
         runner_id=fields["runner_id"], runner_status=RunnerShutdown()
     ),
     "NodeTimedOut": UpstreamTranslator._translate_node_timeout,
+    "NodeLeft": lambda translator, fields: translator._translate_node_timeout(fields, reason="stopped"),
     "NodeGatheredInfo": UpstreamTranslator._translate_node_info,
     "NodeDownloadProgress": UpstreamTranslator._translate_download_progress,
     "TopologyEdgeCreated": _translate_edge_created,

@@ -72,6 +72,7 @@ def test_fold_reconstructs_state():
         "events": 7,
         "first_index": 0,
         "last_index": 6,
+        "is_window": False,
         "state_hash": state_at(6).hash(),
         "torn_tail": None,
         "state": state_at(6).dump(),
@@ -79,6 +80,26 @@ def test_fold_reconstructs_state():
         "notes": {},
     }
     assert not fold.diverged
+
+
+@pytest.mark.parametrize("first", range(len(RECORDS)))
+@pytest.mark.parametrize("has_header", [False, True], ids=["skipped lines", "deleted segment"])
+def test_missing_records_of_a_healthy_log_are_only_a_gap(first, has_header):
+    late = [make_record(NodeJoined(node_id="b", facts=make_node_facts("b"), incarnation=1), 7, seconds=100)]
+    late.append(make_record(late[0].event, 8, seconds=200))  # Past every deadline.
+    for end in range(first + 1, len(RECORDS) + 1):
+        header = [make_header(state_at(end - 1))] if has_header else []
+        findings = fold_lines(make_header(), *RECORDS[:first], *header, *RECORDS[end:], *late).result()["findings"]
+        assert [finding["kind"] for finding in findings] == ["index_gap"], end
+
+
+def test_stale_runner_is_found_after_a_gap_that_hides_its_creation():
+    late = make_record(EVENTS[0], 6, seconds=100)
+    findings = fold_lines(make_header(), RECORDS[0], *RECORDS[2:6], late).result()["findings"]
+    assert [(finding["kind"], finding["since_index"]) for finding in findings] == [
+        ("index_gap", 2),
+        ("stale_runner", 5),
+    ]
 
 
 def test_empty_log_yields_header_state():

@@ -176,6 +176,18 @@ def on_task_migrated(history: FaultHistory, signal: Signal, now: Position) -> No
     incident.pause_seconds = max(incident.pause_seconds, signal.pause_seconds)
 
 
+def on_instance_lost(history: FaultHistory, signal: Signal, now: Position) -> None:
+    """Add an incident for an instance that upstream exo deletes for a lost node, unless that loss has an incident."""
+    instance = history.instances.get(signal.instance_id)
+    for absence in history.iter_uncleared(*ABSENCE_KINDS):
+        if instance is None or absence.node_id in instance.node_ids:
+            return
+    cause = f"instance {signal.instance_id} was deleted because one of its nodes was lost"
+    incident = history.add_incident(Incident("placement_lost", "other", now, node_id="", cause=cause, cleared=now))
+    if instance is not None:
+        history.open_outage(incident, signal.instance_id, instance)
+
+
 def on_instance_deleted(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Record an instance's interrupted requests, move it to the deleted instances, and update its open outages."""
     _record_interrupted_requests(history, signal, now)
