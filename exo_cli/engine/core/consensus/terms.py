@@ -29,7 +29,7 @@ def _decode(term: int) -> tuple[int, int]:
 
 
 def _encode(epoch: int, round_number: int, nonce: int) -> int:
-    start = _LATER_EPOCHS_START if epoch else 0
+    start = _LATER_EPOCHS_START if epoch > 0 else 0
     return start + epoch * _TERMS_PER_EPOCH + round_number * N_NONCES + nonce
 
 

@@ -46,3 +46,7 @@ def test_terms_of_32000_epochs_are_exact_as_json_numbers():
     for _ in range(32_000):
         term = next_epoch_term(term, N_EPOCH_TAGS - 1, N_NONCES - 1)
     assert term < 2**53
+
+
+def test_every_term_follows_that_of_an_empty_vote():
+    assert next_term(-1) == 0
