@@ -210,6 +210,9 @@ def _format_downtime(period: Downtime) -> str:
     start = _format_position(period["at"], period["since_index"])
     if period["status"] == "ongoing":
         return f"{period['model']} has been down since {start}"
+    if period["is_first_load"] and period["status"] == "recovered":
+        end = _format_position(period["until_at"], period["until_index"])
+        return f"{period['model']} has had no downtime since it loaded at {end}"
     if period["seconds"] is None:
         return f"{period['model']} was last down from {start} to record {period['until_index']}"
     return f"{period['model']} was last down at {start}, for {format_elapsed(period['seconds'])}"

@@ -69,7 +69,7 @@ def find_end(stamps: Iterable[Stamp], until: datetime, now: datetime) -> TimeBou
 
     A stamp before the log's first one comes from a clock that was reset, and does not pull the boundary along.
     """
-    horizon = max(now, until) + CLOCK_SKEW
+    horizon = max(now + CLOCK_SKEW, until)
     origin: datetime | None = None  # The first stamp that is not in the future.
     last_included: int | None = None
     first_excluded_at: datetime | None = None

@@ -121,6 +121,7 @@ def describe_downtime(fold: LogFold, path: str, period: Period = WHOLE_LOG) -> l
                 "model": shorten_model_name(downtime.model_id),
                 "model_id": downtime.model_id,
                 "status": "ongoing" if end is None else status,
+                "is_first_load": downtime.is_first_load,
                 "at": format_rfc3339(start.at),
                 "since_index": start.index,
                 "until_at": None if end is None else format_rfc3339(end.at),
@@ -419,7 +420,8 @@ def _measure_seconds(start: Position, end: Position | None) -> float | None:
     """Return the time between two records, or None if either has no time or the clock was set back."""
     if end is None or end.has_clock_step_since(start):
         return None
-    return end.seconds_since(start)
+    seconds = end.seconds_since(start)
+    return None if seconds is None else round(seconds, 3)
 
 
 def _describe_outages(outages: Sequence[Outage], fold: LogFold) -> Iterator[str]:

@@ -57,6 +57,7 @@ def read(exo, tmp_path):
 def test_downtime_follows_the_state(read, start, steps, periods):
     first_load, *later = read([*start, *steps])["downtime"]
     assert first_load["until_index"] < len(start)
+    assert [each["is_first_load"] for each in (first_load, *later)] == [True] + [False] * len(later)
     expected = [(len(start) + since, until and len(start) + until, status) for since, until, status in periods]
     assert [(each["since_index"], each["until_index"], each["status"]) for each in later] == expected
 
@@ -101,7 +102,7 @@ def test_why_fits_a_screen_and_verbose_has_the_rest(exo, tmp_path):
     n_instances = len(json.loads(exo("replay", log, "--why", "tiny", "-o", "json").out)["item"]["causes"])
     brief = exo("replay", log, "--why", "tiny").out.splitlines()
     assert sum(1 + len(line) // 80 for line in brief) <= 24
-    assert "tiny was last down at" in "\n".join(brief)
+    assert "tiny has had no downtime since it loaded" in "\n".join(brief)
     assert "--verbose" in brief[-1]
     full = exo("replay", log, "--why", "tiny", "--verbose").out.splitlines()
     assert sum(line.startswith("tiny on ") for line in full) == n_instances > 3

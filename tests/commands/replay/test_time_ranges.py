@@ -36,6 +36,7 @@ def log(exo, tmp_path, monkeypatch):
         ("--from 1m --to 59s", 10, 15),
         ("--from 3 --at 05:30:01", 3, 5),
         ("--from -2 --to 05:31", len(FAILOVER) - 2, len(FAILOVER) - 1),
+        ("--from 0001-01-01T00:00Z --to 9999-12-31T23:59:59Z", 0, len(FAILOVER) - 1),
         ("--from 23:00 --to 05:30", 0, 0),
         ("--from 05:30:03 --to 06:00", 15, len(FAILOVER) - 1),
     ],

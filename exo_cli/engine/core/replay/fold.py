@@ -115,7 +115,7 @@ class LogFold:
         This is for a log that cannot be read ahead. A jump of its clock beyond `now` does not stop the fold.
         """
         self._stop_time = at
-        self._horizon = max(at, now) + CLOCK_JUMP
+        self._horizon = max(at, now + CLOCK_JUMP)
 
     def stop_at(self, index: int) -> None:
         """Stop after the record at `index`: set `is_done` and ignore further lines."""

@@ -108,7 +108,7 @@ class Incident(TypedDict):
 
 
 class Downtime(TypedDict):
-    """A period in which a model was wanted and no replica could answer. Its first load is such a period too.
+    """A period in which a model was wanted and no replica could answer. With `is_first_load`, it was just placed.
 
     `status` is ongoing, recovered, or ended if the model was deleted or unloaded.
     """
@@ -116,6 +116,7 @@ class Downtime(TypedDict):
     model: str
     model_id: str
     status: str
+    is_first_load: bool
     at: str | None
     since_index: int
     until_at: str | None

@@ -2,7 +2,7 @@
 
 import json
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import partial
 
 import trio
@@ -96,10 +96,10 @@ def _parse_time(text: str | None) -> datetime | None:
     """Parse the parameter `after_time`. Raises UsageError."""
     if text is None:
         return None
-    with suppress(ValueError, OverflowError):
+    with suppress(ValueError):
         at = datetime.fromisoformat(text)
         if at.tzinfo is not None:
-            return at.astimezone(UTC)
+            return at
     raise UsageError("after_time must be an RFC 3339 time with an offset")
 
 

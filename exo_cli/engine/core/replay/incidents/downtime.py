@@ -19,10 +19,14 @@ MAX_DOWNTIMES = 500
 
 @dataclass(slots=True)
 class Downtime:
-    """A period in which a model could not answer. Unless it `has_recovered`, it ended by a deletion or an unload."""
+    """A period in which a model could not answer. Unless it `has_recovered`, it ended by a deletion or an unload.
+
+    `is_first_load` means that it began because the model became wanted.
+    """
 
     model_id: str
     start: Position
+    is_first_load: bool
     end: Position | None = None
     has_recovered: bool = False
 
@@ -36,10 +40,14 @@ class Downtime:
 
 @dataclass(slots=True)
 class DowntimeHistory:
-    """The models that are down, and the periods that have ended, oldest end first."""
+    """The models that are down, and the periods that have ended, oldest end first.
+
+    `wanted_ids` has the models that were wanted in the last state, and is None before the first.
+    """
 
     ongoing: dict[str, Downtime] = field(default_factory=dict[str, Downtime])
     ended: list[Downtime] = field(default_factory=list[Downtime])
+    wanted_ids: list[str] | None = None
 
     def list_all(self) -> list[Downtime]:
         """Return the periods in the order in which they began."""
@@ -56,7 +64,9 @@ class DowntimeHistory:
                 self.ended.append(downtime)
         for model_id, is_up in availability.items():
             if not is_up and model_id not in self.ongoing:
-                self.ongoing[model_id] = Downtime(model_id, now)
+                is_first_load = self.wanted_ids is not None and model_id not in self.wanted_ids
+                self.ongoing[model_id] = Downtime(model_id, now, is_first_load)
+        self.wanted_ids = list(availability)
 
     def trim(self, outages: Iterable[Outage]) -> None:
         """Bound the ended periods to the latest MAX_DOWNTIMES, and for each of `outages` its first and last."""
