@@ -48,7 +48,7 @@ def check_threads_last(home: Home, model: Path, engine: str) -> None:
     home.start()
     assert list_threads(home) == threads
     file.write_text(f"{table}context = {2 * CONTEXT_TOKENS}\n")
-    home.exo("apply", "-f", file, "--no-wait").ok()
+    home.exo("apply", "-f", file).ok()
     assert list_threads(home) == threads
     home.stop()
     home.exo("replay", "--check").ok()

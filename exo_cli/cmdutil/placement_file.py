@@ -111,6 +111,8 @@ def submit_models(host: Host, client: Client, models: list[JsonObject], *, prune
     applied = host.follow(client.stream(request))
     for note in applied["notes"]:
         host.console.info(views.format_cell(note))
+    for line in dict.fromkeys(line for item in applied["planned"] for line in views.format_hardware_warnings(item)):
+        host.console.info(line)
     for warning in applied["warnings"]:
         host.console.info(f"warning: {views.format_cell(warning)}")
     return applied

@@ -100,11 +100,7 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
     if cordoned := item.get("cordoned_hosts"):
         yield "cordoned", ", ".join(cordoned)
     yield "instances", _format_state_counts(item.get("instances"), item.get("instance_states"))
-    for instance in item.get("shortened_contexts") or ():
-        yield "context", views.format_placement(instance)
-    for overruled in item.get("overruled") or ():
-        reason = "lost to later options from the other side of a partition"
-        yield "overruled", views.format_cell(f"{overruled['model']} ({overruled['options']}) {reason}")
+    yield from _deviation_rows(item)
     yield "chats", views.format_cell(item.get("chats"))
     downloads = item.get("downloads") or []
     yield "downloads", str(len(downloads))
@@ -120,6 +116,18 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
     for link in item.get("broken_links") or ():
         if link.get("fallback"):  # A broken link without a fallback address is among the faults above.
             yield "link", f"{views.format_cell(link.get('id'))} {views.format_cell(link.get('what'))}"
+
+
+def _deviation_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
+    """Yield a row for each model that serves, but not quite as it was placed."""
+    for instance in item.get("shortened_contexts") or ():
+        yield "context", views.format_placement(instance)
+    for replica in item.get("misplaced") or ():
+        where = f"{replica['instance_id']} ({replica['model']}) runs on {', '.join(replica['node_names'])}"
+        yield "misplaced", views.format_cell(f"{where} until its declared nodes can take it")
+    for overruled in item.get("overruled") or ():
+        reason = "lost to later options from the other side of a partition"
+        yield "overruled", views.format_cell(f"{overruled['model']} ({overruled['options']}) {reason}")
 
 
 def _format_state_counts(total: int, states: dict[str, int] | None) -> str:

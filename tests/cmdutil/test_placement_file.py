@@ -36,7 +36,7 @@ def test_missing_placement_file_exits_3(exo):
 
 ROLLOUT = {"model": "a", "declaration_id": "d-1"}
 CREATED = {"instance_id": "i-1", "model": "a", "action": "created", "why": None}
-APPLIED = {"items": [CREATED], "rollouts": [ROLLOUT], "notes": [], "warnings": ["a cannot answer"]}
+APPLIED = {"items": [CREATED], "rollouts": [ROLLOUT], "planned": [], "notes": [], "warnings": ["a cannot answer"]}
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """`exo apply` and `exo diff` against a real node."""
 
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
@@ -103,6 +104,45 @@ def test_concurrent_runs_from_two_nodes_converge(new_home, script):
         deleted = {item["instance_id"] for items in reports for item in items if item["action"] == "deleted"}
         assert (len(created), len(deleted)) == (n_created, n_deleted)
         homes[0].exo("diff", "-f", "-", stdin=manifest).ok()
+
+
+@pytest.mark.long
+def test_rollout_survives_repeats_and_interrupts_and_stops_at_a_version_that_cannot_load(new_home, script):
+    desk, lap = new_home(), new_home()
+    desk.start("--max-memory", "60MB", engine=script("token x"), name="desk")
+    lap.start("--max-memory", "60MB", engine=script("token x"), name="lap", peer=desk)
+
+    def format_file(*lines):
+        return f"[models.m]\nreplicas = 2\nengine = 'scripted:{script(*lines)}'"
+
+    def list_statuses():
+        return sorted(item["status"] for item in desk.call("instances")["items"])
+
+    desk.exo("apply", "-f", "-", stdin=format_file("token old")).ok()
+    slow = format_file("on load sleep 600")
+    interrupted = desk.spawn("apply", "-f", "-", stdin=slow)
+    wait_until(lambda: list_statuses() == ["loading", "ready"], "a new replica beside an old one")
+    interrupted.process.send_signal(signal.SIGINT)
+    assert "the rollout continues" in interrupted.wait().err
+    lap.exo("apply", "-f", "-", "--timeout", 3, stdin=slow).failed(6, "0 of 2 replicas ready")
+    assert list_statuses() == ["loading", "ready"]
+    assert "the rollout of m is in progress" in lap.exo("status").ok().out
+    lap.exo("wait", "m", "--timeout", 0).failed(8)
+
+    broken = format_file("on load raise tensor 7 is missing")
+    for _ in range(2):
+        with desk.fast_forward():
+            desk.exo("apply", "-f", "-", stdin=broken, seconds=120).failed(7, "has stopped", "tensor 7 is missing")
+        wait_until(lambda: list_statuses() == ["ready", "ready"], "the old replicas alone")
+    assert lap.exo("chat", "-m", "m", "hi").ok().out.strip() == "old"
+    lap.exo("status", "--check").failed(7, "the rollout of m has stopped")
+    lap.exo("wait", "m").failed(7, "has stopped")
+
+    lap.exo("apply", "--no-wait", "-f", "-", stdin=format_file("token new")).ok()
+    lap.exo("wait", "m").ok()
+    assert (list_statuses(), desk.exo("chat", "-m", "m", "hi").ok().out.strip()) == (["ready", "ready"], "new")
+    desk.exo("status", "--check").ok()
+    desk.exo("replay", "--check").ok()
 
 
 @pytest.mark.explore

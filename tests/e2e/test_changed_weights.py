@@ -63,6 +63,20 @@ def test_any_node_answers_from_the_new_weights_with_the_same_placement(desktop, 
     assert logprobs[0] != pytest.approx(old_logprob, abs=1e-3)
 
 
+def test_apply_rolls_changed_weights_out_to_every_replica(desktop, laptop, tmp_path):
+    folder = write_tiny_model(tmp_path / "applied", "llama", narrow=True)
+    text = f"[models.'{folder}']\nreplicas = 2\ncontext = 128"
+    desktop.exo("apply", "-f", "-", stdin=text, seconds=120).ok()
+    desktop.exo("diff", "-f", "-", stdin=text).ok()
+    old_weights = desktop.call("instances", model="applied", details=True)["weights"]
+    retrain(folder)
+    desktop.exo("diff", "-f", "-", stdin=text).failed(10)
+    desktop.exo("apply", "-f", "-", stdin=text, seconds=120).ok()
+    desktop.exo("diff", "-f", "-", stdin=text).ok()
+    [new_weights] = desktop.call("instances", model="applied", details=True)["weights"]
+    assert ([new_weights] != old_weights, len(list_instances(laptop))) == (True, 2)
+
+
 def test_status_and_place_notice_the_change_and_a_half_written_file_is_refused(desktop, laptop, tmp_path):
     folder = write_tiny_model(tmp_path / "tuned", "llama", narrow=True)
     first_id = desktop.exo("place", folder, "--nodes", "desktop", "-o", "name").ok().out

@@ -25,6 +25,6 @@ def test_kv_bits_in_place_presets_and_placement_files(new_home, tmp_path):
     file = tmp_path / "models.toml"
     for bits, actions in ((4, ["unchanged"]), (8, ["created", "deleted"])):
         file.write_text(f'[models."{model}"]\nkv-bits = {bits}\n')
-        changes = home.exo("apply", "-f", file, "--no-wait", "-o", "json").ok().items
+        changes = home.exo("apply", "-f", file, "-o", "json", seconds=200).ok().items
         assert [change["action"] for change in changes] == actions
     assert [item["kv_bits"] for item in home.call("instances")["items"]] == [8]

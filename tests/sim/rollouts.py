@@ -22,9 +22,9 @@ from exo_cli.engine.core.placement.eligibility import is_closed, prefer_not_drai
 from exo_cli.engine.core.protocol.commands import CordonNode, UncordonNode
 from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.protocol.log_format import decode_line
-from exo_cli.engine.core.protocol.rollout_json import rollout_faults
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.model_specs import spec_command
+from exo_cli.engine.core.scheduler.rollout_status import misplaced_items, rollout_faults
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.rpc.handlers.apply import ApplyHandlers
 from tests.sim import invariants, placements
@@ -90,6 +90,17 @@ def freeze_master(scenario):
     return lambda: None
 
 
+def isolate_node(scenario):
+    """Cut a node off until both sides have a master, and have somebody apply a file meanwhile."""
+    world = scenario.world
+    name = scenario.rng.choice([*world.nodes])
+    world.partitions |= {pair for other in world.nodes for pair in ((name, other), (other, name)) if other != name}
+    scenario.advance(14)
+    for _ in range(scenario.rng.choice([1, 2])):
+        scenario.submit_rival_file()
+    return world.partitions.clear
+
+
 class RolloutScenario:
     """Rounds of one edit, several runs of `apply` and perhaps a disturbance. The cluster settles after each.
 
@@ -103,7 +114,7 @@ class RolloutScenario:
         self.world = make_world(seed, 2 + seed % 2)
         self.rng, self.clients, self.n_rounds = self.world.rng, Clients(self.world), n_rounds
         self.nodes = list(self.world.nodes.values())
-        self.disturbances = [drain_node, kill_master, freeze_master]
+        self.disturbances = [drain_node, kill_master, freeze_master, isolate_node]
         self.models, self.digests, self.candidates = {}, {}, {}
         self._ids, self._n_open, self._is_streaming = count(), 0, True
         self.world.has_permanent_errors = True
@@ -141,26 +152,31 @@ class RolloutScenario:
         edit_models(rng, self.models, hosts)
         if self.candidates and rng.random() < 0.4:
             self.digests[rng.choice([*self.models])] = rng.choice([*_GOOD_DIGESTS, _BAD_DIGEST])
-        files = [self.models] * rng.choice([1, 2])
-        if rng.random() < 0.3:  # Somebody else applies another file at about the same time.
-            files.append(deepcopy(self.models))
-            edit_models(rng, files[-1], hosts)
-        outcomes = []
-        for models in files:
-            self._n_open += 1
-            self.world.call_later(
-                rng.uniform(0, 3), partial(self._apply, deepcopy(models), rng.random() < 0.5, outcomes)
-            )
+        self._outcomes = []
+        for _ in range(rng.choice([1, 2])):
+            self._submit_soon(deepcopy(self.models))
+        if rng.random() < 0.3:
+            self.submit_rival_file()
         if is_disturbed:
             self.advance(rng.uniform(0, 5))
             repair = rng.choice(self.disturbances)(self)
             self.advance(rng.choice([3, 14]))
             repair()
         self.settle()
-        self._update_candidates(outcomes)
+        self._update_candidates(self._outcomes)
         self.check_cluster_equals_a_candidate()
 
-    def _apply(self, models, prune, outcomes):
+    def submit_rival_file(self):
+        """Have somebody else apply an edited copy of the file soon."""
+        models = deepcopy(self.models)
+        edit_models(self.rng, models, [*self.world.nodes])
+        self._submit_soon(models)
+
+    def _submit_soon(self, models):
+        self._n_open += 1
+        self.world.call_later(self.rng.uniform(0, 3), partial(self._apply, models, prune=self.rng.random() < 0.5))
+
+    def _apply(self, models, *, prune):
         node = self.rng.choice([node for node in self.nodes if node.is_alive and not node.is_frozen])
         operator = Operator(node.replica.state, self.digests)
         try:
@@ -172,7 +188,7 @@ class RolloutScenario:
         self.world.log_trace("cli", f"apply on {node.name}: {json.dumps(models)} {prune=} {self.digests}")
         tables = {name: table | {"digest": self.digests.get(name, _GOOD_DIGESTS[0])} for name, table in models.items()}
         outcome = {"tables": tables, "prune": prune, "status": "unknown"}
-        outcomes.append(outcome)
+        self._outcomes.append(outcome)
         submission = operator.submission.model_copy(update={"command_id": f"apply-{next(self._ids)}"})
         node.submit(submission, lambda result: outcome.update(status=result.status))
         self._n_open -= 1
@@ -232,10 +248,12 @@ class RolloutScenario:
         items = instance_items(state)
         explained = {fault["id"] for fault in rollout_faults(state) if not fault.get("starting")}
         explained |= {item["model"] for item in items if item["status"] in {"failed", "pending"}}
+        explained |= {item["model"] for item in misplaced_items(state)}
         for name, tables in self.candidates.items():
             own = [item | {"digest": self._find_digest(item)} for item in items if item["model"] == name]
-            # A replica that a drain has moved returns to its nodes only once the membership has settled.
-            differences = [list_differences(table, own, ignoring={"nodes"}) for table in tables]
+            if name in state.declarations and state.declarations[name].spec.pin:  # A pin survives a merge.
+                tables = [table and table | {"pin": True} for table in tables]
+            differences = [list_differences(table, own) for table in tables]
             waits_for_successor = None in tables and explained
             if all(differences) and name not in explained and not waits_for_successor:
                 self.world.fail(f"{name} is none of {tables}: {differences}")

@@ -144,7 +144,9 @@ def keep_instances_of_both_sides(patch):
 
     patch.setattr(handlers, "diff_placements", diff)
     patch.setattr(
-        partition_merge, "decide_merge", lambda _, merge: tuple(InstanceCreated(instance=i) for i in merge.restored)
+        partition_merge,
+        "decide_merge",
+        lambda _, merge, _id: tuple(InstanceCreated(instance=i) for i in merge.restored),
     )
 
 

@@ -29,7 +29,7 @@ def format_models(models):
     return "\n".join(lines)
 
 
-def list_differences(table, items, ignoring=()):
+def list_differences(table, items):
     """Return how a model's listed instances differ from its table, or from None for a model that must be absent."""
     table = table or {"replicas": 0}
     differences = [f"{len(items)} replicas"] if len(items) != table["replicas"] else []
@@ -40,7 +40,7 @@ def list_differences(table, items, ignoring=()):
         values = {"context": item["context_tokens"], "pin": item.get("pin", False), "keep-alive": keep_alive}
         values["digest"] = item.get("digest")
         differences += [f"{key} {value}" for key, value in values.items() if table.get(key, value) != value]
-        if "nodes" not in ignoring and not {*item["node_names"]} <= {*table.get("nodes", item["node_names"])}:
+        if not {*item["node_names"]} <= {*table.get("nodes", item["node_names"])}:
             differences.append(f"nodes {item['node_names']}")
     return differences
 

@@ -17,6 +17,7 @@ from exo_cli.engine.core.declaration import Declaration, Rollout
 from exo_cli.engine.core.desired_state import (
     desired_instances,
     find_declaration,
+    instances_of,
     is_obsolete,
     model_placements,
     placement_instances,
@@ -384,6 +385,10 @@ def _on_instance_created(state: State, event: InstanceCreated, index: int, at: d
 def _on_models_declared(state: State, event: ModelsDeclared, index: int, at: datetime | None) -> None:
     for declaration in event.declarations:
         _store_declaration(state, declaration, at)
+        saved = state.saved_placements.get(declaration.model_id)
+        if saved is not None and saved.placement_id in declaration.rollout.obsolete_ids:
+            for replica in instances_of(state, declaration.rollout.replica_ids[:1]):  # It may be unloaded first.
+                _save_placement(state, replica, is_new_choice=True)
 
 
 def _on_rollout_updated(state: State, event: RolloutUpdated, index: int, at: datetime | None) -> None:

@@ -11,7 +11,6 @@ from exo_cli.engine.core.desired_state import placement_instances
 from exo_cli.engine.core.events import DeleteReason, DownloadKind
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
-from exo_cli.engine.core.protocol.rollout_json import rollout_faults
 from exo_cli.engine.core.protocol.rpc import Reason
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import InstanceInfo
@@ -19,6 +18,7 @@ from exo_cli.engine.core.replay.reports import Cause, Incident
 from exo_cli.engine.core.replay.signals import summarize_error
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.explain import explain_matching_runners
+from exo_cli.engine.core.scheduler.rollout_status import rollout_faults
 from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.replay.incident_report import incident_mentions
 from exo_cli.engine.replay.names import Names
@@ -36,7 +36,7 @@ _DELETE_REASONS: Final[Mapping[str, str]] = {
     DeleteReason.REQUESTED: "a user deleted it",
     DeleteReason.NODE_LOST: "one of its nodes was lost",
     DeleteReason.IDLE: "it was idle for longer than its keep-alive time",
-    DeleteReason.DRAINED: "a user deleted it with exo apply",
+    DeleteReason.DRAINED: "a rollout replaced or deleted it",
     DeleteReason.EVICTED: "it was evicted",
     DeleteReason.MOVED: "it was moved to other nodes",
     DeleteReason.FAILED: "it kept failing to start",

@@ -29,11 +29,11 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_json import device_item
 from exo_cli.engine.core.protocol.instance_json import instance_items, needed_downloads
 from exo_cli.engine.core.protocol.link_json import link_problem_items
-from exo_cli.engine.core.protocol.rollout_json import overruled_items, rollout_faults
 from exo_cli.engine.core.quorum import diagnose_no_quorum
 from exo_cli.engine.core.scheduler.drainer import instances_on_node
 from exo_cli.engine.core.scheduler.failure_remedies import find_failure, list_failure_hints
 from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
+from exo_cli.engine.core.scheduler.rollout_status import misplaced_items, overruled_items, rollout_faults
 from exo_cli.engine.core.state import PendingPlacement, State
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.reader import log_size_bytes
@@ -199,6 +199,7 @@ def cluster_status_item(node: RpcContext, reloads: Iterable[rpc.Fault] = ()) -> 
         "health": health,
         "faults": faults,
         "broken_links": list(link_problem_items(state)),
+        "misplaced": list(misplaced_items(state)),
         "overruled": list(overruled_items(state)),
         "shortened_contexts": [item for item in scheduled_instances if "shortened_from_tokens" in item],
         "cluster_id": state.cluster_id,

@@ -51,7 +51,13 @@ def preview_declaration(state: State, command: DeclareModels) -> Preview:
         model_ids += [
             key for key, each in state.declarations.items() if each.rollout.obsolete_ids and key not in model_ids
         ]
-    declarations = [state.declarations[model_id] for model_id in model_ids]
+    steps = _plan_replicas(state, [state.declarations[model_id] for model_id in model_ids])
+    early_deletions = predict_early_deletions(state) if any(step.evicted for step in steps) else []
+    return Preview(state, model_ids, steps, early_deletions)
+
+
+def _plan_replicas(state: State, declarations: Sequence[Declaration]) -> list[RolloutStep]:
+    """Plan all unplaced replicas in order, or raise InfeasibleError for the first that does not fit."""
     obsolete_ids = {key for declaration in declarations for key in declaration.rollout.obsolete_ids}
     obsolete = [each for each in state.instances.values() if each.is_terminating or each.placement_id in obsolete_ids]
     owners = [declaration for declaration in declarations for _ in declaration.rollout.unplaced_ids]
@@ -67,8 +73,7 @@ def preview_declaration(state: State, command: DeclareModels) -> Preview:
         prefix = f"cannot apply the file{', even after its deletions' if obsolete else ''}: no room for {subject}"
         advice = Hint("exo node list", "then lower replicas or context in the file")
         raise blame_file(outcome.to_error(requests[outcome.position]), prefix, advice)
-    early_deletions = predict_early_deletions(state) if any(step.evicted for step in outcome) else []
-    return Preview(state, model_ids, outcome, early_deletions)
+    return outcome
 
 
 def blame_file(error: ExoError, prefix: str, advice: Hint) -> InfeasibleError:

@@ -107,7 +107,9 @@ def _stop_if_failed(state: State, declaration: Declaration, command_id: str) -> 
     )
     events: list[Event] = [RolloutUpdated(model_id=declaration.model_id, rollout=stopped), *_drain(state, unready_ids)]
     for instance, placement_id in zip(displaced, restored_ids, strict=True):
-        events.append(PlacementRestored(instance=_rename(instance, placement_id, placement_id)))
+        placement = instance.placement and copy_with(instance.placement, {"reschedule": True})  # Else it would end.
+        restored = _rename(copy_with(instance, {"placement": placement}), placement_id, placement_id)
+        events.append(PlacementRestored(instance=restored))
     return events
 
 

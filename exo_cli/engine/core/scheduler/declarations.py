@@ -193,15 +193,17 @@ def merge_declaration(state: State, theirs: Declaration, command_id: str) -> tup
         if format_model_table(loser.spec) != format_model_table(spec):
             overruled = loser.spec
 
-    placements = model_placements(state, spec.model_id)
+    declaration = _redeclare(state, spec, model_placements(state, spec.model_id), command_id, winner.n_unloaded)
+    rollout = declaration.rollout
     if not winner.is_exclusive:
         listed_ids = {*theirs.rollout.placement_ids, *(ours.rollout.placement_ids if ours else ())}
-        placements = {key: instance for key, instance in placements.items() if key in listed_ids}
-    ancestor_ids = dict.fromkeys((*winner.ancestor_ids, *((loser.declaration_id,) if loser else ())))
+        rollout = copy_with(rollout, {"obsolete_ids": tuple(key for key in rollout.obsolete_ids if key in listed_ids)})
+    ancestor_ids = dict.fromkeys((*winner.ancestor_ids, *(loser.lineage[-MAX_ANCESTORS // 2 :] if loser else ())))
     declaration = copy_with(
-        _redeclare(state, spec, placements, command_id, winner.n_unloaded),
+        declaration,
         {
             "declaration_id": winner.declaration_id,
+            "rollout": rollout,
             "ancestor_ids": tuple(ancestor_ids)[-MAX_ANCESTORS:],
             "since": winner.since,
             "is_exclusive": winner.is_exclusive,

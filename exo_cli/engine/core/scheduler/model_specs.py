@@ -53,6 +53,13 @@ def matches_spec(state: State, instance: Instance, spec: ModelSpec) -> bool:
     )
 
 
+def is_misplaced(state: State, replica: Instance, spec: ModelSpec) -> bool:
+    """Return whether a drain has moved a replica outside its declared nodes, or onto too few. `--layers` ends there."""
+    node_ids = follow_declared_hosts(state, spec.nodes, spec.node_names) or replica.node_ids
+    is_as_declared = {*replica.node_ids} <= {*node_ids} and len(replica.shards) >= spec.min_nodes
+    return not is_as_declared and spec.layers is None
+
+
 def has_other_weights(card: object, other: object) -> bool:
     """Return whether two cards of one model are known to differ. Stamps of different nodes cannot be compared."""
     if not isinstance(card, ModelCard) or not isinstance(other, ModelCard):

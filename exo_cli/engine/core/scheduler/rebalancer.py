@@ -15,7 +15,7 @@ from exo_cli.engine.core.placement.eligibility import is_closed, is_draining
 from exo_cli.engine.core.placement.ledger import has_failed_permanently
 from exo_cli.engine.core.protocol.commands import RebalancePlacement
 from exo_cli.engine.core.scheduler.instances import creation_events, deletion_events, read_constraints
-from exo_cli.engine.core.scheduler.model_specs import spec_command
+from exo_cli.engine.core.scheduler.model_specs import is_misplaced, spec_command
 from exo_cli.engine.core.scheduler.rescheduler import build_replacement, plan_rescheduling
 from exo_cli.engine.core.state import State, is_serving
 
@@ -33,7 +33,7 @@ def decide_rebalance(state: State, command: RebalancePlacement, command_id: str)
     for replacement in replacements:
         if has_failed_permanently(state, replacement):
             return deletion_events(state, replacement.instance_id, DeleteReason.EVICTED)
-    if not _may_move(state, original):
+    if not _is_movable(original) or not _is_settled(state, original.served_card.model_id):
         return ()
     moved = _with_declared_constraints(state, original)
     plan = plan_rescheduling(state, moved or original, allow_download=command.allow_download)
@@ -45,14 +45,16 @@ def decide_rebalance(state: State, command: RebalancePlacement, command_id: str)
     return creation_events(state, copy_with(replacement, {"replaces": original.instance_id}))
 
 
-def _may_move(state: State, instance: Instance) -> bool:
-    """Return whether an owner's placement may run elsewhere, and nothing else is changing its model."""
+def _is_movable(instance: Instance) -> bool:
+    """Return whether an instance is an owner's, and may run elsewhere."""
     placement = instance.placement
     if placement is None or not placement.is_saved or not placement.reschedule or instance.is_adopted:
         return False
-    if placement.force or placement.is_trial or placement.failed_plans:
-        return False
-    model_id = instance.served_card.model_id
+    return not (placement.force or placement.layers or placement.is_trial or placement.failed_plans)
+
+
+def _is_settled(state: State, model_id: str) -> bool:
+    """Return whether nothing is changing a model's instances."""
     declaration = state.declarations.get(model_id)
     if declaration and (declaration.rollout.is_running or declaration.rollout.error_message):
         return False
@@ -65,19 +67,14 @@ def _may_move(state: State, instance: Instance) -> bool:
 def _with_declared_constraints(state: State, instance: Instance) -> Instance | None:
     """Return a replica with its declaration's node constraints if a drain has moved it outside them, else None."""
     declaration = find_declaration(state, instance.placement_id)
-    if declaration is None or instance.placement is None or declaration.spec.layers:
+    if declaration is None or instance.placement is None or not is_misplaced(state, instance, declaration.spec):
         return None
     command = spec_command(state, declaration.spec)
-    is_on_declared_nodes = not command.nodes or {*instance.node_ids} <= {*command.nodes}
-    if is_on_declared_nodes and len(instance.shards) >= command.min_nodes:
-        return None
     return copy_with(instance, {"placement": copy_with(instance.placement, read_constraints(state, command))})
 
 
 def _spreads(state: State, instance: Instance, plan: Plan) -> bool:
     """Return whether a plan shares fewer hosts with the other replicas. Such moves cannot go on for ever."""
-    if instance.placement and instance.placement.layers:
-        return False
     # `plan` may avoid the instance's host only for lack of memory, so the plan without the instance must agree.
     vacated = plan_rescheduling(without_instances(state, [instance]), instance, allow_download=True)
     if not isinstance(vacated, Plan):
@@ -139,11 +136,12 @@ class RebalanceTracker:
         if len(state.nodes) < 2 or now < max(self._changed_at + SETTLE_SECONDS, *deadlines):
             return failed_ids
         n_replicas = Counter(instance.served_card.model_id for instance in instances)
-        movable_ids = list[str]()
+        movable_ids = dict[object, str]()  # Of the replicas that are alike and on the same nodes, one stands for all.
         for instance in instances:
-            has_siblings = n_replicas[instance.served_card.model_id] > 1
-            declaration = state.declarations.get(instance.served_card.model_id)
-            has_constraints = declaration is not None and (declaration.spec.nodes or declaration.spec.min_nodes > 1)
-            if (has_siblings or has_constraints) and instance.placement_id not in self._moved_ids:
-                movable_ids.append(instance.placement_id)
-        return [*failed_ids, *movable_ids]
+            model_id = instance.served_card.model_id
+            declaration = state.declarations.get(model_id)
+            may_gain = n_replicas[model_id] > 1 or (declaration and is_misplaced(state, instance, declaration.spec))
+            if may_gain and _is_movable(instance) and instance.placement_id not in self._moved_ids:
+                allowed_ids = instance.placement.nodes if instance.placement else ()
+                movable_ids.setdefault((model_id, instance.node_ids, allowed_ids), instance.placement_id)
+        return [*failed_ids, *movable_ids.values()]

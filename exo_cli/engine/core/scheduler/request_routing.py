@@ -252,6 +252,8 @@ def _wait_for_rollout(state: State, request: RouteRequest, view: NodeView) -> Wa
         )
         if not is_named or not rollout.unplaced_ids or rollout.error_message or not card.supports(request.capability):
             continue
+        if view.no_master_error:
+            return Fail(view.no_master_error)
         if not rollout.obstacle:
             return Wait(request, f"waiting for the rollout of {model_id}")
         if not request.may_place:  # Otherwise the request can evict idle models, which a rollout never does.

@@ -16,16 +16,16 @@ from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement import without_instances
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import DeclareModels, PlaceInstance
-from exo_cli.engine.core.protocol.rollout_json import rollout_item
 from exo_cli.engine.core.scheduler.change_preview import blame_file, list_changes, preview_declaration
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.scheduler.model_specs import build_spec, matches_spec
 from exo_cli.engine.core.scheduler.placement_request import choose_variant
 from exo_cli.engine.core.scheduler.rollout import RolloutStep
+from exo_cli.engine.core.scheduler.rollout_status import rollout_item
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
-from exo_cli.engine.rpc.handlers.instances import InstanceHandlers, cards_without_digest
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers, cards_without_digest, describe_instance
 from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, ResolvedPlacement, plan_in_thread
 from exo_cli.engine.store.catalogue import list_model_ids
 from exo_cli.engine.store.progress import emit_progress
@@ -65,10 +65,13 @@ class ApplyHandlers:
             if change["action"] == "created" and change["instance_id"] and change["model"] in presets:
                 record = node.store.presets.record_placement
                 await trio.to_thread.run_sync(record, presets[change["model"]], change["instance_id"])
+        planned = [step.plan.to_instance("dry-run") for step in preview.steps]
+        distinct = {(instance.served_card.model_id, instance.node_ids): instance for instance in planned}
         return {
             "revision": node.state.index,
             "items": changes,
             "rollouts": [rollout_item(after, after.declarations[model_id]) for model_id in model_ids],
+            "planned": [describe_instance(before, instance) for instance in distinct.values()],
             "notes": notes,
             "warnings": [
                 f"{model_id} cannot answer until its new version has loaded, because no node has room for both"

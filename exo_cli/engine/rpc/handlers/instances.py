@@ -110,7 +110,7 @@ def cards_without_digest(command: PlaceInstance) -> dict[str, ModelCard]:
     }
 
 
-def _describe_instance(state: State, instance: Instance) -> rpc.Instance:
+def describe_instance(state: State, instance: Instance) -> rpc.Instance:
     """Return an instance's item with its estimated speed, its memory figures and any warnings."""
     # The cast lets untyped fields into a TypedDict.
     item: rpc.Instance = {**instance_item(state, instance), **cast("rpc.Empty", explain_speed(state, instance))}
@@ -180,7 +180,7 @@ def plan_item(state: State, resolved: ResolvedPlacement, command: PlaceInstance)
     variants = list_variants(state, resolved.request)
     matches = [match for variant in variants for match in matching_instances(state, variant.command)]
     item: rpc.Instance = {
-        **_describe_instance(state, instance),
+        **describe_instance(state, instance),
         "status": "planned",
         "changed": "unchanged" if existing else "created",
         "matching_instances": [match.instance_id for match in matches],
@@ -384,7 +384,7 @@ class InstanceHandlers:
         # If the chosen context length no longer fits, the fallback command lets the master choose one.
         result = await self._submit_placement(command, params, fallback=command_with_digests)
         instance = self._get_placed_instance(result)
-        item = _describe_instance(node.state, instance)
+        item = describe_instance(node.state, instance)
         item |= {"changed": result.changed, "replicated": result.replicated}
         if preset := resolved.preset:
             item["preset"] = preset.name

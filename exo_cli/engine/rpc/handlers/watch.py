@@ -39,12 +39,12 @@ from exo_cli.engine.core.protocol.instance_json import (
     instance_items,
     runner_items,
 )
-from exo_cli.engine.core.protocol.rollout_json import STOPPED_ADVICE, STOPPED_REMEDY, rollout_items
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.request_routing import instance_deleted_error
 from exo_cli.engine.core.scheduler.rescheduler import decide_reconcile
+from exo_cli.engine.core.scheduler.rollout_status import STOPPED_ADVICE, STOPPED_REMEDY, rollout_items
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
 from exo_cli.engine.rpc.context import RpcContext

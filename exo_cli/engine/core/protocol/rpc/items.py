@@ -230,12 +230,21 @@ class OverruledDeclaration(TypedDict):
     remedy: str
 
 
+class MisplacedReplica(TypedDict):
+    """A replica that a drain has moved to `node_names`, against its declared `nodes` or `min-nodes`."""
+
+    instance_id: str
+    model: str
+    node_names: list[str]
+
+
 class Status(MasterLink):
     """A summary of the cluster, as seen by one node. An absent host was lost or stopped, and may return."""
 
     health: str
     faults: list[Fault]
     broken_links: NotRequired[list[BrokenLink]]
+    misplaced: NotRequired[list[MisplacedReplica]]
     overruled: NotRequired[list[OverruledDeclaration]]
     server: NotRequired[Server]
     cluster_id: str | None

@@ -313,8 +313,9 @@ class ApplyParams(CommandMetadata, total=False):
 
 
 class Applied(Revision):
-    """The changes that the master will make, and the `rollouts` that make them."""
+    """The changes that the master will make, the `rollouts` that make them, and where new replicas are `planned`."""
 
+    planned: list[items.Instance]
     rollouts: list[items.Rollout]
     items: list[items.Change]
     notes: list[str]

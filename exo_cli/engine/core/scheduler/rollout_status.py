@@ -10,6 +10,7 @@ from exo_cli.engine.core.placement.command_line import format_model_table
 from exo_cli.engine.core.placement.ledger import has_failed_permanently
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_status
+from exo_cli.engine.core.scheduler.model_specs import is_misplaced
 from exo_cli.engine.core.state import State, is_serving
 
 STOPPED_REMEDY, STOPPED_ADVICE = "exo apply -f FILE", "apply the previous file, or a corrected one"
@@ -69,6 +70,15 @@ def rollout_faults(state: State) -> Iterator[rpc.Fault]:
             yield {**fault, "remedy": "exo node list", "advice": "make room, or apply a file that needs less"}
         else:
             yield {**fault, "starting": True}
+
+
+def misplaced_items(state: State) -> Iterator[rpc.MisplacedReplica]:
+    """Yield each replica that runs outside its declared node constraints."""
+    for model_id, declaration in state.declarations.items():
+        for instance in instances_of(state, declaration.rollout.replica_ids):
+            if is_misplaced(state, instance, declaration.spec):
+                names = list(map(state.name_of, instance.node_ids))
+                yield {"instance_id": instance.instance_id, "model": model_id, "node_names": names}
 
 
 def overruled_items(state: State) -> Iterator[rpc.OverruledDeclaration]:

@@ -1,0 +1,280 @@
+"""Declarations and their rollouts, step by step, through the real `apply` and `place` handlers."""
+
+import pytest
+import trio
+
+from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.errors import BadDataError, InfeasibleError
+from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted, RunnerStatusUpdated
+from exo_cli.engine.core.protocol.commands import AdvanceRollouts, CordonNode, ReconcilePlacement, UncordonNode
+from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.scheduler.decider import decide
+from exo_cli.engine.core.scheduler.rollout_status import rollout_faults
+from exo_cli.engine.core.state import is_serving
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.store.catalogue import load_catalog
+from tests.sim.rollouts import Operator
+from tests.support.builders import MIB, make_record, make_state, make_status
+from tests.support.machines import make_machine
+from tests.support.stand_in_node import CatalogStore
+
+REPLICA_BYTES = 700 * MIB
+
+
+class Cluster(Operator):
+    """Nodes with room for some replicas each. Instances load and drain only when a test says so."""
+
+    def __init__(self, **n_replicas):
+        nodes = {name: make_machine(name, 64, max_memory_bytes=n * REPLICA_BYTES) for name, n in n_replicas.items()}
+        self.digests = {}
+        super().__init__(make_state(nodes=nodes), self.digests)
+
+    def log(self, *events):
+        for event in events:
+            apply(self.state, make_record(event, self.state.index + 1))
+
+    def command(self, command):
+        events = decide(self.state, command, f"c-{self.state.index}")
+        self.log(*events)
+        return events
+
+    def step(self):
+        """Take every step that needs no load to end, and delete the drained instances."""
+        while True:
+            for instance in [each for each in self.state.instances.values() if each.is_terminating]:
+                self.log(InstanceDeleted(instance_id=instance.instance_id, reason=DeleteReason.DRAINED))
+            for placement_id in [*self.state.pending_placements]:
+                self.command(ReconcilePlacement(placement_id=placement_id))
+            if not self.command(AdvanceRollouts()):
+                return self.summarize()
+
+    def load(self, failing_context=None):
+        for instance in [each for each in self.state.instances.values() if not is_serving(self.state, each)]:
+            status = make_status("Ready")
+            if instance.context_tokens == failing_context:
+                status = make_status("Failed", error_message="no such tensor", is_permanent=True)
+            self.log(RunnerStatusUpdated(runner_id=instance.runner_ids[0], runner_status=status))
+        return self.step()
+
+    def settle(self, text=None, **params):
+        if text:
+            self.apply(text, **params)
+        summary = None
+        while summary != (summary := self.load()):
+            pass
+        return summary
+
+    def summarize(self):
+        """List the instances as MODEL:CONTEXT@NODE, with a question mark if they do not serve."""
+        marks = [(each, "" if is_serving(self.state, each) else "?") for each in desired_instances(self.state)]
+        return sorted(
+            f"{each.model_card.model_id}:{each.context_tokens}@{each.node_ids[0]}{mark}" for each, mark in marks
+        )
+
+    def changes(self, text, **params):
+        return [(item["action"], item["why"]) for item in self.apply(text, dry_run=True, **params)["items"]]
+
+    def delete(self, name):
+        trio.run(InstanceHandlers(self).delete, {"instance_id": name}, None)
+
+
+def table(context, replicas=1, name="m", extra=""):
+    return f"[models.{name}]\ncontext = {context}\nreplicas = {replicas}\n{extra}\n"
+
+
+def test_repeated_apply_leaves_the_last_serving_replica():
+    cluster = Cluster(a=1, b=1)
+    cluster.settle(table(128, 2))
+    assert cluster.apply(table(256, 2))["warnings"] == []
+    assert cluster.step() == ["m:128@b", "m:256@a?"]
+    index = cluster.state.index
+    cluster.apply(table(256, 2))
+    assert (cluster.step(), cluster.state.index) == (["m:128@b", "m:256@a?"], index)
+    assert cluster.load() == ["m:256@a", "m:256@b?"]
+    assert "1 of 2 replicas ready" in next(rollout_faults(cluster.state))["what"]
+    assert (cluster.load(), [*rollout_faults(cluster.state)]) == (["m:256@a", "m:256@b"], [])
+
+
+def test_outage_is_announced_if_no_node_has_room():
+    cluster = Cluster(a=1)
+    cluster.settle(table(128))
+    [warning] = cluster.apply(table(256), dry_run=True)["warnings"]
+    assert warning.startswith("m cannot answer")
+    assert cluster.changes(table(256))[1] == ("deleted", "does not match the file; deleted first to make room for m")
+    assert cluster.step() == ["m:128@a"]
+
+
+def test_successor_serves_before_the_last_replica_makes_room_for_another_model():
+    cluster = Cluster(a=1, b=1, c=1)
+    cluster.settle(table(128, extra="nodes = ['a']") + table(128, name="x", extra="nodes = ['c']"))
+    text = table(128, name="y", extra="nodes = ['a']") + table(256)
+    assert cluster.apply(text)["warnings"] == []
+    assert cluster.step() == ["m:128@a", "m:256@b?", "x:128@c"]
+    assert cluster.settle() == ["m:256@b", "x:128@c", "y:128@a"]
+
+
+@pytest.mark.parametrize("can_load", [True, False])
+def test_bridge_serves_on_a_node_that_another_model_gets_later(can_load):
+    cluster = Cluster(a=1, b=1)
+    cluster.settle(table(128, extra="nodes = ['a']"))
+    assert cluster.apply(table(256) + table(128, name="y", extra="nodes = ['b']"))["warnings"] == []
+    assert cluster.step() == ["m:128@a", "m:256@b?"]
+    if can_load:
+        assert cluster.load() == ["m:256@a?", "m:256@b"]
+        assert cluster.load() == ["m:256@a", "y:128@b?"]
+    else:
+        assert cluster.load(failing_context=256) == ["m:128@a", "y:128@b?"]
+
+
+@pytest.mark.parametrize("room", [{"a": 1}, {"a": 2}, {"a": 1, "b": 1}, {"a": 2, "b": 2}], ids=str)
+def test_version_that_cannot_load_stops_and_leaves_the_old_one(room):
+    cluster = Cluster(**room)
+    old = cluster.settle(table(128, len(room)))
+    for _ in range(2):
+        cluster.apply(table(256, len(room)))
+        cluster.step()
+        cluster.load(failing_context=256)
+        assert cluster.settle() == old
+        [fault] = rollout_faults(cluster.state)
+        assert (fault["fatal"], "no such tensor" in fault["what"]) == (True, True)
+        assert cluster.state.saved_placements["m"].context_tokens == 128
+    assert {action for action, _ in cluster.changes(table(128, len(room)))} == {"unchanged"}
+    assert (cluster.settle(table(128, len(room))), [*rollout_faults(cluster.state)]) == (old, [])
+
+
+def test_displaced_replica_returns_even_if_it_may_not_be_rescheduled():
+    cluster = Cluster(a=1)
+    old = cluster.settle(table(128, extra="reschedule = false"))
+    cluster.apply(table(256))
+    cluster.step()
+    cluster.load(failing_context=256)
+    assert cluster.settle() == old
+
+
+def test_repeated_apply_replaces_a_first_version_that_has_failed():
+    cluster = Cluster(a=3)
+    for _ in range(3):
+        cluster.apply(table(256))
+        cluster.step()
+        assert cluster.load(failing_context=256) == ["m:256@a?"]
+    assert cluster.changes(table(256))[1] == ("deleted", "has failed")
+
+
+def test_changed_weights_are_rolled_out():
+    cluster = Cluster(a=2)
+    cluster.settle(table(128))
+    cluster.digests["m"] = "2" * 64
+    assert [action for action, _ in cluster.changes(table(128))] == ["created", "deleted"]
+    cluster.settle(table(128))
+    assert [each.model_card.digest for each in cluster.state.instances.values()] == ["2" * 64]
+
+
+@pytest.mark.parametrize("text", [table(256), table(128)], ids=["replaced", "scaled-down"])
+def test_replica_that_idles_out_before_the_old_one_has_drained_stays_saved(text):
+    cluster = Cluster(a=3)
+    cluster.settle(table(128, 2))
+    cluster.apply(text)
+    cluster.step()
+    [replica_id] = cluster.state.declarations["m"].rollout.replica_ids
+    cluster.log(InstanceDeleted(instance_id=replica_id, reason=DeleteReason.IDLE))
+    assert cluster.settle() == []
+    assert cluster.state.saved_placements["m"].placement_id == replica_id
+    cluster.place("m", again=True, takes_turns=True)
+    declaration = cluster.state.declarations["m"]
+    assert (declaration.spec.replicas, declaration.rollout.replica_ids) == (1, tuple(cluster.state.instances))
+
+
+def test_pruned_model_stays_until_its_successor_serves():
+    cluster = Cluster(a=2)
+    cluster.settle(table(128, name="old"))
+    assert len(cluster.changes(table(128))) == 1
+    cluster.apply(table(128), prune=True)
+    assert cluster.step() == ["m:128@a?", "old:128@a"]
+    assert (cluster.load(), [*cluster.state.saved_placements]) == (["m:128@a"], ["m"])
+
+
+def test_adopted_replica_is_deleted_only_by_prune():
+    cluster = Cluster(a=3)
+    cluster.settle(table(128))
+    [native] = cluster.state.instances.values()
+    card = native.model_card.model_copy(update={"server": {"kind": "ollama"}})
+    shards = (native.shards[0].model_copy(update={"runner_id": "adopted-0"}),)
+    placement = native.placement.model_copy(update={"placement_id": "adopted", "is_saved": False})
+    fields = {"instance_id": "adopted", "model_card": card, "shards": shards, "placement": placement}
+    cluster.log(InstanceCreated(instance=native.model_copy(update=fields)))
+    text = table(128, extra="keep-alive = '1h'")
+    assert cluster.changes(text) == [("changed", "keep-alive is forever")]
+    assert cluster.changes(text, prune=True)[1:] == [("deleted", "not in the file")]
+
+
+def test_place_and_delete_change_the_declaration():
+    cluster = Cluster(a=3)
+    ids = [cluster.place("m", context_tokens=128, new=True)["item"]["instance_id"] for _ in range(2)]
+    assert cluster.state.declarations["m"].spec.replicas == 2
+    assert [action for action, _ in cluster.changes(table(128, 2))] == ["unchanged"] * 2
+    cluster.delete(ids[0])
+    assert (cluster.state.declarations["m"].spec.replicas, cluster.settle()) == (1, ["m:128@a"])
+    cluster.place("m", pin=True)
+    assert (cluster.state.declarations["m"].spec.pin, cluster.state.declarations["m"].spec.context_tokens) == (
+        True,
+        128,
+    )
+    cluster.place("m", context_tokens=256)
+    assert (cluster.state.declarations["m"].spec.context_tokens, cluster.settle()) == (256, ["m:128@a", "m:256@a"])
+
+
+def test_deleting_the_new_replica_cancels_the_rollout():
+    cluster = Cluster(a=2)
+    cluster.settle(table(128))
+    created, _deleted = cluster.apply(table(256))["items"]
+    cluster.step()
+    cluster.delete(created["instance_id"])
+    assert (cluster.settle(), [*rollout_faults(cluster.state)]) == (["m:128@a"], [])
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_blocked_rollout_says_why_once_and_resumes_or_is_deleted(is_deleted):
+    cluster = Cluster(a=1)
+    cluster.apply(table(128))
+    cluster.command(CordonNode(node_id="a"))
+    assert cluster.step() == []
+    [fault] = rollout_faults(cluster.state)
+    assert "is blocked: 0 of 1 replica ready; too few available nodes" in fault["what"]
+    if is_deleted:
+        cluster.delete("m")
+    cluster.command(UncordonNode(node_id="a"))
+    assert (cluster.settle(), [*rollout_faults(cluster.state)]) == ([] if is_deleted else ["m:128@a"], [])
+
+
+def test_rollout_that_can_no_longer_finish_keeps_the_last_replica():
+    cluster = Cluster(a=1, b=1)
+    assert cluster.settle(table(128, extra="nodes = ['a']")) == ["m:128@a"]
+    cluster.apply(table(256, 2))
+    cluster.command(CordonNode(node_id="b"))
+    assert cluster.settle() == ["m:128@a"]
+
+
+def test_file_that_does_not_fit_changes_nothing():
+    cluster = Cluster(a=2)
+    cluster.settle(table(128, name="old"))
+    index = cluster.state.index
+    with pytest.raises(InfeasibleError, match="even after its deletions: no room for replica 3 of 3") as refusal:
+        cluster.apply(table(128, 3), prune=True)
+    assert not any(hint.startswith("exo place") for hint in refusal.value.hints)
+    with pytest.raises(InfeasibleError, match="cannot apply the file"):
+        cluster.apply(table(128, extra="min-nodes = 3"))
+    assert cluster.state.index == index
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_catalog_name_replaces_its_other_format_unless_that_is_listed(is_listed):
+    entry = load_catalog()["smollm2"]
+    cluster = Cluster(a=8)
+    cluster.store = CatalogStore()
+    cluster.settle(f"[models.'{entry.gguf}']\ncontext = 128")
+    text = "[models.smollm2]\nengine = 'mlx'\ncontext = 128\n" + is_listed * f"[models.'{entry.gguf}']"
+    cluster.settle(text)
+    assert {*cluster.state.saved_placements} == {entry.repository, *[entry.gguf] * is_listed}
+    assert len(cluster.state.instances) == 1 + is_listed
+    with pytest.raises(BadDataError, match="are the same model"):
+        cluster.apply(f"[models.smollm2]\nengine = 'mlx'\n[models.'{entry.repository}']")
