@@ -63,9 +63,10 @@ def replay(
     # Timelines and entity histories (`explain`) include findings, so they need the invariant checks too.
     needs_checks = check or query.timeline or query.explain is not None
     with LogSource(path) as source:
-        # `remote` is set if the log comes from a running upstream server. Its index is -1 before the first event.
-        if at is None and source.remote is not None and source.remote.index >= 0 and source.window is None:
-            at = source.remote.index  # Stop at the state that the server reported, since its log may have grown.
+        # A running upstream server that sends its whole log. Its index is -1 before the first event.
+        remote = source.remote if source.window is None else None
+        if at is None and remote is not None and remote.index >= 0:
+            at = remote.index  # Stop at the state that the server reported, since its log may have grown.
         fold = create_fold(source, check=needs_checks)
         # A checkpoint has neither the state of the checks nor the effect of skipped lines.
         is_plain_fold = not (needs_checks or any(skip_policy) or source.is_upstream)
@@ -84,8 +85,8 @@ def replay(
         raise make_no_timestamps_error()
     _check_stop_point(path, fold, exact_index=required_index, max_index=query.stop_index)
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
-    if source.remote is not None and source.window is None:  # A running upstream server sent its whole log.
-        _add_upstream_differences(result, fold, source.remote)
+    if remote is not None:
+        _add_upstream_differences(result, fold, remote)
     return result
 
 

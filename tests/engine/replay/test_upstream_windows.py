@@ -190,6 +190,14 @@ def test_remote_window_may_be_newer_than_the_state():
     assert len(item["findings"]) == len(EXPECTED["node-lost.bin.zst"])
 
 
+def test_full_remote_window_is_one_even_if_the_state_had_fewer_events():
+    events = [*CLEAN[41:], *[{"TestEvent": {}}] * (10_000 - len(CLEAN[41:]))]
+    responses = make_responses("clean.bin", lastEventAppliedIdx=9990) | {"/events": (200, json.dumps(events).encode())}
+    with serve_responses(responses) as url:
+        result = replay(url, check=True)
+    assert (result["item"]["is_window"], result["item"]["events"], result["exit_code"]) == (True, 10_000, 0)
+
+
 def test_remote_window_with_invalid_state_is_rejected():
     responses = make_responses("clean.bin", runners=[1]) | {"/events": (200, json.dumps(CLEAN[9:]).encode())}
     with serve_responses(responses) as url, pytest.raises(BadDataError, match="/state did not return"):

@@ -57,6 +57,8 @@ class WindowDetector:
                 return event.runner_id not in known_ids
             case NodeTimedOut():
                 return event.node_id not in known_ids
+            case _:
+                pass
         return False
 
 
@@ -113,7 +115,8 @@ def _get_key(event: Event) -> tuple[type, object]:
             return NodeDownloadProgress, event.download_progress.name
         case TopologyEdgeCreated() | TopologyEdgeDeleted():
             return TopologyEdgeCreated, (event.edge.source, event.edge.sink, event.edge.address)
-    return type(event), None
+        case _:
+            return type(event), None
 
 
 def _describe_as_events(upstream_state: Fields) -> Iterator[tuple[str, Fields]]:
