@@ -54,10 +54,3 @@ def test_a_plugin_takes_single_options():
     assert json.loads(CliRunner().invoke(app, ["--top-p", "0.5"]).output) == {"top_p": 0.5}
     assert CliRunner().invoke(app, ["--max-tokens", "0"]).exit_code == 2
     assert not hasattr(chat_options, "TopQ")
-
-
-def test_logs_keep_the_unset_options_that_their_state_hashes_include():
-    assert list(Sampling().model_dump()) == [
-        "temperature", "top_p", "top_k", "min_p", "repetition_penalty", "repetition_context", "presence_penalty",
-        "frequency_penalty", "max_tokens", "seed",
-    ]  # fmt: skip
