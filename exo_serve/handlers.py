@@ -3,13 +3,14 @@
 The state and events are passed through from the node. They contain no prompts or completions, which are never logged.
 """
 
+import re
 from contextlib import suppress
 from typing import Annotated, cast
 
 from pydantic import ConfigDict, Field, WithJsonSchema
 
 from exo_cli import __version__
-from exo_cli.api import ConflictError, ExoError, rpc
+from exo_cli.api import ConflictError, ExoError, Hint, UsageError, rpc
 from exo_serve.apis import ollama, openai
 from exo_serve.context import ServerContext
 from exo_serve.generation import ChoiceDelta, NodeRequest
@@ -93,6 +94,11 @@ async def follow_events(context: ServerContext, exchange: Exchange) -> None:
     """Stream committed log records as server-sent events, resuming from `Last-Event-ID` if present."""
     query = exchange.request.query_params.multi_items()
     if last_event_id := exchange.request.headers.get("last-event-id"):
+        if not re.fullmatch(rpc.CURSOR_PATTERN, last_event_id):
+            raise UsageError(
+                "Last-Event-ID must be a cursor, INDEX:TERM:CLUSTER_ID",
+                Hint.advice("to resume from an index, request /events?after=INDEX without the header"),
+            )
         query = [(name, value) for name, value in query if name not in EventsQuery.model_fields]
         query.append(("cursor", last_event_id))
     start = parse_query(query, EventsQuery)

@@ -82,6 +82,13 @@ async def test_unavailable_record_returns_404(node, api):
     assert (await api.request("GET", "/events?after=3")).status == 404
 
 
+async def test_last_event_id_refuses_an_index(api):
+    response = await api.request("GET", "/events", last_event_id="5")
+    assert response.status == 400
+    assert b"Last-Event-ID must be a cursor" in response.data
+    assert b"/events?after=INDEX" in response.data
+
+
 @pytest.mark.parametrize("path", ["/events", "/state"])
 async def test_state_and_events_require_api_key(node, context, api, path):
     fake = node()
