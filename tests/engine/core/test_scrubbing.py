@@ -16,7 +16,6 @@ from exo_cli.engine.core.scrubbing import (
     summarize_crash,
 )
 from exo_cli.engine.inference.llamacpp.process import ServerProcess
-from exo_cli.engine.runner.protocol import HEALTH_CHECK_FAILED
 
 PROMPT = "zebra"
 RECORD = "2026-01-02T03:04:05Z"
@@ -63,7 +62,7 @@ def test_crash_of_llama_server_does_not_quote_a_token(ending):
         (f"ValueError: bad role {PROMPT}", "ValueError"),
         (f"rank 1 failed to run its shard: {PROMPT}: CUDA error", "rank 1 failed to run its shard: CUDA error"),
         (f"llama.cpp: {PROMPT} failed to allocate CUDA1 buffer", "llama.cpp: failed to allocate CUDA1 buffer"),
-        (f"{HEALTH_CHECK_FAILED}: HTTP 500: {PROMPT}", f"{HEALTH_CHECK_FAILED}: HTTP 500"),
+        (f"health check failed: HTTP 500: {PROMPT}", "health check failed: HTTP 500"),
         ("the memory-mapped weights were overwritten", "the memory-mapped weights were overwritten"),
     ],
 )
