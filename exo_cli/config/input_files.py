@@ -24,6 +24,7 @@ from exo_cli.engine.system.filesystem.files import editor_command, quote_path
 from exo_cli.engine.system.filesystem.syntax_errors import COMMON_MISTAKES, explain_json_error, find_mistake
 from exo_cli.engine.system.filesystem.text import (
     NOT_TEXT,
+    CodePageCheck,
     StrayByteEscaper,
     TextError,
     check_text,
@@ -98,13 +99,14 @@ def iter_lines(
     Raises NotFoundError, or BadDataError if the file is unreadable, or has a bad line for which there is no substitute.
 
     Args:
-        encoding: The encoding of a file without a byte order mark, if it is not UTF-8.
+        encoding: The encoding of a file without a byte order mark, if it is not UTF-8. UTF-8 is then refused.
         replace_long: Returns a substitute for a line that is too long, given its number.
         replace_invalid: Returns a substitute for a line that is not text, given its number, the reason, and the line
             with U+FFFD for each invalid byte.
     """
     escaper = _create_escaper(file, option, warn)
     with _open_input(file, option) as stream, open_text(stream, encoding, keeps_ends=True) as lines:
+        code_page = CodePageCheck(lines.encoding)
         number = 0
         while line := lines.readline(max_line_bytes + len("\r\n")):
             number += 1
@@ -122,6 +124,8 @@ def iter_lines(
             text = text.lstrip("\ufeff")  # Concatenated files each have a byte order mark.
             if escaper:
                 text = escaper.escape(text, lines.encoding)
+            if code_page.is_garbled(number, text):
+                raise _garbling_error(lines.encoding, file, option, number)
             try:
                 check_text(text, lines.encoding)
             except TextError as error:
@@ -130,6 +134,8 @@ def iter_lines(
                 text = replace_invalid(number, str(error), NOT_TEXT.sub("\ufffd", text))
             if keeps_blank or text.strip():
                 yield number, text + ending
+        if number := code_page.find_garbled_line():
+            raise _garbling_error(lines.encoding, file, option, number)
 
 
 def load_json(file: str, option: str, hint: str) -> object:
@@ -271,6 +277,14 @@ def _encoding_error(error: TextError, file: str, option: str, line: int) -> BadD
         f"{_describe(file, option)}:{line}:{error.column}: {error}",
         hint,
         details={"path": file, "line": line, "column": error.column},
+    )
+
+
+def _garbling_error(encoding: str, file: str, option: str, line: int) -> BadDataError:
+    return BadDataError(
+        f"{_describe(file, option)}:{line}: UTF-8 text, which {encoding} would garble",
+        Hint.advice("save all input as UTF-8, and leave out --encoding"),
+        details={"path": file, "line": line},
     )
 
 

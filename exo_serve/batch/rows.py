@@ -7,7 +7,6 @@ import re
 import tempfile
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain, dropwhile, islice, tee
 from pathlib import Path
@@ -219,14 +218,14 @@ class RowReader:
             lines = replace(self, skips_bad=False)._read_lines(file)
             row.fields["text"] = _join_lines(file, _strip_ends(lines))
         except BadDataError as error:
-            remedy = ENCODING_HINT if ENCODING_HINT in error.hints else None
+            remedy = next((hint for hint in error.hints if "--encoding" in hint), None)
             return row._replace(problem=strip_position(error, file), remedy=remedy)
         if not bound.columns:
             return row._replace(problem="not a picture, and the template has no {text}")
         return self._fill(row, bound)
 
     def _read_lines(self, file: str) -> Iterator[Line]:
-        """Yield the lines with their endings. With `--skip-bad`, a bad one gets a mark for `_fail_if_marked`."""
+        """Return the lines with their endings. With `--skip-bad`, a bad one gets a mark for `_fail_if_marked`."""
 
         def replace_long(number: int) -> str:
             if not self.skips_bad:
@@ -239,12 +238,9 @@ class RowReader:
             self.note(f"warning: {file} has lines that are not text; save it as UTF-8, or name its --encoding")
             return text.replace("\ufffd", _UNDECODABLE)
 
-        for number, text in read_lines(
+        return read_lines(
             file, encoding=self.encoding, keeps_ends=True, replace_long=replace_long, replace_invalid=replace_invalid
-        ):
-            if self.encoding and _is_misread_utf8(text, self.encoding):
-                self.note(f"warning: {file} seems to have UTF-8 text, which --encoding {self.encoding} garbles")
-            yield number, text
+        )
 
     def _guess_format(self, file: str, head: list[Line]) -> InputFormat:
         start = "".join(head[0][1].split())
@@ -506,13 +502,6 @@ class RowReader:
             fields = {name: re.sub("\r\n?", "\n", str(cell)) for name, cell in zip(fields, cells, strict=False)}
         former = self._fill(row._replace(fields=fields), bound)
         return row if former == row else row._replace(former=former)
-
-
-def _is_misread_utf8(text: str, encoding: str) -> bool:
-    """Return whether a line that was decoded from a legacy encoding is also valid as other text in UTF-8."""
-    with suppress(UnicodeError):
-        return not encoding.lower().startswith("utf") and text.encode(encoding).decode() != text
-    return False
 
 
 def _strip_ends(lines: Iterable[Line]) -> Iterator[Line]:

@@ -92,7 +92,6 @@ def test_csv_cell_can_hold_a_long_document(tmp_path):
         ("a.csv", "a,Q: b\n1,2", {"template": "{a}{Q: c}"}, ["1{Q: c}"], "{Q: c} is not a column"),
         ("a.csv", "Title\nprompt\na", {}, ["a"], "skipping the rows above"),
         ("a.jsonl", '{"messages": [{"role": "assistant", "content": "a"}]}', {}, [None], "end with an answer"),
-        ("a.csv", "prompt\ncafé", {"encoding": "cp1252"}, ["cafÃ©"], "seems to have UTF-8 text"),
         ("a.csv", "prompt\n日本", {"codec": "gbk", "encoding": "gbk"}, ["日本"], ""),
     ],
 )
@@ -123,8 +122,42 @@ def test_undeclared_encoding_must_be_named(tmp_path, text, codec, line):
 
 
 @pytest.mark.parametrize("codec", ["utf-8-sig", "utf-16"])
-def test_byte_order_mark_overrides_the_named_encoding(tmp_path, codec):
-    assert read(tmp_path, "a.csv", "prompt\nZła", codec=codec, encoding="cp1252") == [(2, "Zła")]
+@pytest.mark.parametrize("text", ["Zła", "cafÃ©"])
+def test_byte_order_mark_overrides_the_named_encoding(tmp_path, codec, text):
+    assert read(tmp_path, "a.csv", f"prompt\n{text}", codec=codec, encoding="cp1252") == [(2, text)]
+
+
+@pytest.mark.parametrize("skips_bad", [False, True])
+@pytest.mark.parametrize(
+    ("other_line", "text", "encoding"),
+    [
+        ("plain", "świetny", "cp1252"),
+        ("plain", "日本", "gbk"),
+        ("thé", "café", "cp1252"),
+        ("thé", "ok 👍", "cp1252"),
+        ("да", "нет", "cp1251"),
+    ],
+)
+def test_named_encoding_does_not_garble_utf8(tmp_path, other_line, text, encoding, skips_bad):
+    (tmp_path / "a.csv").write_bytes(f"prompt\n{other_line}\n".encode(encoding) + text.encode())
+    reader = RowReader(print, encoding=encoding, skips_bad=skips_bad)
+    with pytest.raises(BadDataError, match=f"a.csv:3: UTF-8 text, which {encoding} would garble"):
+        list(reader.read([str(tmp_path / "a.csv")]))
+    [file] = reader.read([str(tmp_path)])
+    assert (file.prompt, "leave out --encoding" in file.remedy) == (None, True)
+
+
+@pytest.mark.parametrize(
+    ("texts", "encoding"),
+    [
+        (["SPÓŁKA", "żółw"], "cp1250"),
+        (["茅", "日本"], "gbk"),
+        (["日本", "東京"], "iso2022_jp"),
+    ],
+)
+def test_line_that_is_utf8_by_chance_is_read_as_named(tmp_path, texts, encoding):
+    rows = read(tmp_path, "a.csv", "\n".join(["prompt", *texts]), codec=encoding, encoding=encoding)
+    assert [prompt for _, prompt in rows] == texts
 
 
 def test_each_file_of_a_folder_is_a_row_except_the_output(tmp_path):
