@@ -165,7 +165,7 @@ def test_no_reader_guesses_an_undeclared_encoding(write, read, encoding, line):
     assert "save it as UTF-8" in f"{raised.value.message} {raised.value.hints}"
 
 
-def test_catalog_in_a_legacy_encoding_is_refused_at_its_line(write):
+def test_model_config_in_a_legacy_encoding_is_refused_at_its_line(write):
     with pytest.raises(ValueError, match="input:2: not UTF-8 text; save it as UTF-8"):
         read_json(write('{\n"Zła": 1}'.encode("cp1250")))
 

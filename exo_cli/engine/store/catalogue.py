@@ -114,8 +114,8 @@ def load_catalog() -> Mapping[str, CatalogEntry]:
         return {**builtin, **_parse_user_entries(content, file)}
     except (OSError, ValueError) as error:
         sys.stderr.write(f"warning: the names in your catalog are unavailable: {error}\n")
-        text = content.decode(json.detect_encoding(content), errors="replace")
-        return {name: entry for name, entry in builtin.items() if f'"{name}"' not in text}
+        content = content.replace(b"\0", b"")  # The names are ASCII, which UTF-16 and UTF-32 only pad.
+        return {name: entry for name, entry in builtin.items() if f'"{name}"'.encode() not in content}
 
 
 def _read_fields(row: Mapping[str, Any]) -> dict[str, Any]:
@@ -128,9 +128,14 @@ def _parse_user_entries(content: bytes, file: Path) -> dict[str, CatalogEntry]:
     """Parse a JSON object of rows by short name. Raises ValueError."""
     from exo_cli.engine.core.ids import validate_model_name
     from exo_cli.engine.system.filesystem.files import parse_json_object
+    from exo_cli.engine.system.filesystem.text import TextError, decode_text
 
+    try:
+        text = decode_text(content)
+    except TextError as error:
+        raise ValueError(f"{file}:{error.line}:{error.column}: {error}; save it as UTF-8") from None
     entries = dict[str, CatalogEntry]()
-    for name, row in parse_json_object(content, str(file)).items():
+    for name, row in parse_json_object(text, str(file)).items():
         try:
             if not isinstance(row, dict) or not row.keys() >= {"repository", "bytes", "config"}:
                 raise ValueError("expected an object with repository, bytes and config")
@@ -140,7 +145,7 @@ def _parse_user_entries(content: bytes, file: Path) -> dict[str, CatalogEntry]:
             entry = entries[name] = CatalogEntry(name=name, **_read_fields(row))
             if not re.fullmatch(r"[a-z0-9][a-z0-9._-]*", name) or any(map(validate_model_name, entry.model_ids)):
                 raise ValueError("expected a lowercase short name, and models named ORG/NAME")
-            if not all(isinstance(text, str) for text in (entry.config.get("model_type"), *entry.purposes)):
+            if not all(isinstance(word, str) for word in (entry.config.get("model_type"), *entry.purposes)):
                 raise ValueError("config.model_type and each purpose must be a string")
             _ = entry.card, entry.gguf_card  # These raise for an invalid config or size.
         except ValueError as error:

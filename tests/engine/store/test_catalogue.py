@@ -128,8 +128,9 @@ def user_catalog(tmp_path, monkeypatch):
     load_catalog.cache_clear()
 
 
-def test_user_adds_and_replaces_entries(user_catalog):
-    user_catalog.write_text(json.dumps({"coder": USER_ROW, "qwen3-4b": USER_ROW}))
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_user_adds_and_replaces_entries(user_catalog, encoding):
+    user_catalog.write_text(json.dumps({"coder": USER_ROW, "qwen3-4b": USER_ROW}), encoding=encoding)
     assert resolve_short_name("coder") == resolve_short_name("qwen3-4b") == "acme/Coder-4bit"
     assert load_catalog()["coder"].gguf_card.model_id == USER_ROW["gguf"]
     assert len(load_catalog()) == len(ROWS) + 1
@@ -146,7 +147,7 @@ def test_invalid_user_catalog_is_ignored_with_a_warning(user_catalog, change, ca
     assert "catalog.json: 'coder': " in line
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-le"])
 def test_name_in_a_broken_user_catalog_does_not_mean_the_builtin_model(user_catalog, encoding):
     user_catalog.write_text(json.dumps({"qwen3-4b": USER_ROW}) + ",", encoding=encoding)
     assert resolve_short_name("qwen3-4b") == "qwen3-4b"

@@ -206,7 +206,7 @@ def read_json(file: Path) -> dict[str, object]:
     return parse_json_object(text, file.name)
 
 
-def parse_json_object(text: bytes, name: str) -> dict[str, object]:
+def parse_json_object(text: bytes | str, name: str) -> dict[str, object]:
     """Parse a JSON object. Raises ValueError, prefixed with `name`, for any other input."""
     try:
         value: object = json.loads(text)
