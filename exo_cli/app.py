@@ -273,6 +273,22 @@ class LazyGroup(TyperGroup):
             return name, AliasCommand(name, rich_markup_mode=None), rest
         raise _unknown_command_error(ctx, args)
 
+    def check_setting(self, ctx: Any, key: str, value: str) -> None:
+        """Raise UsageError if the option behind a setting, such as `chat.top-p`, would refuse `value`."""
+        from exo_cli.plugins.loader import load_bundled_plugins
+
+        name, *subcommands, option = key.split(".")
+        command = load_builtin_command(name) if name in BUILTIN_COMMANDS else load_bundled_plugins()[name]
+        for subcommand in subcommands:
+            command = command.commands[subcommand]
+        parameter = next(each for each in command.params if f"--{option}" in each.opts)
+        try:
+            parameter.process_value(ctx, [value] if _is_variadic(parameter) else value)
+        except typer.BadParameter as error:
+            error.param_hint = key
+            hint = " ".join(["exo", name, *subcommands, "--help"])
+            raise UsageError(to_usage_error(error, []).message, hint) from None
+
 
 class UnparsedCommand(TyperCommand):
     """Command that leaves all its arguments in `ctx.args`, including `--` and `--help`."""

@@ -206,6 +206,8 @@ def _validate_setting(ctx: typer.Context, key: str, values: list[str]) -> None:
             raise UsageError(f"{value!a} is not UTF-8 text", f"exo config explain {quote(key)}") from None
         if pattern and not pattern.fullmatch(value):
             raise UsageError(f"{key} must be a {kind}, not {value!a}", f"exo config explain {quote(key)}")
+        if kind == "number":
+            cast("Any", ctx.find_root().command).check_setting(ctx, key, value)
         if key == "serve.listen" or key.endswith(".serve"):
             check_serve_scheme(value, f"exo config set {quote(key)}")
     if kind is None:  # The option is a flag.

@@ -145,6 +145,11 @@ def test_config_sets_gets_and_explains(exo, home, monkeypatch):
         (["set", "node.start.fsync", "maybe"], "node.start.fsync must be one of true, false"),
         (["set", "place.timeout", "5parsecs"], "place.timeout must be a time, not '5parsecs'"),
         (["set", "place.min-nodes", "two"], "place.min-nodes must be a number, not 'two'"),
+        (["set", "chat.temperature", "11"], "invalid value for chat.temperature"),
+        (["set", "chat.top-k", "1.5"], "'1.5' is not an integer"),
+        (["set", "batch.top-p", "0"], "must be greater than 0"),
+        (["set", "models.add.min-p", "2"], "hint: exo models add --help"),
+        (["set", "place.min-nodes", "0"], "invalid value for place.min-nodes"),
     ],
 )
 def test_config_rejects_invalid_keys_and_values(exo, argv, message):
@@ -165,6 +170,12 @@ def test_flags_override_conflicting_settings(exo, node, monkeypatch, tmp_path):
     assert exo("replay", STALE, "--export", tmp_path / "out").code == 0
     assert json.loads(exo("replay", STALE).out)["kind"] == "Replay"
     assert exo("replay", STALE, "-o", "text").out.startswith("1 incident")
+
+
+def test_every_numeric_setting_accepts_a_number(exo):
+    for key, kind in load_command_table()["settings"].items():
+        if kind == "number":
+            assert any(exo("config", "set", key, value).code == 0 for value in ("1", "4096")), key
 
 
 def test_plugin_settings_are_not_validated(exo, write_config):
