@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, NamedTuple
 import trio
 
 from exo_cli.api import UsageError
-from exo_serve.body_limits import MAX_BODY_BYTES as MAX_BODY_BYTES
 from exo_serve.body_limits import BodyBudget, weigh_json
 from exo_serve.validation import Body, parse_body
 

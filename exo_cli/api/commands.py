@@ -35,7 +35,7 @@ from exo_cli.engine.core.errors import (
     UsageError,
     WaitTimeoutError,
 )
-from exo_cli.engine.core.hints import Hint, format_hint_inline, quote
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count, format_elapsed, parse_duration
 from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
@@ -95,7 +95,6 @@ __all__ = [
     "Kind",
     "NotFoundError",
     "OutputOption",
-    "Paths",
     "PluginInfo",
     "ServeAddress",
     "Table",
@@ -115,7 +114,6 @@ __all__ = [
     "find_context_length",
     "format_count",
     "format_elapsed",
-    "format_hint_inline",
     "install_command",
     "is_loopback",
     "lock_target",

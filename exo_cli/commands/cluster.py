@@ -79,8 +79,7 @@ def issue_invitation(host: Host, client: Client) -> None:
     """Create a join code and print the command to run on the joining machine."""
     reply = client.call(rpc.invite())
     invitation = reply["item"]
-    addresses = invitation.get("addresses") or [invitation["address"]]
-    hosts = ",".join(address.removesuffix(f":{PAIRING_PORT}") for address in addresses)
+    hosts = ",".join(address.removesuffix(f":{PAIRING_PORT}") for address in invitation["addresses"])
     # Quote the address: zsh treats [fd00::1] as a glob.
     command = f"exo cluster join {quote(invitation['code'] + '@' + hosts)}"
     if not host.allows_summary:

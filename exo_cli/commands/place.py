@@ -192,9 +192,8 @@ def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: 
     if host.format not in MACHINE_FORMATS:  # Text output prints the instance ID before the wait.
         host.show_field(views.INSTANCE, reply, "instance_id")
     _print_warnings(host, instance)
-    if instance.get("context_tokens"):  # The summary needs the context length, an optional field of the reply.
-        host.console.step(views.format_placement(host.with_names(instance)))
-        _print_pools(host, instance)
+    host.console.step(views.format_placement(host.with_names(instance)))
+    _print_pools(host, instance)
     if instance.get("pending_reason"):
         host.console.info(f"to place it with other options, first run: exo delete {instance['instance_id']}")
     if wait and instance.get("status") != "ready":

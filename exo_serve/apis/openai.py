@@ -39,8 +39,6 @@ from exo_serve.streaming import (
 )
 from exo_serve.validation import GenerationRequest, Limit, Seed, chat_params, drop_none, field_error, image_params
 
-Flag = Annotated[bool, WithJsonSchema({"type": "boolean", "enum": [False, True]})]
-"""A boolean that the OpenAPI document of 0.1.0 published as an enum."""
 DONE = b"data: [DONE]\n\n"
 _ERROR_TYPES = {401: "authentication_error", 403: "permission_error", 404: "not_found_error", 429: "rate_limit_error"}
 # Maps our error codes to those that OpenAI clients check for.
@@ -70,7 +68,7 @@ class ChatRequest(SamplingRequest, ThinkingBudget):
     modalities: list[Literal["text"]] | None = None
     # Accepted but ignored.
     metadata: dict[str, JsonValue] | None = None
-    store: Flag | None = None
+    store: bool | None = None
     service_tier: Literal["auto", "default"] | str | None = None
     safety_identifier: str | None = None
     prompt_cache_key: str | None = None
@@ -299,7 +297,7 @@ class CompletionRequest(SamplingRequest):
 
     prompt: str | Annotated[list[str | TokenIds], Field(min_length=1)] | TokenIds
     logprobs: int | None = Field(default=None, ge=0, le=20)
-    echo: Flag = False
+    echo: bool = False
     best_of: Literal[1] | int = 1
     suffix: Literal[""] | str = ""
 

@@ -44,8 +44,8 @@ def identify_model(host: Host, client: Client, name: str) -> ServedModel:
     """
     reply = host.follow(client.stream(rpc.identify_model(model=name)))
     instances = select_matches(reply)
-    weights = reply.get("weights") or sorted({item["model"] for item in instances})
-    sources = reply.get("sources", [])
+    weights = reply["weights"]
+    sources = reply["sources"]
     digests = reply.get("adopted_digests", [])
     if len(select_pinned(weights)) > 1 or len(set(digests)) > 1:
         hints = ("exo runners", Hint("exo delete INSTANCE", "for each replica that should not answer"))

@@ -63,7 +63,7 @@ def test_join_exits_5_when_pairing_server_is_unreachable(exo, closed_address):
 def test_init_strict_rejects_existing_non_strict_cluster(exo, args, is_strict, code):
     secret = generate_secret()
     write_secret(find_paths().secret, secret)
-    invitation = {"code": "k7mr-3xwt", "address": "127.0.0.1:7100", "seconds_left": 600, "tries_left": 3}
+    invitation = {"code": "k7mr-3xwt", "addresses": ["127.0.0.1:7100"], "seconds_left": 600, "tries_left": 3}
     responses = {
         "cluster": {"fingerprint": secret.fingerprint}, "status": {"strict": is_strict}, "invite": invitation,
     }  # fmt: skip

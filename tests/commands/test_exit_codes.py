@@ -45,6 +45,7 @@ ITEM = {
     "rules": [],
     "stuck": False,
     "address": "h:7100",
+    "addresses": ["h:7100"],
     "code": "k7mr-3xwt",
     "seconds_left": 600,
     "tries_left": 3,

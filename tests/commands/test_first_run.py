@@ -61,7 +61,7 @@ class Household:
             wait=reply_with({"item": {"status": "ready"}}),
             models=reply_with({"items": []}),
             chat=reply_with_chat("Hello."),
-            invite=reply_with({"item": {"code": "k7mr-3xwt", "address": "127.0.0.1", "seconds_left": 600}}),
+            invite=reply_with({"item": {"code": "k7mr-3xwt", "addresses": ["127.0.0.1"], "seconds_left": 600}}),
         )
 
     @property

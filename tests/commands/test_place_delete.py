@@ -22,12 +22,14 @@ ITEM = {
     "model": "smollm2",
     "status": "loading",
     "strategy": "pipeline",
+    "context_tokens": 512,
     "runners": ["i-abc-0"],
     "nodes": ["n-a"],
     "progress": "3 of 30 layers",
     "error": None,
 }
 PLACED = reply_with({"revision": 8, "item": {**ITEM, "changed": "created"}})
+SUMMARY = "smollm2: on n-a, 512 tokens of context\n"
 READY = {"item": {**ITEM, "status": "ready"}}
 BECOMES_READY = reply_with_events({"type": "progress", "item": ITEM}, outcome=READY)
 
@@ -36,14 +38,14 @@ def test_place_waits_while_node_hashes_model(exo, node):
     progress = {"type": "waiting", "text": "hashing mine: 50 %"}
     node(place=reply_with_events(progress, outcome={"revision": 8, "item": {**ITEM, "changed": "created"}}))
     outcome = exo("place", "mine", "--no-wait")
-    assert (outcome.code, outcome.out, outcome.err) == (0, "i-abc\n", "hashing mine: 50 %\n")
+    assert (outcome.code, outcome.out, outcome.err) == (0, "i-abc\n", f"hashing mine: 50 %\n{SUMMARY}")
 
 
 def test_place_prints_only_instance_id_to_stdout(exo, node):
     requests = node(place=PLACED, wait=BECOMES_READY).requests
     outcome = exo("place", "smollm2", "--min-nodes", "2", "--strategy", "pipeline", "--nodes", "node/n-a,n-b")
     assert (outcome.code, outcome.out) == (0, "i-abc\n")
-    assert outcome.err == "smollm2: loading, 3 of 30 layers\nsmollm2: ready\n"
+    assert outcome.err == f"{SUMMARY}smollm2: loading, 3 of 30 layers\nsmollm2: ready\n"
     params = requests[0]["params"]
     assert params.pop("command_id").startswith("c-")
     assert params.pop("client").startswith("exo/")
@@ -63,7 +65,7 @@ def test_place_sends_keep_alive_and_reports_evictions(exo, node, value, expected
     item = {**ITEM, "changed": "created", "evicted": ["i-old"]}
     requests = node(place=reply_with({"revision": 8, "item": item})).requests
     outcome = exo("place", "smollm2", "--no-wait", "--keep-alive", value, "--evict")
-    assert (outcome.code, outcome.err) == (0, "evicting idle instance i-old\n")
+    assert (outcome.code, outcome.err) == (0, f"evicting idle instance i-old\n{SUMMARY}")
     params = requests[0]["params"]
     assert (params["keep_alive_seconds"], params["evict"]) == (expected, True)
 
@@ -291,6 +293,7 @@ def test_interrupted_place_reports_that_placement_continues(node, start_program)
     node(place=PLACED, wait=reply_with_events({"type": "progress", "item": ITEM}, outcome=None))
     process = start_program("place", "smollm2")
     assert process.stdout.readline() == b"i-abc\n"
+    assert process.stderr.readline() == SUMMARY.encode()
     process.stderr.readline()
     process.send_signal(signal.SIGINT)
     _, stderr = process.communicate(timeout=60)

@@ -3,10 +3,10 @@
 import pytest
 
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.placement.ledger import node_memory
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State
 from tests.e2e.cluster import UNLIMITED_TOKENS, wait_until
+from tests.support.builders import node_memory
 from tests.support.tiny_architectures import write_tiny_model
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

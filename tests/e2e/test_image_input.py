@@ -7,7 +7,7 @@ import ollama
 import openai
 import pytest
 
-from exo_serve.http import MAX_BODY_BYTES
+from exo_serve.body_limits import MAX_BODY_BYTES
 from tests.e2e.cluster import wait_until
 from tests.support.tiny_vlms import random_image, write_vlm
 

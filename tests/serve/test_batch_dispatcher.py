@@ -53,8 +53,8 @@ def test_ctrl_c_just_after_a_row_is_written_still_counts_it():
 
 def test_replicas_with_different_weights_are_refused():
     def identify(**details):
-        client = SimpleNamespace(call=lambda *_, **__: {"items": [], "matches": [], **details})
-        return identify_model(SimpleNamespace(), client, "m")
+        reply = {"items": [], "matches": [], "sources": [], **details}
+        return identify_model(SimpleNamespace(follow=lambda _: reply), SimpleNamespace(stream=lambda _: None), "m")
 
     assert identify(weights=["m@1"], adopted_digests=["a", "a"]).weights == ["m@1"]
     for details in ({"weights": ["m@1", "m@2"]}, {"weights": ["m@"], "adopted_digests": ["a", "b"]}):

@@ -4,7 +4,8 @@ import pytest
 import trio
 
 from exo_cli.api import ExoError
-from exo_serve.http import BODY_TIMEOUT_SECONDS, MAX_BODY_BYTES, Endpoint, Exchange
+from exo_serve.body_limits import MAX_BODY_BYTES
+from exo_serve.http import BODY_TIMEOUT_SECONDS, Endpoint, Exchange
 from exo_serve.worker import IDLE_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS, serve_app
 from tests.serve.client import Connection
 

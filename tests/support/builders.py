@@ -13,6 +13,7 @@ from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.events import By, DownloadKind, DownloadProgress, Event, Record
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.placement.engines import ENGINES
+from exo_cli.engine.core.placement.ledger import Ledger, NodeMemory
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.protocol.secret import Secret
@@ -214,3 +215,9 @@ class RoutingNode:
 def make_adopted_card(node_id):
     server = AdoptedServer(kind="ollama", node_id=node_id, n_slots=1)
     return ENGINES["adopted"].stand_in_card.model_copy(update={"server": server, "context_length": 4096})
+
+
+def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
+    """Return each node's budget for an engine."""
+    ledger = Ledger(state)
+    return {node_id: ledger.for_engine(node_id, engine) for node_id in state.nodes}

@@ -102,7 +102,7 @@ TOOL_USE_EVENTS: list[Message] = [
     TOOL_CALL_EVENT,
 ]
 """A response with reasoning, text and a tool call."""
-_ONE_PLACED_MODEL = reply_with({"items": [{"instance_id": "i-1", "model": "m"}]})
+_ONE_PLACED_MODEL = reply_with({"items": [{"instance_id": "i-1", "model": "m", "capabilities": ["completion"]}]})
 
 
 class FakeNode:

@@ -15,7 +15,7 @@ import typer
 from exo_cli.api import AnswerFormat, EndpointOption, Host, chat_options, normalize_model_name, parse_keep_alive
 from exo_cli.cmdutil.chat_store import open_store
 from exo_cli.commands.chat.history import build_snapshot, resume_chat, save_chat
-from exo_cli.commands.chat.images import find_image_paths, read_image
+from exo_cli.commands.chat.images import find_image_paths
 from exo_cli.commands.chat.model_hint import is_model_name
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
@@ -33,6 +33,7 @@ from exo_cli.commands.chat.session import (
     set_keep_alive,
     stream_response,
 )
+from exo_cli.config.input_files import read_image
 from exo_cli.config.settings import implicit_options, is_option_set
 from exo_cli.engine.client import Client
 from exo_cli.engine.core.errors import UnavailableError, UsageError

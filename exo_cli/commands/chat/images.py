@@ -4,8 +4,6 @@ import os
 import re
 from urllib.parse import unquote
 
-from exo_cli.config.input_files import read_image as read_image
-
 _EXTENSION = r"\.(?:png|jpe?g|webp|gif)"
 _IMAGE_PATH = re.compile(
     rf"""(?<![^\s(])(?:(?P<quote>['"`])(?P<quoted>(?:(?!(?P=quote))[^\n\0]){{1,1024}}?{_EXTENSION})(?P=quote)"""

@@ -19,7 +19,6 @@ from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError,
 from exo_cli.cmdutil.chat_store import INPUT_HISTORY_FILE, open_store
 from exo_cli.cmdutil.transcript import encode_transcript, load_transcript, save_transcript
 from exo_cli.commands.chat.history import build_snapshot, collect_settings, resume_chat, save_chat
-from exo_cli.commands.chat.images import read_image
 from exo_cli.commands.chat.interrupts import InterruptGate
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
@@ -29,6 +28,7 @@ from exo_cli.commands.chat.request import (
 )
 from exo_cli.commands.chat.session import Conversation, attach_named_images, require_model, stream_response
 from exo_cli.config.chat_options import JSON_OBJECT_SCHEMA, SAMPLING_OPTIONS
+from exo_cli.config.input_files import read_image
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import CONNECT_TIMEOUT_SECONDS
 from exo_cli.engine.core.hints import Hint

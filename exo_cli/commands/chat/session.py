@@ -22,7 +22,8 @@ from exo_cli.api import (
 )
 from exo_cli.cmdutil.chat_store import SavedChat
 from exo_cli.cmdutil.transcript import is_transcript
-from exo_cli.commands.chat.images import find_image_paths, read_image
+from exo_cli.commands.chat.images import find_image_paths
+from exo_cli.config.input_files import read_image
 from exo_cli.config.short_schemas import add_instruction, list_labels, parse_label
 from exo_cli.engine.client import Client, consume_stream
 from exo_cli.engine.core.hints import Hint, quote
@@ -195,8 +196,7 @@ def _find_instances(client: Client, model: str | None) -> list[rpc.Instance]:
 
 
 def _can_chat(instance: rpc.Instance) -> bool:
-    """Return whether an instance generates text. One that lists no capabilities is assumed to."""
-    return "completion" in instance.get("capabilities", ["completion"])
+    return "completion" in instance["capabilities"]
 
 
 def _list_names(item: rpc.Instance) -> list[str | None]:
@@ -259,8 +259,7 @@ def _place_and_wait(host: Host, client: Client, conversation: Conversation, mode
         host.console.info(f"evicting idle instance {instance_id}")
     for line in views.format_hardware_warnings(instance):
         host.console.info(line)
-    if instance.get("context_tokens"):  # The summary line needs the context length, an optional field of the reply.
-        host.console.info(views.format_placement(host.with_names(instance)))
+    host.console.info(views.format_placement(host.with_names(instance)))
     _wait_ready(host, client, conversation, instance)
 
 

@@ -56,11 +56,6 @@ def inspect_model(path: Path, model_id: str = "") -> rpc.ModelInfo:
     }
 
 
-def detect_capabilities(path: Path) -> list[str]:
-    """Return the kinds of request that a model supports. Raises like `inspect_model`."""
-    return inspect_model(path)["capabilities"]
-
-
 def _create_token_lookup(folder: Path) -> Callable[[str], bool]:
     """Return a test for whether a model has a token. It searches the files as text, which is faster than parsing."""
     files = (folder / "tokenizer_config.json", folder / "tokenizer.json")

@@ -25,8 +25,12 @@ from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.log.segment import LogLimits
-from exo_cli.engine.net.addresses import find_free_base_port, join_address, parse_advertised_address
-from exo_cli.engine.net.addresses import parse_address_option as parse_address_option
+from exo_cli.engine.net.addresses import (
+    find_free_base_port,
+    join_address,
+    parse_address_option,
+    parse_advertised_address,
+)
 from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.runner.launch import RUNNER_ARGV

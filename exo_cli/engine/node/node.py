@@ -40,7 +40,7 @@ from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.journal import Journal
 from exo_cli.engine.log.memory import MemoryLog
-from exo_cli.engine.net.addresses import split_address
+from exo_cli.engine.net.addresses import parse_address_option, split_address
 from exo_cli.engine.net.bandwidth import BandwidthServer
 from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.node.bootstrap import (
@@ -49,7 +49,6 @@ from exo_cli.engine.node.bootstrap import (
     create_replica,
     open_log,
     open_transport,
-    parse_address_option,
     persist_vote,
     runner_command,
     share_malloc_arena,

@@ -389,14 +389,14 @@ def test_chat_reuses_existing_solo_node_and_waits_for_model(exo, node):
     loading = {"instance_id": "i-abc", "model": "smollm2", "status": "loading", "progress": "3 of 30 layers"}
     fake_node = node(
         instances=reply_with({"revision": 1, "items": []}),
-        place=reply_with({"revision": 2, "item": {**loading, "changed": "created"}}),
+        place=reply_with({"revision": 2, "item": {**PLACED, **loading, "changed": "created"}}),
         wait=reply_with_events({"type": "progress", "item": loading}, outcome={"item": {**loading, "status": "ready"}}),
         chat=reply_with_chat("x"),
     )
     fake_node.hello = {**HELLO, "solo": True}
     outcome = exo("chat", "hi")
     assert (outcome.code, outcome.out) == (0, "x\n")
-    assert outcome.err.splitlines()[0] == "smollm2: loading, 3 of 30 layers"
+    assert outcome.err.splitlines()[1] == "smollm2: loading, 3 of 30 layers"
     assert "exo node start --detach" in outcome.err.splitlines()[-1]
     assert [request["method"] for request in fake_node.requests if "method" in request] == [
         "instances",

@@ -143,11 +143,11 @@ class _Reader:
     def read_scalar(self, fmt: str) -> int:
         return self.unpack(fmt)[0]
 
-    def read_string(self, limit_bytes: int = _MAX_TEXT_BYTES) -> str:
-        """Read a length-prefixed string. A string over `limit_bytes` is skipped and returned as empty."""
+    def read_string(self) -> str:
+        """Read a length-prefixed string. A string over `_MAX_TEXT_BYTES` is skipped and returned as empty."""
         size = self.read_scalar("Q")
         start = self.skip(size)
-        return self.head[start : self.offset].decode("utf-8", "replace") if size <= limit_bytes else ""
+        return self.head[start : self.offset].decode("utf-8", "replace") if size <= _MAX_TEXT_BYTES else ""
 
     def read_value(self, type_id: int, *, full_array: bool = False) -> object:
         """Read a metadata value. An array may be summarized, unless `full_array` is set."""

@@ -425,12 +425,6 @@ def count_excess_bytes(state: State, shard: Shard) -> list[int]:
     return [max(0, size - device.memory_bytes) for device, size in zip(shard.devices, runner.device_bytes, strict=True)]
 
 
-def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
-    """Return each node's budget for an engine, as `Ledger.for_engine` does."""
-    ledger = Ledger(state)
-    return {node_id: ledger.for_engine(node_id, engine) for node_id in state.nodes}
-
-
 def spare_cache_bytes(state: State, instance: Instance) -> tuple[int, ...]:
     """Return how much memory each rank's prefix cache may use beyond its reservation.
 

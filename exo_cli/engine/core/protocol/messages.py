@@ -530,6 +530,8 @@ def encode_envelope(envelope: Envelope) -> bytes:
 def decode_envelope(payload: bytes) -> Envelope:
     """Parse and validate a serialized envelope.
 
+    This accepts a lower version, which is a client's or a peer's that is then refused by name.
+
     Raises:
         InvalidMessageError: `protocol` (version mismatch) or `malformed`.
     """
@@ -540,7 +542,7 @@ def decode_envelope(payload: bytes) -> Envelope:
         raise _classify_decode_error(json_bytes, error) from None
     except (ValueError, RecursionError) as error:
         raise InvalidMessageError("malformed", str(error)[:200]) from None
-    if not CLIENT_PROTOCOL_VERSION <= envelope.v <= PROTOCOL_VERSION:  # RPC clients send an older version than nodes.
+    if not CLIENT_PROTOCOL_VERSION <= envelope.v <= PROTOCOL_VERSION:
         raise _protocol_mismatch_error(envelope.v, envelope.source, envelope.incarnation)
     has_binary_payload = bool(separator)
     needs_binary_payload = isinstance(envelope.body, FileChunk)

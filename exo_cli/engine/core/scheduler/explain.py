@@ -123,12 +123,12 @@ def is_stuck(state: State, instance: Instance, at: datetime | None, *, upstream:
 
 
 def explain_matching_runners(
-    state: State, prefix: str, at: datetime | None, *, node: str = "", upstream: bool = False
+    state: State, prefix: str, at: datetime | None, *, upstream: bool = False
 ) -> list[rpc.Reason]:
     """Return the rule verdicts, as JSON values, for each placed runner that matches `prefix`.
 
-    The prefix is matched against the runner, instance, model and node IDs and the node name. `node` is a prefix that
-    the node ID must also have. `at` is the time at which restart backoffs are evaluated, or None to ignore them.
+    The prefix is matched against the runner, instance, model and node IDs and the node name.
+    `at` is the time at which restart backoffs are evaluated, or None to ignore them.
     `upstream` applies the rules of the upstream exo project's planner instead of this project's.
     """
     rows: list[rpc.Reason] = []
@@ -137,8 +137,7 @@ def explain_matching_runners(
             member = state.nodes.get(shard.node_id)
             node_name = member.facts.name if member is not None else ""
             names = (instance.instance_id, shard.runner_id, shard.node_id, node_name, instance.served_card.model_id)
-            is_match = any(name.startswith(prefix) for name in names) and shard.node_id.startswith(node)
-            if not is_match:
+            if not any(name.startswith(prefix) for name in names):
                 continue
             runner = state.runners.get(shard.runner_id)
             rows.append(

@@ -100,8 +100,8 @@ class ToolCallFormat(ToolSyntax):
         """Whether brackets may enclose the calls."""
         return self.header.startswith("{") or self.arguments.opening == "("
 
-    def format_header(self, name: str, index: int = 0) -> str:
-        header = self.call_start + self.header.replace(INDEX, str(index))
+    def format_header(self, name: str) -> str:
+        header = self.call_start + self.header.replace(INDEX, "0")
         return header.replace(NAME, json.dumps(name, ensure_ascii=False)[1:-1])
 
     def format_call_id(self, call: ToolCall, index: int) -> str:

@@ -4,9 +4,9 @@ import pytest
 
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.placement import plan_placement
-from exo_cli.engine.core.placement.ledger import DEVICE_HEADROOM_BYTES, Claim, Ledger, node_memory
+from exo_cli.engine.core.placement.ledger import DEVICE_HEADROOM_BYTES, Claim, Ledger
 from exo_cli.engine.core.topology import is_significant_change
-from tests.support.builders import make_card, make_instance, make_place_command, make_state
+from tests.support.builders import make_card, make_instance, make_place_command, make_state, node_memory
 from tests.support.machines import (
     DESKTOP_BYTES,
     GIB,

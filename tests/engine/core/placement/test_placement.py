@@ -6,7 +6,6 @@ import pytest
 
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.placement import Plan, check_restart_memory, choose_plan, explain_plan
-from exo_cli.engine.core.placement.ledger import node_memory
 from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.state import Failures
 from exo_cli.engine.core.topology import Edge
@@ -18,6 +17,7 @@ from tests.support.builders import (
     make_node_facts,
     make_place_command,
     make_state,
+    node_memory,
 )
 from tests.support.machines import plan_with_advice
 

@@ -11,10 +11,18 @@ from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.devices import Host
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.placement import choose_plan
-from exo_cli.engine.core.placement.ledger import find_overcommitments, node_memory
+from exo_cli.engine.core.placement.ledger import find_overcommitments
 from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.topology import Edge
-from tests.support.builders import MIB, make_card, make_download, make_node_facts, make_place_command, make_state
+from tests.support.builders import (
+    MIB,
+    make_card,
+    make_download,
+    make_node_facts,
+    make_place_command,
+    make_state,
+    node_memory,
+)
 from tests.support.households import make_client, make_gpu, make_mac, make_pc
 from tests.support.tiers import sample, sample_first
 

@@ -8,7 +8,7 @@ import pytest
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
-from exo_cli.engine.inference.model_capabilities import detect_capabilities
+from exo_cli.engine.inference.model_capabilities import inspect_model
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.structured_output import create_byte_grammar
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
@@ -133,7 +133,7 @@ def test_template_that_only_describes_tools_keeps_its_wording(tmp_path):
 @pytest.mark.parametrize("tokenizer_config", [{}, {"chat_template_type": "deepseek_v32"}])
 def test_deepseek_v32_needs_no_jinja_template(tmp_path, tokenizer_config):
     tokenizer = load(tmp_path, "deepseek_v32", **tokenizer_config)
-    assert detect_capabilities(tmp_path) == ["completion", "tools", "thinking"]
+    assert inspect_model(tmp_path)["capabilities"] == ["completion", "tools", "thinking"]
     assert prepare(tokenizer, "u", ())[0] == expand("<@begin of sentence@><@User@>Text0Z<@Assistant@><think>")
     prompt, parser = prepare(tokenizer, "uct", think=False)
     assert prompt.count(json.dumps(TOOL.parameters)) == 1

@@ -9,7 +9,7 @@ from tokenizers import Tokenizer
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.model_capabilities import detect_capabilities
+from exo_cli.engine.inference.model_capabilities import inspect_model
 from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
@@ -164,16 +164,16 @@ def test_unusable_template_leaves_only_completion(load, tmp_path, template):
         render(tokenizer)
     assert raised.value.code == "bad_template"
     assert render(tokenizer, raw=True) == "Text0Z"
-    assert detect_capabilities(tmp_path) == ["completion"]
+    assert inspect_model(tmp_path)["capabilities"] == ["completion"]
 
 
 def test_infill_requires_its_tokens(load, tmp_path):
     with pytest.raises(EngineError, match="no fill-in-the-middle tokens"):
         render(load(), raw=True, suffix="end")
-    assert detect_capabilities(tmp_path) == ["completion", "tools"]
+    assert inspect_model(tmp_path)["capabilities"] == ["completion", "tools"]
     tokenizer = load(tokens=[*FIM_TOKENS, "<think>"])
     assert render(tokenizer, raw=True, suffix="end") == "<|fim_prefix|>Text0Z<|fim_suffix|>end<|fim_middle|>"
-    assert detect_capabilities(tmp_path) == ["completion", "tools", "thinking", "insert"]
+    assert inspect_model(tmp_path)["capabilities"] == ["completion", "tools", "thinking", "insert"]
 
 
 def test_system_prompt_becomes_user_text_if_the_template_rejects_it(load):
