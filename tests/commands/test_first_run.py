@@ -11,6 +11,7 @@ from exo_cli.commands import cluster
 from exo_cli.commands.engine import installer
 from exo_cli.commands.engine.first_run import GpuSetup
 from exo_cli.engine.core.errors import ExitCode, FailedError
+from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.protocol.instance_json import instance_item
 from exo_cli.engine.core.topology import LlamaRpcFacts
 from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
@@ -73,7 +74,10 @@ class Household:
         return StandInNode(self.state, stored_ids=self.downloads)
 
     def list_instances(self, _params):
-        items = [instance_item(self.state, instance) for instance in self.state.instances.values()]
+        items = [
+            instance_item(self.state, instance) | {"capabilities": list(instance_capabilities(self.state, instance))}
+            for instance in self.state.instances.values()
+        ]
         return {"items": items, "matches": list(self.state.instances)}
 
     def place(self, params):

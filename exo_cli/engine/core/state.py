@@ -25,7 +25,6 @@ from exo_cli.engine.core.runners import SERVING, RunnerStatus
 from exo_cli.engine.core.tasks import Task
 from exo_cli.engine.core.topology import Edge, NodeFacts
 
-SCHEMA = 1
 N_EPOCH_TAGS = 1 << 16
 MAX_OUTCOMES = 1000
 MAX_TOMBSTONES = 100
