@@ -131,8 +131,7 @@ def test_rollout_survives_repeats_and_interrupts_and_stops_at_a_version_that_can
 
     broken = format_file("on load raise tensor 7 is missing")
     for _ in range(2):
-        with desk.fast_forward():
-            desk.exo("apply", "-f", "-", stdin=broken, seconds=120).failed(7, "has stopped", "tensor 7 is missing")
+        desk.exo("apply", "-f", "-", stdin=broken, seconds=120).failed(7, "has stopped", "tensor 7 is missing")
         wait_until(lambda: list_statuses() == ["ready", "ready"], "the old replicas alone")
     assert lap.exo("chat", "-m", "m", "hi").ok().out.strip() == "old"
     lap.exo("status", "--check").failed(7, "the rollout of m has stopped")

@@ -226,7 +226,8 @@ class RolloutScenario:
             state = self.state
             view = [(item["instance_id"], item["status"]) for item in instance_items(state)]
             is_changing = any(status in {"loading", "downloading"} for _, status in view) or any(
-                each.is_terminating or each.replaces in state.instances for each in state.instances.values()
+                each.is_terminating or (each.replaces in state.instances and is_serving(state, each))
+                for each in state.instances.values()
             )
             is_split = len(state.nodes) < len(self.nodes) or any(
                 node.is_frozen
@@ -270,7 +271,10 @@ class RolloutScenario:
         placements.check_deleted_never_return(world, state)
         placements.check_node_limits(world, state)
         self._check_log()
-        failed = Counter(item["model"] for item in instance_items(state) if item["status"] == "failed")
+        models_by_placement = {
+            item["placement_id"]: item["model"] for item in instance_items(state) if item["status"] == "failed"
+        }
+        failed = Counter(models_by_placement.values())
         if any(n_failed > state.declarations[name].spec.replicas for name, n_failed in failed.items()):
             world.fail(f"failed instances pile up: {failed}")
 

@@ -437,7 +437,8 @@ def _remove_from_declaration(state: State, placement_id: str, reason: DeleteReas
     if placement_id in declaration.rollout.wanted_ids and reason not in {DeleteReason.IDLE, DeleteReason.EVICTED}:
         n_replicas -= 1
     is_replaced_anyway = reason is DeleteReason.DRAINED and rollout.unplaced_ids
-    if reason.is_requested and not is_replaced_anyway and not model_placements(state, declaration.model_id):
+    is_forgotten = reason.is_requested or (reason is DeleteReason.NODE_LOST and not rollout.wanted_ids)
+    if is_forgotten and not is_replaced_anyway and not model_placements(state, declaration.model_id):
         n_replicas = 0
     updates: dict[str, object] = {"spec": copy_with(declaration.spec, {"replicas": n_replicas}), "rollout": rollout}
     if declaration.spec.replicas and not n_replicas:  # This also cancels a rollout, so the old version stays.

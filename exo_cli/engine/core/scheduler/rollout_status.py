@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from exo_cli.engine.core.declaration import Declaration
-from exo_cli.engine.core.desired_state import count_unready, instances_of
+from exo_cli.engine.core.desired_state import count_unready, instances_of, serving_instances
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.placement.command_line import format_model_table
@@ -28,7 +28,8 @@ def rollout_item(state: State, declaration: Declaration) -> rpc.Rollout:
     n_ready = len(rollout.wanted_ids) - n_unready
     clauses = [f"{n_ready} of {format_count(declaration.spec.replicas, 'replica')} ready"]
     if rollout.obsolete_ids:
-        clauses.append(f"{len(rollout.obsolete_ids)} to be deleted")
+        n_kept = len({each.placement_id for each in serving_instances(state, rollout.obsolete_ids)})
+        clauses.append(f"{n_kept} old still serving")
     instances = instances_of(state, rollout.placement_ids)
     failed = [each for each in instances_of(state, rollout.replica_ids) if has_failed_permanently(state, each)]
     starting = [each for each in instances if not is_serving(state, each) and not each.is_terminating]

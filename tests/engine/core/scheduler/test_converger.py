@@ -5,7 +5,13 @@ import trio
 
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError
-from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted, RunnerStatusUpdated
+from exo_cli.engine.core.events import (
+    DeleteReason,
+    InstanceCreated,
+    InstanceDeleted,
+    PlacementDeleted,
+    RunnerStatusUpdated,
+)
 from exo_cli.engine.core.protocol.commands import AdvanceRollouts, CordonNode, ReconcilePlacement, UncordonNode
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
@@ -182,6 +188,17 @@ def test_replica_that_idles_out_before_the_old_one_has_drained_stays_saved(text)
     cluster.place("m", again=True, takes_turns=True)
     declaration = cluster.state.declarations["m"]
     assert (declaration.spec.replicas, declaration.rollout.replica_ids) == (1, tuple(cluster.state.instances))
+
+
+@pytest.mark.parametrize("reason", [DeleteReason.REQUESTED, DeleteReason.NODE_LOST])
+def test_forgetting_an_unloaded_model_withdraws_its_declaration(reason):
+    cluster = Cluster(a=1)
+    cluster.settle(table(128))
+    [instance_id] = cluster.state.instances
+    cluster.log(InstanceDeleted(instance_id=instance_id, reason=DeleteReason.IDLE))
+    assert cluster.state.declarations["m"].n_unloaded == 1
+    cluster.log(PlacementDeleted(placement_id=instance_id, reason=reason))
+    assert (cluster.state.declarations["m"].spec.replicas, cluster.state.saved_placements) == (0, {})
 
 
 def test_pruned_model_stays_until_its_successor_serves():
