@@ -1,11 +1,12 @@
 """Parse a placement file, and submit it to the node."""
 
 from collections.abc import Mapping
-from typing import Annotated, Any, cast
+from typing import Annotated, Any, NamedTuple, cast
 
 import typer
 
 from exo_cli.api import BadDataError, Client, Host, UsageError, normalize_model_name
+from exo_cli.cmdutil.adopted_tables import ADOPTED_KEY_TYPES, AdoptedTable, parse_adopted_table, reconcile_adopted
 from exo_cli.cmdutil.option_flags import parse_option_text
 from exo_cli.config.input_files import load_toml
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -20,14 +21,18 @@ FILE_OPTIONS = {
     if option.in_files
 }
 """The RPC parameter and the option for each key of a model's table."""
-_KEY_TYPES: Mapping[str, type] = {"replicas": int} | {
-    key: list if option.value_type is tuple else str if option.metavar == "TIME" else option.value_type
-    for key, (_, option) in FILE_OPTIONS.items()
-}
+_KEY_TYPES: Mapping[str, type] = (
+    {"replicas": int}
+    | {
+        key: list if option.value_type is tuple else str if option.metavar == "TIME" else option.value_type
+        for key, (_, option) in FILE_OPTIONS.items()
+    }
+    | {"unloaded": int}
+)
 _TYPE_NAMES = {int: "a number", str: "a string", list: "a list", bool: "true or false"}
 
-FileOption = Annotated[str, typer.Option("--file", "-f", metavar="FILE", help="TOML placement file; - reads stdin.")]
-PruneOption = Annotated[bool, typer.Option("--prune", help="Also delete unlisted models and adopted replicas.")]
+FILE_OPTION = typer.Option("--file", "-f", metavar="FILE", help="TOML placement file; - reads stdin.")
+PruneOption = Annotated[bool, typer.Option("--prune", help="Also delete unlisted models, adopted ones included.")]
 
 
 CHANGE = views.Kind(
@@ -43,21 +48,44 @@ CHANGE = views.Kind(
 )
 
 
-def load_model_specs(file: str) -> list[JsonObject]:
-    """Load a placement file as the `models` of the `apply` RPC. Raises NotFoundError or BadDataError."""
-    return parse_model_specs(load_toml(file, "--file", _HELP_HINT))
+class PlacementFile(NamedTuple):
+    """The `models` of the `apply` RPC, and the adopted servers."""
+
+    models: list[JsonObject]
+    adopted: list[AdoptedTable]
 
 
-def parse_model_specs(document: JsonObject) -> list[JsonObject]:
-    """Validate the TOML document of a placement file, and return its models. Raises BadDataError."""
+def load_placement_file(file: str) -> PlacementFile:
+    """Load a placement file. Raises NotFoundError or BadDataError."""
+    return parse_placement_file(load_toml(file, "--file", _HELP_HINT))
+
+
+def parse_placement_file(document: JsonObject) -> PlacementFile:
+    """Validate the TOML document of a placement file. Raises BadDataError."""
     if not document:  # otherwise --prune would delete everything after a failed pipe
         raise _file_error("file is empty; use an empty [models] table to declare no models")
-    models = document.pop("models", {})
+    models, servers = document.pop("models", {}), document.pop("adopted", [])
     unknown_keys = list(document)
     if unknown_keys or not isinstance(models, dict):
         bad_key = unknown_keys[0] if unknown_keys else "models"
         raise _file_error(f"{bad_key!a} is not a table of models (e.g. [models.smollm2])")
-    return [_parse_model_spec(name, table) for name, table in cast("Mapping[str, object]", models).items()]
+    specs = list[JsonObject]()
+    for name, value in cast("Mapping[str, object]", models).items():
+        tables = value if value and isinstance(value, list) else [value]
+        specs += [_parse_model_spec(name, table) for table in tables]
+    if not isinstance(servers, list) or not all(isinstance(table, dict) for table in servers):
+        raise _file_error("each adopted model needs a table [[adopted]], in double brackets")
+    return PlacementFile(specs, [_parse_adopted(number, table) for number, table in enumerate(servers, 1)])
+
+
+def _parse_adopted(number: int, table: dict[str, Any]) -> AdoptedTable:
+    subject = f"[[adopted]] table {number}"
+    for key, value in table.items():
+        _check_table_entry(subject, key, value, ADOPTED_KEY_TYPES)
+    try:
+        return parse_adopted_table(table)
+    except UsageError as error:
+        raise _file_error(f"{subject}: {error.message}") from None
 
 
 def _parse_model_spec(name: str, raw: object) -> JsonObject:
@@ -66,7 +94,7 @@ def _parse_model_spec(name: str, raw: object) -> JsonObject:
         raise _file_error(f"{name!a} must be a table: [models.{name}]")
     table = cast("dict[str, Any]", raw)
     for key, value in table.items():
-        _check_table_entry(name, key, value)
+        _check_table_entry(name, key, value, _KEY_TYPES)
     replicas = table.get("replicas", 1)
     if not 0 <= replicas <= 1000:
         raise _file_error(f"{name}: replicas must be between 0 and 1000")
@@ -78,17 +106,21 @@ def _parse_model_spec(name: str, raw: object) -> JsonObject:
         }
     except UsageError as error:
         raise _file_error(f"{name}: {error.message.removeprefix('--')}") from None
+    if "unloaded" in table:
+        params["unloaded"] = table["unloaded"]
     return {"name": name, "replicas": replicas, "model": normalize_model_name(name), **params}
 
 
-def _check_table_entry(name: str, key: str, value: object) -> None:
-    """Raise BadDataError if a key of the table `[models.NAME]` is unknown, or its value has the wrong type."""
-    if (expected_type := _KEY_TYPES.get(key)) is None:
-        if isinstance(value, dict):  # TOML reads [models.qwen2.5] as the table `5` inside `qwen2`.
+def _check_table_entry(name: str, key: str, value: object, key_types: Mapping[str, type]) -> None:
+    """Raise BadDataError if a table's key is unknown, or its value has the wrong type."""
+    if (expected_type := key_types.get(key)) is None:
+        if (
+            isinstance(value, dict) and key_types is _KEY_TYPES
+        ):  # TOML reads [models.qwen2.5] as the table `5` inside `qwen2`.
             full_name = _join_dotted_name(f"{name}.{key}", value)
             raise _file_error(f'a model name that contains a dot must be quoted: [models."{full_name}"]')
         # Not just a warning: ignoring a misspelled `replicas` would delete instances.
-        raise _file_error(f"{name}: unknown key {key!a}; expected one of {', '.join(_KEY_TYPES)}")
+        raise _file_error(f"{name}: unknown key {key!a}; expected one of {', '.join(key_types)}")
     if type(value) is not expected_type:
         raise _file_error(f"{name}: {key} must be {_TYPE_NAMES[expected_type]}")
 
@@ -105,10 +137,22 @@ def _file_error(message: str) -> BadDataError:
     return BadDataError(f"--file: {message}", _HELP_HINT)
 
 
-def submit_models(host: Host, client: Client, models: list[JsonObject], *, prune: bool, dry_run: bool) -> rpc.Applied:
-    """Declare the models of a file, or with `dry_run` only compare them. Print the node's notes and warnings."""
-    request = rpc.apply(models=models, prune=prune, dry_run=dry_run, **host.command_metadata())
-    applied = host.follow(client.stream(request))
+def submit_file(host: Host, client: Client, file: PlacementFile, *, prune: bool, dry_run: bool) -> rpc.Applied:
+    """Declare the models of a file, or with `dry_run` only compare them. Print the node's notes and warnings.
+
+    Servers are adopted once the file is known to fit, and before anything is pruned.
+    """
+
+    def submit(*, dry_run: bool) -> rpc.Applied:
+        params: rpc.ApplyParams = {"models": file.models, "adopted": [table.entry for table in file.adopted]}
+        return host.follow(client.stream(rpc.apply(**params, prune=prune, dry_run=dry_run, **host.command_metadata())))
+
+    applied = submit(dry_run=dry_run or bool(file.adopted))
+    if file.adopted:
+        adoptions = reconcile_adopted(host, client, file.adopted, applied["adoptions"], dry_run=dry_run)
+        if not dry_run:
+            applied = submit(dry_run=False)
+        applied["items"] += adoptions
     for note in applied["notes"]:
         host.console.info(views.format_cell(note))
     for line in dict.fromkeys(line for item in applied["planned"] for line in views.format_hardware_warnings(item)):

@@ -11,14 +11,16 @@ from exo_cli.api import (
     EndpointOption,
     Host,
     OutputOption,
+    UsageError,
 )
+from exo_cli.cmdutil.adopted_tables import ADOPTED_KEY_TYPES
 from exo_cli.cmdutil.placement_file import (
     CHANGE,
+    FILE_OPTION,
     FILE_OPTIONS,
-    FileOption,
     PruneOption,
-    load_model_specs,
-    submit_models,
+    load_placement_file,
+    submit_file,
 )
 from exo_cli.engine.client.watch_client import ReconnectingClient
 from exo_cli.engine.core.errors import WaitTimeoutError
@@ -33,8 +35,9 @@ _HELP = f"""Apply a placement file to the cluster.
 Reports each instance as created, changed, unchanged or deleted. Applying the same file again changes nothing, and
 concurrent runs converge on it.
 
-The file is TOML with one table per model, such as [models.smollm2]. Its keys are replicas (default 1) and these exo
-place options: {", ".join(FILE_OPTIONS)}.
+The file is TOML with one table per model, such as [models.smollm2]. Its keys are replicas (default 1), unloaded (how
+many of them wait for a request) and these exo place options: {", ".join(FILE_OPTIONS)}. A table [[adopted]] has the
+arguments of exo adopt: {", ".join(ADOPTED_KEY_TYPES)}. --export prints the cluster as such a file, without keys.
 
 The whole file is planned first. If it does not fit, nothing changes and the exit code is 9, also with --dry-run.
 Otherwise the cluster rolls it out by itself, and this command only watches. An old instance is drained once the new
@@ -48,7 +51,8 @@ replaced this one meanwhile.
 @app.command(help=_HELP)
 def apply(
     ctx: typer.Context,
-    file: FileOption,
+    file: Annotated[str | None, FILE_OPTION] = None,
+    export: Annotated[bool, typer.Option("--export", help="Print the cluster as a placement file instead.")] = False,
     prune: PruneOption = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the changes without applying them.")] = False,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the rollout has finished.")] = True,
@@ -61,24 +65,34 @@ def apply(
 ) -> None:
     """Apply a placement file to the cluster."""
     host = Host.of(ctx)
-    models = load_model_specs(file)
+    if export:
+        if file is not None or prune or dry_run:
+            raise UsageError("--export cannot be combined with --file, --prune or --dry-run", "exo apply --export")
+        if output is not None:
+            raise UsageError("--export prints only TOML", "exo apply --export")
+        host.console.data(host.call(rpc.placement_file())["text"])
+        return
+    if file is None:
+        raise UsageError("missing option --file", "exo apply -f FILE", Hint("exo apply --export", "prints one"))
+    wanted = load_placement_file(file)
     with host.connect() as client:
-        applied = submit_models(host, client, models, prune=prune, dry_run=dry_run)
+        applied = submit_file(host, client, wanted, prune=prune, dry_run=dry_run)
         if not dry_run and host.format not in MACHINE_FORMATS:
             _print_changes(host, applied["items"])
         if wait and not dry_run and applied["rollouts"]:
             is_redeclared = _watch_rollouts(host, client, applied, timeout)
             if is_redeclared:
-                _require_no_changes(client, models)
+                _require_no_changes(client, wanted.models)
     if dry_run or host.format in MACHINE_FORMATS:
         host.show_list(CHANGE, {"items": applied["items"]})
 
 
 def _print_changes(host: Host, changes: list[rpc.Change]) -> None:
     for change in changes:
-        name = sanitize(str(change["instance_id"]))
+        name = sanitize(change["instance_id"] or "-")  # An unloaded model has none.
         if host.format is Format.NAME:
-            host.console.data(f"instance/{name}")
+            if change["instance_id"]:
+                host.console.data(f"instance/{name}")
         else:
             host.console.data(f"{change['action']} {name} {sanitize(change['model'])}")
 
@@ -101,10 +115,11 @@ def _watch_rollouts(host: Host, client: Client, applied: rpc.Applied, timeout_se
     finished = cast("list[rpc.Rollout]", reply["items"])
     if any(rollout["declaration_id"] not in declaration_ids for rollout in finished):
         return True  # The other declaration may have kept what this one was to delete.
-    for change in applied["items"]:
-        if change["action"] == "deleted":
-            seconds = timeout_seconds and max(0.001, started_at + timeout_seconds - time.monotonic())
-            host.wait_instance(client, str(change["instance_id"]), "deleted", seconds)
+    goals = dict.fromkeys(applied["side_ids"], "ready")
+    goals |= {str(change["instance_id"]): "deleted" for change in applied["items"] if change["action"] == "deleted"}
+    for instance_id, goal in goals.items():
+        seconds = timeout_seconds and max(0.001, started_at + timeout_seconds - time.monotonic())
+        host.wait_instance(client, instance_id, goal, seconds)
     return False
 
 

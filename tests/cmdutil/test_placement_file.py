@@ -16,7 +16,7 @@ from tests.support.fake_rpc_server import fail_with, reply_with
         ("[model.a]", "'model' is not a table of models"),
         ("models = 3", "'models' is not a table"),
         ("[models]\na = 3", "'a' must be a table"),
-        ("[models.a]\nreplica = 3", "a: unknown key 'replica'; expected one of replicas, nodes, min-nodes"),
+        ("[models.a]\nreplica = 3", "a: unknown key 'replica'; expected one of replicas, layers, nodes"),
         ("[models.a]\nreplicas = true", "a: replicas must be a number"),
         ("[models.a]\nreplicas = -1", "between 0 and 1000"),
         ("[models.a]\nkeep-alive = 'soon'", "a: keep-alive: invalid duration 'soon'"),
@@ -36,7 +36,14 @@ def test_missing_placement_file_exits_3(exo):
 
 ROLLOUT = {"model": "a", "declaration_id": "d-1"}
 CREATED = {"instance_id": "i-1", "model": "a", "action": "created", "why": None}
-APPLIED = {"items": [CREATED], "rollouts": [ROLLOUT], "planned": [], "notes": [], "warnings": ["a cannot answer"]}
+APPLIED = {
+    "items": [CREATED],
+    "rollouts": [ROLLOUT],
+    "planned": [],
+    "side_ids": [],
+    "notes": [],
+    "warnings": ["a cannot answer"],
+}
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import zstandard
 
-from exo_cli.cmdutil.placement_file import load_model_specs
+from exo_cli.cmdutil.placement_file import load_placement_file
 from exo_cli.cmdutil.transcript import load_transcript
 from exo_cli.config.chat_options import load_tools
 from exo_cli.config.input_files import iter_lines, load_json, load_toml, read_text
@@ -50,7 +50,7 @@ def resave(request, write):
 
 def test_every_reader_accepts_resaved_files(resave):
     assert read_config(resave('[chat]\nsystem = "é😀"\n')) == {"chat": {"system": "é😀"}}
-    [spec] = load_model_specs(str(resave('[models."qwen3-0.6b"]\nreplicas = 2\n')))
+    [spec] = load_placement_file(str(resave('[models."qwen3-0.6b"]\nreplicas = 2\n'))).models
     assert (spec.name, spec.replicas) == ("qwen3-0.6b", 2)
     assert load_tools(str(resave('[\n{"name": "é"}\n]\n')), pytest.fail) == [{"name": "é"}]
     assert read_keys(resave("one\ntwo\n")) == ("one", "two")

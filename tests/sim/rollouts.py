@@ -13,16 +13,24 @@ from itertools import count
 
 import trio
 
-from exo_cli.cmdutil.placement_file import parse_model_specs
-from exo_cli.engine.core.desired_state import find_declaration, serving_instances
-from exo_cli.engine.core.errors import ExoError
+from exo_cli.cmdutil.placement_file import parse_placement_file
+from exo_cli.engine.core.desired_state import (
+    desired_instances,
+    find_declaration,
+    is_obsolete,
+    serving_instances,
+    unloaded_instances,
+)
+from exo_cli.engine.core.errors import ExoError, InfeasibleError
 from exo_cli.engine.core.events import InstanceTerminating
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, plan_placement
 from exo_cli.engine.core.placement.eligibility import is_closed, prefer_not_draining
 from exo_cli.engine.core.protocol.commands import CordonNode, UncordonNode
 from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.protocol.log_format import decode_line
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.scheduler.cluster_file import format_cluster_file
 from exo_cli.engine.core.scheduler.model_specs import spec_command
 from exo_cli.engine.core.scheduler.rollout_status import misplaced_items, rollout_faults
 from exo_cli.engine.core.state import State, is_serving
@@ -69,8 +77,52 @@ class Operator(StandInNode):
 
     def apply(self, text, **params):
         """Return the response of the `apply` RPC for a file's text. Raises ExoError."""
-        models = parse_model_specs(tomllib.loads(text))
-        return trio.run(ApplyHandlers(self).apply, {"models": models, **params}, None)
+        models, tables = parse_placement_file(tomllib.loads(text))
+        params |= {"models": models, "adopted": [table.entry for table in tables]}
+        return trio.run(ApplyHandlers(self).apply, params, None)
+
+    def export(self):
+        return "\n".join(format_cluster_file(self.state, {}))
+
+
+def find_round_trip_change(state):
+    """Print the cluster and apply the result, with its own weights. Return what that changes, if anything.
+
+    A rollout or a misplaced replica has steps left, which the printed file must neither add to nor cancel.
+    """
+    declared = [each.spec for each in state.declarations.values() if each.rollout.is_running and each.spec.replicas]
+    sources = [*state.saved_placements.values(), *desired_instances(state), *declared]
+    digests = {each.model_card.model_id: each.model_card.digest for each in sources}
+    unfinished_ids = {each.model_id for each in declared} | {item["model"] for item in misplaced_items(state)}
+
+    def describe(state):
+        placements = {
+            each.instance_id: (
+                each.keep_alive_seconds,
+                each.placement and copy_with(each.placement, {"is_saved": True}),
+            )
+            for each in desired_instances(state)
+        }
+        return placements, [each.instance_id for each in unloaded_instances(state)]
+
+    for prune in (False, True):
+        operator = Operator(state, digests)
+        text = operator.export()
+        try:
+            changes = operator.apply(text, prune=prune)
+        except InfeasibleError as error:
+            if unfinished_ids:  # It is blocked, and the file is refused whole.
+                continue
+            return f"the printed file is refused: {error.message}\n{text}"
+        rows = [each for each in (*changes["items"], *changes["adoptions"]) if each["action"] != "unchanged"]
+        rows = [
+            row
+            for row in rows
+            if row["model"] not in unfinished_ids and not (unfinished_ids and is_obsolete(state, row["instance_id"]))
+        ]
+        if rows or describe(operator.state) != describe(state) or operator.export() != text:
+            return f"the printed file changes the cluster ({prune=}): {rows}\n{text}\n---\n{operator.export()}"
+    return None
 
 
 def drain_node(scenario):
@@ -165,6 +217,8 @@ class RolloutScenario:
         self.settle()
         self._update_candidates(self._outcomes)
         self.check_cluster_equals_a_candidate()
+        if problem := find_round_trip_change(self.state):
+            self.world.fail(problem)
 
     def submit_rival_file(self):
         """Have somebody else apply an edited copy of the file soon."""

@@ -23,7 +23,7 @@ def check_client(folder):
     import typer
 
     from exo_cli.api import Console, Host
-    from exo_cli.cmdutil.placement_file import load_model_specs
+    from exo_cli.cmdutil.placement_file import load_placement_file
     from exo_cli.commands import models, place
 
     assert "pydantic" not in sys.modules
@@ -33,7 +33,7 @@ def check_client(folder):
     assert params == {"model": "tiny", "beam_width": 4, "dry_run": False}
     assert ["--beams"] in [each.opts for each in typer.main.get_command(models.app).commands["add"].params]
     (file := folder / "models.toml").write_text("[models.tiny]\nbeams = 4\n")
-    assert load_model_specs(str(file))[0]["beam_width"] == 4
+    assert load_placement_file(str(file)).models[0]["beam_width"] == 4
     return params
 
 

@@ -16,7 +16,7 @@ from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, omitted_if_un
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 
 MAX_ANCESTORS = 16
-OPTION_KEYS = (*(key for key, option in options_of(PlacementOptions).items() if option.in_files), "layers")
+OPTION_KEYS = tuple(key for key, option in options_of(PlacementOptions).items() if option.in_files)
 """The options that describe a placement, rather than one call of `exo place`."""
 if TYPE_CHECKING:
     OptionKey = str

@@ -47,10 +47,11 @@ class InstanceCreated(FrozenModel):
 
 
 class ModelsDeclared(FrozenModel):
-    """The desired state of these models changed, all at once."""
+    """The desired state of these models changed, all at once. `saved` has the placements that stay unloaded."""
 
     type: Literal["ModelsDeclared"] = "ModelsDeclared"
     declarations: tuple[Declaration, ...]
+    saved: tuple[Instance, ...] = omitted_if_unset(())
 
 
 class RolloutUpdated(FrozenModel):

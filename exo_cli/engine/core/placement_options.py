@@ -172,7 +172,6 @@ class PlacementOptions(InstanceOptions, PresetOptions):
             "Exact nodes and their layer counts, or their tensor shares.",
             "Sharding",
             "NODE=N,...",
-            in_files=False,
             always_stored=True,
         ),
     ]

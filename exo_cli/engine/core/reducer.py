@@ -389,6 +389,8 @@ def _on_models_declared(state: State, event: ModelsDeclared, index: int, at: dat
         if saved is not None and saved.placement_id in declaration.rollout.obsolete_ids:
             for replica in instances_of(state, declaration.rollout.replica_ids[:1]):  # It may be unloaded first.
                 _save_placement(state, replica, is_new_choice=True)
+    for instance in event.saved:
+        _save_placement(state, instance, is_new_choice=True)
 
 
 def _on_rollout_updated(state: State, event: RolloutUpdated, index: int, at: datetime | None) -> None:

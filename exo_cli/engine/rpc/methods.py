@@ -67,6 +67,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.log_page, logs.local_lines),
         **bind(rpc.place, instances.place),
         **bind(rpc.apply, ApplyHandlers(node).apply),
+        **bind(rpc.placement_file, ApplyHandlers(node).placement_file),
         **bind(rpc.delete, instances.delete),
         **bind(rpc.forget, instances.forget_runner),
         **bind(rpc.set_keep_alive, instances.set_keep_alive),

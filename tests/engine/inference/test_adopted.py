@@ -6,7 +6,7 @@ from itertools import repeat
 
 import pytest
 
-from exo_cli.commands.adopt import _explain_failure, _parse_url
+from exo_cli.cmdutil.adoption import _explain_failure, parse_url
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
@@ -298,7 +298,7 @@ def test_lm_studio_loads_nothing_during_another_answer(create_engine):
     ],
 )
 def test_pasted_url(path, base):
-    assert _parse_url(f"pc:1{path}") == f"http://pc:1{base}"
+    assert parse_url(f"pc:1{path}") == f"http://pc:1{base}"
 
 
 def test_missing_port_is_suggested():

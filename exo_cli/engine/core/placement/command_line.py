@@ -2,6 +2,9 @@
 
 import json
 import shlex
+from collections.abc import Collection, Mapping
+from itertools import zip_longest
+from typing import Any
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import ModelSpec
@@ -49,20 +52,40 @@ def format_place_command(command: PlaceInstance, name: str | None = None, *, nam
     return shlex.join(["exo", "place", name or format_model_argument(command.model_card), *arguments])
 
 
-def format_model_table(spec: ModelSpec) -> list[str]:
-    """Return the lines of a placement file that declare a spec: its header, its replicas and its stated options."""
-    values: dict[str, object] = {"replicas": spec.replicas}
+def file_values(spec: ModelSpec, keys: Collection[str] | None = None) -> dict[str, Any]:
+    """Return some options of a spec, by default the stated ones, as the keys and values of a placement file."""
+    values = dict[str, Any]()
     for key, option in options_of(PlacementOptions).items():
-        if key not in spec.stated or not option.in_files:
+        if key not in (spec.stated if keys is None else keys):
             continue
         value = getattr(spec, key)
         if isinstance(value, ModelCard):
-            value = format_model_argument(value)
+            value = _format_file_name(value)
         elif key == "nodes":
-            value = [name or node_id for node_id, name in zip(spec.nodes, spec.node_names, strict=True)]
+            value = [name or node_id for node_id, name in zip_longest(spec.nodes, spec.node_names)]
         elif key == "keep_alive_seconds":
             value = format_duration(value) if value else "forever"
-        values[option.flag.removeprefix("--")] = value
-    # JSON's strings, numbers, booleans and lists are also TOML.
-    header = f"[models.{json.dumps(format_model_argument(spec.model_card), ensure_ascii=False)}]"
-    return [header, *(f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in values.items())]
+        values[option.flag.removeprefix("--")] = list(value) if isinstance(value, tuple) else value
+    return values
+
+
+def _format_file_name(card: ModelCard) -> str:
+    name = format_model_argument(card)
+    return f"model/{name}" if name.startswith("model/") else name  # The reader strips one such prefix.
+
+
+def format_model_table(spec: ModelSpec) -> list[str]:
+    """Return the lines of a placement file that declare a spec: its header, its replicas and its stated options."""
+    header = f"[models.{_format_toml(_format_file_name(spec.model_card))}]"
+    return [header, *format_toml_pairs({"replicas": spec.replicas} | file_values(spec))]
+
+
+def format_toml_pairs(values: Mapping[str, object]) -> list[str]:
+    """Return a line of TOML for each value but None. The keys must be bare."""
+    return [f"{key} = {_format_toml(value)}" for key, value in values.items() if value is not None]
+
+
+def _format_toml(value: object) -> str:
+    """Format a value as JSON, which is TOML if it has no surrogate pairs. Escape what a terminal would not show."""
+    text = json.dumps(value, ensure_ascii=False)
+    return "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in text)

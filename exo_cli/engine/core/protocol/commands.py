@@ -63,12 +63,18 @@ class DeclareModels(FrozenModel):
     Attributes:
         prune: Also delete every other model, and the adopted replicas of these.
         other_formats: Maps each model that is only another weight format of a listed one to that one's ID.
+        side_specs: Placements of these models with other options; see `scheduler.side_placements`.
+        n_unloaded: How many of a model's replicas need not run.
+        adopted_ids: The adopted placements that the file lists.
     """
 
     type: Literal["DeclareModels"] = "DeclareModels"
     specs: tuple[ModelSpec, ...]
     prune: bool = False
     other_formats: dict[ModelName, ModelName] = Field(default_factory=dict[str, str])
+    side_specs: tuple[ModelSpec, ...] = ()
+    n_unloaded: dict[ModelName, Annotated[int, Field(ge=1)]] = Field(default_factory=dict[str, int])
+    adopted_ids: tuple[Identifier, ...] = ()
 
 
 class AdvanceRollouts(FrozenModel):

@@ -20,46 +20,87 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.ids import derive_id
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement import Plan, without_instances
 from exo_cli.engine.core.placement.command_line import format_model_table
 from exo_cli.engine.core.placement.ledger import has_failed_permanently
 from exo_cli.engine.core.protocol.commands import DeclareModels
-from exo_cli.engine.core.scheduler.hosts import follow_hosts
-from exo_cli.engine.core.scheduler.instances import has_constraints_of, read_constraints
+from exo_cli.engine.core.scheduler.hosts import follow_hosts, without_retired_nodes
+from exo_cli.engine.core.scheduler.instances import (
+    build_placement,
+    has_constraints_of,
+    plan_with_evictions,
+    read_constraints,
+)
 from exo_cli.engine.core.scheduler.model_specs import CARD_KEYS, matches_spec, next_declaration, spec_command, with_pin
+from exo_cli.engine.core.scheduler.side_placements import create_side_placements, match_side_placements
+from exo_cli.engine.core.scheduler.spec_differences import list_differences
 from exo_cli.engine.core.state import MAX_DECLARATIONS, State, is_serving
 
 
 def decide_declare(state: State, command: DeclareModels, command_id: str) -> tuple[Event, ...]:
     """Return the events that declare a file's models together; none if they are already declared that way."""
-    declarations = list[Declaration]()
+    side_placements, missing_specs = match_side_placements(state, command.side_specs)
+    kept_ids = {*command.adopted_ids, *(instance.placement_id for instance in side_placements)}
+
+    def list_placements(*model_ids: str) -> dict[str, Instance]:
+        found = (model_placements(state, model_id, with_adopted=command.prune) for model_id in model_ids)
+        return {key: instance for placements in found for key, instance in placements.items() if key not in kept_ids}
+
+    declarations, saved = list[Declaration](), list[Instance]()
     for spec in command.specs:
-        model_ids = [spec.model_id, *(key for key, owner in command.other_formats.items() if owner == spec.model_id)]
-        placements = dict[str, Instance]()
-        for model_id in model_ids:
-            placements |= model_placements(state, model_id, with_adopted=command.prune)
-        declarations.append(_redeclare(state, spec, placements, command_id))
+        format_ids = (key for key, owner in command.other_formats.items() if owner == spec.model_id)
+        placements = list_placements(spec.model_id, *format_ids)
+        n_unloaded = command.n_unloaded.get(spec.model_id, 0)
+        declaration, instance = _declare_listed(state, spec, placements, command_id, n_unloaded)
+        declarations.append(declaration)
+        saved += filter(None, [instance])
     listed_ids = {spec.model_id for spec in command.specs}
-    for model_id, spec in _list_present_models(state).items():
+    for model_id, spec in _list_present_models(state, kept_ids).items():
         if model_id in command.other_formats:  # The listed format has taken over its placements.
             if model_id in state.declarations:
                 declarations.append(_redeclare(state, spec, {}, command_id))
         elif command.prune and model_id not in listed_ids:
-            placements = model_placements(state, model_id, with_adopted=True)
-            declarations.append(_redeclare(state, spec, placements, command_id))
+            declarations.append(_redeclare(state, spec, list_placements(model_id), command_id))
 
     events = [event for declaration in declarations for event in _amend_replicas(state, declaration)]
     unwanted_ids = {each.model_id for each in declarations if not each.spec.replicas} | command.other_formats.keys()
     events += _forget_unloaded(state, unwanted_ids)
-    if all(_is_in_force(state, declaration) for declaration in declarations):
+    events += create_side_placements(state, missing_specs, command_id)
+    if not saved and all(_is_in_force(state, declaration) for declaration in declarations):
         return tuple(events)
-    exclusive = tuple(copy_with(declaration, {"is_exclusive": True}) for declaration in declarations)
-    return ModelsDeclared(declarations=exclusive), *events
+    shared_ids = {spec.model_id for spec in command.side_specs}
+    declared = tuple(copy_with(each, {"is_exclusive": each.model_id not in shared_ids}) for each in declarations)
+    return ModelsDeclared(declarations=declared, saved=tuple(saved)), *events
 
 
-def _list_present_models(state: State) -> dict[str, ModelSpec]:
-    """Return a spec without replicas for each model that is placed, saved or declared."""
+def _declare_listed(
+    state: State, spec: ModelSpec, placements: Mapping[str, Instance], command_id: str, n_unloaded: int
+) -> tuple[Declaration, Instance | None]:
+    """Return the declaration of a file's model, and a new saved placement if it needs one to stay unloaded.
+
+    Up to `n_unloaded` replicas need not run. One that does run is still kept or replaced, and a failed one is kept.
+    """
+    n_placed = sum(not each.is_adopted and not each.is_terminating for each in placements.values())
+    n_absent = min(n_unloaded, max(0, spec.replicas - n_placed))
+    current = state.saved_placements.get(spec.model_id)
+    saved = None
+    is_unloaded = 0 < n_absent == spec.replicas and not model_placements(state, spec.model_id)
+    if is_unloaded and (current is None or list_differences(state, without_retired_nodes(state, current), spec)):
+        command = spec_command(state, spec)
+        _, plan = plan_with_evictions(without_instances(state, list(state.instances.values())), command)
+        if isinstance(plan, Plan):
+            instance = plan.to_instance(derive_id("x", command_id, str(state.term), spec.model_id))
+            saved = copy_with(instance, {"placement": build_placement(state, command, instance)})
+        else:  # The rollout will say why it does not fit.
+            n_absent = 0
+    return _redeclare(state, spec, placements, command_id, n_absent, keeps_failed=n_unloaded > n_absent), saved
+
+
+def _list_present_models(state: State, kept_ids: Collection[str]) -> dict[str, ModelSpec]:
+    """Return a spec without replicas for each model that is saved, declared, or placed apart from `kept_ids`."""
     declared = (declaration.spec for declaration in state.declarations.values() if declaration.spec.replicas)
-    sources: list[Instance | ModelSpec] = [*desired_instances(state), *state.saved_placements.values(), *declared]
+    placed = (instance for instance in desired_instances(state) if instance.placement_id not in kept_ids)
+    sources: list[Instance | ModelSpec] = [*placed, *state.saved_placements.values(), *declared]
     specs = (ModelSpec(model_card=each.model_card, adapter=each.adapter, replicas=0) for each in sources)
     return {spec.model_id: spec for spec in specs}
 
@@ -71,7 +112,13 @@ def _forget_unloaded(state: State, model_ids: Collection[str]) -> Iterator[Event
 
 
 def _redeclare(
-    state: State, spec: ModelSpec, placements: Mapping[str, Instance], command_id: str, n_unloaded: int = 0
+    state: State,
+    spec: ModelSpec,
+    placements: Mapping[str, Instance],
+    command_id: str,
+    n_unloaded: int = 0,
+    *,
+    keeps_failed: bool = False,
 ) -> Declaration:
     """Return a declaration that keeps the best of the `placements` that match `spec`, and replaces the others."""
     previous = state.declarations.get(spec.model_id)
@@ -79,7 +126,7 @@ def _redeclare(
     candidates = list[Instance]()
     for placement_id, instance in placements.items():
         pending = state.pending_placements.get(placement_id)
-        is_usable = placement_id != earlier.bridge_id and not has_failed_permanently(state, instance)
+        is_usable = placement_id != earlier.bridge_id and (keeps_failed or not has_failed_permanently(state, instance))
         if is_usable and matches_spec(state, follow_hosts(state, pending) if pending else instance, spec):
             candidates.append(instance)
     retained = _select_retained(state, candidates, spec.replicas, earlier.replica_ids)

@@ -1,14 +1,16 @@
 """The RPC handler of `exo apply`: resolve a file's models, check that they fit together, and declare them."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import cast
 
 import trio
 
+from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import ModelSpec
-from exo_cli.engine.core.desired_state import model_placements
-from exo_cli.engine.core.errors import BadDataError, InfeasibleError, UsageError
+from exo_cli.engine.core.desired_state import desired_instances, model_placements
+from exo_cli.engine.core.errors import BadDataError, InfeasibleError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -17,20 +19,26 @@ from exo_cli.engine.core.placement import without_instances
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import DeclareModels, PlaceInstance
 from exo_cli.engine.core.scheduler.change_preview import blame_file, list_changes, preview_declaration
+from exo_cli.engine.core.scheduler.cluster_file import format_cluster_file
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
-from exo_cli.engine.core.scheduler.model_specs import build_spec, matches_spec
+from exo_cli.engine.core.scheduler.model_specs import CARD_KEYS, build_spec, matches_spec
 from exo_cli.engine.core.scheduler.placement_request import choose_variant
 from exo_cli.engine.core.scheduler.rollout import RolloutStep
 from exo_cli.engine.core.scheduler.rollout_status import rollout_item
+from exo_cli.engine.core.scheduler.side_placements import match_side_placements
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
+from exo_cli.engine.rpc.handlers.adopted_models import compare_adopted
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers, cards_without_digest, describe_instance
 from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, ResolvedPlacement, plan_in_thread
 from exo_cli.engine.store.catalogue import list_model_ids
 from exo_cli.engine.store.progress import emit_progress
+from exo_cli.engine.store.stamps import read_version
+from exo_cli.engine.system.remote_server import RemoteServer
 
 _HELP_HINT = "exo apply --help"
+_TABLE_KEYS = {"name", "replicas", "unloaded"}
 
 
 class ApplyHandlers:
@@ -50,8 +58,10 @@ class ApplyHandlers:
         node = self._node
         notes = list[str]()
         with emit_progress(emit):
-            command, presets = await self._build_command(params, notes)
+            command, presets, model_ids_by_name = await self._build_command(params, notes)
         before = node.state.copy()
+        adoptions, adopted_ids = compare_adopted(before, node.node_id, params.get("adopted", []), model_ids_by_name)
+        command = copy_with(command, {"adopted_ids": adopted_ids})
         preview = await trio.to_thread.run_sync(preview_declaration, before, command)
         if preview.early_deletions:  # Do not delete working instances for a download that cannot succeed.
             await self._check_disks(preview.steps)
@@ -65,11 +75,15 @@ class ApplyHandlers:
             if change["action"] == "created" and change["instance_id"] and change["model"] in presets:
                 record = node.store.presets.record_placement
                 await trio.to_thread.run_sync(record, presets[change["model"]], change["instance_id"])
+        side_placements, _ = match_side_placements(after, () if params.get("dry_run") else command.side_specs)
+        created_ids = {change["instance_id"] for change in changes if change["action"] == "created"}
         planned = [step.plan.to_instance("dry-run") for step in preview.steps]
         distinct = {(instance.served_card.model_id, instance.node_ids): instance for instance in planned}
         return {
             "revision": node.state.index,
             "items": changes,
+            "side_ids": [each.instance_id for each in side_placements if each.instance_id in created_ids],
+            "adoptions": adoptions,
             "rollouts": [rollout_item(after, after.declarations[model_id]) for model_id in model_ids],
             "planned": [describe_instance(before, instance) for instance in distinct.values()],
             "notes": notes,
@@ -79,9 +93,23 @@ class ApplyHandlers:
             ],
         }
 
-    async def _build_command(self, params: rpc.ApplyParams, notes: list[str]) -> tuple[DeclareModels, dict[str, str]]:
-        """Return the command, and the preset by which a model was named, by its ID. Append to `notes`."""
-        specs = list[ModelSpec]()
+    async def placement_file(self, _params: rpc.Empty, _emit: object) -> rpc.PlacementFile:
+        """Return the cluster as a placement file."""
+        node = self._node
+        state = node.state.copy()
+        fixed_slots = dict[str, bool]()
+        for instance in desired_instances(state):
+            if instance.is_adopted and node.node_id in instance.node_ids:
+                with suppress(NotFoundError):
+                    record = await trio.to_thread.run_sync(RemoteServer.load, node.paths, instance.engine)
+                    fixed_slots[instance.instance_id] = record.has_fixed_slots
+        return {"revision": state.index, "text": "\n".join(format_cluster_file(state, fixed_slots))}
+
+    async def _build_command(
+        self, params: rpc.ApplyParams, notes: list[str]
+    ) -> tuple[DeclareModels, dict[str, str], dict[str, str]]:
+        """Return the command, the presets that it uses by model ID, and the model IDs by name. Append to `notes`."""
+        specs, side_specs, n_unloaded = list[ModelSpec](), list[ModelSpec](), dict[str, int]()
         names, presets, other_formats = dict[str, str](), dict[str, str](), dict[str, str]()
         for model in params.get("models", []):
             name = str(model.get("name") or model.get("model"))
@@ -92,10 +120,17 @@ class ApplyHandlers:
             except InfeasibleError as error:
                 advice = Hint("exo node list", f"then change the options of {name} in the file")
                 raise blame_file(error, f"cannot apply the file: {name}", advice) from None
+            if names.get(spec.model_id) == name:
+                if model.get("unloaded"):
+                    raise BadDataError(f"--file: {name}: only a model's first table can have unloaded", _HELP_HINT)
+                side_specs.append(spec)
+                continue
             if spec.model_id in names:
                 raise BadDataError(f"--file: {names[spec.model_id]} and {name} are the same model", _HELP_HINT)
             names[spec.model_id] = name
             specs.append(spec)
+            if model.get("unloaded"):
+                n_unloaded[spec.model_id] = model["unloaded"]
             if resolved.preset:
                 presets[spec.model_id] = resolved.preset.name
             format_ids = list_model_ids(model["model"])  # A catalog name can stand for an MLX and a GGUF model.
@@ -104,19 +139,31 @@ class ApplyHandlers:
             if not find_existing_instance(self._node.state, resolved.command):
                 notes += filter(None, (resolved.notes.get("format_note"), resolved.notes.get("tuning_note")))
         unlisted = {model_id: owner for model_id, owner in other_formats.items() if model_id not in names}
-        return DeclareModels(specs=tuple(specs), prune=bool(params.get("prune")), other_formats=unlisted), presets
+        command = DeclareModels(
+            specs=tuple(specs),
+            prune=bool(params.get("prune")),
+            other_formats=unlisted,
+            side_specs=tuple(side_specs),
+            n_unloaded=n_unloaded,
+        )
+        return command, presets, {names[spec.model_id]: spec.model_id for spec in specs if not spec.adapter}
 
     async def _resolve(self, model: JsonObject) -> tuple[ModelSpec, ResolvedPlacement]:
         node = self._node
-        options = {key: value for key, value in model.items() if key not in {"name", "replicas"} and value is not None}
+        options = {key: value for key, value in model.items() if key not in _TABLE_KEYS and value is not None}
         n_replicas = model.get("replicas", 1)
         if type(n_replicas) is not int or n_replicas < 0 or "model" not in options:
             raise UsageError("each entry needs a model, and replicas must be a number from 0", _HELP_HINT)
-        resolver = PlacementResolver(node)
+        if model.get("unloaded") not in {None, *range(n_replicas + 1)}:
+            raise UsageError("unloaded must be between 0 and replicas", _HELP_HINT)
+        resolver = PlacementResolver(node, await trio.to_thread.run_sync(self._list_remote_cards, node.state.copy()))
         resolved = await resolver.resolve(cast("rpc.PlaceParams", {**options, "force": True}))  # Deletions may follow.
         command = await plan_in_thread(node, _choose_command, resolved)
+        placements = model_placements(node.state, (command.adapter or command.model_card).model_id).values()
+        for key, card in cards_without_digest(command).items():
+            if any(_needs_digest(getattr(instance, key), card) for instance in placements):
+                command = copy_with(command, {key: await node.store.pin(card)})
         spec = build_spec(node.state, command, n_replicas, resolved.params.keys())
-        placements = model_placements(node.state, spec.model_id).values()
         if not n_replicas or any(matches_spec(node.state, instance, spec) for instance in placements):
             return spec, resolved
         command = await resolver.check_models(copy_with(command, {"new": True}))
@@ -124,6 +171,16 @@ class ApplyHandlers:
             hashed = {key: await node.store.pin(card) for key, card in cards_without_digest(command).items()}
             command = copy_with(command, hashed)
         return build_spec(node.state, command, n_replicas, resolved.params.keys()), resolved
+
+    def _list_remote_cards(self, state: State) -> list[ModelCard]:
+        """Return the local models that another node has placed, and that this one lacks under their name or path."""
+        specs = (each.spec for each in state.declarations.values() if each.rollout.is_running)
+        sources = (*state.saved_placements.values(), *desired_instances(state), *specs)
+        cards = (getattr(source, key) for source in sources for key in CARD_KEYS)
+        remote = [
+            card for card in cards if isinstance(card, ModelCard) and card.origin not in {None, self._node.node_id}
+        ]
+        return [card for card in remote if read_version(self._node.store.locations, card) is None]
 
     async def _check_disks(self, steps: Sequence[RolloutStep]) -> None:
         """Raise InfeasibleError if a node lacks the disk space for a planned download.
@@ -146,6 +203,11 @@ class ApplyHandlers:
                     f"but has {format_bytes(facts.free_disk_bytes)} of free disk space",
                     "exo models list --cluster",
                 )
+
+
+def _needs_digest(placed: object, card: ModelCard) -> bool:
+    """Return whether only hashing can tell if a model's files are the placed ones, since their stamps differ."""
+    return isinstance(placed, ModelCard) and placed.digest is not None and placed.stamp != card.stamp
 
 
 def _choose_command(state: State, resolved: ResolvedPlacement) -> PlaceInstance:

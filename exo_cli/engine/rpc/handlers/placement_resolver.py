@@ -249,11 +249,12 @@ def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str |
 class PlacementResolver:
     """Resolves requests on the node that takes them."""
 
-    def __init__(self, node: RpcContext) -> None:
+    def __init__(self, node: RpcContext, remote_cards: Collection[ModelCard] = ()) -> None:
         self._node = node
         self.saved: Instance | None = None
         """The saved placement that the request restores."""
-        self._remote_cards = dict[str, ModelCard]()  # Its models whose files are on another node, by name.
+        self._remote_cards = {format_model_argument(card): card for card in remote_cards}
+        """Its models whose files are on another node, by name."""
 
     async def resolve(self, params: rpc.PlaceParams) -> ResolvedPlacement:
         """Turn a `place` request into a command. Raises ExoError if a model cannot be loaded."""
@@ -565,9 +566,11 @@ class PlacementResolver:
             names_by_id |= zip(pending.instance.node_ids, pending.node_names, strict=False)
 
         pinned_ids = set[str]()
-        for instance in desired_instances(state):
+        for instance in (*desired_instances(state), *state.saved_placements.values()):
             if instance.placement:
                 pinned_ids.update(instance.placement.nodes)
+        for declaration in state.declarations.values():
+            pinned_ids.update(declaration.spec.nodes)
         lost_pinned_ids = pinned_ids - state.nodes.keys()
         return [
             {"node_id": node_id, "name": name}

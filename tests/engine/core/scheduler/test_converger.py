@@ -106,7 +106,7 @@ def test_outage_is_announced_if_no_node_has_room():
     cluster.settle(table(128))
     [warning] = cluster.apply(table(256), dry_run=True)["warnings"]
     assert warning.startswith("m cannot answer")
-    assert cluster.changes(table(256))[1] == ("deleted", "does not match the file; deleted first to make room for m")
+    assert cluster.changes(table(256))[1] == ("deleted", "context 128 -> 256; deleted first to make room for m")
     assert cluster.step() == ["m:128@a"]
 
 
@@ -220,7 +220,7 @@ def test_adopted_replica_is_deleted_only_by_prune():
     fields = {"instance_id": "adopted", "model_card": card, "shards": shards, "placement": placement}
     cluster.log(InstanceCreated(instance=native.model_copy(update=fields)))
     text = table(128, extra="keep-alive = '1h'")
-    assert cluster.changes(text) == [("changed", "keep-alive is forever")]
+    assert cluster.changes(text) == [("changed", "keep-alive forever -> 1h")]
     assert cluster.changes(text, prune=True)[1:] == [("deleted", "not in the file")]
 
 

@@ -22,6 +22,7 @@ QUERIES = {
         "List the instances. The result's `matches` has those that serve `model`.", ("model", "details", "local")
     ),
     "identify_model": Call("Like `instances` with `details`, but report the progress of hashing.", ("model",)),
+    "placement_file": Call("Return the cluster's models as the `text` of a placement file."),
     "why": Call("Explain what the planner is doing or waiting for."),
     "models": Call("List this node's stored models and presets, or only `model`.", ("model", "presets", "details")),
     "cluster_models": Call("List the stored models of every node."),

@@ -200,6 +200,14 @@ class Download(TypedDict):
     total_bytes: int
 
 
+class Difference(TypedDict):
+    """A value that `exo apply` changes. `key` is that of a placement file, or `weights`. Null stands for no value."""
+
+    key: str
+    old: str | int | bool | list[str] | list[int] | None
+    new: str | int | bool | list[str] | list[int] | None
+
+
 class Change(TypedDict):
     """The effect of `exo apply` on an instance: created, changed, unchanged or deleted."""
 
@@ -207,6 +215,7 @@ class Change(TypedDict):
     model: str
     action: str
     why: str | None
+    differences: list[Difference]
 
 
 class Rollout(TypedDict):

@@ -43,7 +43,7 @@ def check_keywords(name: str, params: JsonObject) -> JsonObject:
         checked["placement"] = _check_level(name, placement, options, "placement.")
     if name == "apply" and isinstance(models := checked.get("models"), list):
         file_options = (key for key, option in options_of(PlacementOptions).items() if option.in_files)
-        keys = ["model", "name", "replicas", *file_options]
+        keys = ["model", "name", "replicas", "unloaded", *file_options]
         checked["models"] = [
             _check_level(name, each, keys, "models.") if isinstance(each, dict) else each for each in models
         ]

@@ -298,28 +298,53 @@ class Placement(Revision, total=False):
     unmeasured_nodes: list[str]
 
 
+class AdoptedModel(TypedDict):
+    """A server's `model`, with the `name` that it has in the cluster. Null matches any value."""
+
+    url: str
+    model: str
+    name: str
+    node: str | None
+    context_tokens: int | None
+    n_slots: int | None
+
+
 class ApplyParams(CommandMetadata, total=False):
     """The desired state of some models.
 
     Attributes:
-        models: For each, its `replicas` and the parameters of `place`. Errors call it by its `name`.
-        prune: Also delete every other model, and adopted replicas.
+        models: For each, its `replicas`, how many may stay `unloaded`, and the parameters of `place`. Errors call it by
+            its `name`. A repeated name adds placements with other options.
+        adopted: The adopted models to compare, and to keep from `prune`. Only `exo` on a node's own machine adopts one.
+        prune: Also delete every other model, and other adopted replicas.
         dry_run: Only return the changes.
     """
 
     models: list[JsonObject]
+    adopted: list[AdoptedModel]
     prune: bool
     dry_run: bool
 
 
 class Applied(Revision):
-    """The changes that the master will make, the `rollouts` that make them, and where new replicas are `planned`."""
+    """The changes that the master will make, the `rollouts` that make them, and where new replicas are `planned`.
+
+    `side_ids` are the new instances that belong to no rollout. `adoptions` has what each of `adopted` still needs.
+    """
 
     planned: list[items.Instance]
     rollouts: list[items.Rollout]
     items: list[items.Change]
+    side_ids: list[str]
+    adoptions: list[items.Change]
     notes: list[str]
     warnings: list[str]
+
+
+class PlacementFile(Revision):
+    """The cluster as the TOML `text` that `exo apply` reads. It has no keys."""
+
+    text: str
 
 
 class WeightsParams(TypedDict, total=False):
@@ -364,6 +389,7 @@ identify_model = Method("identify_model", ModelParams, InstanceList, ProgressEve
 why = Method("why", WhyParams, ListResult[items.Reason], Never)
 place = Method("place", PlaceParams, Placement, ProgressEvent)
 apply = Method("apply", ApplyParams, Applied, ProgressEvent)
+placement_file = Method("placement_file", Empty, PlacementFile, Never)
 delete = Method("delete", InstanceParams, ItemResult[items.Instance], Never)
 set_keep_alive = Method("keep", InstanceParams, ItemResult[items.Instance], Never)
 restart = Method("restart", InstanceParams, ItemResult[items.Instance | items.Runner], Never)
