@@ -168,6 +168,9 @@ def _print_text_report(args: ReplayArgs, item: Replay) -> None:
     _print_query_results(args, item, names)
     has_query_output = args.prints_events or any(name in item for name in _QUERY_RESULTS)
     if has_query_output and not args.check:
+        for finding in item["findings"]:
+            if finding["kind"] in {"diverged", "spliced"}:  # These set the exit code.
+                console.warning(f"{finding['why']}; {finding['remedy']}")
         return
     if has_query_output and item.get("statistics") is None:  # The statistics' tables already end with a blank line.
         console.data("")

@@ -84,6 +84,7 @@ def replay(
     if isinstance(at, str) and not fold.timed:
         raise make_no_timestamps_error()
     _check_stop_point(path, fold, exact_index=required_index, max_index=query.stop_index)
+    fold.dismiss_splice_before(query.first or 0)
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
     if remote is not None:
         _add_upstream_differences(result, fold, remote)
@@ -144,7 +145,7 @@ def _build_result(fold: LogFold, item: Replay, *, check: bool, strict: bool) -> 
     """Wrap a report with its exit code. A torn last record fails only with `strict`, and findings only with `check`."""
     if strict and fold.torn_tail is not None:
         code = ExitCode.BAD_DATA
-    elif fold.diverged:
+    elif fold.diverged or fold.splice_index is not None:
         code = ExitCode.DIVERGED
     elif check and fold.findings.fails_check:
         code = ExitCode.FAILED

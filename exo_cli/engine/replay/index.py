@@ -26,7 +26,7 @@ from exo_cli.engine.replay.source import LogSource, SkipPolicy
 from exo_cli.engine.system.filesystem.files import open_private
 
 # Increment whenever a checkpoint's content changes: the fold's metadata, or how incidents are tracked.
-VERSION = 17
+VERSION = 18
 CHECKPOINT_BYTES = 4 << 20
 MAX_SIDECARS = 8
 _NAME_GLOB = "[0-9a-f]" * 32

@@ -154,5 +154,10 @@ class Findings:
         finding.events = events
         self.add(finding)
 
+    def discard_resolved(self, last_index: int) -> None:
+        """Forget the findings that ended at or before the record at `last_index`."""
+        self.resolved = [finding for finding in self.resolved if (finding.until_index or 0) > last_index]
+        self._has_permanent = any(finding.kind in PERMANENT_KINDS for finding in self.resolved)
+
     def sorted_by_index(self) -> list[Finding]:
         return sorted([*self.resolved, *self.active.values()], key=lambda finding: finding.since_index)

@@ -60,7 +60,8 @@ class LogFold:
     """Applies log lines in order and collects findings and incidents.
 
     The first header supplies the initial state. Hashes in later headers and in footers are verified against the
-    computed state. After a gap, verification pauses until a header supplies a complete state.
+    computed state. After a gap, verification pauses until a header supplies a complete state. A snapshot from the
+    master also replaces a state that differs from it.
     """
 
     format = FORMAT
@@ -76,6 +77,7 @@ class LogFold:
         self.last_at: datetime | None = None  # The time of the latest record.
         self.torn_tail: TornTail | None = None  # An incomplete write at the end of the log.
         self.diverged = False  # Whether the computed state has differed from a hash in the log.
+        self.splice_index: int | None = None  # The last record before a snapshot of another history.
         self._skip_counts: dict[str, int] = {}  # The number of skipped lines, by reason.
 
         # Where to stop. By default, the whole log is read.
@@ -164,6 +166,7 @@ class LogFold:
             "events": self.events,
             "first_index": self.first_index,
             "diverged": self.diverged,
+            "splice_index": self.splice_index,
             "is_whole": self._is_gap_free,
             "timed": self.timed,
             "is_window": self.is_window,
@@ -183,6 +186,7 @@ class LogFold:
         self.events = checkpoint["events"]
         self.first_index = checkpoint["first_index"]
         self.diverged = checkpoint["diverged"]
+        self.splice_index = checkpoint["splice_index"]
         self._is_gap_free = checkpoint["is_whole"]
         self.timed = checkpoint["timed"]
         self.is_window = checkpoint["is_window"]
@@ -357,10 +361,29 @@ class LogFold:
         has_missed_records = is_jump or not self._is_gap_free
         if is_log_start or has_missed_records:
             self._restore_from_header(header)
+        elif header.adopted_from is not None and not self.diverged and self.state.hash() != header.state_hash:
+            self._report_splice(header.base_index)
+            self._restore_from_header(header)
         else:
             self._verify_state_hash(header.state_hash, header.base_index, header.version)
         self._has_header = True
         self.is_done = self.state.index >= self._stop_index
+
+    def _report_splice(self, index: int) -> None:
+        """Report that the records up to `index` do not lead to the snapshot that the node then took from its master."""
+        self.splice_index = index
+        message = (
+            f"the records up to {index} mix two histories, because a master that was restored from a backup "
+            "repeated its term, as exo 0.7.0 and earlier did; this node then took the master's state"
+        )
+        advice = Hint.advice(f"the cluster needs no repair; replay the rest of the log with --from {index + 1}")
+        self.findings.add(make_log_finding("spliced", index, Diagnostic(message, advice)))
+
+    def dismiss_splice_before(self, first_index: int) -> None:
+        """Forget a splice that precedes `first_index`, and the findings that ended with it."""
+        if self.splice_index is not None and self.splice_index < first_index:
+            self.findings.discard_resolved(self.splice_index)
+            self.splice_index = None
 
     def _restore_from_header(self, header: SegmentHeader) -> None:
         """Replace the state with the snapshot in a segment header."""
