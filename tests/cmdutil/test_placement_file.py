@@ -21,6 +21,11 @@ from tests.support.fake_rpc_server import fail_with, reply_with
         ("[models.a]\nreplicas = -1", "between 0 and 1000"),
         ("[models.a]\nkeep-alive = 'soon'", "a: keep-alive: invalid duration 'soon'"),
         ("[models.a]\nnodes = 'a'", "a: nodes must be a list"),
+        ("[adopted]\nurl = 'pc'", "in double brackets"),
+        ("[[adopted]]\nurl = 'pc'", "table 1: url and model are required"),
+        ("[[adopted]]\nurl = 'http://me:secret@pc'\nmodel = 'm'", "without a password"),
+        ("[[adopted]]\napi-key = 'secret'", "unknown key 'api-key'"),
+        ("[[adopted]]\nurl = 'pc'\nmodel = 'm'\nparallel = 0", "parallel must be between 1 and 1024"),
     ],
 )
 def test_invalid_placement_file_exits_12_without_contacting_node(exo, text, message):
@@ -28,6 +33,7 @@ def test_invalid_placement_file_exits_12_without_contacting_node(exo, text, mess
         outcome = exo(command, "-f", "-", stdin=text)
         assert (outcome.code, outcome.out) == (12, "")
         assert message in outcome.err
+        assert "secret" not in outcome.err
 
 
 def test_missing_placement_file_exits_3(exo):

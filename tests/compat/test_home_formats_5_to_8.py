@@ -232,3 +232,18 @@ def test_batch_recognizes_the_weights_of_its_results(home, release, tmp_path):
     result = home.exo("batch", release / "batch" / "questions.txt", *options, "--out", out).ok()
     assert "4 of 4 rows are already done" in result.err
     assert out.read_bytes() == released.read_bytes()
+
+
+@pytest.mark.long
+@SINCE_0_6
+def test_printed_placement_file_changes_nothing(home, release):
+    def list_placements():
+        reply = home.call("instances")
+        return [[(item["instance_id"], item.get("pin")) for item in reply[key]] for key in ("items", "unloaded")]
+
+    home.wait_for(read_fixture("home.json", release)["adopted_id"], "ready")
+    text, placements = home.exo("apply", "--export").ok().out, list_placements()
+    assert ('as = "pc/adopted"' in text, "unloaded = 1" in text, "not-a-secret" in text) == (True, True, False)
+    changes = home.exo("apply", "--prune", "-f", "-", "-o", "json", stdin=text).ok().items
+    assert {change["action"] for change in changes} == {"unchanged"}
+    assert (home.exo("apply", "--export").ok().out, list_placements()) == (text, placements)

@@ -1,12 +1,14 @@
 """`exo apply` and `exo diff` against a real node."""
 
 import signal
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from random import Random
 
 import pytest
 
 from tests.e2e.cluster import UNLIMITED_TOKENS, wait_until
+from tests.support.fake_chat_server import serve_chat
 from tests.support.placement_files import check_cluster_equals, edit_models, format_models
 
 MANIFEST = '[models.one]\nkeep-alive = "10m"\n[models."org/two"]\nreplicas = 2\ncontext = 512\n'
@@ -184,3 +186,32 @@ def test_edits_converge_among_drains_and_losses_and_end_no_answer(new_home, scri
     apply_while_streaming(models)
     edit_models(Random(1), models, ["desk", "lap"])
     apply_while_streaming(models)
+
+
+@pytest.mark.long
+def test_adopted_replica_is_printed_without_its_key_and_applied_beside_a_native_one(home, tmp_path):
+    home.exo("apply", "--prune", "-f", "-", stdin="[models]").ok()
+    (key_file := tmp_path / "key").write_text("first-key")
+    with serve_chat() as server:
+        home.exo("place", "m").ok()
+        home.exo("adopt", server.url, "--as", "m", "--api-key-file", key_file).ok()
+        text = home.exo("apply", "--export").ok().out
+        assert tomllib.loads(text)["adopted"] == [{"url": server.url, "model": "m", "as": "m"}]
+        home.exo("diff", "--prune", "-f", "-", stdin=text).ok()
+        home.exo("diff", "-f", "-", stdin="[models.m]").ok()
+
+        home.exo("apply", "--prune", "-f", "-", stdin="[models]").ok()
+        server.keys.clear()
+        assert len(home.exo("diff", "-f", "-", "-o", "json", stdin=text).failed(10).items) == 2
+        assert server.keys == {}
+        assert parse_actions(home.exo("apply", "--prune", "-f", "-", stdin=text).ok()) == [("created", "m")] * 2
+        assert (home.exo("apply", "--export").ok().out, server.keys["/v1/models"]) == (text, "Bearer first-key")
+
+        assert "parallel 16 -> 2" in home.exo("diff", "-f", "-", stdin=text + "parallel = 2").failed(10).out
+        key_file.write_text("second-key")
+        rotated = f"{text}api-key-file = '{key_file}'"
+        changes = parse_actions(home.exo("apply", "--prune", "-f", "-", stdin=rotated).ok())
+        assert (changes, server.keys["/v1/models"]) == ([("unchanged", "m"), ("changed", "m")], "Bearer second-key")
+        home.exo("diff", "--prune", "-f", "-", stdin=rotated).ok()
+        home.exo("apply", "-f", "-", stdin=text + "node = 'elsewhere'").failed(9, "only 'elsewhere' can adopt m")
+        home.exo("apply", "--prune", "-f", "-", stdin="[models]").ok()

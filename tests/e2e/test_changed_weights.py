@@ -70,7 +70,8 @@ def test_apply_rolls_changed_weights_out_to_every_replica(desktop, laptop, tmp_p
     desktop.exo("diff", "-f", "-", stdin=text).ok()
     old_weights = desktop.call("instances", model="applied", details=True)["weights"]
     retrain(folder)
-    desktop.exo("diff", "-f", "-", stdin=text).failed(10)
+    for node in (desktop, laptop):
+        assert "weights " in node.exo("diff", "-f", "-", stdin=text).failed(10).out
     desktop.exo("apply", "-f", "-", stdin=text, seconds=120).ok()
     desktop.exo("diff", "-f", "-", stdin=text).ok()
     [new_weights] = desktop.call("instances", model="applied", details=True)["weights"]

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.declaration import OPTION_KEYS, Declaration, ModelSpec
 from exo_cli.engine.core.desired_state import desired_instances, instances_of, model_placements
-from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.instance import Instance, TunableOptions
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.command_line import file_values, format_model_table, format_toml_pairs
 from exo_cli.engine.core.placement.ledger import has_failed_permanently
@@ -15,6 +15,9 @@ from exo_cli.engine.core.scheduler.hosts import host_names, without_retired_node
 from exo_cli.engine.core.scheduler.instances import restore_command
 from exo_cli.engine.core.scheduler.model_specs import build_spec, is_misplaced, matches_spec
 from exo_cli.engine.core.state import State
+
+_AMENDABLE_KEYS = frozenset(("keep_alive_seconds", "pin"))
+"""The options that a client can change on one replica, whatever is declared."""
 
 
 class _Table(NamedTuple):
@@ -79,7 +82,7 @@ def _is_underway(state: State, declaration: Declaration) -> bool:
 def _describe_declared(
     state: State, declaration: Declaration, placements: Mapping[str, Instance], saved: Instance | None
 ) -> _Table | None:
-    """Return the table of a declaration, unless it is empty, has stopped, or has a replica that has changed since."""
+    """Return the table of a declaration, unless it is empty, has stopped, or does not describe each replica."""
     spec = declaration.spec
     if not spec.replicas or declaration.rollout.error_message:
         return None
@@ -91,7 +94,17 @@ def _describe_declared(
         matches_spec(state, each, spec) or is_misplaced(state, each, spec) for each in samples
     ):
         return None
+    may_split = not declaration.n_unloaded and not any(is_misplaced(state, each, spec) for each in replicas)
+    if may_split and _have_different_options(state, spec, replicas):
+        return None
     return _Table(_merge_options(state, spec, samples), n_unloaded)
+
+
+def _have_different_options(state: State, declared: ModelSpec, replicas: Sequence[Instance]) -> bool:
+    """Return whether replicas differ in what their declaration leaves open. Tuned options may differ by node."""
+    keys = ({*OPTION_KEYS} - {*declared.stated, *TunableOptions.model_fields}) | _AMENDABLE_KEYS
+    values = [file_values(describe_placement(state, replica), keys) for replica in replicas]
+    return any(each != values[0] for each in values)
 
 
 def _merge_options(state: State, declared: ModelSpec, replicas: Sequence[Instance]) -> ModelSpec:
@@ -100,8 +113,7 @@ def _merge_options(state: State, declared: ModelSpec, replicas: Sequence[Instanc
     updates = dict[str, object]()
     stated = {*declared.stated, *_list_engine_key(declared)}
     for key in OPTION_KEYS:
-        is_amendable = key in {"keep_alive_seconds", "pin"}  # A client may have changed these since.
-        if not specs or (key in stated and not is_amendable):
+        if not specs or (key in stated and key not in _AMENDABLE_KEYS):
             continue
         first = specs[0]
         if all(file_values(each, [key]) == file_values(first, [key]) for each in specs):

@@ -35,9 +35,9 @@ def test_empty_cluster():
     [
         ({}, {}),
         ({"again": True, "takes_turns": True}, {}),
-        ({"context_tokens": 256, "kv_bits": 8, "pin": True}, {"context": 256, "kv-bits": 8, "pin": True}),
+        ({"context_tokens": 256, "threads": 2, "pin": True}, {"context": 256, "cpu-threads": 2, "pin": True}),
         ({"keep_alive_seconds": 90, "reschedule": False}, {"keep-alive": "90s", "reschedule": False}),
-        ({"nodes": ["b", "a"], "layers": [1, 3]}, {"nodes": ["b", "a"], "layers": [1, 3]}),
+        ({"nodes": ["b", "a"], "layers": [4, 8]}, {"nodes": ["b", "a"], "layers": [4, 8]}),
         ({"min_nodes": 2, "transport": "tcp"}, {"min-nodes": 2, "transport": "tcp"}),
         ({"strategy": "auto", "draft": "none"}, {"strategy": "auto", "draft": "none"}),
         ({"engine": "scripted"}, {"engine": "scripted"}),
@@ -123,8 +123,8 @@ def test_any_path_and_node_name_is_valid_and_printable_toml(folder):
         (table(256, 0), [("deleted", "replicas 1 -> 0")]),
         (table(256, extra="pin = true\nnodes = ['a']"), [("changed", "nodes unset -> a, pin false -> true")]),
         (
-            table(128, extra="kv-bits = 4"),
-            [("created", "0 of 1 replicas match the file"), ("deleted", "context 256 -> 128, kv-bits unset -> 4")],
+            table(128, extra="cpu-threads = 4"),
+            [("created", "0 of 1 replicas match the file"), ("deleted", "context 256 -> 128, cpu-threads unset -> 4")],
         ),
     ],
 )
