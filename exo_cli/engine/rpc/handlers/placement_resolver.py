@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar, cast
 
@@ -558,20 +559,18 @@ class PlacementResolver:
     async def _find_lost_pinned_nodes(self, names_or_ids: set[str]) -> list[rpc.Node]:
         """Return those of the given nodes that are no longer members, but that a placement is still pinned to."""
         state = self._node.state
-        # Lost nodes have their names in the list of known peers, and in the placements that wait for them.
+        placements = (each.placement for each in (*state.saved_placements.values(), *desired_instances(state)))
+        specs = (each.spec for each in state.declarations.values() if each.spec.replicas)
         names_by_id = dict[str, str]()
+        for constraints in (*filter(None, placements), *specs):
+            for node_id, name in zip_longest(constraints.nodes, constraints.node_names):
+                names_by_id[node_id] = name or names_by_id.get(node_id, node_id)
+        lost_pinned_ids = names_by_id.keys() - state.nodes.keys()
+        # The list of known peers, and the placements that wait for a node, may have a later name.
         if names_or_ids - state.nodes.keys():  # Members' IDs need no lookup.
-            names_by_id = await self._node.discovery.known_peers.lost_peers()
+            names_by_id |= await self._node.discovery.known_peers.lost_peers()
         for pending in state.pending_placements.values():
             names_by_id |= zip(pending.instance.node_ids, pending.node_names, strict=False)
-
-        pinned_ids = set[str]()
-        for instance in (*desired_instances(state), *state.saved_placements.values()):
-            if instance.placement:
-                pinned_ids.update(instance.placement.nodes)
-        for declaration in state.declarations.values():
-            pinned_ids.update(declaration.spec.nodes)
-        lost_pinned_ids = pinned_ids - state.nodes.keys()
         return [
             {"node_id": node_id, "name": name}
             for node_id, name in names_by_id.items()

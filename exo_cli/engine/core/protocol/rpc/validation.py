@@ -6,7 +6,7 @@ from functools import cache, reduce
 from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints, is_typeddict
 
-from pydantic import TypeAdapter, ValidationError, create_model
+from pydantic import BaseModel, TypeAdapter, ValidationError, create_model
 
 from exo_cli.engine.core.lib.json_values import JsonObject
 
@@ -37,7 +37,14 @@ def validate_params(params_type: Any, params: JsonObject) -> Any:
     """Drop nulls and check the declared keys. Other keys pass through. Raises ValidationError."""
     given = {key: value for key, value in params.items() if value is not None}
     validated = to_pydantic(params_type).model_validate(given)
-    return given | {key: value for key, value in validated if key in given}
+    return given | {key: _to_plain(value) for key, value in validated if key in given}
+
+
+def _to_plain(value: object) -> object:
+    """Turn a list of the models that `to_pydantic` made back into dicts."""
+    if isinstance(value, list) and value and isinstance(value[0], BaseModel):
+        return [item.model_dump(exclude_unset=True) for item in value]
+    return value
 
 
 def sanitize_item(item_type: Any, item: object) -> Any:
