@@ -144,8 +144,11 @@ def submit_file(host: Host, client: Client, file: PlacementFile, *, prune: bool,
     """
 
     def submit(*, dry_run: bool) -> rpc.Applied:
-        params: rpc.ApplyParams = {"models": file.models, "adopted": [table.entry for table in file.adopted]}
-        return host.follow(client.stream(rpc.apply(**params, prune=prune, dry_run=dry_run, **host.command_metadata())))
+        adopted = [table.entry for table in file.adopted]
+        request = rpc.apply(
+            models=file.models, adopted=adopted, prune=prune, dry_run=dry_run, **host.command_metadata()
+        )
+        return host.follow(client.stream(request))
 
     applied = submit(dry_run=dry_run or bool(file.adopted))
     if file.adopted:

@@ -27,6 +27,11 @@ class _Table(NamedTuple):
 
 def format_cluster_file(state: State, fixed_slots: Mapping[str, bool]) -> list[str]:
     """Return the lines of the file. `fixed_slots` says, by instance ID, whether a user chose a server's `parallel`."""
+    lines = [*_format_models(state), *_format_servers(state, fixed_slots)]
+    return lines[1:] or ["[models]"]
+
+
+def _format_models(state: State) -> list[str]:
     model_ids = {each.served_card.model_id for each in desired_instances(state)}
     model_ids |= {*state.saved_placements, *state.declarations}
     tables = [table for model_id in sorted(model_ids) for table in _list_tables(state, model_id)]
@@ -41,12 +46,17 @@ def format_cluster_file(state: State, fixed_slots: Mapping[str, bool]) -> list[s
         printed_ids.add(table.spec.model_id)
         unloaded = [f"unloaded = {table.n_unloaded}"] if is_first and table.n_unloaded else []
         lines += ["", f"[{header}]" if n_tables[header] > 1 else header, replicas, *unloaded, *options]
+    return lines
+
+
+def _format_servers(state: State, fixed_slots: Mapping[str, bool]) -> list[str]:
+    lines = list[str]()
     servers = {each.placement_id: each for each in desired_instances(state) if each.is_adopted}
     underway = [each.rollout for each in state.declarations.values() if _is_underway(state, each)]
     for placement_id, instance in servers.items():
         if not instance.is_terminating and not any(placement_id in rollout.obsolete_ids for rollout in underway):
             lines += ["", "[[adopted]]", *format_toml_pairs(_describe_server(state, instance, fixed_slots))]
-    return lines[1:] or ["[models]"]
+    return lines
 
 
 def _list_tables(state: State, model_id: str) -> Iterator[_Table]:
@@ -122,10 +132,8 @@ def _merge_options(state: State, declared: ModelSpec, replicas: Sequence[Instanc
                 stated.add(key)
         else:
             stated.discard(key)
-    if "nodes" in updates:
-        updates["node_names"] = specs[0].node_names
     spec = copy_with(declared, updates | {"stated": tuple(key for key in OPTION_KEYS if key in stated)})
-    return _with_current_names(state, spec, spec.node_names)
+    return copy_with(spec, {"node_names": host_names(state, spec.nodes)})
 
 
 def _group_placements(state: State, instances: Sequence[Instance]) -> list[_Table]:
@@ -158,21 +166,12 @@ def describe_placement(state: State, instance: Instance) -> ModelSpec:
         saved = state.saved_placements.get(instance.served_card.model_id)
         command = copy_with(command, {"keep_alive_seconds": saved.keep_alive_seconds if saved else None})
     stated = option_values(command, PlacementOptions).keys() - {"engine"}
-    spec = build_spec(state, command, 1, {*stated, *_list_engine_key(instance)})
-    return _with_current_names(state, spec, instance.placement.node_names if instance.placement else ())
+    return build_spec(state, command, 1, {*stated, *_list_engine_key(instance)})
 
 
 def _list_engine_key(source: Instance | ModelSpec) -> list[str]:
     """Return the key `engine`, unless mlx is the only engine for the model's format."""
     return [] if source.engine == "mlx" and source.model_card.source != "gguf" else ["engine"]
-
-
-def _with_current_names(state: State, spec: ModelSpec, former_names: Sequence[str]) -> ModelSpec:
-    """Name each member as it is called now, and each absent node as it was."""
-    names = dict(zip(spec.nodes, former_names, strict=False))
-    member_ids = [node_id for node_id in spec.nodes if node_id in state.nodes]
-    names |= zip(member_ids, host_names(state, member_ids), strict=True)
-    return copy_with(spec, {"node_names": tuple(names.get(node_id, "") for node_id in spec.nodes)})
 
 
 def _describe_server(state: State, instance: Instance, fixed_slots: Mapping[str, bool]) -> dict[str, object]:

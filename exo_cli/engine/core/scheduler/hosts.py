@@ -4,7 +4,9 @@ A placement is pending while it has lost its instance. A member is a node that i
 """
 
 from collections.abc import Sequence
+from itertools import zip_longest
 
+from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.instance import Instance, Placement, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.state import PendingPlacement, State
@@ -17,9 +19,25 @@ def _members_by_name(state: State) -> dict[str, str]:
 
 
 def host_names(state: State, node_ids: Sequence[str]) -> tuple[str, ...]:
-    """Return each node's name, or "" for a node that is absent or shares its name with another."""
+    """Return each node's name, or "" if it is unknown or another member has it too."""
     names = {node_id: name for name, node_id in _members_by_name(state).items()}
+    if not state.nodes.keys() >= set(node_ids):
+        names |= name_absent_nodes(state)
     return tuple(names.get(node_id, "") for node_id in node_ids)
+
+
+def name_absent_nodes(state: State) -> dict[str, str]:
+    """Return the absent nodes that a placement or declaration is limited to, each with its recorded name or ""."""
+    instances = (*state.saved_placements.values(), *desired_instances(state))
+    constraints = [(each.placement.nodes, each.placement.node_names) for each in instances if each.placement]
+    specs = (declaration.spec for declaration in state.declarations.values())
+    constraints += [(spec.nodes, spec.node_names) for spec in specs if spec.replicas]
+    names = dict[str, str]()
+    for node_ids, node_names in constraints:
+        for node_id, name in zip_longest(node_ids, node_names):  # An old log has no names.
+            if node_id not in state.nodes:
+                names[node_id] = name or names.get(node_id, "")
+    return names
 
 
 def follow_declared_hosts(state: State, node_ids: Sequence[str], names: Sequence[str]) -> tuple[str, ...]:

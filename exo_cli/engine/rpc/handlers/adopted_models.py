@@ -74,7 +74,7 @@ def _resolve_name(state: State, name: str, model_ids_by_name: Mapping[str, str])
 def _compare(entry: rpc.AdoptedModel, instance: Instance | None, model_id: str) -> rpc.Change:
     if instance is None or instance.model_card.server is None:
         return build_change("created", None, model_id, f"adopted from {entry['url']}")
-    values = {
+    values: dict[str, tuple[str | int, str | int | None]] = {
         "as": (instance.model_card.model_id, model_id),
         "context": (instance.context_tokens, entry["context_tokens"]),
         "parallel": (instance.model_card.server.n_slots, entry["n_slots"]),

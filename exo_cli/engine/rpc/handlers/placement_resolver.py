@@ -4,7 +4,6 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar, cast
 
@@ -43,7 +42,7 @@ from exo_cli.engine.core.placement_options import (
 )
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance, ReloadInstance
-from exo_cli.engine.core.scheduler.hosts import without_retired_nodes
+from exo_cli.engine.core.scheduler.hosts import name_absent_nodes, without_retired_nodes
 from exo_cli.engine.core.scheduler.instances import (
     find_existing_instance,
     plan_with_evictions,
@@ -559,13 +558,8 @@ class PlacementResolver:
     async def _find_lost_pinned_nodes(self, names_or_ids: set[str]) -> list[rpc.Node]:
         """Return those of the given nodes that are no longer members, but that a placement is still pinned to."""
         state = self._node.state
-        placements = (each.placement for each in (*state.saved_placements.values(), *desired_instances(state)))
-        specs = (each.spec for each in state.declarations.values() if each.spec.replicas)
-        names_by_id = dict[str, str]()
-        for constraints in (*filter(None, placements), *specs):
-            for node_id, name in zip_longest(constraints.nodes, constraints.node_names):
-                names_by_id[node_id] = name or names_by_id.get(node_id, node_id)
-        lost_pinned_ids = names_by_id.keys() - state.nodes.keys()
+        names_by_id = {node_id: name or node_id for node_id, name in name_absent_nodes(state).items()}
+        lost_pinned_ids = set(names_by_id)
         # The list of known peers, and the placements that wait for a node, may have a later name.
         if names_or_ids - state.nodes.keys():  # Members' IDs need no lookup.
             names_by_id |= await self._node.discovery.known_peers.lost_peers()
