@@ -4,6 +4,7 @@ import shlex
 
 import pytest
 
+from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, UncordonNode
 from exo_cli.engine.core.scheduler import converger, rebalancer
@@ -78,6 +79,19 @@ def test_replicas_spread_again_and_then_the_cluster_rests(trouble, monkeypatch):
     monkeypatch.setattr(converger, "plan_rollout", None)
     cluster.run(20)
     assert get_state(cluster).index == index
+
+
+def test_replicas_spread_once_a_node_has_memory_again():
+    cluster = Cluster(2)
+    laptop = cluster.nodes[1]
+    laptop.deliver(FactsChanged(laptop.facts.model_copy(update={"memory_available_bytes": 1, "model_memory_bytes": 1})))
+    cluster.run(5)
+    apply(cluster, "[models.m]\nreplicas = 2")
+    cluster.run(40)
+    assert list_hosts(cluster) == ["n0", "n0"]
+    laptop.deliver(FactsChanged(laptop.facts))
+    cluster.run(20)
+    assert list_hosts(cluster) == ["n0", "n1"]
 
 
 def test_laptop_that_keeps_dozing_off_stops_attracting_replicas():

@@ -103,7 +103,8 @@ class RebalanceTracker:
         candidates = self._list_candidates(state, now)
         allow_download = now - self._changed_at >= DOWNLOAD_GRACE_SECONDS
         statuses = [(key, is_serving(state, each)) for key, each in state.instances.items()] if candidates else []
-        inputs = candidates, statuses, allow_download
+        capacity = [*state.nodes.values()], [*state.edges.values()], state.conditions, state.memory_limits
+        inputs = candidates, statuses, capacity, allow_download
         if inputs == self._tried_inputs:
             return
         self._tried_inputs = inputs
