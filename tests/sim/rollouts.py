@@ -1,4 +1,4 @@
-"""A seeded scenario of placement files, applied among drains, lost masters and streams, and its invariants.
+"""A seeded scenario of placement files, applied among drains, lost masters, restores and streams, and its invariants.
 
 `RolloutScenario(seed).run()` plays it, and `check()` judges it. To add a kind of trouble, append a function to
 `disturbances` before the run. To follow the cluster over time, schedule a callback on `world`.
@@ -36,6 +36,7 @@ from exo_cli.engine.core.scheduler.rollout_status import misplaced_items, rollou
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.rpc.handlers.apply import ApplyHandlers
 from tests.sim import invariants, placements
+from tests.sim.backups import take_backup
 from tests.sim.chats import SimChat
 from tests.sim.scenario import make_world
 from tests.sim.workload import Clients
@@ -153,6 +154,22 @@ def isolate_node(scenario):
     return world.partitions.clear
 
 
+def restore_node(scenario):
+    """Restore one node as it was before some round. Others may be down meanwhile, so that it can become master."""
+    backup = scenario.rng.choice(scenario.backups)
+    stopped = [node for node in scenario.nodes if node is not backup.node and scenario.rng.random() < 0.5]
+    for node in stopped:
+        node.kill()
+    backup.restore()
+    backup.node.start()
+
+    def start_stopped():
+        for node in stopped:
+            node.start()
+
+    return start_stopped
+
+
 class RolloutScenario:
     """Rounds of one edit, several runs of `apply` and perhaps a disturbance. The cluster settles after each.
 
@@ -166,7 +183,8 @@ class RolloutScenario:
         self.world = make_world(seed, 2 + seed % 2)
         self.rng, self.clients, self.n_rounds = self.world.rng, Clients(self.world), n_rounds
         self.nodes = list(self.world.nodes.values())
-        self.disturbances = [drain_node, kill_master, freeze_master, isolate_node]
+        self.disturbances = [drain_node, kill_master, freeze_master, isolate_node, restore_node]
+        self.backups = []
         self.models, self.digests, self.candidates = {}, {}, {}
         self._ids, self._n_open, self._is_streaming = count(), 0, True
         self.world.has_permanent_errors = True
@@ -201,6 +219,7 @@ class RolloutScenario:
 
     def _play_round(self, *, is_disturbed):
         rng, hosts = self.rng, [*self.world.nodes]
+        self.backups += map(take_backup, self.nodes)
         edit_models(rng, self.models, hosts)
         if self.candidates and rng.random() < 0.4:
             self.digests[rng.choice([*self.models])] = rng.choice([*_GOOD_DIGESTS, _BAD_DIGEST])
