@@ -98,6 +98,8 @@ def _parse_model_spec(name: str, raw: object) -> JsonObject:
     replicas = table.get("replicas", 1)
     if not 0 <= replicas <= 1000:
         raise _file_error(f"{name}: replicas must be between 0 and 1000")
+    if "layers" in table and not 0 < len(table["layers"]) == len(table.get("nodes", ())):
+        raise _file_error(f"{name}: layers must have one count for each of nodes")
     try:
         params = {
             param: parse_option_text(option, table[key])

@@ -21,6 +21,7 @@ from tests.support.fake_rpc_server import fail_with, reply_with
         ("[models.a]\nreplicas = -1", "between 0 and 1000"),
         ("[models.a]\nkeep-alive = 'soon'", "a: keep-alive: invalid duration 'soon'"),
         ("[models.a]\nnodes = 'a'", "a: nodes must be a list"),
+        ("[models.a]\nlayers = [4]", "a: layers must have one count for each of nodes"),
         ("[adopted]\nurl = 'pc'", "in double brackets"),
         ("[[adopted]]\nurl = 'pc'", "table 1: url and model are required"),
         ("[[adopted]]\nurl = 'http://me:secret@pc'\nmodel = 'm'", "without a password"),
