@@ -84,7 +84,7 @@ def replay(
     if isinstance(at, str) and not fold.timed:
         raise make_no_timestamps_error()
     _check_stop_point(path, fold, exact_index=required_index, max_index=query.stop_index)
-    fold.dismiss_splice_before(query.first or 0)
+    fold.dismiss_splice_before(query.first)
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
     if remote is not None:
         _add_upstream_differences(result, fold, remote)

@@ -12,6 +12,7 @@ from tests.sim.search.checkpoint import Checkpoint
 from tests.sim.search.explorer import Search
 from tests.sim.search.faults import Fault
 from tests.sim.world import InvariantViolationError
+from tests.support.replica_harness import nth_term
 
 pytestmark = pytest.mark.long
 
@@ -66,7 +67,7 @@ def test_sole_voter_overtakes_a_node_that_is_many_terms_ahead(monkeypatch):
     def settle():
         case = CASES["idle-2-strict"]
         cluster = case.start()
-        cluster.nodes["n1"].replica.election.last_vote = Vote(term=100, candidate="n1")
+        cluster.nodes["n1"].replica.election.last_vote = Vote(term=nth_term(100), candidate="n1")
         Search(case, depth=0).replay(cluster, [])
 
     settle()

@@ -379,9 +379,9 @@ class LogFold:
         advice = Hint.advice(f"the cluster needs no repair; replay the rest of the log with --from {index + 1}")
         self.findings.add(make_log_finding("spliced", index, Diagnostic(message, advice)))
 
-    def dismiss_splice_before(self, first_index: int) -> None:
+    def dismiss_splice_before(self, first_index: int | None) -> None:
         """Forget a splice that precedes `first_index`, and the findings that ended with it."""
-        if self.splice_index is not None and self.splice_index < first_index:
+        if self.splice_index is not None and self.splice_index < (first_index or 0):
             self.findings.discard_resolved(self.splice_index)
             self.splice_index = None
 
