@@ -169,3 +169,12 @@ def test_change_on_one_side_of_a_partition_survives_without_a_notice(side, text,
     assert [each.context_tokens for each in desired_instances(state)] == contexts
     assert [each.context_tokens for each in state.saved_placements.values()] == contexts
     assert (state.declarations["m"].spec.replicas, state.declarations["m"].overruled) == (len(contexts), None)
+
+
+def test_replica_that_served_through_a_partition_gets_the_pin_declared_meanwhile():
+    cluster = Cluster(2)
+    apply(cluster, "[models.m]\nreplicas = 2")
+    instance_ids = {*get_state(cluster).instances}
+    cluster.isolate("n1")
+    apply(cluster, "[models.m]\nreplicas = 2\npin = true")
+    assert {(each.instance_id, each.is_pinned) for each in cluster.settle()} == {(key, True) for key in instance_ids}

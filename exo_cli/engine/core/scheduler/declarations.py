@@ -62,7 +62,7 @@ def decide_declare(state: State, command: DeclareModels, command_id: str) -> tup
         elif command.prune and model_id not in listed_ids:
             declarations.append(_redeclare(state, spec, list_placements(model_id), command_id))
 
-    events = [event for declaration in declarations for event in _amend_replicas(state, declaration)]
+    events = [event for declaration in declarations for event in amend_replicas(state, declaration)]
     unwanted_ids = {each.model_id for each in declarations if not each.spec.replicas} | command.other_formats.keys()
     events += _forget_unloaded(state, unwanted_ids)
     events += create_side_placements(state, missing_specs, command_id)
@@ -180,7 +180,7 @@ def _is_in_force(state: State, declaration: Declaration) -> bool:
     return has_same_spec and has_same_placements and len(old.unplaced_ids) == len(new.unplaced_ids)
 
 
-def _amend_replicas(state: State, declaration: Declaration) -> Iterator[Event]:
+def amend_replicas(state: State, declaration: Declaration) -> Iterator[Event]:
     """Yield the events that give the retained replicas the stated options that need no reload."""
     spec = declaration.spec
     command = spec_command(state, spec)
@@ -222,8 +222,8 @@ def _rank_for_merge(declaration: Declaration) -> tuple[bool, float, str]:
     return not is_deleted, declaration.since.timestamp() if declaration.since else 0.0, declaration.declaration_id
 
 
-def merge_declaration(state: State, theirs: Declaration, command_id: str) -> tuple[Declaration, list[Event]]:
-    """Return a model's declaration after a merge, and the events that amend its placements.
+def merge_declaration(state: State, theirs: Declaration, command_id: str) -> Declaration:
+    """Return a model's declaration after a merge.
 
     `state` is the winning side's, and already has the losing side's placements and deletions.
     """
@@ -246,7 +246,7 @@ def merge_declaration(state: State, theirs: Declaration, command_id: str) -> tup
         listed_ids = {*theirs.rollout.placement_ids, *(ours.rollout.placement_ids if ours else ())}
         rollout = copy_with(rollout, {"obsolete_ids": tuple(key for key in rollout.obsolete_ids if key in listed_ids)})
     ancestor_ids = dict.fromkeys((*winner.ancestor_ids, *(loser.lineage[-MAX_ANCESTORS // 2 :] if loser else ())))
-    declaration = copy_with(
+    return copy_with(
         declaration,
         {
             "declaration_id": winner.declaration_id,
@@ -257,4 +257,3 @@ def merge_declaration(state: State, theirs: Declaration, command_id: str) -> tup
             "overruled": overruled,
         },
     )
-    return declaration, list(_amend_replicas(state, declaration))

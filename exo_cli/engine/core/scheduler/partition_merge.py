@@ -33,7 +33,7 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol.commands import MergePlacements
 from exo_cli.engine.core.reducer import fold_event
-from exo_cli.engine.core.scheduler.declarations import is_known, merge_declaration
+from exo_cli.engine.core.scheduler.declarations import amend_replicas, is_known, merge_declaration
 from exo_cli.engine.core.scheduler.instances import placement_deletion_events, termination_events
 from exo_cli.engine.core.scheduler.pause import find_pause, pause_events
 from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, State, is_serving
@@ -211,14 +211,18 @@ def decide_merge(state: State, command: MergePlacements, command_id: str) -> tup
     """Return the events that apply a losing side's changes to the winning side's `state`, unless already applied."""
     events = _merge_placements(state, command)
     unknown = [declaration for declaration in command.declarations if not is_known(state, declaration)]
-    if not unknown:
+    restored_ids = [event.instance.placement_id for event in events if isinstance(event, PlacementRestored)]
+    if not unknown and not restored_ids:
         return tuple(events)
     merged_state = state.copy()
     for event in events:
         fold_event(merged_state, event, state.index, None)
-    merges = [merge_declaration(merged_state, declaration, command_id) for declaration in unknown]
-    amendments = [event for _, amendments in merges for event in amendments]
-    return *events, *amendments, ModelsDeclared(declarations=tuple(declaration for declaration, _ in merges))
+    merged = tuple(merge_declaration(merged_state, declaration, command_id) for declaration in unknown)
+    # A restored instance has missed what the winning side declared meanwhile, such as a pin.
+    owners = filter(None, (find_declaration(merged_state, placement_id) for placement_id in restored_ids))
+    for declaration in {each.model_id: each for each in (*owners, *merged)}.values():
+        events += amend_replicas(merged_state, declaration)
+    return (*events, ModelsDeclared(declarations=merged)) if merged else tuple(events)
 
 
 def _merge_placements(state: State, command: MergePlacements) -> list[Event]:
