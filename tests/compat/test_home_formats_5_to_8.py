@@ -1,6 +1,7 @@
 """A node starts from a home of 0.4.0 to 0.7.0 with its remembered options, and keeps what that release stored."""
 
 import json
+import re
 import shutil
 from contextlib import closing
 from http.client import HTTPConnection
@@ -247,3 +248,15 @@ def test_printed_placement_file_changes_nothing(home, release):
     changes = home.exo("apply", "--prune", "-f", "-", "-o", "json", stdin=text).ok().items
     assert {change["action"] for change in changes} == {"unchanged"}
     assert (home.exo("apply", "--export").ok().out, list_placements()) == (text, placements)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", [V0_7], ids=lambda path: path.name, indirect=True)
+def test_printed_placement_file_fills_an_empty_cluster(home, adopted_server, tmp_path):
+    text = re.sub('url = ".*"', f'url = "{adopted_server.url}"', home.exo("apply", "--export").ok().out)
+    shutil.copytree(home.path / "models", tmp_path / "home" / "models")
+    with closing(Home(tmp_path / "home", tmp_path / "scratch", forks=True)) as empty:
+        empty.environment["EXO_OFFLINE"] = "1"
+        empty.start(name="alpha")
+        empty.exo("apply", "-f", "-", stdin=text, seconds=120).ok()
+        assert empty.exo("apply", "--export").ok().out == text.replace('node = "alpha"\n', "")

@@ -51,7 +51,7 @@ def resave(request, write):
 def test_every_reader_accepts_resaved_files(resave):
     assert read_config(resave('[chat]\nsystem = "é😀"\n')) == {"chat": {"system": "é😀"}}
     [spec] = load_placement_file(str(resave('[models."qwen3-0.6b"]\nreplicas = 2\n'))).models
-    assert (spec.name, spec.replicas) == ("qwen3-0.6b", 2)
+    assert (spec["name"], spec["replicas"]) == ("qwen3-0.6b", 2)
     assert load_tools(str(resave('[\n{"name": "é"}\n]\n')), pytest.fail) == [{"name": "é"}]
     assert read_keys(resave("one\ntwo\n")) == ("one", "two")
     messages = [{"role": "user", "content": "a\r\nb"}]
