@@ -23,6 +23,7 @@ from exo_cli.engine.core.consensus.identity import ClusterMerger, IdentityGuard
 from exo_cli.engine.core.consensus.master import MasterRole
 from exo_cli.engine.core.consensus.proposals import PendingProposals
 from exo_cli.engine.core.consensus.roaming import handle_address_update
+from exo_cli.engine.core.consensus.terms import term_epoch
 from exo_cli.engine.core.consensus.transitions import RoleTransitions
 from exo_cli.engine.core.desired_state import desired_instances, placement_id_of
 from exo_cli.engine.core.events import By, NodeJoined, Record
@@ -256,8 +257,11 @@ class PeerMessageHandler:
         link = self._context.follower.link
         if context.state.cluster_id != snapshot.cluster_id:
             return False
+        # A sole voter needs nobody's vote. If it was restored from a backup, it can win without acknowledged records.
+        may_be_restored = len(snapshot.voters) == 1 and term_epoch(snapshot.term) == term_epoch(context.state.term)
+        lacked_quorum = snapshot.is_strict and not may_be_restored
         # A restart ends both this node's membership and its instances.
-        command = diff_placements(context.state, snapshot, is_running=context.is_member)
+        command = diff_placements(context.state, snapshot, is_running=context.is_member, lacked_quorum=lacked_quorum)
         if command is None:
             return False
         command_id = derive_id("merge", context.node_id, str(snapshot.term), str(snapshot.index))

@@ -10,7 +10,6 @@ If both sides newly placed the same model, the losing side's placement is a dupl
 The later of the two sides' declarations then decides which options the model gets.
 """
 
-from exo_cli.engine.core.consensus.terms import term_epoch
 from exo_cli.engine.core.desired_state import (
     desired_instances,
     find_declaration,
@@ -39,23 +38,25 @@ from exo_cli.engine.core.scheduler.pause import find_pause, pause_events
 from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, State, is_serving
 
 
-def diff_placements(local: State, snapshot: State, *, is_running: bool = False) -> MergePlacements | None:
+def diff_placements(
+    local: State, snapshot: State, *, is_running: bool = False, lacked_quorum: bool = False
+) -> MergePlacements | None:
     """Return the command that merges the user changes in `local` into the snapshot's side, or None if it has them all.
 
     Evictions, expiry and a drain's deadline are not carried over: the other side may have been using the model.
 
     Args:
         is_running: Whether the instances in `local` are still running. Only then can they keep serving after the merge.
+        lacked_quorum: Whether a strict cluster never acknowledged these changes. It then takes only the deletions.
     """
     deleted_ids = _find_missing_deletions(local, snapshot, DeleteReason.REQUESTED)
     drained_ids = _find_missing_deletions(local, snapshot, DeleteReason.DRAINED)
-    missing_instances, duplicate_ids = _find_missing_instances(local, snapshot)
+    missing_instances, duplicate_ids = ([], []) if lacked_quorum else _find_missing_instances(local, snapshot)
     serving = _find_instances_to_keep_serving(local, snapshot, missing_instances) if is_running else []
     # Of several losing sides, only the first keeps its instance, or they would displace each other's forever.
     serving = [instance for instance in serving if not _is_rejoining(snapshot, instance.placement_id)]
     to_reschedule = [each for each in missing_instances if each not in serving and _allows_rescheduling(each)]
     cordons = list[NodeCordoned | NodeUncordoned]()
-    lacked_quorum = _lacked_quorum(local, snapshot)
     for node_id, generation in local.cordon_generations.items():
         if generation > snapshot.cordon_generation(node_id) and not lacked_quorum:
             event_type = NodeCordoned if node_id in local.cordons else NodeUncordoned
@@ -128,19 +129,8 @@ def _list_new_instances(state: State, *, new_to: State) -> list[Instance]:
     return [instance for instance in _active_placements(state).values() if _is_new_to(new_to, instance.placement_id)]
 
 
-def _lacked_quorum(local: State, snapshot: State) -> bool:
-    """Return whether the cluster is strict, so that the losing side's changes were never acknowledged, or are void.
-
-    A sole voter needs nobody's vote. If it was restored from a backup, it can win although it lacks acknowledged ones.
-    """
-    may_be_restored = len(snapshot.voters) == 1 and term_epoch(snapshot.term) == term_epoch(local.term)
-    return snapshot.is_strict and not may_be_restored
-
-
 def _may_restore_placements(local: State, snapshot: State) -> bool:
     """Return whether the merge may add local placements to the winning side."""
-    if _lacked_quorum(local, snapshot):
-        return False
     if len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS:
         return True  # The snapshot remembers every placement that has ended, so the merge cannot revive one.
     # The snapshot has discarded old tombstones. Restoring is safe only if `local` has applied those old deletions.
