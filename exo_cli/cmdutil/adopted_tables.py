@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from exo_cli.api import Client, Host, NotFoundError, UsageError
 from exo_cli.cmdutil.adoption import adopt_model, derive_name, parse_url, read_key
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.protocol import rpc
 
 if TYPE_CHECKING:
@@ -61,8 +62,11 @@ def reconcile_adopted(
     adoptions: list[tuple[RemoteServer, rpc.Change]] = []
     for table, change in zip(tables, results, strict=True):
         instance = instances.get(change["instance_id"] or "")
-        if instance and node_id not in instance["nodes"]:  # Its key is on another machine.
-            continue
+        if host.selected_endpoint is not None or (instance and node_id not in instance["nodes"]):
+            if change["action"] != "unchanged" and not dry_run:
+                hint = Hint("exo apply -f FILE", "on the node's own machine")
+                raise UsageError(f"cannot adopt {change['model']} through --endpoint", hint)
+            continue  # Its key is on another machine.
         server, has_new_key = _build_server(host, table, instance["engine"] if instance else None)
         if has_new_key and change["action"] == "unchanged":
             change |= {"action": "changed", "why": "api-key-file has another key"}

@@ -203,7 +203,8 @@ def test_adopted_replica_is_printed_without_its_key_and_applied_beside_a_native_
         home.exo("apply", "--prune", "-f", "-", stdin="[models]").ok()
         server.keys.clear()
         assert len(home.exo("diff", "-f", "-", "-o", "json", stdin=text).failed(10).items) == 2
-        assert server.keys == {}
+        home.exo("apply", "-f", "-", "--endpoint", home.address, stdin=text).failed(2, "through --endpoint")
+        assert (server.keys, home.call("instances")["items"]) == ({}, [])
         assert parse_actions(home.exo("apply", "--prune", "-f", "-", stdin=text).ok()) == [("created", "m")] * 2
         assert (home.exo("apply", "--export").ok().out, server.keys["/v1/models"]) == (text, "Bearer first-key")
 

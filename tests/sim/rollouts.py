@@ -96,6 +96,10 @@ def find_round_trip_change(state):
     digests = {each.model_card.model_id: each.model_card.digest for each in sources}
     unfinished_ids = {each.model_id for each in declared} | {item["model"] for item in misplaced_items(state)}
 
+    placed = {(each.model_card.model_id, each.model_card.digest) for each in desired_instances(state)}
+    if any(digest != digests[model_id] and model_id not in unfinished_ids for model_id, digest in placed):
+        return None  # A name stands for one set of weights, so `exo diff` must report the others.
+
     def describe(state):
         placements = {
             each.instance_id: (
