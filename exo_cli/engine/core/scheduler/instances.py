@@ -42,7 +42,7 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
 from exo_cli.engine.core.scheduler.hosts import follow_hosts, host_names
-from exo_cli.engine.core.scheduler.model_specs import declare_placed
+from exo_cli.engine.core.scheduler.model_specs import declare_placed, is_misplaced, spec_command
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
@@ -172,7 +172,23 @@ def find_retried_placement(state: State, command: PlaceInstance, command_id: str
 def creation_events(state: State, instance: Instance) -> tuple[Event, ...]:
     """Return the events that create an instance. If it has a placement, its failed downloads are first reset."""
     retries = _retry_download_events(state, instance) if instance.placement else ()
-    return (*retries, InstanceCreated(instance=instance))
+    return (*retries, InstanceCreated(instance=_narrow_to_declared_nodes(state, instance)))
+
+
+def _narrow_to_declared_nodes(state: State, instance: Instance) -> Instance:
+    """Undo a drain's widening of a replica's constraints, once it is back on its declared nodes."""
+    declaration = find_declaration(state, instance.placement_id)
+    if (
+        instance.placement is None
+        or declaration is None
+        or instance.placement_id not in declaration.rollout.replica_ids
+    ):
+        return instance
+    spec = declaration.spec
+    if "nodes" not in spec.stated or spec.layers is not None or is_misplaced(state, instance, spec):
+        return instance
+    constraints = read_constraints(state, spec_command(state, spec))
+    return copy_with(instance, {"placement": copy_with(instance.placement, constraints)})
 
 
 def replacement_command(instance: Instance) -> PlaceInstance:
