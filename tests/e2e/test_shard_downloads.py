@@ -36,7 +36,7 @@ def test_node_downloads_shard_files_first_and_remainder_on_demand(new_home, file
         [local_model] = [
             item for item in second.exo("models", "list", "-o", "json").ok().items if item["model"] == "org/tiny"
         ]
-        assert (local_model["status"], local_model["layers"]) == ("partial", [[2, 6]])
+        assert (local_model["state"], local_model["layers"]) == ("partial", [[2, 6]])
         second.exo("models", "path", "org/tiny").failed(3, "is missing model-00001-of-00004.safetensors")
         assert "only some layers are downloaded" in second.exo("models", "verify", "org/tiny").ok().err
 
