@@ -28,7 +28,6 @@ from exo_cli.engine.core.events import (
     PlacementRestored,
 )
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol.commands import MergePlacements
 from exo_cli.engine.core.reducer import fold_event
@@ -235,17 +234,8 @@ def _merge_placements(state: State, command: MergePlacements) -> list[Event]:
             # Make way by pausing the winning side's instance of the same placement.
             for rival in placement_instances(state, keep_serving_event.instance.placement_id):
                 events += pause_events(state, rival, DeleteReason.MOVED)
-            instance = _with_declared_options(state, keep_serving_event.instance)
-            events.append(copy_with(keep_serving_event, {"instance": instance}))
+            events.append(keep_serving_event)
     return events
-
-
-def _with_declared_options(state: State, instance: Instance) -> Instance:
-    """Return a losing side's instance with the options that a declaration may have amended on the winning side."""
-    ours = _active_placements(state).get(instance.placement_id)
-    if ours is None or find_declaration(state, instance.placement_id) is None:
-        return instance
-    return copy_with(instance, {"placement": ours.placement, "keep_alive_seconds": ours.keep_alive_seconds})
 
 
 def _active_placements(state: State) -> dict[str, Instance]:
