@@ -285,7 +285,7 @@ class Invitation(TypedDict):
 
     code: NotRequired[str]
     address: str
-    addresses: NotRequired[list[str]]
+    addresses: list[str]
     seconds_left: int
     tries_left: int
     command: NotRequired[str]
@@ -577,7 +577,7 @@ class PlanOption(TypedDict):
     """
 
     model: str
-    engine: NotRequired[str]
+    engine: str
     strategy: str
     n_nodes: int | None
     nodes: list[str]
@@ -590,9 +590,9 @@ class PlanOption(TypedDict):
     tokens_per_second: float | None
     links: list[Edge]
     is_auto: bool
-    speed_source: NotRequired[str | None]
-    is_chosen: NotRequired[bool]
-    lost_because: NotRequired[str | None]
+    speed_source: str | None
+    is_chosen: bool
+    lost_because: str | None
 
 
 class WaitTarget(TypedDict, total=False):
@@ -697,7 +697,7 @@ class ModelFit(CatalogFacts):
     context_tokens: int | None
     tokens_per_second: float | None
     why_not: str | None
-    speed_source: NotRequired[str | None]
+    speed_source: str | None
 
 
 class Recommendation(TypedDict):
@@ -717,13 +717,13 @@ class Recommendation(TypedDict):
     n_nodes: int
     context_tokens: int
     tokens_per_second: float | None
-    request_seconds: NotRequired[float | None]
+    request_seconds: float | None
     options: ContextLimit | None
     command: str
     caveat: str | None
     with_node_like: str | None
-    overcommits: NotRequired[bool]
-    speed_source: NotRequired[str | None]
+    overcommits: bool
+    speed_source: str | None
 
 
 class ModelInfo(Residency, total=False):
