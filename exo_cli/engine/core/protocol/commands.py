@@ -195,7 +195,7 @@ class MergePlacements(FrozenModel):
     """Apply the placements and cordons of a partition's losing side. Both sides placed the models of `duplicates`.
 
     The instances in `serving` take the place of the winning side's. Those of `drained` finish their requests.
-    `declarations` are those that the winning side has not seen.
+    `declarations` are those that the winning side has not seen, and `unlisted` the replicas that they left beside them.
     """
 
     type: Literal["MergePlacements"] = "MergePlacements"
@@ -206,6 +206,7 @@ class MergePlacements(FrozenModel):
     serving: tuple[PlacementRestored, ...] = omitted_if_unset(())
     cordons: tuple[NodeCordoned | NodeUncordoned, ...] = omitted_if_unset(())
     declarations: tuple[Declaration, ...] = omitted_if_unset(())
+    unlisted: tuple[Identifier, ...] = omitted_if_unset(())
 
 
 class RestartInstance(FrozenModel):

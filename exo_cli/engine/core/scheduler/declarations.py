@@ -126,7 +126,7 @@ def _redeclare(
     candidates = list[Instance]()
     for placement_id, instance in placements.items():
         pending = state.pending_placements.get(placement_id)
-        is_usable = placement_id != earlier.bridge_id and (keeps_failed or not has_failed_permanently(state, instance))
+        is_usable = placement_id != earlier.bridge_id and (keeps_failed or not is_broken(state, instance))
         if is_usable and matches_spec(state, follow_hosts(state, pending) if pending else instance, spec):
             candidates.append(instance)
     retained = _select_retained(state, candidates, spec.replicas, earlier.replica_ids)
@@ -141,6 +141,11 @@ def _redeclare(
         displaced=earlier.displaced if spec.replicas else (),
     )
     return next_declaration(state, spec, rollout, command_id)
+
+
+def is_broken(state: State, instance: Instance) -> bool:
+    """Return whether an instance has failed. One that serves may only share its node with a failed newer download."""
+    return has_failed_permanently(state, instance) and not is_serving(state, instance)
 
 
 def new_replica_ids(state: State, spec: ModelSpec, command_id: str, count: int) -> tuple[str, ...]:
@@ -209,23 +214,38 @@ def is_known(state: State, theirs: Declaration) -> bool:
     """Return whether a state has or has had a declaration. If it has forgotten too much to tell, assume so."""
     ours = state.declarations.get(theirs.model_id)
     if ours is None:
-        return len(state.declarations) >= MAX_DECLARATIONS
+        return _may_be_forgotten(state, theirs)
     if theirs.declaration_id in (*ours.ancestor_ids, ours.declaration_id):
         return True
     has_lost_track = len(ours.ancestor_ids) == MAX_ANCESTORS and {*ours.lineage}.isdisjoint(theirs.lineage)
-    return has_lost_track and _rank_for_merge(theirs) < _rank_for_merge(ours)
+    return has_lost_track and _submitted_at(theirs) <= _submitted_at(ours)
+
+
+def _may_be_forgotten(state: State, theirs: Declaration) -> bool:
+    """Return whether a state may have dropped a declaration. It drops the oldest of those without placements."""
+    if len(state.declarations) < MAX_DECLARATIONS:
+        return False
+    if all(placement_id in state.ended_placements for placement_id in theirs.rollout.wanted_ids):
+        return True
+    unused = (each for each in state.declarations.values() if not each.rollout.placement_ids)
+    return all(_submitted_at(theirs) < _submitted_at(each) for each in unused)
+
+
+def _submitted_at(declaration: Declaration) -> float:
+    return declaration.since.timestamp() if declaration.since else 0.0
 
 
 def _rank_for_merge(declaration: Declaration) -> tuple[bool, float, str]:
     """Prefer the later declaration. `exo delete` ends only the placements that it names, so its remains never win."""
     is_deleted = not declaration.spec.replicas and not declaration.is_exclusive
-    return not is_deleted, declaration.since.timestamp() if declaration.since else 0.0, declaration.declaration_id
+    return not is_deleted, _submitted_at(declaration), declaration.declaration_id
 
 
-def merge_declaration(state: State, theirs: Declaration, command_id: str) -> Declaration:
+def merge_declaration(state: State, theirs: Declaration, unlisted_ids: Collection[str], command_id: str) -> Declaration:
     """Return a model's declaration after a merge.
 
-    `state` is the winning side's, and already has the losing side's placements and deletions.
+    `state` is the winning side's, and already has the losing side's placements and deletions. `unlisted_ids` are the
+    placements that the losing side has left beside its declarations.
     """
     ours = state.declarations.get(theirs.model_id)
     winner, loser = theirs, None
@@ -244,6 +264,8 @@ def merge_declaration(state: State, theirs: Declaration, command_id: str) -> Dec
     rollout = declaration.rollout
     if not winner.is_exclusive:
         listed_ids = {*theirs.rollout.placement_ids, *(ours.rollout.placement_ids if ours else ())}
+        if loser is None:
+            listed_ids.difference_update(unlisted_ids)
         rollout = copy_with(rollout, {"obsolete_ids": tuple(key for key in rollout.obsolete_ids if key in listed_ids)})
     ancestor_ids = dict.fromkeys((*winner.ancestor_ids, *(loser.lineage[-MAX_ANCESTORS // 2 :] if loser else ())))
     return copy_with(

@@ -10,6 +10,8 @@ If both sides newly placed the same model, the losing side's placement is a dupl
 The later of the two sides' declarations then decides which options the model gets.
 """
 
+from collections.abc import Iterator
+
 from exo_cli.engine.core.desired_state import (
     desired_instances,
     find_declaration,
@@ -72,7 +74,17 @@ def diff_placements(
         serving=tuple(PlacementRestored(instance=each, incarnations=local.incarnations_of(each)) for each in serving),
         cordons=tuple(cordons),
         declarations=tuple(declarations),
+        unlisted=tuple(_find_unlisted(local, snapshot)) if declarations else (),
     )
+
+
+def _find_unlisted(local: State, snapshot: State) -> Iterator[str]:
+    """Yield the placements that the snapshot declares, and that `local` has neither declared nor replaced."""
+    for declaration in snapshot.declarations.values():
+        for placement_id in declaration.rollout.replica_ids:
+            is_replaced = local.ended_placements.get(placement_id) is DeleteReason.MOVED
+            if not (is_replaced or find_declaration(local, placement_id) or _is_new_to(local, placement_id)):
+                yield placement_id
 
 
 def _find_missing_deletions(local: State, snapshot: State, reason: DeleteReason) -> list[str]:
@@ -206,7 +218,7 @@ def decide_merge(state: State, command: MergePlacements, command_id: str) -> tup
     merged_state = state.copy()
     for event in events:
         fold_event(merged_state, event, state.index, None)
-    merged = tuple(merge_declaration(merged_state, declaration, command_id) for declaration in unknown)
+    merged = tuple(merge_declaration(merged_state, each, command.unlisted, command_id) for each in unknown)
     # A restored instance has missed what the winning side declared meanwhile, such as a pin.
     owners = filter(None, (find_declaration(merged_state, placement_id) for placement_id in restored_ids))
     for declaration in {each.model_id: each for each in (*owners, *merged)}.values():
