@@ -98,24 +98,27 @@ def test_laptop_that_keeps_dozing_off_stops_attracting_replicas():
     cluster = Cluster(2)
     apply(cluster, "[models.m]\nreplicas = 2")
     hosts = []
-    for _ in range(3):
+    for _ in range(4):
         cluster.nodes[1].freeze(20)
         cluster.run(100)
         hosts.append(list_hosts(cluster))
-    assert hosts == [["n0", "n1"], ["n0", "n0"], ["n0", "n0"]]
+    assert hosts == [["n0", "n1"], ["n0", "n1"], ["n0", "n0"], ["n0", "n0"]]
 
 
-def test_move_to_a_node_that_cannot_load_is_given_up():
+@pytest.mark.parametrize("cause", ["engine_error", "host_memory"])
+def test_move_to_a_node_that_cannot_load_is_given_up(cause):
     cluster = Cluster(2)
     cluster.submit(CordonNode(node_id="n1"))
     apply(cluster, "[models.m]\nreplicas = 2")
-    cluster.world.load_faults["n1"] = "engine_error"
+    instance_ids = {instance.instance_id for instance in cluster.settle()}
+    cluster.world.load_faults["n1"] = cause
     cluster.submit(UncordonNode(node_id="n1"))
     cluster.run(120)
     index = get_state(cluster).index
     cluster.run(60)
     assert cluster.nodes[1].executor.load_attempts
     assert (list_hosts(cluster), get_state(cluster).index, get_state(cluster).failures) == (["n0", "n0"], index, {})
+    assert get_state(cluster).instances.keys() == instance_ids
 
 
 def test_drained_replica_returns_to_its_declared_node():

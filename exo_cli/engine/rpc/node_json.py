@@ -25,6 +25,7 @@ from exo_cli.engine.core.health import (
 from exo_cli.engine.core.hints import split_hint
 from exo_cli.engine.core.links import find_blocked_hop
 from exo_cli.engine.core.placement.device_budgets import device_items
+from exo_cli.engine.core.placement.eligibility import is_rebalancing
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_json import device_item
 from exo_cli.engine.core.protocol.instance_json import instance_items, needed_downloads
@@ -349,6 +350,8 @@ def _instance_faults(node: RpcContext, instances: list[rpc.Instance]) -> Iterato
             remedy = hints[0]
             fault["host"] = find_failure(state, instance).host
         if not (pending or fault["fatal"] or item["error"] or find_blocked_hop(state, instance)):
+            if is_rebalancing(state, instance):
+                continue
             fault["starting"] = True
         summary = progress if progress.startswith(status) else f"{status}: {progress}"
         fault["what"] = f"({item['model']}) {'has' if fault['fatal'] else 'is'} {summary}"

@@ -84,6 +84,12 @@ def is_draining(state: State, instance: Instance) -> bool:
     return replacement is not None and is_serving(state, replacement)
 
 
+def is_rebalancing(state: State, replacement: Instance) -> bool:
+    """Return whether an instance replaces one that serves, and that could stay where it is."""
+    original = state.instances.get(replacement.replaces or "")
+    return original is not None and is_serving(state, original) and not is_draining(state, original)
+
+
 def prefer_not_draining(state: State, instances: Iterable[Instance]) -> list[Instance]:
     """Filter out draining instances, preserving order, unless all of them are draining."""
     candidates = list(instances)

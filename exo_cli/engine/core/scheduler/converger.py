@@ -13,6 +13,7 @@ from exo_cli.engine.core.desired_state import (
     describe_pending_reason,
     find_declaration,
     instances_of,
+    model_placements,
     serving_instances,
 )
 from exo_cli.engine.core.events import (
@@ -33,11 +34,17 @@ from exo_cli.engine.core.placement import Plan, without_instances
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.evictions import find_minimal_evictions
 from exo_cli.engine.core.placement.ledger import has_failed_permanently
+from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.runners import RunnerReady
-from exo_cli.engine.core.scheduler.declarations import new_replica_ids
-from exo_cli.engine.core.scheduler.instances import build_placement, creation_events, termination_events
+from exo_cli.engine.core.scheduler.declarations import is_broken, new_replica_ids
+from exo_cli.engine.core.scheduler.instances import (
+    build_placement,
+    creation_events,
+    select_context,
+    termination_events,
+)
 from exo_cli.engine.core.scheduler.model_specs import spec_command
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, plan_request, plan_variants
 from exo_cli.engine.core.scheduler.rollout import RolloutFailure, RolloutStep, matches_baseline, plan_rollout
@@ -90,7 +97,7 @@ def _stop_if_failed(state: State, declaration: Declaration, command_id: str) -> 
     unready = [each for each in new_instances if each.placement_id not in serving_ids]
     failed = next((each for each in unready if has_failed_permanently(state, each)), None)
     old_instances = [each for each in instances_of(state, rollout.obsolete_ids) if not each.is_terminating]
-    has_old_version = rollout.displaced or any(not has_failed_permanently(state, each) for each in old_instances)
+    has_old_version = rollout.displaced or any(not is_broken(state, each) for each in old_instances)
     if failed is None or not has_old_version:
         return []
     unready_ids = [each.placement_id for each in unready]
@@ -163,6 +170,20 @@ def build_request(state: State, declaration: Declaration) -> PlacementRequest:
         command = copy_with(command, {"nodes": member_ids})
     command, _ = apply_tuning(state, command)
     return PlacementRequest.for_command(command)
+
+
+def prefer_declared(state: State, command: PlaceInstance) -> PlaceInstance:
+    """Make a request's command place a replica that a blocked rollout lacks, since only a request may evict for it."""
+    declaration = state.declarations.get((command.adapter or command.model_card).model_id)
+    if not command.takes_turns or declaration is None or model_placements(state, declaration.model_id):
+        return command
+    if not declaration.rollout.unplaced_ids or declaration.rollout.error_message:
+        return command
+    declared = build_request(state, declaration).command
+    needed_tokens = None if command.is_default_context else command.context_tokens
+    if needed_tokens and needed_tokens > (declared.context_tokens or 0):
+        return command
+    return select_context(state, copy_with(declared, {"evict": command.evict, "takes_turns": True}))
 
 
 def _list_needs(state: State, running: Sequence[Declaration]) -> Iterator[_Need]:

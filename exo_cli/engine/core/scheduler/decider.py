@@ -132,7 +132,7 @@ def _check_reservations(state: State, events: Sequence[Event]) -> Rejection | No
 def _dispatch(state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:  # noqa: C901
     match command:
         case PlaceInstance():
-            return instances.decide_place(state, command, command_id, busy)
+            return instances.decide_place(state, converger.prefer_declared(state, command), command_id, busy)
         case DeclareModels():
             return declarations.decide_declare(state, command, command_id)
         case AdvanceRollouts():

@@ -99,7 +99,7 @@ def declare_placed(state: State, command: PlaceInstance, instance: Instance, com
     """Return the model's declaration once `command` has placed or amended `instance`, or None if it stays as it is.
 
     An instance with the declared options becomes a replica. With other options it starts a new declaration, and the
-    earlier replicas stay beside it. A request only brings back an unloaded replica.
+    earlier replicas stay beside it. A request only brings back an unloaded replica, or places an unplaced one.
     """
     if not command.is_saved or instance.is_adopted:
         return None
@@ -111,6 +111,8 @@ def declare_placed(state: State, command: PlaceInstance, instance: Instance, com
         return amend_declaration(state, previous, with_pin(previous.spec, pin=instance.is_pinned), command_id)
     if previous and _is_replica(state, instance, previous) and (previous.rollout.wanted_ids or command.takes_turns):
         joined = copy_with(previous, {"rollout": previous.rollout.with_replica(placement_id)})
+        if command.takes_turns and previous.rollout.unplaced_ids:
+            return copy_with(joined, {"rollout": joined.rollout.without(previous.rollout.unplaced_ids[0])})
         if previous.n_unloaded:
             return joined
         if not command.takes_turns:

@@ -92,7 +92,7 @@ class RebalanceTracker:
 
     def __init__(self) -> None:
         self._members = dict[str, tuple[int, bool]]()  # The index of each node's join, and whether it is cordoned.
-        self._returns = dict[str, tuple[float, float]]()  # When each node last joined, and how long it had to settle.
+        self._returns = dict[str, tuple[float, float]]()  # When each node last returned, and how long it had to settle.
         self._changed_at = 0.0
         self._moved_ids = set[str]()
         self._tried_inputs: object = None
@@ -104,7 +104,7 @@ class RebalanceTracker:
         allow_download = now - self._changed_at >= DOWNLOAD_GRACE_SECONDS
         statuses = [(key, is_serving(state, each)) for key, each in state.instances.items()] if candidates else []
         capacity = [*state.nodes.values()], [*state.edges.values()], state.conditions, state.memory_limits
-        inputs = candidates, statuses, capacity, allow_download
+        inputs = candidates, statuses, capacity, allow_download, state.yielding, [*state.declarations.values()]
         if inputs == self._tried_inputs:
             return
         self._tried_inputs = inputs
@@ -119,7 +119,10 @@ class RebalanceTracker:
         if members == self._members:
             return
         for node_id in members.keys() - self._members.keys():
-            joined_at, settle_seconds = self._returns.get(node_id, (float("-inf"), 0.0))
+            if node_id not in self._returns:  # Its first join is no return.
+                self._returns[node_id] = (float("-inf"), 0.0)
+                continue
+            joined_at, settle_seconds = self._returns[node_id]
             is_flapping = now - joined_at < _MAX_SETTLE_SECONDS
             self._returns[node_id] = (
                 now,

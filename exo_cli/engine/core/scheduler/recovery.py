@@ -22,7 +22,7 @@ from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.placement import Plan, check_restart_memory, without_instances
-from exo_cli.engine.core.placement.eligibility import find_replacement
+from exo_cli.engine.core.placement.eligibility import find_replacement, is_rebalancing
 from exo_cli.engine.core.placement.ledger import RAM, Ledger, count_excess_bytes, find_overcommitments
 from exo_cli.engine.core.placement.score import LARGE_DOWNLOAD_BYTES
 from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
@@ -310,6 +310,8 @@ def _is_replaceable(state: State, instance: Instance) -> bool:
         return False  # `exo bench --tune` is only trying out options, so their failure is no reason to change the plan.
     if instance.placement.force:
         return False  # `--force` has accepted the risk of running out of memory.
+    if is_rebalancing(state, instance):
+        return False  # The original serves, so the move is given up rather than made with a lesser plan.
     has_all_nodes = all(node_id in state.nodes for node_id in instance.node_ids)
     has_tries_left = len(instance.failed_plans) < MAX_FAILED_PLANS
     if not (has_all_nodes and has_tries_left):

@@ -1,23 +1,38 @@
 """Declarations and their rollouts, step by step, through the real `apply` and `place` handlers."""
 
+from copy import copy
+
 import pytest
 import trio
 
+from exo_cli.engine.core.declaration import MAX_ANCESTORS
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError
 from exo_cli.engine.core.events import (
     DeleteReason,
+    DownloadKind,
+    DownloadProgress,
     InstanceCreated,
     InstanceDeleted,
+    NodeDownloadProgress,
     PlacementDeleted,
     RunnerStatusUpdated,
 )
-from exo_cli.engine.core.protocol.commands import AdvanceRollouts, CordonNode, ReconcilePlacement, UncordonNode
+from exo_cli.engine.core.protocol.commands import (
+    AdvanceRollouts,
+    CordonNode,
+    RebalancePlacement,
+    ReconcilePlacement,
+    UncordonNode,
+)
+from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
+from exo_cli.engine.core.scheduler.partition_merge import diff_placements
 from exo_cli.engine.core.scheduler.rollout_status import rollout_faults
-from exo_cli.engine.core.state import is_serving
+from exo_cli.engine.core.state import MAX_DECLARATIONS, is_serving
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.rpc.node_json import _instance_faults
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.sim.rollouts import Operator
 from tests.support.builders import MIB, make_record, make_state, make_status
@@ -82,6 +97,19 @@ class Cluster(Operator):
 
     def delete(self, name):
         trio.run(InstanceHandlers(self).delete, {"instance_id": name}, None)
+
+    def split(self):
+        """Return the other side of a partition."""
+        other = copy(self)
+        other.state = self.state.copy()
+        other.state.index += 10_000  # Its commands get other IDs.
+        return other
+
+    def merge(self, other):
+        if command := diff_placements(other.state, self.state):
+            self.command(command)
+        assert diff_placements(other.state, self.state) is None
+        return self.settle()
 
 
 def table(context, replicas=1, name="m", extra=""):
@@ -295,3 +323,86 @@ def test_catalog_name_replaces_its_other_format_unless_that_is_listed(is_listed)
     assert len(cluster.state.instances) == 1 + is_listed
     with pytest.raises(BadDataError, match="are the same model"):
         cluster.apply(f"[models.smollm2]\nengine = 'mlx'\n[models.'{entry.repository}']")
+
+
+def test_failed_download_stops_the_rollout_on_the_node_of_the_old_version():
+    cluster = Cluster(a=2)
+    old = cluster.settle(table(128))
+    cluster.digests["m"] = "2" * 64
+    cluster.apply(table(128))
+    cluster.step()
+    failure = DownloadProgress(node_id="a", model_id="m", kind=DownloadKind.FAILED, error_message="404", permanent=True)
+    cluster.log(NodeDownloadProgress(download_progress=failure))
+    assert cluster.step() == old
+    assert [fault["fatal"] for fault in rollout_faults(cluster.state)] == [True]
+    cluster.digests.clear()
+    assert [action for action, _ in cluster.changes(table(128))] == ["unchanged"]
+
+
+def test_request_gives_a_blocked_rollout_its_turn():
+    cluster = Cluster(a=1)
+    cluster.settle(table(128))
+    [old_id] = cluster.state.instances
+    cluster.apply(table(256))
+    while cluster.command(AdvanceRollouts()):
+        pass
+    cluster.log(InstanceDeleted(instance_id=old_id, reason=DeleteReason.DRAINED))
+    cluster.place("x", again=True, takes_turns=True, context_tokens=128)
+    assert cluster.settle() == ["x:128@a"]
+    cluster.place("m", again=True, takes_turns=True, evict=True)
+    assert (cluster.settle(), [*rollout_faults(cluster.state)]) == (["m:256@a"], [])
+    assert cluster.state.saved_placements["m"].context_tokens == 256
+    assert cluster.state.declarations["m"].n_unloaded == 0
+
+
+def test_spreading_is_no_fault():
+    cluster = Cluster(a=2, b=2)
+    cluster.command(CordonNode(node_id="b"))
+    cluster.settle(table(128, 2))
+    cluster.command(UncordonNode(node_id="b"))
+    assert cluster.command(RebalancePlacement(placement_id=next(iter(cluster.state.instances)), allow_download=True))
+    assert [*_instance_faults(cluster, instance_items(cluster.state))] == []
+    cluster.command(CordonNode(node_id="a"))
+    assert [fault["starting"] for fault in _instance_faults(cluster, instance_items(cluster.state))] == [True]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_merge_keeps_a_placement_that_the_other_side_placed_another_beside(is_deleted):
+    cluster = Cluster(a=3)
+    cluster.settle(table(128))
+    other = cluster.split()
+    placed = other.place("m", context_tokens=256)["item"]
+    if is_deleted:
+        other.delete(placed["instance_id"])
+    expected = other.settle()
+    assert ("m:128@a" in expected, cluster.merge(other)) == (True, expected)
+
+
+def test_merge_ends_a_placement_that_the_other_side_replaced_and_then_deleted():
+    cluster = Cluster(a=3)
+    cluster.settle(table(128))
+    other = cluster.split()
+    other.settle(table(256))
+    other.delete("m")
+    assert cluster.merge(other) == []
+
+
+def test_merge_keeps_a_new_model_when_the_declarations_are_full():
+    cluster = Cluster(a=2)
+    cluster.settle(table(128, name="gone"))
+    cluster.delete("gone")
+    [tombstone] = cluster.state.declarations.values()
+    cluster.state.declarations |= {f"gone-{number}": tombstone for number in range(MAX_DECLARATIONS)}
+    other = cluster.split()
+    other.settle(table(128))
+    assert cluster.merge(other) == ["m:128@a"]
+
+
+def test_node_that_missed_many_declarations_does_not_bring_back_a_deleted_model():
+    cluster = Cluster(a=2)
+    cluster.settle(table(128))
+    other = cluster.split()
+    for number in range(MAX_ANCESTORS + 1):
+        cluster.settle(table(129 + number))
+    cluster.delete("m")
+    assert cluster.merge(other) == []
