@@ -69,14 +69,17 @@ class ReplicaCounter:
         self._satisfying_by_host = Counter[str]()  # Only the replicas that satisfy the command.
         self._by_host = Counter[str]()
         self._by_node = Counter[str]()
+        model_id = (command.adapter or command.model_card).model_id
+        declaration = state.declarations.get(model_id)
+        obsolete_ids = declaration.rollout.obsolete_ids if declaration else ()  # These may differ only in weights.
         for instance in state.instances.values():
-            if instance.served_card.model_id != (command.adapter or command.model_card).model_id:
+            if instance.served_card.model_id != model_id:
                 continue
             if is_draining(state, instance) or has_failed_permanently(state, instance):
                 continue
             host_ids = {ledger.host_id(node_id) for node_id in instance.node_ids if node_id in state.nodes}
             has_same_context = command.is_default_context or command.context_tokens in (None, instance.context_tokens)
-            if has_same_context and satisfies_command(instance, command):
+            if has_same_context and satisfies_command(instance, command) and instance.placement_id not in obsolete_ids:
                 self._satisfying_by_host.update(host_ids)
             self._by_host.update(host_ids)
             self._by_node.update(instance.node_ids)

@@ -203,6 +203,17 @@ def test_changed_weights_are_rolled_out():
     assert [each.model_card.digest for each in cluster.state.instances.values()] == ["2" * 64]
 
 
+@pytest.mark.parametrize("nodes", [{"a": 9}, {"a": 9, "b": 9}])
+def test_old_weights_serve_until_the_new_ones_do_if_both_fit(nodes):
+    cluster = Cluster(**nodes)
+    cluster.settle(table(128, 2))
+    cluster.digests["m"] = "2" * 64
+    assert not any("make room" in why for _, why in cluster.changes(table(128, 2)))
+    cluster.apply(table(128, 2))
+    assert sorted(each.endswith("?") for each in cluster.step()) == [False, False, True, True]
+    assert {each[-1] for each in cluster.settle()} == set(nodes)
+
+
 @pytest.mark.parametrize("text", [table(256), table(128)], ids=["replaced", "scaled-down"])
 def test_replica_that_idles_out_before_the_old_one_has_drained_stays_saved(text):
     cluster = Cluster(a=3)
