@@ -127,6 +127,7 @@ def test_findings_page_lists_every_finding_kind():
         "failing_runner",
         "no_progress",
         "diverged",
+        "spliced",
         "unreported",
     }
     assert set(re.findall(r'^\.BR ([a-z_]+) " \*"$', text, re.MULTILINE)) == PERMANENT_KINDS

@@ -36,8 +36,11 @@ Reports each instance as created, changed, unchanged or deleted. Applying the sa
 concurrent runs converge on it.
 
 The file is TOML with one table per model, such as [models.smollm2]. Its keys are replicas (default 1), unloaded (how
-many of them wait for a request) and these exo place options: {", ".join(FILE_OPTIONS)}. A table [[adopted]] has the
-arguments of exo adopt: {", ".join(ADOPTED_KEY_TYPES)}. --export prints the cluster as such a file, without keys.
+many of them wait for a request) and these exo place options:
+{", ".join(FILE_OPTIONS)}.
+
+A table [[adopted]] has the arguments of exo adopt: {", ".join(ADOPTED_KEY_TYPES)}.
+--export prints the cluster as such a file, without keys.
 
 The whole file is planned first. If it does not fit, nothing changes and the exit code is 9, also with --dry-run.
 Otherwise the cluster rolls it out by itself, and this command only watches. An old instance is drained once the new

@@ -37,6 +37,7 @@ def test_an_option_is_named_in_few_files():
     choosers += ("rpc/recommendations.py", "batch/replicas.py")
     # These tell by the value whether two caches, answers or replicas are interchangeable.
     comparers = ("scheduler/model_specs.py", "scheduler/transfers.py", "rpc/weights.py", "batch/requests.py")
+    comparers += ("scheduler/spec_differences.py",)
     others = [path for path in files if not any(map(path.match, choosers + comparers))]
     assert 0 < sum("kv_bits" in path.read_text("utf-8") for path in others) <= 10
 

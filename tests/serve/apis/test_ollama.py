@@ -131,9 +131,9 @@ async def test_dropped_turns_get_a_notice_that_the_model_never_sees(fake, api, s
     assert get_prompt() == ["b", "Monthly.", "c"]
 
     fake.methods["chat"] = reply_with_events(TOOL_CALL_EVENT, outcome=CUT)
-    [refusal] = await post("/api/chat", messages=DIALOGUE)
-    assert "prompt is too long" in refusal["error"]
-    assert "tool_calls" not in json.dumps(refusal)
+    lines = await post("/api/chat", messages=DIALOGUE)  # An empty keep-alive line may come first.
+    assert "prompt is too long" in lines[-1]["error"]
+    assert "tool_calls" not in json.dumps(lines)
 
 
 @pytest.mark.parametrize(

@@ -177,5 +177,5 @@ async def test_planning_does_not_block_the_event_loop(monkeypatch, tmp_path):
 def test_placement_says_why_prefixes_are_not_saved(saving, engine, reason):
     instance = make_instance("i", "ab", engine=engine)
     nodes = {name: make_node_facts(name, saves_prefixes=name in saving) for name in "abc"}
-    item = instances._describe_instance(make_state(nodes=nodes, instances=[instance]), instance)
+    item = instances.describe_instance(make_state(nodes=nodes, instances=[instance]), instance)
     assert item.get("prefix_warning", "").partition("--save-prefixes ")[2] == reason
