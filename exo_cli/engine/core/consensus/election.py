@@ -1,6 +1,6 @@
 """Master election and split-brain resolution.
 
-Elections follow Raft: one vote per term, persisted before it is sent, and only for a log at least as up to date as the
+Elections follow Raft: one vote per round, persisted before it is sent, and only for a log at least as up to date as the
 voter's. Pre-vote keeps a partitioned node from disrupting the cluster when it returns.
 
 For a leadership transfer, the log names a `successor`, which campaigns immediately. Voters whose logs name the same
@@ -296,8 +296,8 @@ class Election:
         if not self._context.state.is_majority(campaign.votes):
             return
         self._current_campaign = None
-        if campaign.term <= self._context.log.term:
-            return  # another node already started this term or a later one
+        if campaign.term < next_term(self._context.log.term):
+            return  # another node already won this round or a later one
         if campaign.pre_vote:
             self._campaign(now, effects, pre_vote=False)
         else:

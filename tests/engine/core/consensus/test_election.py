@@ -136,6 +136,15 @@ def test_late_pre_vote_response_does_not_count_as_vote():
     assert not node.replica.is_master
 
 
+def test_late_pre_vote_does_not_depose_the_winner_of_its_round():
+    node = make_voter()
+    node.replica.context.nonce = 9
+    node.tick()
+    node.replica.context.log.term = nth_term(4) + 5  # It has followed a master whose nonce is lower.
+    assert get_vote_requests(grant_vote(node, "b")) == []
+    assert node.replica.election.last_vote == Vote()
+
+
 def test_isolated_node_becomes_master_in_new_epoch():
     node = make_voter()
     while not node.replica.is_master and node.seconds < 60:
