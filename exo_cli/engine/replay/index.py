@@ -2,6 +2,7 @@
 
 Every replay saves a checkpoint after each CHECKPOINT_BYTES that it reads. Its key is a digest of all the log's bytes up
 to that line. So it outlives appends and the compression of a segment, but no repair, restore or damage before it.
+The digest also covers the source of `core`, because builds with one version number can fold a log differently.
 """
 
 import hashlib
@@ -25,8 +26,7 @@ from exo_cli.engine.log.reader import ScanItem, ScannedLine, ScanPosition, read_
 from exo_cli.engine.replay.source import LogSource, SkipPolicy
 from exo_cli.engine.system.filesystem.files import open_private
 
-# Increment whenever a checkpoint's content changes: the fold's metadata, or how incidents are tracked.
-VERSION = 18
+_CORE_DIRECTORY = Path(__file__).parent.parent / "core"
 CHECKPOINT_BYTES = 4 << 20
 MAX_SIDECARS = 8
 _NAME_GLOB = "[0-9a-f]" * 32
@@ -45,10 +45,12 @@ class Boundary(NamedTuple):
 
 def iter_boundaries(files: Iterable[Path]) -> Iterator[Boundary]:
     """Yield a boundary after about every CHECKPOINT_BYTES of a log's content, as far as the log is readable."""
-    digest = hashlib.sha256(f"{VERSION} {__version__}".encode())
+    digest = hashlib.sha256(__version__.encode())
     position = 0
     pending_bytes = 0
     with suppress(ExoError, OSError):  # The replay reports the damage, if it gets that far.
+        for module in sorted(_CORE_DIRECTORY.rglob("*.py")):
+            digest.update(module.read_bytes())
         for path in files:
             offset = 0
             digest.update(b"\0")

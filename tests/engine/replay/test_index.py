@@ -152,6 +152,16 @@ def test_index_hides_no_change_of_the_log(log, cache, change):
     assert replay_or_error(log, cache) == replay_or_error(log, cache) == replay_or_error(log, None) != before
 
 
+def test_other_source_of_the_same_version_reads_the_whole_log(log, cache, lines_fed, tmp_path, monkeypatch):
+    core = shutil.copytree(index._CORE_DIRECTORY, tmp_path / "core", ignore=shutil.ignore_patterns("__pycache__"))
+    monkeypatch.setattr(index, "_CORE_DIRECTORY", core)
+    replay(str(log), cache=cache)
+    assert len(lines_fed) < MAX_RECORDS_PER_CHECKPOINT
+    (core / "reducer.py").write_text("")
+    replay(str(log), cache=cache)
+    assert len(lines_fed) > N_EVENTS
+
+
 def test_index_is_as_private_as_a_log(log, cache):
     assert [file.stat().st_mode & 0o777 for file in cache.iterdir()] == [0o600]
 

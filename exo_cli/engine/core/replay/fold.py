@@ -161,6 +161,7 @@ class LogFold:
 
     def checkpoint(self) -> dict[str, object]:
         """Return the progress that `resume` needs in addition to the state. It excludes the checker and incidents."""
+        detector = self._window_detector
         return {
             "format": self.format,
             "events": self.events,
@@ -170,6 +171,8 @@ class LogFold:
             "is_whole": self._is_gap_free,
             "timed": self.timed,
             "is_window": self.is_window,
+            "view_start": self._view_start,
+            "known_ids": None if detector is None else sorted(detector.known_ids),
             "last_at": format_rfc3339(self.last_at),
             "findings": [finding.to_dict() for finding in self.findings.sorted_by_index()],
             "left_out": self.findings.n_omitted,
@@ -190,6 +193,10 @@ class LogFold:
         self._is_gap_free = checkpoint["is_whole"]
         self.timed = checkpoint["timed"]
         self.is_window = checkpoint["is_window"]
+        self._view_start = checkpoint["view_start"]
+        if checkpoint["known_ids"] is not None:
+            self._window_detector = WindowDetector(state)
+            self._window_detector.known_ids = set(checkpoint["known_ids"])
         self.last_at = datetime.fromisoformat(checkpoint["last_at"]) if checkpoint["last_at"] else None
         for finding in checkpoint["findings"]:
             self.findings.add(Finding(**finding))

@@ -36,13 +36,13 @@ class WindowDetector:
     """Detect an event that refers to a node, instance or runner that the log has not introduced."""
 
     def __init__(self, state: State) -> None:
-        self._known_ids = {*state.nodes, *state.instances, *state.past_instances, *state.runners}
+        self.known_ids = {*state.nodes, *state.instances, *state.past_instances, *state.runners}
         for instance in state.instances.values():
-            self._known_ids.update(instance.runner_ids)
+            self.known_ids.update(instance.runner_ids)
 
     def observe(self, event: Event) -> bool:
         """Return whether the next event shows that the log has lost its beginning."""
-        known_ids = self._known_ids
+        known_ids = self.known_ids
         match event:
             case NodeGatheredInfo():
                 known_ids.add(event.node_id)

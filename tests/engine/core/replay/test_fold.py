@@ -312,6 +312,25 @@ def test_resumed_fold_matches_full_fold(records, cut):
     assert second.incidents == full.incidents
 
 
+@pytest.mark.parametrize(
+    "lines",
+    [
+        [make_header(), RECORDS[0], *RECORDS[2:]],
+        [make_header(timed=False), *RECORDS, make_record(EVENTS[-1], 7)],
+        [make_header(timed=False), *RECORDS, make_record(InstanceDeleted(instance_id="unseen"), 7)],
+    ],
+    ids=["gap", "whole upstream log", "upstream window"],
+)
+def test_checkpoint_remembers_what_is_in_view(lines):
+    full = fold_lines(*lines, check=False)
+    for cut in range(1, len(lines)):
+        first, second = fold_lines(*lines[:cut], check=False), LogFold()
+        second.resume(load(first.state.dump()), first.checkpoint(), IncidentTracker.load(first.incidents.dump()))
+        for line in lines[cut:]:
+            second.feed(line)
+        assert (second.result(), second.is_view_partial) == (full.result(), full.is_view_partial), cut
+
+
 @pytest.mark.long
 @settings(max_examples=50, deadline=None, database=None)
 @given(LOGS)
