@@ -92,7 +92,8 @@ def _is_cut(state: State, instance) -> bool:
     }
     dialers = instance.node_ids[:1] * len(instance.shards) if instance.uses_rpc else None
     for shard in instance.shards:
-        endpoint = state.runners[shard.runner_id].ring_endpoint or ""
+        runner = state.runners.get(shard.runner_id)  # A process can be ready before the log knows of it.
+        endpoint = (runner and runner.ring_endpoint) or ""
         if ((dialers or instance.node_ids)[shard.rank - 1], shard.node_id, endpoint.rpartition(":")[0]) in lost:
             return True
     return False

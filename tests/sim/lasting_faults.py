@@ -3,11 +3,13 @@
 from collections import Counter
 from collections.abc import Sequence
 
+from exo_cli.engine.core.desired_state import PAUSE_SECONDS
 from exo_cli.engine.core.events import By, NodeTimedOut, Record
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.link_json import link_problem_items
 from exo_cli.engine.core.protocol.log_format import decode_line
+from exo_cli.engine.core.scheduler.decider import orphan_cleanup_commands
 from exo_cli.engine.core.state import is_serving
 from tests.sim.hardware import find_card
 from tests.sim.impairments import IMPAIRMENTS, set_impairment
@@ -101,10 +103,20 @@ class LastingFaults:
                 return f"member {name} is in another term"
         return "" if all(is_serving(state, item) for item in state.instances.values()) else "a model is not serving"
 
+    def _has_running_timer(self) -> bool:
+        """Return whether a master is waiting to clean up an orphan, or to end the pause of a lost instance."""
+        for node in self.nodes:
+            state = node.replica.state
+            has_pause = any(pending.is_paused for pending in state.pending_placements.values())
+            if node.is_alive and node.replica.is_master and (has_pause or any(orphan_cleanup_commands(state))):
+                return True
+        return False
+
     def check_steady(self) -> None:
         """Check that the log has stopped growing, and that no master has removed a node repeatedly."""
         n_lines = len(self.world.log_lines)
         n_answers = len(self.clients.results)
+        had_timer = self._has_running_timer()
         self.run(STEADY_SECONDS)
         if len(self.clients.results) > n_answers:  # A client has only now found a master, so its model loads first.
             self.run(SETTLE_SECONDS)
@@ -112,6 +124,10 @@ class LastingFaults:
             self.run(STEADY_SECONDS)
         if any(kind == "packet_loss" for _, kind in self.faults):
             return
+        if had_timer and len(self.world.log_lines) > n_lines:  # Let every such timer expire, and measure again.
+            self.run(int(PAUSE_SECONDS) + SETTLE_SECONDS)
+            n_lines = len(self.world.log_lines)
+            self.run(STEADY_SECONDS)
         if grown := len(self.world.log_lines) - n_lines:
             self.world.fail(f"the log grew by {grown} records while the faults were steady")
         removals = Counter(event.node_id for event in self.list_events() if isinstance(event, NodeTimedOut))

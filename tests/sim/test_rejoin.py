@@ -8,7 +8,7 @@ from exo_cli.engine.core.consensus.terms import N_NONCES
 from exo_cli.engine.core.protocol.commands import PromoteNode
 from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.scheduler.reconciler import Reconciler
-from tests.sim.invariants import check_all
+from tests.sim.invariants import check_all, check_no_stale_state
 from tests.sim.links import Links
 from tests.sim.node import SimNode
 from tests.sim.scenario import make_world
@@ -173,6 +173,8 @@ def test_runner_restarted_under_a_lone_master_is_reported_again(monkeypatch, cra
         monkeypatch.setattr(Reconciler, "list_differences", lambda *_: [])
     world.run(60.0)
     with nullcontext() if reports_again else pytest.raises(InvariantViolationError, match="is Ready, but the state"):
+        check_no_stale_state(world)
+    if reports_again:
         check_all(world, clients)
 
 
@@ -199,6 +201,8 @@ def test_runner_that_started_under_a_lone_master_is_reported(monkeypatch, report
         monkeypatch.setattr(Reconciler, "list_differences", lambda *_: [])
     world.run(50.0)
     with nullcontext() if reports_missing else pytest.raises(InvariantViolationError, match="but the state has None"):
+        check_no_stale_state(world)
+    if reports_missing:
         check_all(world, clients)
 
 

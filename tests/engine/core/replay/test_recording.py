@@ -6,7 +6,7 @@ from inspect import signature
 from typing import Any, get_args, get_origin, get_type_hints
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel
 
@@ -146,7 +146,9 @@ def test_input_round_trips(kind, examples):
 @pytest.mark.parametrize("kind", list_effect_types(), ids=lambda kind: kind.__name__)
 @pytest.mark.parametrize("examples", sample([10, 25], 10, rest=pytest.mark.explore))
 def test_effects_serialize_to_equal_json_only_if_equal(kind, examples):
-    @settings(max_examples=examples, deadline=None, database=None)
+    unchecked = [HealthCheck.too_slow, HealthCheck.large_base_example]  # The simplest record holds an instance.
+
+    @settings(max_examples=examples, deadline=None, database=None, suppress_health_check=unchecked)
     @given(build_dataclass_strategy(kind), build_dataclass_strategy(kind))
     def check(left, right):
         handle_ids = ReplyHandleIds()
