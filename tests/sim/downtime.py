@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 _ANSWERING = {"Ready", "Running"}
+_REPORT_SECONDS = 1.0
+"""How long after a record a node may take to report what follows from it, such as the runner of a resumed instance."""
 
 
 class DowntimeRecord:
@@ -28,16 +30,20 @@ class DowntimeRecord:
         self.world = world
         self.by_nodes: dict[tuple[int, int], set[str]] = {}
         self.by_processes: dict[tuple[int, int], set[str]] = {}
+        self._applied_at = 0.0
 
     def observe(self, state: State) -> None:
         """Note the position that a node has just applied."""
         position = state.index, state.term
+        self._applied_at = self.world.now
         if position not in self.by_nodes:
             ready = {key for key, runner in state.runners.items() if runner.status.type[len("Runner") :] in _ANSWERING}
             self.by_nodes[position] = _find_down_models(state, ready)
 
     def observe_processes(self) -> None:
         """Note which models have no replica whose processes all work, if the log is up to date with them."""
+        if self.world.now - self._applied_at < _REPORT_SECONDS:
+            return
         running = [node for node in self.world.nodes.values() if node.is_alive]
         if not all(_is_settled(node, running) for node in running):
             return
