@@ -12,7 +12,7 @@ from pydantic import Field
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance, RequestedStrategy, ResolvedOptions
-from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none, omitted_if_unset
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 
 MAX_ANCESTORS = 16
@@ -70,8 +70,8 @@ class Rollout(FrozenModel):
     obsolete_ids: tuple[Identifier, ...] = omitted_if_unset(())
     bridge_id: Identifier | None = omitted_if_unset(None)
     displaced: tuple[Instance, ...] = omitted_if_unset(())
-    obstacle: str | None = omitted_if_unset(None)
-    error_message: str | None = omitted_if_unset(None)
+    obstacle: str | None = Field(default=None, exclude_if=is_none)
+    error_message: str | None = Field(default=None, exclude_if=is_none)
 
     @property
     def wanted_ids(self) -> tuple[str, ...]:

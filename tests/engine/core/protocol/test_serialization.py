@@ -44,7 +44,7 @@ from exo_cli.engine.core.protocol.messages import (
     encode_envelope,
 )
 from exo_cli.engine.core.strategies import STRATEGIES
-from tests.support.builders import INVALID_MODEL_NAMES, make_download, make_instance, make_place_command
+from tests.support.builders import INVALID_MODEL_NAMES, make_card, make_download, make_instance, make_place_command
 
 IDS = st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,20}", fullmatch=True)
 MODEL_NAMES = st.sampled_from(["smollm2", "org/name", "org/name@main"])
@@ -163,6 +163,10 @@ def build_model_strategy(model: type[BaseModel]) -> st.SearchStrategy[Any]:
         fields["processors"] = fields["processors"].map(lambda processors: processors[:1])
         fields["bytes_per_second"] = st.tuples(st.integers(1, 2**53))
         fields["prefill_weights_per_second"] = fields["prefill_weights_per_second"].map(lambda rates: rates[:1])
+    if model.__name__ == "ModelSpec":  # Beside an instance's cards, drawn ones would make an example too large.
+        fields["model_card"] = st.just(make_card())
+        fields["adapter"] = st.sampled_from([None, make_card()])
+        fields["draft"] = st.sampled_from([None, "lookup", make_card()])
     return st.fixed_dictionaries(fields).map(lambda data: model(**data))
 
 
