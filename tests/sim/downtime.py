@@ -30,6 +30,7 @@ class DowntimeRecord:
         self.world = world
         self.by_nodes: dict[tuple[int, int], set[str]] = {}
         self.by_processes: dict[tuple[int, int], set[str]] = {}
+        self.are_reports_faulty = False  # The log then differs from the processes on purpose.
         self._applied_at = 0.0
 
     def observe(self, state: State) -> None:
@@ -42,7 +43,7 @@ class DowntimeRecord:
 
     def observe_processes(self) -> None:
         """Note which models have no replica whose processes all work, if the log is up to date with them."""
-        if self.world.now - self._applied_at < _REPORT_SECONDS:
+        if self.are_reports_faulty or self.world.now - self._applied_at < _REPORT_SECONDS:
             return
         running = [node for node in self.world.nodes.values() if node.is_alive]
         if not all(_is_settled(node, running) for node in running):

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.long
 @pytest.mark.parametrize("name", ["n0", "n1"])
 def test_wrong_report_is_corrected(monkeypatch, name):
     cluster = Cluster(2)
+    cluster.world.downtime.are_reports_faulty = True
     instance_id, node = cluster.place(nodes=(name,)), cluster.world.nodes[name]
     [process] = node.executor.processes.values()
 
@@ -54,6 +55,7 @@ def test_model_starts_and_recovers_although_every_report_is_lost_once(monkeypatc
         return decide(self, submission, *args)
 
     cluster = Cluster(2)
+    cluster.world.downtime.are_reports_faulty = True
     monkeypatch.setattr(MasterRole, "_run_decider", acknowledge_without_logging)
     cluster.place(min_nodes=min_nodes)
     [instance] = cluster.settle()
