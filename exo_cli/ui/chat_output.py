@@ -96,7 +96,8 @@ class AnswerWriter:
             self._in_reasoning = True
             self._write_dimmed(sanitize(piece, PROSE_CONTROLS))
         elif self.form is AnswerFormat.JSONL:
-            self._write_chunk({"role": "assistant", "reasoning_content": piece}, {"finish_reason": None}, logprobs)
+            delta = {"role": "assistant", "reasoning_content": piece, "reasoning": piece}
+            self._write_chunk(delta, {"finish_reason": None}, logprobs)
 
     def write_tool_call(self, event: rpc.GenerationEvent) -> None:
         self._end_reasoning()

@@ -40,6 +40,7 @@ from exo_serve.streaming import (
 from exo_serve.validation import GenerationRequest, Limit, Seed, chat_params, drop_none, field_error, image_params
 
 DONE = b"data: [DONE]\n\n"
+_REASONING_FIELDS = ("reasoning_content", "reasoning")  # Servers differ in the name, and some clients know only one.
 _ERROR_TYPES = {401: "authentication_error", 403: "permission_error", 404: "not_found_error", 429: "rate_limit_error"}
 # Maps our error codes to those that OpenAI clients check for.
 _ERROR_CODES = {
@@ -163,7 +164,7 @@ class ChatSerializer(_ChoicesSerializer):
             case "call_start" | "arguments" | "call":
                 delta: JsonObject = {"tool_calls": [self._format_call_delta(piece.choice, piece.event)]}
             case "reasoning":
-                delta = {"reasoning_content": piece.event["text"]}
+                delta = dict.fromkeys(_REASONING_FIELDS, piece.event["text"])
             case _:
                 delta = {"content": piece.event["text"]}
         return self._encode_chunk(piece.choice, delta, None, piece.event.get("logprobs"))
@@ -237,7 +238,9 @@ def _format_message(pieces: Sequence[ChoiceDelta], choice: int, custom_tools: se
     reasoning = join_delta_text(pieces, choice, "reasoning")
     has_only_calls = bool(calls) and not text
     message = {"role": "assistant", "content": None if has_only_calls else text, "refusal": None}
-    return message | drop_none(reasoning_content=reasoning or None, tool_calls=calls or None)
+    if reasoning:
+        message |= dict.fromkeys(_REASONING_FIELDS, reasoning)
+    return message | drop_none(tool_calls=calls or None)
 
 
 def _format_tool_call(event: rpc.GenerationEvent, custom_tools: set[str]) -> JsonObject:

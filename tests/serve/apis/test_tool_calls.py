@@ -42,6 +42,7 @@ async def test_chat_tool_call_round_trips(node, api):
         "content": "Let me see",
         "refusal": None,
         "reasoning_content": "so",
+        "reasoning": "so",
         "tool_calls": [tool_call],
     }
     request = fake.requests[0]["params"]
@@ -76,7 +77,8 @@ async def test_streamed_tool_calls_are_indexed(node, api):
         )
     )
     choices = [event["choices"][0] for event in (await api.chat(stream=True, tools=[FUNCTION])).events]
-    assert [choice["delta"].get("reasoning_content") for choice in choices[:2]] == [None, "so"]
+    for field in ("reasoning_content", "reasoning"):
+        assert [choice["delta"].get(field) for choice in choices[:2]] == [None, "so"]
     calls = [call for choice in choices for call in choice["delta"].get("tool_calls", ())]
     assert [(call["index"], call["id"]) for call in calls] == [(0, "c1"), (1, "c2")]
     assert choices[-1]["finish_reason"] == "tool_calls"
