@@ -29,7 +29,7 @@ ResponseFormat = Annotated[
     Literal["json"] | None, typer.Option("--format", help="Constrain the response to a JSON object.")
 ]
 ReasoningEffort = Annotated[
-    Literal["low", "medium", "high"] | None,
+    Literal["low", "medium", "high", "xhigh", "max"] | None,
     typer.Option(help="Reasoning effort, for models that have such levels.", show_default="the model's"),
 ]
 LogitBias = Annotated[

@@ -265,6 +265,13 @@ def test_show_says_where_each_sampling_default_comes_from(exo, home):
         assert "QwenLM/Qwen3" in rows["maker_source"]
 
 
+def test_show_names_the_default_effort(exo, home):
+    config = json.dumps(load_catalog()["qwen3-0.6b"].config).encode()
+    write_stub_model(home / "models/acme--Qwen3.8-27B-6bit", **{"config.json": config})
+    rows = dict(line.split(maxsplit=1) for line in exo("show", "acme/Qwen3.8-27B-6bit").out.splitlines())
+    assert rows["default_effort"] == "medium"
+
+
 @pytest.mark.parametrize(("name", "code"), [("gemma3:270m", 2), ("gemma3-270m", 3)])
 def test_unknown_size_lists_the_family_with_the_exit_code_of_0_3(exo, name, code):
     outcome = exo("models", "pull", name)

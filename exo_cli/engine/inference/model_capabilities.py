@@ -8,12 +8,14 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.model_files import load_optional_model_json
-from exo_cli.engine.inference.text.chat_template import is_valid_template
+from exo_cli.engine.inference.text.chat_template import ChatTemplate, is_valid_template
 from exo_cli.engine.inference.text.conversation import PROBE_QUESTION
 from exo_cli.engine.inference.text.infill import detect_infill_format
 from exo_cli.engine.inference.text.output_parser import detect_reasoning_markers
 from exo_cli.engine.inference.text.tokenizer import read_chat_templates, uses_deepseek_template
 from exo_cli.engine.store.sampling_defaults import find_sampling_defaults, parse_generation_config
+
+_PLACEHOLDER_TOKENS = {"bos_token": "", "eos_token": ""}
 
 
 def inspect_model(path: Path, model_id: str = "") -> rpc.ModelInfo:
@@ -48,12 +50,18 @@ def inspect_model(path: Path, model_id: str = "") -> rpc.ModelInfo:
     can_think = can_chat and reasoning_markers
     supported = {"completion": True, "tools": can_chat, "thinking": can_think, "insert": infill_format}
     sampling = defaults.resolve(ChatParams(messages=(PROBE_QUESTION,)), may_reason=bool(can_think))
-    return {
+    info: rpc.ModelInfo = {
         "capabilities": [name for name, is_supported in supported.items() if is_supported],
         "template": template,
         "license": license_text,
         "sampling": sampling.model_dump(mode="json", exclude_defaults=True),
     }
+    efforts = ChatTemplate(template, _PLACEHOLDER_TOKENS, default_effort=defaults.effort).efforts
+    if can_think and efforts.levels:
+        info["efforts"] = list(efforts.levels)
+        if efforts.default:
+            info["default_effort"] = efforts.default
+    return info
 
 
 def _create_token_lookup(folder: Path) -> Callable[[str], bool]:

@@ -1,12 +1,16 @@
 """A model's sampling defaults: those in its own files, then its maker's recommendations, then exo's.
 
+A file cannot tell modes apart, so values in it that only repeat the maker's general ones yield to those of each mode.
+
 `max_new_tokens` and `max_length` are ignored, because they would truncate responses that the client did not limit.
 
 Each row of `maker_sampling.json` has patterns for catalog names, the maker's document (`source`), where that was read
-if at second hand (`via`), and settings by mode. A missing mode has the settings of the one before it.
+if at second hand (`via`), and settings by mode. A missing mode has the settings of the one before it. `effort` is the
+default reasoning level, which is exo's choice.
 """
 
 import json
+import math
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -30,15 +34,16 @@ _NO_PENALTIES = {"presence_penalty": None, "repetition_penalty": None}
 
 @dataclass(frozen=True, slots=True)
 class SamplingDefaults:
-    """The settings in a model's files, and those that its maker recommends for each mode."""
+    """The settings in a model's files, those that its maker recommends for each mode, and its reasoning level."""
 
     repository: Sampling = field(default_factory=Sampling)
     maker: Mapping[str, Sampling] = field(default_factory=dict)
     maker_source: str | None = None
+    effort: str | None = None
 
     def resolve(self, params: ChatParams, *, may_reason: bool) -> Sampling:
         """Return a request's sampling settings with every default filled in."""
-        sampling = params.sampling.with_defaults(self.repository)
+        sampling = params.sampling.with_defaults(self.repository if params.raw else self._get_own_settings())
         if not params.raw:
             mode = "chat"
             if may_reason and params.think is not False:
@@ -50,6 +55,18 @@ class SamplingDefaults:
                 recommended = recommended.model_copy(update=_NO_PENALTIES)
             sampling = sampling.with_defaults(recommended)
         return sampling.with_defaults(DEFAULT_SAMPLING)
+
+    def _get_own_settings(self) -> Sampling:
+        """Return the repository's settings, without those that the maker gives by mode if they add nothing."""
+        if all(settings == self.maker["chat"] for settings in self.maker.values()):
+            return self.repository
+        values = self.repository.model_dump(exclude_none=True)
+        for mode in ("chat", "reasoning"):
+            general = self.maker[mode].model_dump(exclude_none=True)
+            shared = values.keys() & general.keys()
+            if all(math.isclose(values[name], general[name], rel_tol=1e-6) for name in shared):  # GGUF has float32.
+                return self.repository.model_copy(update=dict.fromkeys(shared))
+        return self.repository
 
     def _recommend(self, mode: str, chosen: Sampling) -> Sampling:
         """Return the maker's settings that suit those already `chosen`."""
@@ -64,9 +81,10 @@ class SamplingDefaults:
     def describe(self, preset: Sampling) -> dict[str, dict[str, str | float]]:
         """Return each setting's `source`, and its value in each mode."""
         settings: dict[str, dict[str, str | float]] = {}
+        repository = self._get_own_settings()
         for mode in MODES:
-            recommended = self._recommend(mode, preset.with_defaults(self.repository))
-            layers = {"exo": DEFAULT_SAMPLING, "maker": recommended, "repository": self.repository, "preset": preset}
+            recommended = self._recommend(mode, preset.with_defaults(repository))
+            layers = {"exo": DEFAULT_SAMPLING, "maker": recommended, "repository": repository, "preset": preset}
             for source, sampling in layers.items():
                 for name, value in sampling.model_dump(exclude_none=True).items():
                     settings.setdefault(name, {}).update({"source": source, mode: value})
@@ -82,7 +100,8 @@ def find_sampling_defaults(model_id: str, repository: Sampling) -> SamplingDefau
             row.setdefault("reasoning", row["chat"])
             row.setdefault("agent", row["reasoning"])
             source = f"{row['source']}, via {row['via']}" if "via" in row else row["source"]
-            return SamplingDefaults(repository, {mode: Sampling(**row[mode]) for mode in MODES}, source)
+            maker = {mode: Sampling(**row[mode]) for mode in MODES}
+            return SamplingDefaults(repository, maker, source, row.get("effort"))
     return SamplingDefaults(repository)
 
 

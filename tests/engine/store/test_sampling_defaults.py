@@ -12,6 +12,8 @@ from exo_cli.engine.store.catalogue import load_builtin_catalog
 from exo_cli.engine.store.sampling_defaults import MODES, find_sampling_defaults
 from tests.support.conversations import TOOL, make_conversation
 
+GENERAL = {"temperature": 1.0, "top_p": 0.949999988079071, "top_k": 20}  # As a GGUF file stores them.
+
 
 def test_each_row_reaches_its_models_and_sets_the_same_values_in_every_mode():
     catalog = load_builtin_catalog()
@@ -55,6 +57,10 @@ def test_a_model_is_known_in_any_format_but_a_derived_one_is_not(model_id, is_kn
         ({"sampling": {"repetition_penalty": 1.1}}, {}, False, (0.7, 0.8, 0)),
         ({"sampling": {"frequency_penalty": 0}}, {"repetition_penalty": 1}, False, (0.7, 0.8, 1.5)),
         ({"raw": True}, {}, False, (0.7, 1, 0)),
+        ({"tools": (TOOL,)}, GENERAL, True, (0.6, 0.95, 0)),
+        ({}, GENERAL, False, (0.7, 0.8, 1.5)),
+        ({"raw": True}, GENERAL, False, (1.0, GENERAL["top_p"], 0)),
+        ({}, GENERAL | {"top_k": 40}, False, (1.0, GENERAL["top_p"], 1.5)),
     ],
 )
 def test_the_maker_fills_in_what_the_request_and_the_repository_leave_unset(fields, repository, may_reason, expected):

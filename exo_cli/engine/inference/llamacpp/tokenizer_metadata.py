@@ -65,7 +65,8 @@ class TokenizerMetadata:
         tool_template = _get_string(metadata, "tokenizer.chat_template.tool_use")
         self.reasoning_markers = detect_reasoning_markers(has_token, template_source)
         self.infill_format = detect_infill_format(has_token)
-        self.template = ChatTemplate(template_source, variables, tool_template)
+        effort = self.sampling_defaults.effort
+        self.template = ChatTemplate(template_source, variables, tool_template, default_effort=effort)
         if metadata.get("general.architecture") == "deepseek32" and not self.template.source:
             self.template = create_deepseek_template()  # DeepSeek V3.2 was published without a chat template.
         self.control_tokens = _build_control_tokens(tokens, token_types, variables, template_source + tool_template)

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, ClassVar, NoReturn
 
 import jinja2
@@ -25,8 +25,9 @@ from exo_cli.engine.core.lib.json_values import SURROGATE_ESCAPE, replace_lone_s
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.text.conversation import normalize_conversation
+from exo_cli.engine.inference.text.conversation import PROBE_QUESTION, normalize_conversation
 from exo_cli.engine.inference.text.image_markers import with_image_parts
+from exo_cli.engine.inference.text.reasoning_effort import ReasoningLevels
 from exo_cli.engine.inference.text.tool_parser import CALL_ID_LENGTH, derive_call_id, to_openai_tools
 
 THINKING_VARIABLES = ("enable_thinking", "thinking")
@@ -57,6 +58,7 @@ class ChatTemplate:
         variables: Mapping[str, object],
         tool_source: str = "",
         override: RenderFunction | None = None,
+        default_effort: str | None = None,
     ) -> None:
         """Use `tool_source` for requests with tools. `override` replaces Jinja if the template is Python code."""
         self.source = source or tool_source
@@ -64,7 +66,29 @@ class ChatTemplate:
         self._variables = dict(variables)
         self._override = override
         self.is_python = override is not None
+        self._default_effort = default_effort
         self._compiled: dict[str, RenderFunction] = {}
+
+    def with_default_effort(self, level: str | None) -> "ChatTemplate":
+        """Return a template that reasons at `level` unless a request names another."""
+        return ChatTemplate(self.source, self._variables, self.tool_source, self._override, level)
+
+    @cached_property
+    def efforts(self) -> ReasoningLevels:
+        """The template's reasoning levels."""
+        return ReasoningLevels(self._render_effort_probe, self.source, self._default_effort)
+
+    def _render_effort_probe(self, level: str | None) -> str | None:
+        if not self.is_python and "reasoning_effort" not in self.source:
+            return None
+        variables = {**self._variables, "tools": None, "add_generation_prompt": True}
+        variables |= dict.fromkeys(THINKING_VARIABLES, True)
+        if level is not None:
+            variables["reasoning_effort"] = level
+        try:
+            return _render_turns(self._override or self._get_compiled(self.source), variables, [PROBE_QUESTION])
+        except EngineError:
+            return None
 
     def render(
         self,
@@ -99,9 +123,9 @@ class ChatTemplate:
         if prefill:  # Mark where the prefill ends, to cut off what the template writes after it.
             turns[-1] = turns[-1].model_copy(update={"content": f"{turns[-1].content}{_PREFILL_END} "})
         text = None
-        if reasoning_effort is not None:
-            with suppress(EngineError):  # Each template has its own levels, and clients send one regardless.
-                text = render_turns(turns, reasoning_effort=reasoning_effort)
+        if level := self.efforts.choose(reasoning_effort, think):
+            with suppress(EngineError):  # A template may reject a level beside other options, such as no reasoning.
+                text = render_turns(turns, reasoning_effort=level)
         if text is None:
             text = render_turns(turns)
         return _truncate_after_prefill(text) if prefill else text

@@ -264,6 +264,7 @@ class OutputParser:
         self._end_marker = self._unwritten_conclusion = ""
         self._is_over_reasoning_budget = self._is_budget_automatic = self._was_reasoning_cut = False
         self._explain_missing_reasoning: Callable[[], str | None] = lambda: None  # This supplies `warning`.
+        self.effort_warning: str | None = None  # The `warning` if the model reasons at a level other than requested.
 
         # The progress of the response.
         self.is_finished = False  # The parser itself has ended the response, for example at a stop string.
@@ -328,7 +329,7 @@ class OutputParser:
             return REASONING_CUT_WARNING
         if self._issues["unfinished_reasoning"] and not self._was_truncated:
             return "the model stopped inside its reasoning, without an answer"
-        return None if self.reasoning_tokens else self._explain_missing_reasoning()
+        return self.effort_warning if self.reasoning_tokens else self._explain_missing_reasoning()
 
     @property
     def constraint(self) -> Constraint | None:

@@ -90,6 +90,8 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     if params.think and not params.count_only:
         build_warning = partial(explain_missing_reasoning, escaped_params, markers, render, has_prefill=has_prefill)
         parser.expect_reasoning(build_warning)
+    if "reasoning_effort" not in (params.template_kwargs or {}):  # That variable reaches the template unchanged.
+        parser.effort_warning = formats.template.efforts.explain(params.reasoning_effort)
     return Prompt(text + prompt_suffix, continues_text=has_prefill), parser
 
 

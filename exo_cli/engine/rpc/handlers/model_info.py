@@ -114,9 +114,11 @@ class ModelInfoHandlers:
             response = await call_peer(self._node, peer_address(self._node, node_id), request)
             match cast("object", response):
                 case {"item": {"capabilities": list(names), **rest}}:
-                    types = {"template": str, "license": str, "sampling": dict}
+                    types = {"template": str, "license": str, "sampling": dict, "default_effort": str}
                     fields = {key: rest[key] for key, kind in types.items() if isinstance(rest.get(key), kind)}
                     fields["capabilities"] = [name for name in names if isinstance(name, str)]
+                    if isinstance(efforts := rest.get("efforts"), list):
+                        fields["efforts"] = [level for level in efforts if isinstance(level, str)]
                     return cast("rpc.ModelInfo", fields)
                 case _:
                     pass

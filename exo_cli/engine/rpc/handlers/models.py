@@ -341,6 +341,8 @@ def _add_details(item: rpc.Model, path: Path) -> None:
     item["default_sampling"] = defaults.describe(preset=Sampling.model_validate(item.get("sampling") or {}))
     if defaults.maker_source:
         item["maker_source"] = defaults.maker_source
+    if defaults.effort:
+        item["default_effort"] = defaults.effort
 
 
 def make_progress_callback(emit: rpc.Emit[rpc.ProgressEvent], name: str, status: str) -> Callable[[int, int], None]:

@@ -144,7 +144,7 @@ def test_template_variables_are_passed_through(load):
     assert render(tokenizer, reasoning_effort="low") == "low|True"
     assert render(tokenizer, reasoning_effort="low", think=False) == "low|False"
     assert [render(tokenizer, reasoning_budget=budget) for budget in (0, 100)] == ["|", "|True"]
-    assert render(tokenizer, reasoning_effort="max") == "|True"
+    assert render(tokenizer, reasoning_effort="max") == "high|True"
     assert render(tokenizer, reasoning_effort="none") == "none|False"
     assert render(tokenizer, template_kwargs={"thinking": False}) == "|False"
     with pytest.raises(EngineError, match="cannot set 'chat_template'"):

@@ -632,6 +632,7 @@ class Model(ModelCopy, BaseModelName, total=False):
     Only `exo models show` has `architecture`, `quantization`, `context_length` (the longest context) and `parameters`,
     which is an estimate for safetensors. It also has `default_sampling`: each setting's `source` (preset, repository,
     maker or exo) and its value in the modes `chat`, `reasoning` and `agent`. `maker_source` cites the maker.
+    `default_effort` is the catalog's reasoning level for requests that name none.
     """
 
     architecture: str
@@ -640,6 +641,7 @@ class Model(ModelCopy, BaseModelName, total=False):
     context_length: int
     default_sampling: dict[str, dict[str, str | float]]
     maker_source: str
+    default_effort: str
     context_tokens: int | None
     sampling: JsonObject | None
     logit_bias: Sequence[tuple[int, float]] | None
@@ -731,6 +733,7 @@ class ModelInfo(Residency, total=False):
 
     A placed model adds its reserved memory, the part of that on GPUs, and the time at which it expires if idle.
     `pin` also covers a saved placement. `template`, `license` and the default `sampling` come from the model's files.
+    `efforts` are its reasoning levels, fastest first, and `default_effort` serves requests that name none.
     """
 
     format: str
@@ -738,6 +741,8 @@ class ModelInfo(Residency, total=False):
     template: str
     license: str
     sampling: JsonObject
+    efforts: list[str]
+    default_effort: str
     storage_bytes: int
     bits: int | None
     family: str

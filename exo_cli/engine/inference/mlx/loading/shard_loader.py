@@ -260,12 +260,13 @@ class ShardLoader:
         runner, profiler = self._create_model_runner(mtp)
         runner.rank_cache.files = self._open_cache_files()
         sampling_defaults = find_sampling_defaults(config.instance.model_card.model_id, folder.sampling)
+        template = self._tokenizer.template.with_default_effort(sampling_defaults.effort)
         cache_format = describe_format(self._compute_mode)
         if self._is_gguf and not self._can_run_raw_gguf:
             cache_format += ", converted"
         return LeaderShard(
             model_runner=runner,
-            tokenizer=replace(self._tokenizer, sampling_defaults=sampling_defaults),
+            tokenizer=replace(self._tokenizer, template=template, sampling_defaults=sampling_defaults),
             scheduler_config=self._create_scheduler_config(runner, speculation, vision),
             supports_batching=self._supports_batching,
             profiler=profiler,
