@@ -79,6 +79,8 @@ class Generation:
         self.request = request
         self.results = list[ChoiceResult]()
         """Results of the choices that have finished."""
+        self.task_ids = list[str]()
+        """The tasks that the node has started for the choices."""
         self.has_output = False
         """Whether any choice has produced output."""
         self._error: ExoError | None = None
@@ -146,6 +148,7 @@ class Generation:
                     continue
                 self._wait_reason = ""
                 if event.get("type") == "started":
+                    self.task_ids.append(event["task_id"])
                     load_seconds = load_seconds or self._last_event_at - sent_at  # It recurs after a migration.
                     continue
                 self.has_output = True

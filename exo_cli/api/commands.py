@@ -37,7 +37,7 @@ from exo_cli.engine.core.errors import (
 )
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.lib.units import format_count, format_elapsed, parse_duration
+from exo_cli.engine.core.lib.units import format_count, format_elapsed, format_latency, parse_duration
 from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
 from exo_cli.engine.core.limits import MAX_VALUES, REASONING_CUT_WARNING
 from exo_cli.engine.core.protocol import rpc
@@ -114,6 +114,7 @@ __all__ = [
     "find_context_length",
     "format_count",
     "format_elapsed",
+    "format_latency",
     "install_command",
     "is_loopback",
     "lock_target",

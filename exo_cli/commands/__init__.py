@@ -29,7 +29,7 @@ COMMANDS = (
     CommandEntry("engine", "Install llama.cpp for this machine's GPU", "exo_cli.commands.engine:app"),
     CommandEntry("chat", "Chat with a model", "exo_cli.commands.chat:app"),
     CommandEntry("history", "List, search, print and delete saved conversations", "exo_cli.commands.history:app"),
-    CommandEntry("launch", "Run a coding agent with a model on the cluster", "exo_serve.launch:app"),
+    CommandEntry("launch", "Run a coding agent or any program with a model", "exo_serve.launch:app"),
     CommandEntry("batch", "Answer a prompt for each row of a table or file", "exo_serve.batch:app"),
     CommandEntry("embed", "Compute text embeddings", "exo_cli.commands.embed:app"),
     CommandEntry("image", "Generate or edit images", "exo_cli.commands.image:app"),

@@ -132,6 +132,7 @@ EXAMPLES = {
     "launch": {
         "Choose a model, and run Claude Code on it": "exo launch claude",
         "Run Codex on a given model": "exo launch codex -m qwen3-4b",
+        "Run any program that uses the OpenAI, Anthropic or Ollama API": "exo launch -m qwen3-4b -- python app.py",
     },
     "batch": {
         "Answer each line of a file; run it again to resume": "exo batch questions.txt --out answers.csv -m qwen3-4b",

@@ -1,4 +1,4 @@
-"""`exo launch`: run an installed coding agent against a model on the cluster."""
+"""`exo launch`: run an installed coding agent, or any other program, against a model on the cluster."""
 
 import secrets
 import shlex
@@ -6,10 +6,11 @@ import shutil
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 from urllib.parse import urlsplit
 
 import typer
+from typer.core import TyperCommand
 
 from exo_cli.api import (
     Client,
@@ -27,6 +28,7 @@ from exo_cli.api import (
 )
 from exo_serve import DEFAULT_LISTEN, require_server_packages
 from exo_serve.launch.agents import AGENTS
+from exo_serve.launch.command import describe_command
 from exo_serve.launch.placement import ModelRequest, find_instances, get_kv_bits, no_model_error, prepare_instance
 from exo_serve.launch.script import format_script
 from exo_serve.launch.settings import LOOPBACK, AgentSettings, Backend
@@ -34,10 +36,20 @@ from exo_serve.launch.settings import LOOPBACK, AgentSettings, Backend
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
 
-@app.command()
+class _LaunchCommand(TyperCommand):
+    """Records how many words follow `--`, which the parser drops, in `ctx.meta["n_words_after_dashes"]`."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        ctx.meta["n_words_after_dashes"] = len(args) - args.index("--") - 1 if "--" in args else 0
+        return super().parse_args(ctx, args)
+
+
+@app.command(cls=_LaunchCommand)
 def launch(
     ctx: typer.Context,
-    agent: Annotated[str, typer.Argument(metavar="AGENT", help="claude, codex, opencode or aider.")],
+    agent: Annotated[
+        str, typer.Argument(metavar="AGENT", help="claude, codex, opencode or aider; or, after --, any program.")
+    ],
     arguments: Annotated[
         list[str] | None, typer.Argument(metavar="[-- ARG...]", help="Arguments for the agent.", show_default="none")
     ] = None,
@@ -65,28 +77,33 @@ def launch(
     ] = None,
     endpoint: EndpointOption = None,
 ) -> None:
-    """Run a coding agent with a model on the cluster.
+    """Run a coding agent or any program with a model.
 
     Starts a node if none is running, places the model unless an instance has enough context, and serves it on a
     loopback port with a random key until the agent exits. The agent must be installed. Variables, arguments and
     temporary files override its saved server and model; its config files do not change. Exits with its exit code.
+
+    exo launch -- COMMAND runs any program with the URL, key and model variables of the OpenAI, Anthropic and Ollama
+    APIs. On exit, a launch prints how long its requests took, and what cache misses cost.
     """
     host = Host.of(ctx)
-    if agent not in AGENTS:
-        raise UsageError(f"unknown agent {agent!a}: expected one of {', '.join(AGENTS)}", "exo launch claude -m MODEL")
     if kv_bits not in (None, 4, 8):
         raise UsageError(f"--kv-bits: expected 8 or 4, got {kv_bits}", "exo launch --help")
     if api_key_file is not None and not print_only:
         raise UsageError("--api-key-file requires --print, since a launch generates its own key", "exo launch --help")
-    AGENTS[agent].check_managed_settings()
     request = ModelRequest(
-        agent=AGENTS[agent],
+        agent=AGENTS.get(agent) or describe_command(agent),
         model=normalize_model_name(model) if model else "",  # If this is empty, the model is chosen later.
         context_tokens=context,
         kv_bits=kv_bits,
         other_options=_list_options_for_hints(host, print_only, api_key_file),  # Suggested commands repeat these.
         arguments=tuple(arguments or ()),
     )
+    is_after_dashes = ctx.meta["n_words_after_dashes"] > len(request.arguments)
+    if agent not in AGENTS and not is_after_dashes:
+        hints = "exo launch claude -m MODEL", Hint(request.format_command(), "runs any other program")
+        raise UsageError(f"unknown agent {agent!a}: expected one of {', '.join(AGENTS)}", *hints)
+    request.agent.check_managed_settings()
     if print_only:
         _print_script(host, request, api_key_file)
     else:

@@ -8,7 +8,7 @@ from typing import cast
 from exo_cli.api import JsonObject, UsageError, decode_text_file
 from exo_serve.launch.settings import TIMEOUT_MS, Agent, AgentSettings, Backend, bypass_proxies, merge_settings
 
-_PROVIDERS = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "ANTHROPIC_AWS", "ANTHROPIC_GOOGLE_CLOUD", "GATEWAY")
+PROVIDERS = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "ANTHROPIC_AWS", "ANTHROPIC_GOOGLE_CLOUD", "GATEWAY")
 _MAX_FILE_TOKENS = 25_000  # Claude Code's default.
 
 
@@ -19,7 +19,7 @@ def _build_routing_env(backend: Backend) -> dict[str, str]:
         # Clear the variables that would take precedence over that URL and token.
         "ANTHROPIC_API_KEY": "",
         "ANTHROPIC_UNIX_SOCKET": "",
-        **{f"CLAUDE_CODE_USE_{provider}": "" for provider in _PROVIDERS},
+        **{f"CLAUDE_CODE_USE_{provider}": "" for provider in PROVIDERS},
         **bypass_proxies(backend.url),
         "ANTHROPIC_MODEL": backend.model,
         **{f"ANTHROPIC_DEFAULT_{tier}_MODEL": backend.model for tier in ("FABLE", "OPUS", "SONNET", "HAIKU")},
@@ -108,5 +108,5 @@ CLAUDE = Agent(
         for directory in ("etc/claude-code", "Library/Application Support/ClaudeCode")
         for name in ("managed-settings.json", "managed-settings.d/*.json")
     ),
-    routing_keys=f"ANTHROPIC_BASE_URL|CLAUDE_CODE_USE_(?:{'|'.join(_PROVIDERS)})",
+    routing_keys=f"ANTHROPIC_BASE_URL|CLAUDE_CODE_USE_(?:{'|'.join(PROVIDERS)})",
 )

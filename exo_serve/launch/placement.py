@@ -62,12 +62,15 @@ class ModelRequest:
     def format_command(self) -> str:
         """Return the `exo launch` command line for this request."""
         options = {"-m": self.model, "--context": self.context_tokens, "--kv-bits": self.kv_bits}
-        words = ["exo", "launch", self.agent.name]
+        is_known_agent = self.agent.name in AGENTS
+        words = ["exo", "launch", self.agent.name] if is_known_agent else ["exo", "launch"]
         for flag, value in options.items():
             if value is not None:
                 words += [flag, str(value)]
         words += self.other_options
-        if self.arguments:
+        if not is_known_agent:
+            words += ["--", self.agent.name, *self.arguments]
+        elif self.arguments:
             words += ["--", *self.arguments]
         return " ".join(map(quote, words))
 

@@ -22,6 +22,8 @@ def format_script(agent: Agent, backend: Backend, arguments: Sequence[str]) -> l
     # Agents name their files only in arguments, never in variables, so the exports can precede `exo_dir=`.
     variables = {**bypass_proxies(backend.url), **settings.variables}
     lines = [f"export {name}={quote(value)}" for name, value in variables.items()]
+    if settings.unset_variables:
+        lines.append(f"unset {' '.join(settings.unset_variables)}")
     if settings.files:
         lines += ["exo_dir=$(mktemp -d)", """trap 'rm -r "$exo_dir"' EXIT"""]
         lines += [f"printf %s {quote(content)} > {quote(path)}" for path, content in settings.files.items()]

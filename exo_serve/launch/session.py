@@ -3,8 +3,9 @@
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -12,12 +13,14 @@ import trio
 
 from exo_cli.api import FailedError, Host, rpc
 from exo_serve.context import GenerationBody, ServerContext
-from exo_serve.generation import NodeRequest
+from exo_serve.generation import Generation, NodeRequest
+from exo_serve.launch.receipt import Receipt
 from exo_serve.launch.settings import LOOPBACK, AgentSettings, bypass_proxies
 from exo_serve.server import serve
 from exo_serve.validation import drop_none
 
 _MAX_LOGGED_ERRORS = 10
+_RECEIPT_TIMEOUT_SECONDS = 0.5
 _FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 _KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 """The terminal sends these to the agent too, which decides whether to exit."""
@@ -41,6 +44,7 @@ class SessionContext(ServerContext):
 
     model: str
     placement: Mapping[str, object]
+    receipt: Receipt = field(default_factory=Receipt)
 
     def build_node_request(self, body: GenerationBody) -> NodeRequest:
         request = ServerContext.build_node_request(self, body)
@@ -49,12 +53,24 @@ class SessionContext(ServerContext):
         routing = rpc.RoutingParams(place=True, placement=drop_none(**self.placement))
         return request.with_params(routing)
 
+    @contextmanager
+    def open_generation(self, id_prefix: str, request: NodeRequest) -> Iterator[Generation]:
+        """Add the generation to the receipt however it ends, unless it only counts tokens."""
+        with ServerContext.open_generation(self, id_prefix, request) as generation:
+            try:
+                yield generation
+            finally:
+                if not any(choice.get("count_only") for choice in request.choices):
+                    self.receipt.add_request(generation.task_ids)
 
-def run_agent(host: Host, context: ServerContext, program: str, configure: Callable[[str, Path], AgentSettings]) -> int:
+
+def run_agent(
+    host: Host, context: SessionContext, program: str, configure: Callable[[str, Path], AgentSettings]
+) -> int:
     """Run the agent `program` against a private server, and return its exit code as a shell would report it.
 
     `configure` builds the agent's settings from the server's URL and a temporary directory. The server's warnings and
-    errors are printed after the agent exits.
+    errors, and then the receipt, are printed after the agent exits.
     """
     errors = _DeferredErrors()
     logger = logging.getLogger("exo_serve")
@@ -66,6 +82,9 @@ def run_agent(host: Host, context: ServerContext, program: str, configure: Calla
         logger.removeHandler(errors)
         for message in (*context.warnings, *errors.messages):
             host.console.info(f"warning: {message}")
+    with suppress(OSError):  # A terminal that has closed must not change the exit code.
+        for line in context.receipt.format_lines():
+            host.console.info(line)
     if isinstance(result, OSError):
         raise FailedError(f"cannot run {program}: {result.strerror}", f"{program} --version")
     if result < 0:  # The agent was killed by the signal `-result`.
@@ -73,7 +92,7 @@ def run_agent(host: Host, context: ServerContext, program: str, configure: Calla
     return result
 
 
-async def _run(context: ServerContext, program: str, configure: Callable[[str], AgentSettings]) -> int | OSError:
+async def _run(context: SessionContext, program: str, configure: Callable[[str], AgentSettings]) -> int | OSError:
     """Start the agent and serve it until it exits. Return its return code, or the error that prevented its start."""
     stopping = trio.Event()
     with trio.open_signal_receiver(*_FORWARDED_SIGNALS, *_KEYBOARD_SIGNALS) as signals:
@@ -85,16 +104,20 @@ async def _run(context: ServerContext, program: str, configure: Callable[[str], 
             for path, content in settings.files.items():
                 await trio.Path(path).write_text(content, encoding="utf-8")
             environment = {**os.environ, **bypass_proxies(url), **settings.variables}
+            for name in settings.unset_variables:
+                environment.pop(name, None)
             process = await trio.lowlevel.open_process([program, *settings.arguments], env=environment)
         except OSError as error:
             return error
-        async with trio.open_nursery() as forwarder:
-            forwarder.start_soon(_forward_signals, signals, process)
+        async with trio.open_nursery() as background:
+            background.start_soon(_forward_signals, signals, process)
+            background.start_soon(context.receipt.keep_updated, context.node)
             async with trio.open_nursery() as server:
                 server.start_soon(serve, context, listeners, stopping)
                 await process.wait()
                 stopping.set()
-            forwarder.cancel_scope.cancel()  # The server has stopped, but the forwarder would run forever.
+            background.cancel_scope.cancel()  # The server has stopped, but these tasks would run forever.
+        await context.receipt.update(context.node, _RECEIPT_TIMEOUT_SECONDS)
     return await process.wait()  # The agent has exited, so this only fetches its return code.
 
 

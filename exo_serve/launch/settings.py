@@ -45,16 +45,17 @@ class Backend:
 
 @dataclass(frozen=True, slots=True)
 class AgentSettings:
-    """Environment variables, all arguments, and the content of the temporary files that they name."""
+    """Variables to set, all arguments, the content of the temporary files that they name, and variables to remove."""
 
     variables: Mapping[str, str] = field(default_factory=dict[str, str])
     arguments: tuple[str, ...] = ()
     files: Mapping[Path, str] = field(default_factory=dict[Path, str])
+    unset_variables: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Agent:
-    """A coding agent.
+    """A coding agent, or another program to launch.
 
     Attributes:
         name: The name of its executable.

@@ -56,3 +56,42 @@ def test_launch_places_the_model_and_runs_the_agent(new_home, script, tmp_path):
     assert result.out.startswith("hello"), "the model must be placed again"
     assert "--save-prefixes" not in result.err
     assert [item["context_tokens"] for item in home.call("instances")["items"]] == [65536]
+
+
+PROGRAM = """\
+import os, subprocess, sys
+import anthropic, ollama, openai
+assert "users-own" not in str(os.environ)
+messages = [{"role": "user", "content": "hi"}]
+print(openai.chat.completions.create(model=os.environ["OPENAI_MODEL"], messages=messages).choices[0].message.content)
+claude, model = anthropic.Anthropic(), os.environ["ANTHROPIC_MODEL"]
+print(claude.messages.create(model=model, messages=messages, max_tokens=9).content[0].text)
+print(ollama.chat(os.environ["OLLAMA_MODEL"], messages).message.content)
+claude.messages.count_tokens(model=model, messages=messages)
+subprocess.run([sys.argv[1], "chat", "-m", "coder", "not this launch's"], check=True, capture_output=True)
+sys.exit(42)
+"""
+
+
+@pytest.mark.long
+def test_launch_runs_any_command_and_counts_only_its_requests(new_home, script):
+    home = new_home()
+    home.exo("launch", "-m", "coder", "vim", "--", "a").failed(2, "exo launch -m coder -- vim a")
+    home.exo("launch", "--", "sh", "-c", "a b").failed(2, "exo launch -m MODEL -- sh -c 'a b'")
+    home.exo("launch", "-m", "coder", "--", "./absent").failed(3, "./absent")
+    assert "model_context_window" in home.exo("launch", "-m", "coder", "--print", "--", "codex").ok().out
+
+    home.start(engine=script("token hello"))
+    urls = ("OPENAI_BASE_URL", "OPENAI_API_BASE", "ANTHROPIC_BASE_URL", "OLLAMA_HOST")
+    keys = ("OPENAI_API_KEY", "OPENAI_ADMIN_KEY", "ANTHROPIC_API_KEY", "ANTHROPIC_AUTH_TOKEN", "OLLAMA_API_KEY")
+    environment = {
+        **dict.fromkeys(urls, f"http://127.0.0.1:{home.port + 3}/users-own"),
+        **dict.fromkeys(keys, "users-own"),
+        **dict.fromkeys(("OPENAI_CUSTOM_HEADERS", "ANTHROPIC_CUSTOM_HEADERS"), "Authorization: Bearer users-own"),
+        "AZURE_OPENAI_ENDPOINT": f"http://127.0.0.1:{home.port + 3}",
+    }
+    result = home.exo("launch", "-m", "coder", "--", sys.executable, "-c", PROGRAM, home.program, **environment)
+    assert (result.code, result.out) == (42, "hello\n" * 3), result
+    assert "exo: 3 requests took" in result.err
+    result = home.exo("launch", "--", "sh", "-c", 'echo "$@"; kill -TERM $$', "sh", "--", "--help")
+    assert (result.code, result.out, "took" in result.err) == (128 + signal.SIGTERM, "-- --help\n", False), result

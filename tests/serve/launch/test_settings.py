@@ -10,6 +10,7 @@ import pytest
 
 from exo_cli.api import ConflictError, UsageError
 from exo_serve.launch.agents import AGENTS
+from exo_serve.launch.command import describe_command
 from exo_serve.launch.script import format_script
 from exo_serve.launch.settings import Backend
 
@@ -109,3 +110,12 @@ def test_script_writes_files_and_removes_them():
     variables = json.loads(content)["env"]
     assert (variables["ANTHROPIC_MODEL"], variables["ANTHROPIC_AUTH_TOKEN"]) == (BACKEND.model, "k $1")
     assert (result.returncode, Path(path).parent.exists()) == (7, False)
+
+
+def test_script_for_a_command_replaces_the_users_keys(monkeypatch):
+    monkeypatch.setenv("OPENAI_API_KEY", "real")
+    monkeypatch.setenv("ANTHROPIC_AUTH_TOKEN", "real")
+    arguments = ("-c", 'echo "$OPENAI_API_KEY ${ANTHROPIC_AUTH_TOKEN-unset} $OLLAMA_MODEL"')
+    script = "\n".join(format_script(describe_command("sh"), BACKEND, arguments))
+    result = subprocess.run(["sh", "-c", script], capture_output=True, check=True)
+    assert result.stdout.decode() == f"exo unset {BACKEND.model}\n"

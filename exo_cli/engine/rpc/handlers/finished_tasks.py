@@ -27,7 +27,8 @@ class FinishedTaskHandlers:
         state = self._node.state.copy()
         if not 1 <= limit <= rpc.MAX_FINISHED_TASKS:
             raise UsageError(f"last must be between 1 and {rpc.MAX_FINISHED_TASKS}", "exo tasks --help")
-        task_ends, tasks = await self._scan_log(state, limit)
+        task_ids = set(params["task_ids"]) if "task_ids" in params else None
+        task_ends, tasks = await self._scan_log(state, limit, task_ids)
         items = list[rpc.FinishedTask]()
         for task_id, (end, record) in reversed(task_ends.items()):
             if task_id in tasks:
@@ -35,25 +36,35 @@ class FinishedTaskHandlers:
                 hosts = [state.name_of(key) for key in node_ids]
                 items.append(finished_task_item(tasks[task_id], end, record.at, model, hosts))
         response: rpc.ListResult[rpc.FinishedTask] = {"revision": state.index, "items": items}
-        if len(items) < limit and (first_index := self._node.event_log.first_index):
+        n_wanted = limit if task_ids is None else min(limit, len(task_ids))
+        if len(items) < n_wanted and (first_index := self._node.event_log.first_index):
             response["note"] = (
                 f"requests before record {first_index} are not listed: this node has archived or never had them"
             )
         return response
 
-    async def _scan_log(self, state: State, limit: int) -> tuple[dict[str, _TaskEnd], dict[str, GenerationTask]]:
+    async def _scan_log(
+        self, state: State, limit: int, task_ids: set[str] | None
+    ) -> tuple[dict[str, _TaskEnd], dict[str, GenerationTask]]:
         """Find the last `limit` finished tasks in the log. Add their deleted instances back to `state`, a scratch copy.
 
         Return two dicts keyed by task ID. The first has the event that ended each task, newest first. The second has
         the tasks themselves, and lacks any task whose `TaskCreated` event is no longer in the log.
+        With `task_ids`, only those tasks count, and the scan goes no further back than it needs for them.
         """
         task_ends = dict[str, _TaskEnd]()
         tasks = dict[str, GenerationTask]()
         instance_ids_to_restore = set[str]()
+        unseen_ids = set(task_ids or ())
         # Going backwards, the scan meets a task's end, then its `TaskCreated`, and then its `InstanceCreated`.
         async with aclosing(self._read_backwards(state.index)) as records:
             async for record in records:
-                match event := record.event:
+                event = record.event
+                if task_ids is not None and isinstance(event, TaskStatusUpdated) and event.task_id not in task_ids:
+                    continue
+                if isinstance(event, TaskCreated):
+                    unseen_ids.discard(event.task_id)
+                match event:
                     case TaskStatusUpdated() if event.task_status not in ACTIVE_TASK_STATUSES:
                         if len(task_ends) < limit:
                             task_ends.setdefault(event.task_id, (event, record))
@@ -67,7 +78,8 @@ class FinishedTaskHandlers:
                         state.instances[instance.instance_id] = instance
                     case _:
                         pass
-                if len(tasks) == limit and not instance_ids_to_restore:
+                has_seen_all = task_ids is not None and not unseen_ids
+                if (len(tasks) == limit or has_seen_all) and not instance_ids_to_restore:
                     break
         return task_ends, tasks
 

@@ -172,3 +172,17 @@ async def test_finished_requests_are_read_backwards_across_windows(first_index, 
     latest = listing["items"][-1]
     assert (latest["task_id"], latest["seconds"], latest["tokens_per_second"]) == ("t-99", 2, 10)
     assert latest["model"] == (None if first_index else "tiny")
+
+
+async def test_finished_requests_are_found_by_id_without_reading_the_whole_log():
+    log = Log()
+    for number in range(200):
+        log.finish(100 + number, f"t-{number}")
+
+    async def read_records(index):
+        assert index > 0
+        return log.records[index : index + 100]
+
+    node = SimpleNamespace(state=log.fold().state, event_log=SimpleNamespace(first_index=0), read_records=read_records)
+    listing = await FinishedTaskHandlers(node).list_finished({"task_ids": ["t-198", "t-150"]}, None)
+    assert [item["task_id"] for item in listing["items"]] == ["t-150", "t-198"]

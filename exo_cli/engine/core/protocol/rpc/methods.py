@@ -608,9 +608,10 @@ class TaskParams(TypedDict, total=False):
 
 
 class FinishedTasksParams(TypedDict, total=False):
-    """How many of the latest requests to list."""
+    """How many of the latest requests to list, among all or among `task_ids`."""
 
     last: int
+    task_ids: list[str]
 
 
 DEFAULT_FINISHED_TASKS, MAX_FINISHED_TASKS = 20, 1000
