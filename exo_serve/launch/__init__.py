@@ -125,7 +125,8 @@ def _run_session(host: Host, request: ModelRequest) -> int:
     agent, arguments = request.agent, request.arguments
     program = shutil.which(agent.name)
     if program is None:
-        raise NotFoundError(f"{agent.name} is not installed, or not on PATH", agent.install_command)
+        problem = "is not an executable file" if "/" in agent.name else "is not installed, or not on PATH"
+        raise NotFoundError(f"{agent.name} {problem}", agent.install_command)
     # A dry run with a dummy backend reports invalid settings before a model is downloaded and loaded.
     agent.configure(Backend(url="", model=request.model, context_tokens=request.wanted_tokens), arguments, Path())
     require_server_packages("exo launch")

@@ -61,7 +61,7 @@ class ModelRequest:
 
     def format_command(self) -> str:
         """Return the `exo launch` command line for this request."""
-        options = {"-m": self.model, "--context": self.context_tokens, "--kv-bits": self.kv_bits}
+        options = {"-m": self.model or None, "--context": self.context_tokens, "--kv-bits": self.kv_bits}
         is_known_agent = self.agent.name in AGENTS
         words = ["exo", "launch", self.agent.name] if is_known_agent else ["exo", "launch"]
         for flag, value in options.items():

@@ -76,9 +76,9 @@ sys.exit(42)
 @pytest.mark.long
 def test_launch_runs_any_command_and_counts_only_its_requests(new_home, script):
     home = new_home()
-    home.exo("launch", "-m", "coder", "vim", "--", "a").failed(2, "exo launch -m coder -- vim a")
+    home.exo("launch", "vim", "--", "a").failed(2, "exo launch -- vim a")
     home.exo("launch", "--", "sh", "-c", "a b").failed(2, "exo launch -m MODEL -- sh -c 'a b'")
-    home.exo("launch", "-m", "coder", "--", "./absent").failed(3, "./absent")
+    home.exo("launch", "-m", "coder", "--", "./absent").failed(3, "./absent is not an executable file")
     assert "model_context_window" in home.exo("launch", "-m", "coder", "--print", "--", "codex").ok().out
 
     home.start(engine=script("token hello"))
