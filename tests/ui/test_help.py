@@ -54,7 +54,8 @@ def test_examples_are_shown_unwrapped_and_use_real_options(exo, path):
     for example in EXAMPLES[path].values():
         assert f"  {example}" in lines
         for words in map(shlex.split, re.findall(r"exo ([^&|]+)", example)):
-            assert {word for word in words if word.startswith("-")} <= find_command(words)["options"].keys()
+            own_words = words[: words.index("--")] if "--" in words else words
+            assert {word for word in own_words if word.startswith("-")} <= find_command(words)["options"].keys()
 
 
 def iter_paths(entry, path=""):

@@ -12,7 +12,7 @@ from tests.support.fake_rpc_server import reply_with
 
 
 def embed(params):
-    yield {"type": "started"}
+    yield {"type": "started", "task_id": "t-1"}
     texts = [item if isinstance(item, str) else item.get("text", "-1") for item in params["inputs"]]
     return {
         "item": {
