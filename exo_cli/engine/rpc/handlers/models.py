@@ -337,6 +337,11 @@ def _add_details(item: rpc.Model, path: Path) -> None:
     else:
         with suppress(OSError, ValueError):  # Loading the model reports a damaged file.
             repository = parse_generation_config(read_json(Path(card.path or path) / "generation_config.json"))
+    _add_defaults(item, repository)
+
+
+def _add_defaults(item: rpc.Model, repository: Sampling) -> None:
+    """Add a chat model's default sampling and reasoning effort, given the settings in its `repository`."""
     defaults = find_sampling_defaults(item.get("from") or item["model"], repository)
     item["default_sampling"] = defaults.describe(preset=Sampling.model_validate(item.get("sampling") or {}))
     if defaults.maker_source:
