@@ -322,17 +322,22 @@ def _fetch_model_info(client: Client, model: str, item: rpc.Instance | None) -> 
 
 
 def _describe_backend(host: Host, name: str, context_tokens: int, info: rpc.ModelInfo) -> Backend:
-    """Describe the model for an agent, leaving the URL empty. Warn if its capabilities have to be guessed."""
+    """Describe the model for an agent, leaving the URL empty. Print its effort, and warn of guessed capabilities."""
     capabilities = info.get("capabilities", [])
     has_template = "tools" in capabilities  # Every model whose chat template could be read has tools.
     if not has_template:
         vision_caveat = "" if capabilities else " and cannot see images"
         host.console.info(f"warning: cannot read the chat template of {name}; assuming that it reasons{vision_caveat}")
+    efforts, default_effort = tuple(info.get("efforts", ())), info.get("default_effort")
+    if default_effort:
+        host.console.info(f"reasoning effort: {default_effort}, unless the agent picks another of {', '.join(efforts)}")
     return Backend(
         url="",
         model=name,
         context_tokens=context_tokens,
         has_vision="vision" in capabilities,
         can_reason="thinking" in capabilities or not has_template,
+        efforts=efforts,
+        default_effort=default_effort,
         n_parameters=info.get("parameters"),
     )

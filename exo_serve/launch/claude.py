@@ -10,6 +10,8 @@ from exo_serve.launch.settings import TIMEOUT_MS, Agent, AgentSettings, Backend,
 
 PROVIDERS = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "ANTHROPIC_AWS", "ANTHROPIC_GOOGLE_CLOUD", "GATEWAY")
 _MAX_FILE_TOKENS = 25_000  # Claude Code's default.
+_MIN_OUTPUT_TOKENS = 8192
+_EFFORTS = ("low", "medium", "high", "xhigh")  # Those that a settings file may name.
 
 
 def _build_routing_env(backend: Backend) -> dict[str, str]:
@@ -22,16 +24,19 @@ def _build_routing_env(backend: Backend) -> dict[str, str]:
         **{f"CLAUDE_CODE_USE_{provider}": "" for provider in PROVIDERS},
         **bypass_proxies(backend.url),
         "ANTHROPIC_MODEL": backend.model,
-        **{f"ANTHROPIC_DEFAULT_{tier}_MODEL": backend.model for tier in ("FABLE", "OPUS", "SONNET", "HAIKU")},
+        **{f"ANTHROPIC_DEFAULT_{tier}_MODEL": backend.model for tier in ("OPUS", "SONNET", "HAIKU")},
+        "ANTHROPIC_DEFAULT_FABLE_MODEL": "",  # The system prompt tells the model named here that it is Claude Fable.
         "ANTHROPIC_SMALL_FAST_MODEL": backend.model,
         "CLAUDE_CODE_SUBAGENT_MODEL": backend.model,
     }
 
 
 def _build_limits_env(backend: Backend) -> dict[str, str]:
+    # Claude Code compacts 13,000 tokens before the space for the response, so it gets less of that than other agents.
+    output_tokens = min(backend.output_tokens, max(_MIN_OUTPUT_TOKENS, backend.context_tokens // 8))
     return {
         "CLAUDE_CODE_MAX_CONTEXT_TOKENS": str(backend.context_tokens),
-        "CLAUDE_CODE_MAX_OUTPUT_TOKENS": str(backend.output_tokens),
+        "CLAUDE_CODE_MAX_OUTPUT_TOKENS": str(output_tokens),
         "CLAUDE_CODE_FILE_READ_MAX_OUTPUT_TOKENS": str(min(_MAX_FILE_TOKENS, backend.context_tokens // 4)),
         **({} if backend.can_reason else {"MAX_THINKING_TOKENS": "0"}),
         "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
@@ -50,6 +55,8 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
     limits_env = _build_limits_env(backend)
     # Claude Code reads only the last --settings option, so the user's --settings must be merged into our file.
     user_settings, other_arguments = _extract_settings(arguments)
+    if backend.default_effort in _EFFORTS:  # Otherwise it asks for "high".
+        user_settings = {"effortLevel": backend.default_effort, **user_settings}
     settings = _build_settings(user_settings, routing_env, limits_env)
     path = directory / "settings.json"
     # The last variable stops every settings file from selecting another provider, such as Bedrock.

@@ -13,7 +13,16 @@ from exo_serve.launch.settings import LOOPBACK, TIMEOUT_MS, Agent, AgentSettings
 _KEY_VARIABLE = "EXO_LAUNCH_API_KEY"
 _ENV_ASSIGNMENT = re.compile(r"^\s*(?:export\s+)?(\w+)\s*=([^#\n]*)", re.MULTILINE)
 _MAX_TOOL_OUTPUT_TOKENS = 10_000  # As for Codex's own models.
-_EFFORTS = {"none": "Answer without reasoning", "low": "Reason briefly", "medium": "Reason", "high": "Reason at length"}
+_EFFORTS = {
+    "none": "Answer without reasoning",
+    "minimal": "Reason as little as possible",
+    "low": "Reason briefly",
+    "medium": "Reason",
+    "high": "Reason at length",
+    "xhigh": "Reason at great length",
+    "max": "Reason as much as possible",
+}
+_COMMON_EFFORTS = ("low", "medium", "high")
 # A catalog entry must bring its own system prompt. Codex adds the rules for its sandbox and approvals, and AGENTS.md.
 _INSTRUCTIONS = """\
 You are a coding agent in the Codex CLI, working in the user's project. Use your tools to finish the task, and stop \
@@ -44,7 +53,8 @@ one space.
 
 
 def _describe_model(backend: Backend) -> JsonObject:
-    efforts = _EFFORTS if backend.can_reason else {}
+    levels = ("none", *(backend.efforts or _COMMON_EFFORTS)) if backend.can_reason else ()
+    efforts = {level: text for level, text in _EFFORTS.items() if level in levels}
     return {
         "slug": backend.model,
         "display_name": backend.model,
@@ -115,6 +125,8 @@ def _configure(backend: Backend, arguments: Sequence[str], directory: Path) -> A
         "model_providers.exo.wire_api": "responses",
         "model_providers.exo.stream_idle_timeout_ms": TIMEOUT_MS,
     }
+    if backend.default_effort in _EFFORTS:
+        settings["model_reasoning_effort"] = backend.default_effort
     # Values are TOML, which shares JSON's syntax for strings and integers.
     overrides = list[str]()
     for key, value in settings.items():

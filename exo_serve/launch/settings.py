@@ -19,13 +19,18 @@ _MAX_OUTPUT_TOKENS = 32_000
 
 @dataclass(frozen=True, slots=True)
 class Backend:
-    """What an agent talks to. `url` has no `/v1`, and `n_parameters` is None if unknown."""
+    """What an agent talks to. `url` has no `/v1`, and `n_parameters` is None if unknown.
+
+    `efforts` are the model's reasoning levels, if it has any, and `default_effort` is the one to start with.
+    """
 
     url: str
     model: str
     context_tokens: int
     has_vision: bool = False
     can_reason: bool = True
+    efforts: tuple[str, ...] = ()
+    default_effort: str | None = None
     n_parameters: int | None = None
     api_key: str = "exo"  # Agents require one, and must not send the user's real key.
 

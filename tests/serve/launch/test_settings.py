@@ -30,6 +30,23 @@ def test_codex_gets_a_catalog_entry():
     assert (model["input_modalities"], model["supported_reasoning_levels"]) == (["text", "image"], [])
 
 
+def test_agents_start_at_the_models_default_effort():
+    facts = {"can_reason": True, "efforts": ("low", "medium", "xhigh"), "default_effort": "medium"}
+    settings, files = configure("codex", **facts)
+    [model] = json.loads(files["models.json"])["models"]
+    assert 'model_reasoning_effort="medium"' in settings.arguments
+    assert [level["effort"] for level in model["supported_reasoning_levels"]] == ["none", "low", "medium", "xhigh"]
+    for arguments, effort in (((), "medium"), (("--settings", '{"effortLevel": "low"}'), "low")):
+        assert json.loads(configure("claude", *arguments, **facts)[1]["settings.json"])["effortLevel"] == effort
+
+
+@pytest.mark.parametrize(("context_tokens", "output_tokens"), [(40_960, "8192"), (65_536, "8192"), (131_072, "16384")])
+def test_claude_keeps_an_eighth_for_the_response_and_gets_no_false_name(context_tokens, output_tokens):
+    variables = configure("claude", context_tokens=context_tokens)[0].variables
+    assert variables["CLAUDE_CODE_MAX_OUTPUT_TOKENS"] == output_tokens
+    assert variables["ANTHROPIC_DEFAULT_FABLE_MODEL"] == ""
+
+
 def test_codex_is_refused_if_its_env_file_undoes_the_proxy_exemption(monkeypatch, tmp_path):
     monkeypatch.setenv("CODEX_HOME", str(tmp_path))
     (tmp_path / ".env").write_text('HTTP_PROXY=http://proxy\nNO_PROXY="a, 127.0.0.1"\n')
