@@ -372,6 +372,30 @@ def test_constrained_arguments_are_streamed_and_resume(child):
 
 @pytest.mark.long
 @every_real_engine
+def test_withdrawn_tool_is_listed_but_never_called(child):
+    """Left alone, the model calls `look`."""
+    other = Tool(name="go", parameters={"properties": {"n": {"const": 7}}, "required": ["n"]})
+    tools = (LOOK_TOOL, other)
+
+    def run(**params):
+        done, texts = generate(child, sampling={"max_tokens": 60, "temperature": 0}, **params)
+        assert done.error is None
+        calls = [text.call.name for text in texts if text.call]
+        return done.usage.prompt_tokens, calls, "".join(text.text for text in texts)
+
+    prompt_tokens, calls, _ = run(tools=tools)
+    assert calls == ["look"]
+    for params in ({"kept_tools": tools}, {"tools": tools, "tool_choice": "none"}):
+        n_tokens, calls, text = run(**params, logit_bias=((GGUF_VOCAB.index("<tool_call>"), 100),))
+        assert (n_tokens, calls) == (prompt_tokens, [])
+        assert "<tool_call>" not in text
+    n_tokens, calls, _ = run(kept_tools=tools, tools=(other,), only_offered_tools=True)
+    assert n_tokens == prompt_tokens
+    assert "look" not in calls
+
+
+@pytest.mark.long
+@every_real_engine
 def test_tool_calls_are_constrained(child):
     """Left alone, the model calls another tool with other arguments."""
     parameters = {"properties": {"n": {"const": 7}}, "required": ["n"]}

@@ -362,6 +362,8 @@ class ChatParams(ToolParams):
         checkpoint: Set by the node that accepted the request, for built-in engines only.
         client_id: Set by that node too. Slots, queue places and time are divided among clients.
         cache_salt: Set by that node too, and empty for the owner. Only requests with equal salts may share a cache.
+        prompt_time: Set by that node too. The template's current time, in ISO 8601: when the conversation began.
+        restored_calls: Set by that node too. Each pair is a call in `messages`, and the call to render in its place.
     """
 
     messages: tuple[ChatMessage, ...] = Field(min_length=1)
@@ -390,6 +392,8 @@ class ChatParams(ToolParams):
     checkpoint: PartialResponse | None = Field(default=None, exclude_if=is_none)
     client_id: ClientId = omitted_if_unset(())
     cache_salt: str = omitted_if_unset("")
+    prompt_time: str = omitted_if_unset("")
+    restored_calls: tuple[tuple[ToolCall, ToolCall], ...] = omitted_if_unset(())
 
     @property
     def kind(self) -> GenerationKind:

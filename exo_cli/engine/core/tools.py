@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 
 ToolName = Annotated[str, Field(min_length=1, max_length=256)]
 
@@ -38,11 +38,13 @@ class ToolParams(FrozenModel):
     """The tool-calling parameters of a request.
 
     `tool_choice` is "auto", "none", "required" or a tool name. `several_calls` allows parallel tool calls.
+    The node sets `kept_tools` to the conversation's earlier list if the request has only withdrawn some of those.
     """
 
     tools: tuple[Tool, ...] = Field(default=(), max_length=512)
     tool_choice: str = "auto"
     several_calls: bool = True
+    kept_tools: tuple[Tool, ...] = omitted_if_unset(())
 
     @property
     def must_call(self) -> bool:
@@ -59,4 +61,12 @@ class ToolParams(FrozenModel):
     @property
     def listed_tools(self) -> tuple[Tool, ...]:
         """The tools to list in the prompt. Without any, the prompt would lack the format of a call."""
-        return tuple(tool for tool in self.enabled_tools if not tool.deferred) or self.enabled_tools
+        if self.kept_tools:
+            return self.kept_tools
+        tools = self.tools if self.tool_choice == "none" else self.enabled_tools
+        return tuple(tool for tool in tools if not tool.deferred) or tools
+
+    @property
+    def forbids_calls(self) -> bool:
+        """Whether the prompt lists tools, of which the model may call none."""
+        return bool(self.listed_tools) and not self.enabled_tools

@@ -17,6 +17,7 @@ from exo_cli.engine.core.errors import BadStateError
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.engines import ENGINES, engine_name
 from exo_cli.engine.core.tasks import ChatParams, GenerationParams, PartialResponse
+from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.system.random_ids import random_id, random_seed
 
 
@@ -34,6 +35,7 @@ class ResponseTracker:
         self.request = request
         self.has_output = False
         self.last_output_at = now
+        self.calls = list[ToolCall]()  # The whole calls that the client has received.
         self._started_at = now
         self._request_id = random_id("q")
         self._seed = random_seed()
@@ -171,6 +173,8 @@ class ResponseTracker:
         self._first_tool_call_id = self._first_tool_call_id or chunk.call.id
         if not self._strip_delivered("call", chunk.call.model_dump_json()):
             return None  # No part of the call is new to the client.
+        if chunk.call.arguments:  # A streamed header has none.
+            self.calls.append(chunk.call)
         self.has_output = True
         return chunk
 

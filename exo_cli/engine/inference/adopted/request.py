@@ -37,6 +37,8 @@ def build_request(
     if schema is True:
         schema = {}
     if "tools" in server.lacks:
+        # Nothing could keep the server from calling a disabled tool, so none is listed.
+        params = params.model_copy(update={"tools": params.enabled_tools, "kept_tools": ()})
         params = inline_tools(params, lambda: GENERIC_FORMAT, lambda: "")
     body: dict[str, Any] = {"model": server.model, "messages": _build_messages(server, params), "stream": True}
     for tool in to_openai_tools(params.enabled_tools):

@@ -49,6 +49,7 @@ from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, ZERO_WIDTH_SP
 from exo_cli.engine.inference.llamacpp.slot_table import SlotClaim
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.inference.panics import convert_panics
+from exo_cli.engine.inference.text.call_ban import ban_call_marker
 from exo_cli.engine.inference.text.control_tokens import BREAK
 from exo_cli.engine.inference.text.json_schema import build_response_schema
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB, LogprobBuffer
@@ -122,6 +123,7 @@ class Request:
             raise EngineError("the prompt is empty", "bad_request")
         sampling = tokenizer_metadata.sampling_defaults.resolve(params, may_reason=self._parser.may_reason)
         self._sampling = _clamp_sampling(sampling, context_tokens, tokenizer_metadata.vocab_size)
+        self._logit_bias = ban_call_marker(params, self._metadata.template, self._metadata.special_token_ids.get)
         self._prompt_text = str(prompt.content)
         # Checksums show where two requests' prompts diverge. They omit the image markers, which are random.
         self._checksums = checksum_prompt(IMAGE_MARKER.sub("", self._prompt_text))
@@ -323,7 +325,7 @@ class Request:
         completion_seed = self._seed ^ start_position  # Each starting position gets its own random numbers.
         payload: Payload = {
             "prompt": as_single_prompt(prompt),
-            "logit_bias": self._params.logit_bias,
+            "logit_bias": self._logit_bias,
             "repeat_penalty": sampling.repetition_penalty,
             "repeat_last_n": sampling.repetition_context,
             "temperature": sampling.temperature,

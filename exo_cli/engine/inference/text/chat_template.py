@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from datetime import datetime
 from functools import cached_property, partial
 from typing import Any, ClassVar, NoReturn
 
@@ -98,10 +99,13 @@ class ChatTemplate:
         *,
         reasoning_effort: str | None = None,
         template_kwargs: Mapping[str, object] | None = None,
+        prompt_time: str = "",
         prefill: bool = False,
         normalize: bool = True,
     ) -> str:
         """Render the messages and the generation prompt, or with `prefill`, leave the last message open.
+
+        `prompt_time`, in ISO 8601, replaces the current time.
 
         Raises:
             EngineError: The template is missing or invalid (`bad_template`), or rejects the request.
@@ -115,6 +119,8 @@ class ChatTemplate:
             "tools": to_openai_tools(tools) or None,
             "add_generation_prompt": not prefill,
         }
+        if prompt_time and "strftime_now" in self.source + self.tool_source:
+            variables["strftime_now"] = datetime.fromisoformat(prompt_time).strftime
         if think is not None:  # Turning reasoning on keeps a mode that the request names, such as "adaptive".
             variables |= {name: think and (variables.get(name) or True) for name in THINKING_VARIABLES}
         render_turns = partial(_render_turns, render_function, variables)

@@ -76,6 +76,7 @@ class ControlTokens:
             update={
                 "messages": tuple(self._escape_message(message, is_output_marker) for message in params.messages),
                 "tools": tuple(copy_with(tool, self._escape_values(vars(tool))) for tool in params.tools),
+                "kept_tools": tuple(copy_with(tool, self._escape_values(vars(tool))) for tool in params.kept_tools),
                 "tool_choice": self.escape(params.tool_choice),
                 "reasoning_effort": self._escape_json(params.reasoning_effort),
                 "template_kwargs": self._escape_json(params.template_kwargs),

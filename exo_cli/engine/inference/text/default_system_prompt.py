@@ -21,7 +21,7 @@ def find_default_system_prompt(template: ChatTemplate, params: ChatParams, rende
         params = params.model_copy(update={"think": False})
 
     def render_before_question(*messages: ChatMessage) -> str:
-        prompt = render(params.model_copy(update={"messages": messages, "tools": ()}))
+        prompt = render(params.model_copy(update={"messages": messages, "tools": (), "kept_tools": ()}))
         return prompt.partition(PROBE_QUESTION.content)[0]
 
     try:

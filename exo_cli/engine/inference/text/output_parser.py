@@ -890,7 +890,9 @@ def annotate_last_delta(
 
 _MESSAGE = "<|message|>"
 _MESSAGE_ENDS = MarkerFinder(("<|end|>", "<|call|>", "<|return|>"))
-_NEXT_HEADERS = ("<|start|>assistant", "<|channel|>")
+_MESSAGE_START = "<|start|>assistant"
+_NEXT_HEADERS = (_MESSAGE_START, "<|channel|>")
+_HEADERS_WITHOUT_CALL = Choice((HARMONY_MARKERS.start, HARMONY_MARKERS.content_start))
 _HEADER_STARTS = ("<|start|>", "<|channel|>", _MESSAGE, "to=")
 
 
@@ -912,17 +914,21 @@ class HarmonyParser(OutputParser):
         tool_parser: ToolCallParser | None,
         *,
         header: str | None = "",
+        forbids_calls: bool = False,
         **options: Any,
     ) -> None:
         """Start inside a message's header, or directly in the content if `header` is None.
 
         `header` is the part of the header that the prompt already has. By default, the model writes the whole header.
+        With `forbids_calls`, a grammar allows only the headers of reasoning and content.
         """
         # Harmony marks reasoning with a channel, so there are no reasoning markers.
         super().__init__(stops, reasoning_markers=None, tool_parser=tool_parser, **options)
         self._is_in_header = header is not None
         self._pending = header or ""
-        self._content_constraint = None  # A JSON schema is enforced only after a header has chosen a content channel.
+        self._header_constraint = _HEADERS_WITHOUT_CALL if forbids_calls else None
+        # A JSON schema is enforced only after a header has chosen a content channel.
+        self._content_constraint = self._header_constraint if header == "" else None
         # The base class has a marker finder per kind of section. In Harmony, all kinds end at the same markers.
         self._finders = dict.fromkeys(self._finders, _MESSAGE_ENDS)
 
@@ -938,6 +944,8 @@ class HarmonyParser(OutputParser):
 
     def _advance_header(self) -> bool:
         """Consume a message's header once it is whole, and start the message. Return False if more text is needed."""
+        if self._header_constraint and self._pending == _MESSAGE_START:
+            self._content_constraint = self._header_constraint
         text = self._pending.lstrip()
         may_be_header = _may_start_with(text, _HEADER_STARTS)
         header, header_end, body = self._pending.partition(_MESSAGE)
@@ -988,6 +996,7 @@ class HarmonyParser(OutputParser):
             self._open_call(header, tool, may_use_grammar=tool is not None)
         elif "<|channel|>analysis" in header:
             self._enter_section("reasoning")
+            self._content_constraint = None
         else:
             self._enter_section("text")
             self._content_constraint = self._json_schema
@@ -1027,7 +1036,8 @@ def create_output_parser(
     """
     tool_parser = _create_tool_parser(task_id, params, get_tool_format, supports_grammar)
     if reasoning_markers == HARMONY_MARKERS:
-        return _create_harmony_parser(params, prompt_end, tool_parser)
+        forbids_calls = params.forbids_calls and supports_grammar
+        return _create_harmony_parser(params, prompt_end, tool_parser, forbids_calls=forbids_calls)
     prompt_suffix, initial_state = _choose_response_start(params, prompt_end, reasoning_markers, tool_parser)
     if params.json_schema is not None:  # A schema turns reasoning off, so the parser needs no reasoning markers.
         reasoning_markers = None
@@ -1088,7 +1098,7 @@ def _create_tool_parser(
 
 
 def _create_harmony_parser(
-    params: ChatParams, prompt_end: str, tool_parser: ToolCallParser | None
+    params: ChatParams, prompt_end: str, tool_parser: ToolCallParser | None, *, forbids_calls: bool
 ) -> tuple[str, OutputParser]:
     """Return the text to append to a gpt-oss prompt, and the parser for the response.
 
@@ -1116,17 +1126,19 @@ def _create_harmony_parser(
 
     if is_in_final_channel:  # Content comes next, but further messages may follow.
         return "", HarmonyParser(params.stop, tool_parser, header=None, **options)
-    return _start_harmony_response(params, tool_parser, uses_harmony_calls=uses_harmony_calls)
+    return _start_harmony_response(
+        params, tool_parser, uses_harmony_calls=uses_harmony_calls, forbids_calls=forbids_calls
+    )
 
 
 def _start_harmony_response(
-    params: ChatParams, tool_parser: ToolCallParser | None, *, uses_harmony_calls: bool
+    params: ChatParams, tool_parser: ToolCallParser | None, *, uses_harmony_calls: bool, forbids_calls: bool
 ) -> tuple[str, OutputParser]:
     """Return the text that skips gpt-oss's reasoning if the request disables it, and a parser for what follows."""
     options = _get_parser_options(params)
     may_reason = resolve_enable_thinking(params) is not False
     if may_reason:  # The model writes the whole header, and so chooses its channel.
-        return "", HarmonyParser(params.stop, tool_parser, **options)
+        return "", HarmonyParser(params.stop, tool_parser, forbids_calls=forbids_calls, **options)
     if uses_harmony_calls:  # Write an empty reasoning message, and let the model choose between a call and content.
         empty_reasoning = HARMONY_MARKERS.start + HARMONY_MARKERS.end
         unfinished_header = "<|channel|>"

@@ -74,7 +74,7 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
     if params.suffix or params.prompt_token_ids or params.prompt_logprobs is not None:
         raise EngineError("a suffix, token IDs or prompt logprobs require a raw prompt", "bad_request")
 
-    params = _normalize_request(params)
+    params = _normalize_request(_restore_calls(params))
     has_prefill = bool(_get_prefill(params))  # Whether the response continues a final assistant message.
     markers = formats.reasoning_markers
     render = partial(_render, formats)
@@ -124,6 +124,18 @@ def _escape_control_tokens(params: ChatParams, formats: ModelFormats) -> ChatPar
     return formats.control_tokens.escape_request(params, is_output_marker)
 
 
+def _restore_calls(params: ChatParams) -> ChatParams:
+    """Replace the calls to which the client has added defaults with those that the model generated."""
+    generated = dict(params.restored_calls)
+    if not generated:
+        return params
+    messages = tuple(
+        message.model_copy(update={"calls": tuple(generated.get(call, call) for call in message.calls)})
+        for message in params.messages
+    )
+    return params.model_copy(update={"messages": messages})
+
+
 def _normalize_request(params: ChatParams) -> ChatParams:
     """Resolve `think` and the schema, and drop a final empty assistant message, which has nothing to continue."""
     params = params.model_copy(update={"think": _resolve_think(params), "json_schema": build_response_schema(params)})
@@ -169,6 +181,7 @@ def _render(formats: ModelFormats, params: ChatParams, *, has_assistant_prefill:
         resolve_enable_thinking(params),
         reasoning_effort=template_params.reasoning_effort,
         template_kwargs=template_params.template_kwargs,
+        prompt_time=params.prompt_time,
         prefill=has_assistant_prefill,
     )
 

@@ -30,7 +30,7 @@ def preserve_reasoning(params: ChatParams, template: ChatTemplate) -> ChatParams
     """
     jinja_source = template.tool_source
     variables = {name: value for name, value in _PRESERVING_VALUES.items() if name in jinja_source}
-    if not params.tools or not variables:
+    if not params.listed_tools or not variables:
         return params
     return params.model_copy(update={"template_kwargs": variables | (params.template_kwargs or {})})
 

@@ -33,11 +33,13 @@ def _find_template_cause(params: ChatParams, markers: ReasoningMarkers, render: 
 
     To find the cause, add the request's system message, and then its tools, to a bare question.
     """
-    bare_request = params.model_copy(update={"messages": (PROBE_QUESTION,), "tools": (), "template_kwargs": None})
+    bare_fields = {"messages": (PROBE_QUESTION,), "tools": (), "kept_tools": (), "template_kwargs": None}
+    bare_request = params.model_copy(update=bare_fields)
     system = params.messages[:1] if params.messages[0].role in ("system", "developer") else ()
+    tool_fields = {"tools": params.tools, "kept_tools": params.kept_tools}
     variants = {
         "when there is a system message": bare_request.model_copy(update={"messages": (*system, PROBE_QUESTION)}),
-        "when tools are offered": bare_request.model_copy(update={"tools": params.tools}),
+        "when tools are offered": bare_request.model_copy(update=tool_fields),
     }
 
     def is_reasoning_off(request: ChatParams) -> bool:

@@ -88,6 +88,11 @@ class ModelTokenizer:
                 detokenizer.add_token(token)
         return detokenizer
 
+    def find_token(self, text: str) -> int | None:
+        """Return the ID of `text` if it is a single token."""
+        tokens = self.encode(text)
+        return tokens[0] if len(tokens) == 1 else None
+
     def decode_token(self, token: int) -> str:
         """Decode a token as it appears mid-text, keeping a leading space that some tokenizers would strip."""
         return self.decode([token, token])[len(self.decode([token])) :]

@@ -48,7 +48,7 @@ def inline_tools(
 
     The generic format turns calls and results into plain messages. A system message describes the tools if needed.
     """
-    has_tools = params.enabled_tools or any(message.calls or message.role == "tool" for message in params.messages)
+    has_tools = params.listed_tools or any(message.calls or message.role == "tool" for message in params.messages)
     if not has_tools:
         return params
     tool_format = select_tool_format(params, get_tool_format())
@@ -66,7 +66,7 @@ def inline_tools(
         if position == 0:  # Our system message would replace the template's own.
             description = f"{get_default_system_prompt()}\n\n{description}".lstrip()
         messages.insert(position, ChatMessage(role="system", content=description))
-    return params.model_copy(update={"messages": tuple(messages), "tools": ()})
+    return params.model_copy(update={"messages": tuple(messages), "tools": (), "kept_tools": ()})
 
 
 def _count_leading_system_messages(messages: Sequence[ChatMessage]) -> int:

@@ -75,4 +75,5 @@ def _select_excerpt(params: ChatParams, formats: ModelFormats) -> ChatParams:
         indexes_by_shape[index < turn_start, tuple(map(describe, step))].append(index)
     kept = {index for indexes in indexes_by_shape.values() for index in (indexes[0], *indexes[-2:])}
     messages = tuple(message for index in sorted(kept) for message in steps[index])
-    return params.model_copy(update={"messages": messages, "tools": (params.enabled_tools or params.tools)[:1]})
+    tools = params.enabled_tools or params.tools
+    return params.model_copy(update={"messages": messages, "tools": tools[:1], "kept_tools": params.kept_tools[:1]})

@@ -44,6 +44,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.limits import check_generation
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
+from exo_cli.engine.core.placement.engines import ENGINES, engine_name
 from exo_cli.engine.core.placement.model_kind import missing_capability_error
 from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
@@ -83,6 +84,9 @@ from exo_cli.engine.store.catalogue import list_model_ids
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.random_ids import random_id
 
+_INTERNAL_FIELDS = frozenset({"checkpoint", "benchmark", "kept_tools", "prompt_time", "restored_calls"})
+"""The fields of `ChatParams` for which a client's values are discarded."""
+
 
 class GenerationHandlers:
     """Handlers that route a generation request to an instance and stream its output."""
@@ -107,10 +111,7 @@ class GenerationHandlers:
         If the request migrates, `waiting` and `started` occur again, and the output continues where it stopped.
         After every 15 seconds without output, a `waiting` event says why.
         """
-        # `messages` is required. `checkpoint` and `benchmark` are internal, so a client's values are discarded.
-        request = ChatParams.model_validate(
-            {"messages": None} | _select_fields(ChatParams, params) | {"checkpoint": None, "benchmark": None}
-        )
+        request = ChatParams.model_validate({"messages": None} | _select_fields(ChatParams, params))  # It is required.
         return await self._generate(request, params, emit)
 
     async def image(
@@ -224,6 +225,7 @@ class _Generation:
         self._load_seconds = trio.current_time() - started_at
         if (own_preset := Preset.of_model(route.instance.model_card)) and isinstance(self._request, ChatParams):
             self._request = _apply_preset(own_preset, self._request, self._params)
+        route = await self._stabilize_prompt(route)
         n_dropped = 0
         if self._truncates and isinstance(self._request, ChatParams):
             route, n_dropped = await self._fit_request(self._request, route)
@@ -232,6 +234,28 @@ class _Generation:
             result["item"]["dropped_messages"] = n_dropped
             result["item"]["kept_messages"] = sum(message.role != "system" for message in self._request.messages)
         return result
+
+    async def _stabilize_prompt(self, route: Route) -> Route:
+        """Fix how every attempt renders `self._request`: like its conversation's previous turn. Return its route."""
+        request, instance = self._request, route.instance
+        if not isinstance(request, ChatParams) or request.raw:
+            return route
+        if instance.is_adopted or engine_name(instance.engine) not in ENGINES:  # It renders its own prompts.
+            return route
+        now = self._node.now().at.astimezone().isoformat()
+        readable = cast("ChatParams", self._omit_unreadable_images(request, instance))  # Turns are recorded like this.
+        stable = self._router.conversations.stabilize(readable, instance.served_card.model_id, now)
+        self._request = copy_with(stable, {"messages": request.messages})
+        if stable.kept_tools:  # They decide which replica holds the prefix.
+            return await self._route()
+        return route
+
+    def _drop_kept_tools(self) -> bool:
+        """Make room in the context by listing only the request's own tools. Return whether others were listed."""
+        if not isinstance(self._request, ChatParams) or not self._request.kept_tools:
+            return False
+        self._request = copy_with(self._request, {"kept_tools": ()})
+        return True
 
     async def _fit_request(self, request: ChatParams, route: Route) -> tuple[Route, int]:
         """Truncate `self._request` to fit a context. Return its route and the number of dropped messages.
@@ -242,6 +266,9 @@ class _Generation:
             count_tokens = partial(self._count_tokens, self._router.route_to(route.instance))
             truncated_request = await fit_conversation(request, route.instance.context_tokens, count_tokens)
             n_dropped = len(request.messages) - len(truncated_request.messages)
+            if n_dropped and self._drop_kept_tools():
+                request = cast("ChatParams", self._request)
+                continue
             larger_route = await self._route_to_larger_context(route.instance) if n_dropped else None
             if larger_route is None:
                 self._request = truncated_request
@@ -403,6 +430,9 @@ class _Generation:
         if response.n_tokens:  # The request has already migrated, but to a context too small for its output so far.
             self._min_context = policy.instance.context_tokens + 1
             return await self._migrate(error, policy, response)
+        if self._drop_kept_tools():
+            response.request = self._request
+            return await self._route()
         if route := await self._route_to_larger_context(policy.instance):  # The prompt alone overflowed.
             return route
         raise error
@@ -501,7 +531,7 @@ class _Generation:
                 last_frame = await self._emit_chunks(frames, response)
                 finish = response.finish(last_frame, trio.current_time())
                 if turn is not None:
-                    self._router.conversations.record(turn, finish, response.reply)
+                    self._router.conversations.record(turn, finish, response.reply, response.calls)
                 return await _result_or_raise(self._node, finish, task_id, instance, started["max_tokens"])
         except BaseException as error:
             # A node that loses contact ends the task by itself. Cancelling would wrongly blame the client in the log.
@@ -534,7 +564,7 @@ def _new_task_id() -> str:
 
 
 def _select_fields(model: type[GenerationParams], params: Mapping[str, object]) -> dict[str, object]:
-    return {name: params[name] for name in model.model_fields if name in params}
+    return {name: params[name] for name in model.model_fields if name in params and name not in _INTERNAL_FIELDS}
 
 
 def _select_placement_options(params: rpc.RoutingParams) -> rpc.PlaceParams:

@@ -165,7 +165,7 @@ def test_tool_choice_forces_or_disables_calls(generate):
     assert prompt.endswith("<think>\n\n</think>\n\n<tool_call>")
     assert calls == [("weather", {"city": "Rome"})]
     prompt, texts, _, _ = generate(f"<tool_call>{CALL_BODY}", tools=(WEATHER,), tool_choice="none", think=False)
-    assert "<tools>" not in prompt
+    assert "<tools>weather" in prompt
     assert texts == {"text": f"<tool_call>{CALL_BODY}"}
 
 

@@ -309,3 +309,44 @@ def test_new_user_turn_keeps_the_reasoning_of_an_agent(load, condition, off, kep
     assert "Why1Z" in earlier
     assert later.startswith(earlier)
     assert "Why1Z" not in render_reasoned("uctau") + render_reasoned("uctau", tools=(TOOL,), template_kwargs=off)
+
+
+@pytest.mark.parametrize("source", [make_source(), "{{ tools }}{{ preserve_thinking }}" + make_source()])
+def test_withdrawn_tools_leave_the_prompt_unchanged(load, source):
+    tokenizer = load(source, ["<|end|>"])
+    tools = (TOOL, TOOL.model_copy(update={"name": "other", "description": "<|end|>"}))
+    prompt = render(tokenizer, "uctau", tools=tools)
+    assert "other" in prompt
+    assert render(tokenizer, "uctau", kept_tools=tools) == prompt
+    assert render(tokenizer, "uctau", kept_tools=tools, tools=tools[:1]) == prompt
+    assert render(tokenizer, "uctau", tools=tools, tool_choice="none") == prompt
+
+
+def test_template_gets_the_conversations_time_in_its_own_zone(load):
+    tokenizer = load("{{ strftime_now('%Y-%m-%d %H:%M') }}" + make_source())
+    assert render(tokenizer, prompt_time="2020-02-29T23:30:00-11:00").startswith("2020-02-29 23:30[user]")
+
+
+def test_restored_call_is_rendered_as_generated_and_escaped(load):
+    tokenizer = load(tokens=["<|end|>"])
+    generated = ToolCall(id="c", name="edit", arguments='{"path": "<|end|>"}')
+    returned = ToolCall(id="c", name="edit", arguments='{"all": false, "path": "<|end|>"}')
+
+    def render_call(call, **fields):
+        answer = ChatMessage(role="assistant", content="", calls=(call,))
+        messages = (*make_conversation("u"), answer, ChatMessage(role="tool", content="done", call_id="c"))
+        return prepare_prompt("t", ChatParams(messages=messages, **fields), tokenizer)[0].content
+
+    assert render_call(returned) != render_call(generated)
+    assert render_call(returned, restored_calls=((returned, generated),)) == render_call(generated)
+
+
+def test_harmony_headers_cannot_name_a_withdrawn_tool(load):
+    tokenizer = load(tokens=["<|channel|>"])
+    _, parser = prepare_prompt("t", ChatParams(messages=make_conversation("u"), kept_tools=(TOOL,)), tokenizer)
+    reasoning, content = "<|channel|>analysis<|message|>", "<|channel|>final<|message|>"
+    for header, body in ((reasoning, "hm<|end|><|start|>assistant"), (content, "yes")):
+        assert parser.constraint.literals == (reasoning, content)
+        list(parser.feed(header))
+        assert parser.constraint is None
+        list(parser.feed(body))

@@ -23,6 +23,7 @@ from exo_cli.engine.inference.mlx.caches.kv_cache import NO_CACHE_ID
 from exo_cli.engine.inference.mlx.generation.prompt_logprobs import PromptScorer
 from exo_cli.engine.inference.mlx.generation.sampler import LogprobCollector, Sampler, make_logits_processors
 from exo_cli.engine.inference.mlx.generation.sampling_ops import Array, to_mlx
+from exo_cli.engine.inference.text.call_ban import ban_call_marker
 from exo_cli.engine.inference.text.output_parser import ParsedOutput, annotate_last_delta
 from exo_cli.engine.inference.text.partial_response import attach_tokens, merge_replayed, resolve_seed
 from exo_cli.engine.inference.text.prompt import prepare_prompt
@@ -107,7 +108,8 @@ class Request:
         self._vocabulary = tokenizer.grammar_compiler  # The compiler is kept only to look up the bytes of tokens.
         self._constraint: Constraint | None = None  # The format that the output must follow, such as a JSON schema.
         self._grammar: Grammar | None = None  # The compiled form of `_constraint`, which masks the logits.
-        self._processors = make_logits_processors(sampling, params.logit_bias, self.prompt, self.output_tokens)
+        logit_bias = ban_call_marker(params, tokenizer.template, tokenizer.find_token)
+        self._processors = make_logits_processors(sampling, logit_bias, self.prompt, self.output_tokens)
         self._update_grammar()  # If the output is constrained from the start, this adds a mask to the processors.
         self.sampler = Sampler(sampling, self._seed, self._processors, self._logprobs)
         # Sharing the seed gives a draft model the same Gumbel noise, so that similar logits yield the same token.
@@ -327,7 +329,7 @@ def _precheck_length(params: ChatParams, tokenizer: ModelTokenizer, context_toke
     Slicing makes the count approximate, so anything up to twice the context is left to the exact check. Reasoning
     from earlier turns is not counted, because templates drop it.
     """
-    parts = [json.dumps(tool.model_dump(), ensure_ascii=False) for tool in params.enabled_tools]
+    parts = [json.dumps(tool.model_dump(), ensure_ascii=False) for tool in params.listed_tools]
     parts += [params.suffix or "", json.dumps(params.template_kwargs, ensure_ascii=False)]
     for message in params.messages:
         content = message.content
