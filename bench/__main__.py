@@ -17,13 +17,13 @@ def main() -> None:
     parser.add_argument(
         "--baseline",
         metavar="EXO",
-        help="compare with another exo executable (serve, idle, first_answer, second_machine)",
+        help="compare with another exo executable (serve, idle, second_machine)",
     )
     args = parser.parse_args()
     options = {}
     if args.baseline is not None:
-        if args.names not in (["serve"], ["idle"], ["first_answer"], ["second_machine"]):
-            parser.error("--baseline applies only to the serve, idle, first_answer or second_machine benchmark")
+        if args.names not in (["serve"], ["idle"], ["second_machine"]):
+            parser.error("--baseline applies only to the serve, idle or second_machine benchmark")
         if (program := shutil.which(args.baseline)) is None:
             parser.error(f"{args.baseline} is not an executable")
         options["baseline"] = Path(program).absolute()

@@ -1,4 +1,4 @@
-"""The time to a first answer: with no node running against release 0.6.0, and on a GGUF file against Ollama.
+"""The time to a first answer: with no node started against a running node, and on a GGUF file against Ollama.
 
 A cold run starts with an empty cache directory, and for the GGUF file also without it in the page cache. A warm run
 follows it. Downloads are not timed. Every answer is cut to the same few tokens.
@@ -10,7 +10,6 @@ import os
 import shutil
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 import urllib.request
@@ -18,8 +17,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-
-import psutil
 
 from bench.measure import Measurement, median_ratio, relative_spread
 from bench.servers import EXO
@@ -29,10 +26,8 @@ from tests.support import prerequisites
 from tests.support.foreign_servers import OLLAMA_TEMPLATE
 from tests.support.ports import free_port
 
-BASELINE_COMMIT = "b7df1a4d39413317f728231f1962316e63738750"  # 0.6.0
 ROUNDS, TOKENS, TIMEOUT_SECONDS = 3, 8, 900
 PROMPT = "What is the capital of France?"
-REPOSITORY = Path(__file__).parents[1]
 Timings = dict[tuple[str, str], list[float]]
 """The seconds of each round, by side and by "cold" or "warm"."""
 
@@ -40,12 +35,12 @@ Timings = dict[tuple[str, str], list[float]]
 class Installation:
     """An `exo` executable with its own home."""
 
-    def __init__(self, program: Path, home: Path, **variables: str) -> None:
+    def __init__(self, program: Path, home: Path) -> None:
         self._program = program
         self._home = home
         ignored = ("EXO_", "PYTHONDONTWRITEBYTECODE")  # An installer writes bytecode.
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith(ignored)}
-        self._environment |= {"EXO_HOME": str(home), "XDG_DATA_HOME": str(home), **variables}
+        self._environment |= {"EXO_HOME": str(home), "XDG_DATA_HOME": str(home)}
 
     def run(self, *arguments: object) -> str:
         return run_command([self._program, *arguments], self._environment)
@@ -60,14 +55,13 @@ class Installation:
     def clear_cache(self) -> None:
         shutil.rmtree(self._home / "cache")
 
-    def wait_for_exit(self) -> None:
-        """Wait for a temporary node, which outlives its chat by a moment."""
-
-        def has_exited() -> bool:
-            environments = (process.info["environ"] or {} for process in psutil.process_iter(["environ"]))
-            return all(environment.get("EXO_HOME") != str(self._home) for environment in environments)
-
-        wait_until(has_exited, "the temporary node to exit", TIMEOUT_SECONDS)
+    @contextmanager
+    def stopping_node(self) -> Iterator[None]:
+        """Stop the node, whether temporary or not, after the block."""
+        try:
+            yield
+        finally:
+            self.run("node", "stop")
 
 
 def run_command(command: list[object], environment: Mapping[str, str]) -> str:
@@ -79,38 +73,29 @@ def run_command(command: list[object], environment: Mapping[str, str]) -> str:
     return process.stdout
 
 
-def export_baseline(folder: Path) -> Installation:
-    """Take the release's source from git, to run with this environment's dependencies."""
-    command = ["git", "-C", REPOSITORY, "archive", BASELINE_COMMIT, "exo_cli", "exo_serve"]
-    (folder / "source").mkdir(parents=True)
-    subprocess.run(["tar", "-x", "-C", folder / "source"], input=subprocess.check_output(command), check=True)
-    variables = {"PYTHONPATH": str(folder / "source")}
-    imported = run_command([sys.executable, "-P", "-c", "import exo_cli; print(exo_cli.__file__)"], variables)
-    assert imported.startswith(variables["PYTHONPATH"]), f"the baseline would run {imported}"
-    run_command([sys.executable, "-m", "compileall", "-q", folder / "source"], {})
-    return Installation(EXO, folder / "home", **variables)
-
-
-def compare_with_release(baseline: Path | None, rounds: int) -> Iterator[Measurement]:
-    """Time the whole `exo chat` command on SmolLM2-135M, with no node running."""
-    timings: Timings = defaultdict(list)
+def compare_with_running_node(rounds: int) -> Iterator[Measurement]:
+    """Time the whole `exo chat` command on SmolLM2-135M, with and without `exo node start`."""
+    timings = defaultdict[str, list[float]](list)
     with tempfile.TemporaryDirectory() as temp_dir:
-        folder = Path(temp_dir)
-        sides = {
-            "exo": Installation(EXO, folder / "exo"),
-            "0.6.0": Installation(baseline, folder / "baseline") if baseline else export_baseline(folder / "baseline"),
-        }
-        for side in sides.values():
-            side.run("models", "pull", "smollm2")
+        exo = Installation(EXO, Path(temp_dir, "exo"))
+        exo.run("models", "pull", "smollm2")
         for _ in range(rounds):
-            for state in ("cold", "warm"):
-                for name, side in sides.items():
-                    if state == "cold":
-                        with suppress(FileNotFoundError):
-                            side.clear_cache()
-                    timings[name, state].append(side.time_answer("smollm2"))
-                    side.wait_for_exit()
-    yield from summarize(timings, "no node", "0.6.0", warm_limit=0.5)
+            with suppress(FileNotFoundError):
+                exo.clear_cache()
+            with exo.stopping_node():
+                timings["first chat, cold"].append(exo.time_answer("smollm2"))
+            with exo.stopping_node():
+                timings["first chat, warm"].append(exo.time_answer("smollm2"))
+                timings["second chat"].append(exo.time_answer("smollm2"))
+            with exo.stopping_node():
+                exo.run("node", "start", "--detach")
+                exo.time_answer("smollm2")
+                timings["running node"].append(exo.time_answer("smollm2"))
+    ratio = median_ratio(timings["second chat"], timings["running node"])
+    spread = relative_spread(timings["running node"])
+    yield Measurement("second chat: no node / running node", ratio, 1.5, at_least=False, spread=spread)
+    for name, seconds in timings.items():
+        yield Measurement(f"  {name}", statistics.median(seconds), unit="s")
 
 
 def evict_from_page_cache(*files: Path) -> None:
@@ -180,42 +165,36 @@ def compare_with_ollama(gguf: Path, rounds: int) -> Iterator[Measurement]:
                 exo.clear_cache()
             evict_from_page_cache(gguf, *ollama.files)
             for state in ("cold", "warm"):
-                exo.run("node", "start", "--detach")
-                try:
+                with exo.stopping_node():
+                    exo.run("node", "start", "--detach")
                     timings["exo", state].append(exo.time_answer(gguf))
-                finally:
-                    exo.run("node", "stop")
                 with ollama.serve():
                     timings["Ollama", state].append(ollama.time_answer())
     yield from summarize(timings, "GGUF load", "Ollama")
 
 
-def summarize(timings: Timings, label: str, peer: str, warm_limit: float | None = None) -> Iterator[Measurement]:
+def summarize(timings: Timings, label: str, peer: str) -> Iterator[Measurement]:
     for state in ("warm", "cold"):
         ratio = median_ratio(timings["exo", state], timings[peer, state])
-        limit = warm_limit if state == "warm" else None
         spread = relative_spread(timings[peer, state])
-        yield Measurement(f"{label}, {state}: exo / {peer}", ratio, limit, at_least=False, spread=spread)
+        yield Measurement(f"{label}, {state}: exo / {peer}", ratio, at_least=False, spread=spread)
         for name in ("exo", peer):
             yield Measurement(f"  {name}", statistics.median(timings[name, state]), unit="s")
 
 
-def run(baseline: Path | None = None) -> Iterator[Measurement]:
-    yield from compare_with_release(baseline, ROUNDS)
+def run() -> Iterator[Measurement]:
+    yield from compare_with_running_node(ROUNDS)
     yield from compare_with_ollama(ModelCache().gguf("1.7b", "Q4_K_M"), ROUNDS)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.first_answer", description=__doc__)
-    parser.add_argument("peer", choices=("release", "ollama"), help="the comparison to run")
+    parser.add_argument("peer", choices=("node", "ollama"), help="the comparison to run")
     parser.add_argument("--rounds", type=int, default=ROUNDS)
-    parser.add_argument(
-        "--baseline", type=Path, metavar="EXO", help="the release's executable, instead of git's source"
-    )
     parser.add_argument("--gguf", type=Path, metavar="FILE", help="a SmolLM2 file, instead of the 1.7B as Q4_K_M")
     args = parser.parse_args()
-    if args.peer == "release":
-        rows = compare_with_release(args.baseline, args.rounds)
+    if args.peer == "node":
+        rows = compare_with_running_node(args.rounds)
     else:
         rows = compare_with_ollama((args.gguf or ModelCache().gguf("1.7b", "Q4_K_M")).resolve(), args.rounds)
     for row in rows:

@@ -256,18 +256,46 @@ class Host(OutputPrinter):
     def connect_or_start(self, purpose: str, *, start: bool = True, timeout_seconds: float | None = None) -> Client:
         """Connect to the node. If none is running, no endpoint was selected and `start` is true, start one first.
 
-        That node (a solo node) exits with its last client. `purpose`, such as `chat`, appears in the notice.
+        That temporary (solo) node stays while the client is open, and for a while longer. One that has other options or
+        another version is replaced, unless it is in use. `purpose`, such as `chat`, appears in the notice.
         """
-        try:
-            return self.connect(timeout_seconds=timeout_seconds)
-        except UnavailableError as error:
-            is_default_node_absent = self.endpoint.source is None and error.details.get("reason") == "absent"
-            if not is_default_node_absent or not start:
-                raise
-        from exo_cli.engine.client.daemon import start_solo
+        may_start = start and self.endpoint.source is None
+        while True:
+            try:
+                client = self.connect(timeout_seconds=timeout_seconds)
+            except UnavailableError as error:
+                if not may_start or error.details.get("reason") not in {"absent", "lost"}:
+                    raise
+                from exo_cli.engine.client.daemon import start_solo
 
-        self.console.info(f"no node is running: starting one for this {purpose}")
-        return start_solo(self.paths.output(solo=True), self.endpoint, _NODE_START_TIMEOUT_SECONDS)
+                self.console.info(f"no node is running: starting one for this {purpose}")
+                log = self.paths.output(solo=True)
+                client = start_solo(log, self.endpoint, self._compute_fingerprint(), _NODE_START_TIMEOUT_SECONDS)
+            with ExitStack() as stack:
+                stack.enter_context(client)
+                if not client.hello.get("solo") or self._claim(client, may_replace=may_start):
+                    stack.pop_all()
+                    return client
+            from exo_cli.engine.client.daemon import wait_for_solo_exit
+
+            wait_for_solo_exit(client)
+
+    def _claim(self, client: Client, *, may_replace: bool) -> bool:
+        """Keep a solo node running for `client`. Return False if it is stopping instead."""
+        from exo_cli.engine.client.solo import claim_node
+
+        claim = claim_node(client, self._compute_fingerprint() if may_replace else None)
+        if claim["is_outdated"] and claim["is_stopping"]:
+            self.console.info("stopping the temporary node, whose version or options are outdated")
+        elif claim["is_outdated"]:
+            self.console.info("warning: the temporary node is in use, so it keeps its earlier version and options")
+        return not claim["is_stopping"]
+
+    def _compute_fingerprint(self) -> str:
+        from exo_cli.config.settings import Settings
+        from exo_cli.engine.client.solo import compute_fingerprint
+
+        return compute_fingerprint(self.paths, Settings().find)
 
     def connect_and_set_up(self, purpose: str, *, start: bool = True, timeout_seconds: float | None = None) -> Client:
         """Like `connect_or_start`. On a terminal, while no model is placed, first offer to put an idle GPU to use."""
@@ -387,7 +415,7 @@ class Host(OutputPrinter):
         """
         instance_id = item["instance_id"]
         previous_message = self.interrupt_message
-        if not client.hello.get("solo"):  # a solo node and its instances exit with the client
+        if not client.hello.get("solo"):  # A solo node exits instead of finishing the load.
             notice = f"{instance_id} is still being placed (exo delete {instance_id} cancels it)"
             self.interrupt_message = f"interrupted; {notice}"
         started_at = time.monotonic()
@@ -474,12 +502,8 @@ class Host(OutputPrinter):
 
 def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
     """Call a model RPC on the node. If no node is running and no endpoint was selected, run the handler in process."""
-    try:
-        client = host.connect()
-    except UnavailableError as error:
-        is_default_node_absent = host.selected_endpoint is None and error.details.get("reason") == "absent"
-        if not is_default_node_absent:
-            raise
+    client = _connect_for_models(host, is_removal=request.method is rpc.remove_model)
+    if client is None:
         # Lazy: this import takes a second and is unnecessary when a node is running.
         from exo_cli.engine.rpc.handlers import models as handlers_models
 
@@ -491,6 +515,29 @@ def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
         if request.method.is_streaming:
             return host.follow(client.stream(request))
         return client.call(request, deadline_seconds=60)
+
+
+def _connect_for_models(host: Host, *, is_removal: bool) -> Client | None:
+    """Connect to the node, unless the default one is absent, or is a solo node that would be in the way."""
+    if host.selected_endpoint is not None:
+        return host.connect()
+    try:
+        client = host.connect()
+    except UnavailableError as error:
+        if error.details.get("reason") != "absent":
+            raise
+        return None
+    if not client.hello.get("solo"):
+        return client
+    from exo_cli.engine.client.daemon import wait_for_solo_exit
+    from exo_cli.engine.client.solo import NO_FINGERPRINT, claim_node
+
+    # An outdated node may have other folders or another token, and any may still hold the model to remove.
+    if not claim_node(client, NO_FINGERPRINT if is_removal else host._compute_fingerprint())["is_stopping"]:
+        return client
+    client.close()
+    wait_for_solo_exit(client)
+    return None
 
 
 def _shorten_model(item: rpc.ProgressItem) -> rpc.ProgressItem:

@@ -3,6 +3,7 @@
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -29,6 +30,7 @@ from exo_cli.engine.client.daemon import (
     connect_if_running,
     start_detached_node,
     stop_node,
+    stop_solo_node,
     warn_if_logout_isolates,
     warn_if_not_strict,
 )
@@ -160,6 +162,7 @@ def init(
     with lock_membership(host, "init"):
         _check_listen_option(listen)
         secret = read_secret(host.paths.secret)
+        stop_solo_node()
         client = connect_if_running()
         if client is not None:  # A node is running, so it must already have the secret and these options.
             with client:
@@ -292,6 +295,8 @@ def leave(
     host = Host.of(ctx)
     with lock_membership(host, "leave"):
         paths = host.paths
+        with suppress(ConflictError):  # If it is in use, it is stopped below.
+            stop_solo_node()
         client = connect_if_running()
         if read_peer_addresses(paths):
             if client is None or client.call(rpc.status())["item"]["node_states"].get("alive", 0) < 2:
@@ -574,18 +579,10 @@ def _check_can_join(paths: Paths) -> None:
 
 
 def _count_logged_peers(log: Path) -> int:
-    """Return how many other nodes the cluster has, according to the last segment of the local event log."""
-    from exo_cli.engine.log.reader import ScannedLine, list_segments, scan_log
-    from exo_cli.engine.node.bootstrap import StateBuilder
+    """Return how many other nodes the cluster has, according to the local event log."""
+    from exo_cli.engine.node.bootstrap import read_logged_state
 
-    segments = list_segments(log) if log.is_dir() else []
-    if not segments:
-        return 0
-    builder = StateBuilder()
-    for entry in scan_log(segments[-1]):
-        if isinstance(entry, ScannedLine):
-            builder.visit(entry.line)
-    return max(0, len(builder.state.nodes) - 1)
+    return max(0, len(read_logged_state(log).nodes) - 1)
 
 
 def _redeem_join_code(host: Host, code: JoinCode, addresses: list[tuple[str, int]]) -> tuple[Secret, tuple[str, ...]]:

@@ -243,6 +243,8 @@ def known_node_addresses(host: Host) -> list[str]:
             local_node = client.call(rpc.node())["item"]
             members = client.call(rpc.nodes())["items"]
     except ExoError:
+        local_node = None
+    if not local_node or not local_node["listen"]:  # A temporary node has no address and no peers.
         return _filter_valid_addresses(read_peers(peers_file(host.paths)).addresses.values())
     first_addresses = [member["addresses"][0] for member in members if member["addresses"]]
     beacon = local_node.get("beacon")

@@ -88,6 +88,8 @@ def _summary_rows(item: rpc.Status) -> Iterator[tuple[str, str]]:
     yield "health", views.format_cell(item.get("health"))
     yield "cluster", views.format_cell(item.get("cluster_id"))
     yield "master", f"{views.format_cell(item.get('master'))}, term {format_term(item['term'])}"
+    if temporary := item.get("temporary"):
+        yield "temporary", f"this node {views.format_node_exit(temporary)}"
     if item.get("strict"):
         yield "strict", "requires a quorum of voters"
     server = item.get("server")

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from exo_cli.engine.core.hints import format_hint
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.lib.units import format_bit_rate, format_bytes, format_count
+from exo_cli.engine.core.lib.units import format_bit_rate, format_bytes, format_count, format_elapsed
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.device_text import describe_device, describe_reservations
 from exo_cli.ui.table import Role, Table
@@ -381,6 +381,15 @@ def format_phase(status: str, progress: str | None) -> str:
     if progress.startswith(status):  # Avoid "downloading, downloading 5 %".
         return progress
     return f"{status}, {progress}"
+
+
+def format_node_exit(temporary: rpc.TemporaryNode) -> str:
+    """Format when a temporary node exits: `exits in 4 min 10 s unless a command uses it`."""
+    if temporary["exits_in_seconds"] is not None:
+        return f"exits in {format_elapsed(temporary['exits_in_seconds'])} unless a command uses it"
+    if not temporary["idle_timeout_seconds"]:
+        return "exits with its last command"
+    return f"exits {format_elapsed(temporary['idle_timeout_seconds'])} after its last command"
 
 
 def format_placement(item: rpc.Instance) -> str:

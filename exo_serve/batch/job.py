@@ -236,8 +236,8 @@ class Job:
         """Run the rows without a result, one model at a time. Only a placed model shows which weights would answer."""
         index = self._index
         self._dispatcher.fail_bad_rows()
-        # A temporary node runs for as long as this connection is open.
-        with self._host.connect_or_start("batch", start=self._options.start) as client:
+        # The first connection keeps a temporary node running.
+        with self._host.connect_or_start("batch", start=self._options.start), self._host.connect() as client:
             models = index.list_models()
             for name, capability in models:
                 client.reconnect()  # The node may have restarted.

@@ -133,7 +133,7 @@ def _run_session(host: Host, request: ModelRequest) -> int:
     from exo_serve.auth import AccessPolicy
     from exo_serve.launch.session import SessionContext, run_agent
 
-    # A node that is started here exits when this connection closes.
+    # This connection keeps a temporary node running, however long the agent is silent.
     with _connect(host, request, start=True) as client:
         if not request.model:
             request = _ask_for_model(host, client, request)
@@ -186,10 +186,11 @@ def _mention_saved_prefixes(host: Host, client: Client) -> None:
             return
         marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         marker.touch()
-        is_temporary_node = client.hello.get("solo")
-        verb = "start" if is_temporary_node else "restart"
+        command = "exo node restart --save-prefixes 20GB"
+        if client.hello.get("solo"):
+            command = "exo config set node.start.save-prefixes 20GB"
         explanation = "keep conversations on disk, so that they are not prefilled again after a reload"
-        host.console.hint(Hint(f"exo node {verb} --save-prefixes 20GB", explanation))
+        host.console.hint(Hint(command, explanation))
 
 
 class _NodeReport(NamedTuple):
@@ -306,7 +307,9 @@ def _connect(host: Host, request: ModelRequest, *, start: bool) -> Client:
     # A new node has no model yet, so start a node only if the user has named a model or can be asked for one.
     may_start = start and (bool(request.model) or host.console.can_ask)
     try:
-        return host.connect_and_set_up("session") if may_start else host.connect()
+        if may_start:
+            return host.connect_and_set_up("session")
+        return host.connect_or_start("session", start=False) if start else host.connect()
     except UnavailableError as error:
         if not request.model and error.details.get("reason") == "absent":  # No node is running.
             raise no_model_error(request) from None

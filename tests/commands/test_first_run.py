@@ -158,6 +158,7 @@ def household(exo, node, home, monkeypatch, tmp_path):
         (cluster, "connect_if_running", lambda: None),
         (cluster, "start_local_node", lambda *_: None),
         (cluster, "write_secret", lambda *_: None),
+        (cluster, "stop_solo_node", lambda: None),
         (cluster, "check_no_node_running", lambda: None),
         (cluster, "_redeem_join_code", lambda *_: (None, ())),
         (cluster, "_wait_until_joined", household.join),

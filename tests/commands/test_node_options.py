@@ -15,6 +15,7 @@ from exo_cli.engine.system.home.remembered_options import (
     read_options,
     write_options,
 )
+from exo_cli.engine.system.node_options import NodeOptions
 
 LAPTOP = {"name": "my lap", "max_memory": "2GB", "vote": False, "listen": "127.0.0.1:7201"}
 LAPTOP_ARGUMENTS = ["--max-memory=2GB", "--name=my lap", "--no-vote"]
@@ -47,9 +48,22 @@ def paths():
 
 
 def test_every_start_option_is_remembered_or_one_off(paths):
-    others = {"ctx", "detach", "solo", "check", "output", "reset"}
+    others = {"ctx", "detach", "solo", "idle_timeout", "check", "output", "reset"}
     assert inspect.signature(start).parameters.keys() == {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS, *others}
     assert read_options(paths) == LAPTOP
+
+
+def test_solo_node_takes_memory_options_but_neither_a_server_nor_trust(exo, paths, monkeypatch):
+    started = []
+    monkeypatch.setattr("exo_cli.engine.runner.launch.start_standby_runner", lambda *_: None)
+    monkeypatch.setattr("exo_cli.engine.node.node.run_node", lambda options, *_: started.append(options))
+    monkeypatch.delenv("EXO_NODE_START_IDLE_TIMEOUT")
+    monkeypatch.delenv("EXO_LLAMA_SERVER")
+    monkeypatch.setenv("EXO_NODE_START_TRUST_LOCAL_USERS", "1")
+    monkeypatch.setenv("EXO_NODE_START_SAVE_PREFIXES", "1GiB")
+    write_options(paths, {"max_memory": "3GiB", "serve": "8000", "trust_remote_code": True, "client": True})
+    assert exo("node", "start", "--solo").code == 0
+    assert started == [NodeOptions(solo=True, max_memory_bytes=3 << 30, prefix_cache_bytes=1 << 30)]
 
 
 def test_new_cluster_keeps_all_but_the_loopback_address(spawn_arguments):

@@ -69,7 +69,8 @@ def test_preset_keeps_its_settings(home, name):
     assert {key: item[key] for key in released} == released
 
 
-def test_config_keeps_its_values(home):
+def test_config_keeps_its_values(home, monkeypatch):
+    monkeypatch.delenv("EXO_NODE_START_IDLE_TIMEOUT")
     settings = {item["key"]: item["value"] for item in run_exo_json("config", "explain")["items"]}
     assert settings == {
         "chat.model": "brief",

@@ -1,18 +1,22 @@
-"""Without a running node, `exo chat` starts a temporary one and cleans it up."""
+"""Without a running node, a command starts a temporary one, which stays for later commands and then exits."""
 
 import http.client
 import json
+import random
 import re
 import signal
+import time
 from contextlib import closing, suppress
 
 import psutil
 import pytest
 
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_by_argument, find_home_processes, wait_until
+from tests.support.ports import free_port
 from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.long
+IDLE_TIMEOUT = "EXO_NODE_START_IDLE_TIMEOUT"
 
 
 @pytest.fixture
@@ -27,6 +31,20 @@ def home(new_home, script):
             process.kill()
 
 
+@pytest.fixture
+def warm_home(home):
+    """Like `home`, with the default idle timeout."""
+    del home.environment[IDLE_TIMEOUT]
+    return home
+
+
+def chat_briefly(home, *options, **environment):
+    """Run a chat, and return its result and the PID of the node that answered."""
+    result = home.exo("chat", "hello", "--max-tokens", 1, *options, **environment).ok()
+    [node] = filter_by_argument(find_home_processes(home), "--solo")
+    return result, node.pid
+
+
 def wait_for_cleanup(home):
     wait_until(lambda: not find_home_processes(home), f"processes in {home.path} to exit")
     assert not home.paths.control_socket.exists()
@@ -37,9 +55,98 @@ def test_chat_starts_and_stops_temporary_node(home):
     result = home.exo("chat", "hello", "-m", "org/mine", "--max-tokens", 3).ok()
     assert result.out == "w0 w1 w2 \n"
     assert "starting one for this chat" in result.err
-    assert "loaded between chats: exo node start --detach" in result.err.splitlines()[-1]
     wait_for_cleanup(home)
     assert not home.paths.log.exists() or home.log_bytes() == 0, "a temporary node logs in memory"
+
+
+def test_later_commands_share_the_loaded_model_until_node_stop(warm_home):
+    home = warm_home
+    _, first_pid = chat_briefly(home, "-m", "org/mine")
+    second, second_pid = chat_briefly(home, "-m", "org/mine")
+    assert (second_pid, second.err) == (first_pid, "stopped at 1 tokens (--max-tokens)\n")
+    temporary = home.exo("status", "-o", "json").ok().item["temporary"]
+    assert 200 < temporary["exits_in_seconds"] <= temporary["idle_timeout_seconds"] == 300
+    assert "this node exits in" in home.exo("status").ok().out
+    assert "minutes from now" in home.exo("ps").ok().out
+    assert "127.0.0.1:1" not in home.exo("doctor").out
+    assert "--keep-alive is cut short" in chat_briefly(home, "--keep-alive", "1h")[0].err
+    home.exo("place", "org/other").failed(5, "only a temporary node", "hint: exo node start --detach")
+    home.exo("node", "stop").ok()
+    wait_for_cleanup(home)
+
+
+def test_node_exits_after_idle_timeout_although_it_is_watched(home):
+    home.environment[IDLE_TIMEOUT] = "3s"
+    chat_briefly(home)
+    watcher = home.spawn("runners", "--watch")
+    wait_until(lambda: not filter_by_argument(find_home_processes(home), "--solo"), "the node to exit")
+    watcher.wait().failed(5)
+    wait_for_cleanup(home)
+
+
+def test_silent_session_keeps_its_node_and_options(home, monkeypatch):
+    for name, value in home.environment.items():
+        monkeypatch.setenv(name, value)
+    with closing(Terminal(home.program, "chat", "-m", "org/mine")) as terminal:
+        terminal.wait_for_output(">")
+        _, first_pid = chat_briefly(home)
+        result, second_pid = chat_briefly(home, EXO_NODE_START_THREADS="1")
+        assert second_pid == first_pid
+        assert "the temporary node is in use, so it keeps" in result.err
+        home.exo("node", "start", "--detach", "--no-beacon", "--listen", home.address).failed(11, "hint: exo node stop")
+    wait_for_cleanup(home)
+
+
+def test_unused_node_is_replaced_when_its_options_change(warm_home):
+    _, first_pid = chat_briefly(warm_home)
+    warm_home.exo("config", "set", "node.start.max-memory", "3GiB").ok()
+    result, second_pid = chat_briefly(warm_home)
+    assert second_pid != first_pid
+    assert "outdated" in result.err
+
+
+@pytest.mark.parametrize("command", [("node", "start", "--detach"), ("cluster", "init")], ids=" ".join)
+def test_permanent_node_takes_over(warm_home, command):
+    home = warm_home
+    chat_briefly(home)
+    home.exo(*command, "--listen", home.address, EXO_NODE_START_BEACON="false").ok()
+    assert not filter_by_argument(find_home_processes(home), "--solo")
+    assert "temporary" not in home.exo("status", "-o", "json").ok().item
+    home.exo("node", "stop").ok()
+
+
+def test_temporary_node_takes_saved_placement_but_opens_no_port_and_stores_nothing(warm_home):
+    home = warm_home
+    options = ("--serve", f"127.0.0.1:{free_port()}")
+    home.exo("node", "start", "--detach", "--no-beacon", "--listen", home.address, *options).ok()
+    home.exo("place", "org/mine", "--context", 1234, "--pin").ok()
+    home.exo("node", "stop").ok()
+    files = (path for path in home.paths.data.rglob("*") if path.is_file() and path.name not in {"lock", "incarnation"})
+    stored = {path: path.read_bytes() for path in files}
+
+    _, pid = chat_briefly(home, "-m", "mine")
+    [instance] = home.exo("ps", "-o", "json").ok().items
+    assert (instance["model"], instance["context_tokens"]) == ("org/mine", 1234)
+    assert not psutil.Process(pid).net_connections("inet")
+    assert "server" not in home.exo("status", "-o", "json").ok().item
+    home.exo("node", "stop").ok()
+    assert {path: path.read_bytes() for path in stored} == stored
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_kill_at_any_point_leaves_no_process_after_idle_timeout(home, seed):
+    rng = random.Random(seed)
+    home.environment[IDLE_TIMEOUT] = "1s"
+    chat = home.spawn("chat", "hello", *UNLIMITED_TOKENS)
+    n_processes = rng.choice((2, 3))
+    wait_until(lambda: len(find_home_processes(home)) >= n_processes, "the node or its runner")
+    time.sleep(rng.uniform(0, 1))
+    if seed % 2:
+        filter_by_argument(find_home_processes(home), "--solo")[0].kill()
+    chat.process.kill()
+    chat.process.wait()
+    wait_until(lambda: not find_home_processes(home), "all processes to exit", 25)
+    home.exo("chat", "hello", "--max-tokens", 1).ok()
 
 
 def test_later_chat_runs_on_a_runner_that_started_with_its_node_and_exits_with_it(home):
@@ -88,9 +195,7 @@ def test_runner_exits_when_temporary_node_is_killed(home):
 def test_cluster_join_is_rejected_during_standalone_chat(home, script):
     chat = home.spawn("chat", "hello", EXO_ENGINE=f"scripted:{script('token here', 'block')}")
     chat.wait_for_output("here")
-    home.exo("cluster", "join", "k7mr-3xwt@127.0.0.1:1").failed(
-        11, "a chat, batch or server is running its own node", "hint: exo node stop"
-    )
+    home.exo("cluster", "join", "k7mr-3xwt@127.0.0.1:1").failed(11, "is using a temporary node", "hint: exo node stop")
     chat.process.send_signal(signal.SIGINT)
     assert chat.wait().code == -signal.SIGINT
 

@@ -64,6 +64,7 @@ def create_agent_machine(root, agent):
             "PATH": f"{agents_dir}:/usr/bin:/bin:/usr/sbin:/sbin",
             "EXO_HOME": str(machine.path),
             "EXO_SCRIPTED_ENGINE": "1",
+            "EXO_NODE_START_IDLE_TIMEOUT": "0",
             **shared_kernel_cache(),
         }
         (project / "calc.py").write_text(BUGGY)

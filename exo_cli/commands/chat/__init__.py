@@ -1,9 +1,10 @@
 """`exo chat [PROMPT]`: send one prompt to a model, or start an interactive session.
 
 The response streams to stdout; everything else goes to stderr. If no node is running, the command starts a temporary
-(solo) node. That node exits when its last connection closes, so it is never left running, even if this process crashes.
+(solo) node. That node keeps the model loaded for later commands, and exits once it has been idle for a while.
 """
 
+import math
 import os
 import sys
 from collections.abc import Iterator, Sequence
@@ -36,9 +37,11 @@ from exo_cli.commands.chat.session import (
 from exo_cli.config.input_files import read_image
 from exo_cli.config.settings import implicit_options, is_option_set
 from exo_cli.engine.client import Client
-from exo_cli.engine.core.errors import UnavailableError, UsageError
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
+from exo_cli.ui import views
 
 Model = Annotated[
     str | None,
@@ -265,35 +268,29 @@ def _warn_if_image_named(host: Host, piped_text: str) -> None:
 def _run_single_prompt(host: Host, conversation: Conversation, start: bool, typed_text: str) -> None:
     """Stream one response and add it to the conversation, starting a temporary (solo) node if needed."""
     conversation.start_turn()
-    for attempts_left in (2, 1, 0):
-        with host.connect_and_set_up("chat", start=start, timeout_seconds=conversation.timeout_seconds) as client:
-            if host.is_interactive:  # An installation does not count toward --timeout.
-                conversation.start_turn()
-            try:
-                preload_model(host, client, conversation)
-                attach_named_images(host, client, conversation, typed_text)
-                answer = stream_response(host, client, conversation)
-            except KeyboardInterrupt:
-                conversation.keep_partial_answer()
-                raise
-            except UnavailableError as error:
-                # Retry if we may have connected to another chat's temporary node just as it was exiting.
-                is_connection_lost = error.details.get("reason") == "lost"
-                has_printed_output = error.details.get("begun")
-                if is_connection_lost and client.hello.get("solo") and not has_printed_output and attempts_left > 0:
-                    continue
-                raise
-            conversation.messages.append({"role": "assistant", "content": answer})
-            _print_solo_node_hint(host, client, conversation)
-            return
+    with host.connect_and_set_up("chat", start=start, timeout_seconds=conversation.timeout_seconds) as client:
+        if host.is_interactive:  # An installation does not count toward --timeout.
+            conversation.start_turn()
+        try:
+            preload_model(host, client, conversation)
+            attach_named_images(host, client, conversation, typed_text)
+            answer = stream_response(host, client, conversation)
+        except KeyboardInterrupt:
+            conversation.keep_partial_answer()
+            raise
+        conversation.messages.append({"role": "assistant", "content": answer})
+        _warn_if_keep_alive_is_cut(host, client, conversation)
 
 
-def _print_solo_node_hint(host: Host, client: Client, conversation: Conversation) -> None:
-    """Explain how to keep a node running, if this chat used a temporary one."""
-    if client.hello.get("solo"):
-        if conversation.keep_alive_seconds is not None:
-            host.console.info("warning: --keep-alive has no effect on a temporary node")
-        host.console.info("to keep models loaded between chats: exo node start --detach")
+def _warn_if_keep_alive_is_cut(host: Host, client: Client, conversation: Conversation) -> None:
+    """Warn if the node is temporary, and would exit before --keep-alive has passed."""
+    if conversation.keep_alive_seconds is None or not client.hello.get("solo"):
+        return
+    temporary = client.call(rpc.status())["item"].get("temporary")
+    keep_alive_seconds = conversation.keep_alive_seconds or math.inf
+    if temporary and keep_alive_seconds > temporary["idle_timeout_seconds"]:
+        message = f"--keep-alive is cut short: the temporary node {views.format_node_exit(temporary)}"
+        host.console.warning(message, Hint("exo node start --detach", "starts a node that stays"))
 
 
 def _reopen_stdin_on_terminal(host: Host) -> None:
@@ -318,12 +315,10 @@ def _connect_session(host: Host, conversation: Conversation, start: bool) -> Ite
             "--tools requires a prompt and no session, which cannot return tool results", "exo chat --help"
         )
     with host.connect_and_set_up("chat", start=start, timeout_seconds=conversation.timeout_seconds) as client:
-        preload_model(host, client, conversation)
-        # `preload_model` places the model only if the node is temporary (solo) and --no-place was not given.
-        was_placed_by_preload = client.hello.get("solo") and conversation.auto_place
+        was_placed_by_preload = preload_model(host, client, conversation)
         if conversation.model is not None and not was_placed_by_preload:
             instances = require_model(host, client, conversation)  # This places a missing model, or raises.
             if conversation.keep_alive_seconds is not None and instances:
                 set_keep_alive(host, client, instances[0]["instance_id"], conversation.keep_alive_seconds)
         yield client
-        _print_solo_node_hint(host, client, conversation)
+        _warn_if_keep_alive_is_cut(host, client, conversation)

@@ -133,25 +133,20 @@ _MAX_MESSAGES_BYTES = MAX_REQUEST_BYTES - (1 << 20)
 """This leaves room for a request's other fields."""
 
 
-def preload_model(host: Host, client: Client, conversation: Conversation) -> None:
-    """Let the user choose a model if none is named. On a temporary (solo) node, also load the model."""
+def preload_model(host: Host, client: Client, conversation: Conversation) -> bool:
+    """Let the user choose a model if none is named. On a new solo node, also load it. Return whether it was loaded."""
     if not conversation.auto_place:
-        return
+        return False
     if conversation.model is None:
         purpose = "vision" if conversation.has_images else "chat"
         if choice := host.offer_model(client, purpose, load_last_model(host)):
             conversation.model = choice.name  # Placing the model replaces this with the full ID.
             conversation.requested_model = choice.name  # This keeps the name that the user chose.
             conversation.start_turn()  # Restart the --timeout clock, so that the time spent choosing does not count.
-    if not client.hello.get("solo"):  # On a permanent node, the model is placed later, and only if it is missing.
-        return
-    instances = client.call(rpc.instances()).get("items") or []
-    chat_instances = [item for item in instances if _can_chat(item)]
-    if conversation.model is None and chat_instances:
-        _wait_ready(host, client, conversation, chat_instances[0])
-    else:
-        model = conversation.model or load_last_model(host) or DEFAULT_MODEL
-        _place_and_wait(host, client, conversation, model)
+    if not client.hello.get("solo") or client.call(rpc.instances())["items"]:
+        return False  # The model is placed later, and only if it is missing.
+    _place_and_wait(host, client, conversation, conversation.model or load_last_model(host) or DEFAULT_MODEL)
+    return True
 
 
 def require_model(host: Host, client: Client, conversation: Conversation) -> list[rpc.Instance]:

@@ -17,6 +17,7 @@ from exo_cli.api import (
     parse_keep_alive,
     require_serve_scheme,
 )
+from exo_cli.engine.client.solo import SOLO_OPTIONS, read_solo_options
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import parse_bytes
@@ -28,7 +29,13 @@ from exo_cli.engine.system.home.remembered_options import (
     read_options,
     without_one_offs,
 )
-from exo_cli.engine.system.node_options import CPU_DTYPES, SERVE_OFF, NodeOptions, parse_device_option
+from exo_cli.engine.system.node_options import (
+    CPU_DTYPES,
+    IDLE_TIMEOUT_SECONDS,
+    SERVE_OFF,
+    NodeOptions,
+    parse_device_option,
+)
 from exo_cli.engine.system.serve_address import migrate_serve_address, parse_serve_address
 from exo_cli.ui.console import sanitize
 
@@ -185,6 +192,7 @@ def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
         peers=tuple(params["peer"] or ()),
         name=params["name"],
         solo=params.get("solo", False),
+        idle_timeout_seconds=params.get("idle_timeout", IDLE_TIMEOUT_SECONDS),
         engine=params["engine"],
         keep_alive_seconds=parse_keep_alive(params["keep_alive"]),
         fsync=params["fsync"],
@@ -254,6 +262,16 @@ def recall_options(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
     if kept := {name: value for name, value in options.items() if name not in typed}:
         host.console.info(f"using remembered options: {sanitize(format_options(kept))}")
     return options
+
+
+def select_solo_params(ctx: Any) -> dict[str, Any]:
+    """Return a solo node's parameters: its `SOLO_OPTIONS` as remembered or configured, and defaults for the rest."""
+    defaults = {param.name: param.default for param in ctx.command.params}
+    configured = {name: ctx.params[name] for name in SOLO_OPTIONS}
+    params: dict[str, Any] = defaults | configured | read_solo_options(Host.of(ctx).paths) | {"solo": True}
+    if _is_zero_size(params["max_memory"]):  # It would make the node a client, without a cluster to use.
+        params["max_memory"] = None
+    return params
 
 
 @contextmanager
@@ -408,7 +426,7 @@ def _find_name_error(name: str) -> str | None:
     return None
 
 
-_START_ONLY_PARAMS = {"ctx", "detach", "solo", "check", "output"}
+_START_ONLY_PARAMS = {"ctx", "detach", "solo", "idle_timeout", "check", "output"}
 
 
 def with_node_options(command: Callable[..., None], start: Callable[..., None], omitted: str) -> Callable[..., None]:

@@ -26,9 +26,9 @@ from exo_cli.engine.client.service import (
     find_service,
     install_service,
     uninstall_service,
-    withheld_variables,
 )
 from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.system.node_environment import withheld_variables
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.software.installation import hf_command
 

@@ -12,6 +12,7 @@ from exo_cli.api import (
     EndpointOption,
     Host,
     OutputOption,
+    UsageError,
 )
 from exo_cli.commands.node.options import (
     AdvertiseOption,
@@ -47,25 +48,30 @@ from exo_cli.commands.node.options import (
     collect_typed_options,
     parse_node_options,
     recall_options,
+    select_solo_params,
 )
 from exo_cli.commands.node.server import check_typed_server, report_server
+from exo_cli.config.settings import implicit_options
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.daemon import (
     check_no_node_running,
     start_detached_node,
     stop_node,
+    stop_solo_node,
     warn_if_logout_isolates,
     warn_if_not_strict,
 )
 from exo_cli.engine.client.endpoint import local_endpoint
+from exo_cli.engine.client.solo import SOLO_OPTIONS
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.home.remembered_options import (
+    REMEMBERED_TYPES,
     to_arguments,
     write_options,
 )
 from exo_cli.engine.system.imports import pause_gc_for_imports
-from exo_cli.engine.system.node_options import NodeOptions
+from exo_cli.engine.system.node_options import IDLE_TIMEOUT_SECONDS, NodeOptions
 from exo_cli.ui import views
 
 _STARTUP_FIELDS = ("node_id", "name", "pid", "listen", "output")
@@ -107,10 +113,19 @@ def start(
     trust_local_users: TrustLocalUsersOption = False,
     serve: ServeOption = None,
     api_key_file: ApiKeyFileOption = None,
+    idle_timeout: Annotated[
+        float,
+        typer.Option(
+            metavar="TIME",
+            help="Setting only: how long a temporary node stays after its last use; 0 exits at once.",
+            show_default="5m",
+        ),
+    ] = IDLE_TIMEOUT_SECONDS,
 ) -> None:
     """Start a node on this machine.
 
-    The node runs in the foreground until Ctrl-C or exo node stop, or in the background with --detach.
+    The node runs in the foreground until Ctrl-C or exo node stop, or in the background with --detach. It replaces
+    a temporary node that no command is using.
 
     The node remembers its options, except --peer, --strict, --record and --chaos. Later starts use them again,
     together with any that you give. To forget them, pass --reset.
@@ -120,16 +135,25 @@ def start(
     """
     host = Host.of(ctx)
     cli_options = collect_typed_options(ctx)
-    # --solo starts a temporary node for one command, which neither uses nor changes the remembered options.
-    remembered = {} if solo else recall_options(host, cli_options, reset=reset)
+    if "idle_timeout" not in implicit_options(ctx):
+        hint = f"exo config set node.start.idle-timeout {idle_timeout:g}"
+        raise UsageError("--idle-timeout applies only to the temporary node that a command starts", hint)
+    if solo:
+        params = select_solo_params(ctx)
+        remembered = {name: params[name] for name in SOLO_OPTIONS if name in REMEMBERED_TYPES and params[name]}
+    else:
+        remembered = recall_options(host, cli_options, reset=reset)
+        params = ctx.params | remembered  # `ctx.params` includes the defaults and the config.
     with adjust_hints("exo node start", has_remembered=not remembered.keys() <= cli_options.keys()):
-        options = parse_node_options(ctx.params | remembered)  # `ctx.params` includes the defaults and the config.
+        options = parse_node_options(params)
         if detach:  # The background process loads the remembered options itself, so pass it only `cli_options`.
             check_no_node_running()
             check_typed_server(host, options, cli_options)  # checks --serve and --api-key-file
             reset_flag = ["--reset"] if reset else []
             start_detached(host, options, [*reset_flag, *to_arguments(cli_options)])
             return
+        if not solo and not check:
+            stop_solo_node()
         with pause_gc_for_imports():
             from exo_cli.engine.runner.launch import start_standby_runner
 

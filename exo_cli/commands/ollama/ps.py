@@ -42,10 +42,8 @@ def format_expiry(item: rpc.Instance) -> str:
         return views.format_cell(item.get("status"))
     if item.get("terminating"):
         return "drained"
-    if not item.get("keep_alive_seconds"):
-        return "forever"
     if not (expires_at := item.get("expires_at")):  # An older log does not say when a model was last used.
-        return "-"
+        return "-" if item.get("keep_alive_seconds") else "forever"
     seconds_left = datetime.fromisoformat(expires_at).timestamp() - time.time()  # noqa: TID251 - needs the wall clock
     for unit, unit_seconds in (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1)):
         if seconds_left >= 2 * unit_seconds:  # the largest unit that gives at least 2, so that rounding loses little

@@ -1,4 +1,4 @@
-"""Start and stop background nodes: detached nodes, and solo nodes that exit with their last client."""
+"""Start and stop background nodes: detached nodes, and the temporary solo nodes that commands start."""
 
 import os
 import shutil
@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -22,10 +22,12 @@ from exo_cli.engine.client.endpoint import (
     local_endpoint,
     process_state,
 )
+from exo_cli.engine.client.solo import NO_FINGERPRINT, claim_node
 from exo_cli.engine.core.errors import ConflictError, ExitCode, FailedError, UnavailableError, WaitTimeoutError
 from exo_cli.engine.core.hints import Hint, format_hint, quote
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.home.paths import Paths, ensure_dir, path_error
+from exo_cli.engine.system.node_environment import FINGERPRINT_ENV, STARTER_ENV
 from exo_cli.engine.system.waits import waiting_for
 
 # -P stops an exo_cli directory in the working directory from shadowing the package.
@@ -34,6 +36,7 @@ START_TIMEOUT_SECONDS = 60.0  # a first start lists llama.cpp's devices and prob
 MISMATCH_WAIT_SECONDS = 15.0  # a restarted node may still join the peers of its own version
 PEER_WAIT_SECONDS = 5.0  # diagnosis of an unresponsive peer starts after 2 s
 STOP_TIMEOUT_SECONDS = 15.0
+SOLO_EXIT_SECONDS = 30.0
 RESTART_NOTICE_SECONDS = 15.0
 CONFLICT_GRACE_SECONDS = 3.0
 LOG_TAIL_LINES = 10
@@ -44,7 +47,7 @@ _MACOS_15_DARWIN_VERSION = 24
 class NodeProcess:
     """A node process in its own session, so that it outlives this command and its terminal."""
 
-    def __init__(self, log: Path, *arguments: str) -> None:
+    def __init__(self, log: Path, *arguments: str, environment: Mapping[str, str] | None = None) -> None:
         """Spawn `exo node start ARGUMENTS` with output redirected to `log`, rotating any previous log.
 
         Raises:
@@ -58,6 +61,7 @@ class NodeProcess:
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
+                env=environment,
             )
         self.pid = self._process.pid
 
@@ -148,18 +152,40 @@ def connect_if_running(*, any_version: bool = False) -> Client | None:
         raise
 
 
-def check_no_node_running() -> None:
-    """Raise ConflictError if the local node is running, or UnavailableError if it is unresponsive."""
-    client = connect_if_running()
+def stop_solo_node() -> None:
+    """Stop the local node if it is a solo node. Raises ConflictError if a command is using it."""
+    client = try_connect(local_endpoint())
     if client is None:
         return
     with client:
-        subject = (
-            "a chat, batch or server is running its own node"
-            if client.hello.get("solo")
-            else "a node is already running"
-        )
-        raise ConflictError(f"{subject} on this machine (pid {client.hello.get('pid')})", "exo node stop")
+        if not client.hello.get("solo"):
+            return
+        if not claim_node(client, NO_FINGERPRINT)["is_stopping"]:
+            raise ConflictError(
+                f"a chat, agent, batch or server is using a temporary node (pid {client.hello.get('pid')})",
+                Hint("exo node stop", "also ends its requests"),
+            )
+    wait_for_solo_exit(client)
+
+
+@waiting_for("the temporary node to exit")
+def wait_for_solo_exit(client: Client) -> None:
+    """Wait for the process of a stopping solo node, whose socket another may take. Raises WaitTimeoutError."""
+    pid = client.hello["pid"]
+    deadline = time.monotonic() + SOLO_EXIT_SECONDS
+    while _is_process_alive(pid):
+        if time.monotonic() > deadline:
+            raise _stop_timeout_error(client, pid, SOLO_EXIT_SECONDS)
+        time.sleep(0.02)
+
+
+def check_no_node_running() -> None:
+    """Stop an unused solo node. Raise ConflictError for any other node, or UnavailableError if it is unresponsive."""
+    stop_solo_node()
+    if (client := connect_if_running()) is not None:
+        with client:
+            pid = client.hello.get("pid")
+            raise ConflictError(f"a node is already running on this machine (pid {pid})", "exo node stop")
 
 
 def start_detached_node(log: Path, *arguments: str) -> rpc.Node:
@@ -254,19 +280,24 @@ def _open_new_log(log: Path) -> BinaryIO:
         raise path_error(log, error, "cannot write") from None
 
 
-def start_solo(log: Path, endpoint: Endpoint, timeout_seconds: float) -> Client:
-    """Start a solo node (one that exits with its last client) and connect to it.
+def start_solo(log: Path, endpoint: Endpoint, fingerprint: str, timeout_seconds: float) -> Client:
+    """Start a solo node and connect to it. The node exits if this process does before anyone has used it.
 
     If a concurrent command starts a node first, connect to that one, or try again if it exits in the meantime.
     """
     deadline = time.monotonic() + timeout_seconds
+    environment = {**os.environ, FINGERPRINT_ENV: fingerprint, STARTER_ENV: str(os.getpid())}
     while True:
-        process = NodeProcess(log, "--solo")
+        process = NodeProcess(log, "--solo", environment=environment)
         try:
-            return process.wait_until_ready(endpoint, deadline - time.monotonic(), match_pid=False)
+            client = process.wait_until_ready(endpoint, deadline - time.monotonic(), match_pid=False)
         except FailedError as error:
             if error.exit_code is not ExitCode.CONFLICT or time.monotonic() > deadline:
                 raise
+        else:
+            if client.hello.get("pid") != process.pid:
+                process.terminate()
+            return client
 
 
 def try_connect(endpoint: Endpoint) -> Client | None:

@@ -21,6 +21,7 @@ from exo_cli.engine.client.daemon import NODE_ARGV, START_TIMEOUT_SECONDS, build
 from exo_cli.engine.client.endpoint import local_endpoint
 from exo_cli.engine.core.errors import ExitCode, FailedError, UsageError, WaitTimeoutError
 from exo_cli.engine.system.home.paths import Paths, ensure_dir, path_error
+from exo_cli.engine.system.node_environment import select_service_variables
 from exo_cli.engine.system.waits import waiting_for
 
 COMMAND_TIMEOUT_SECONDS = 60.0
@@ -29,58 +30,6 @@ _POLL_SECONDS = 0.5
 _BOOTSTRAP_RETRIES = 3
 # Failures that a restart cannot fix. A usage error is not one: at boot, the address of --listen may not exist yet.
 _NO_RESTART_EXIT_CODES = (ExitCode.CONFLICT, ExitCode.BAD_DATA)
-_PROXY_ENV_VARS = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")
-_URL_ENV_VARS = ("HF_ENDPOINT", *_PROXY_ENV_VARS, *map(str.lower, _PROXY_ENV_VARS))
-# Service files and the service manager's status output are not private, so no secret may be listed here.
-_INHERITED_ENV_VARS = (
-    "EXO_HOME",
-    "XDG_CACHE_HOME",
-    "XDG_CONFIG_HOME",
-    "XDG_DATA_HOME",
-    "XDG_STATE_HOME",
-    "HF_HOME",
-    *_URL_ENV_VARS,
-    "HF_HUB_CACHE",
-    "HF_HUB_DISABLE_XET",
-    "HF_HUB_OFFLINE",
-    "HF_TOKEN_PATH",
-    "HF_XET_CACHE",
-    "EXO_ALLOW_SLEEP",
-    "EXO_DEFAULT_MODELS_DIR",
-    "EXO_GRAPH_DUMP_DIR",
-    "EXO_KERNEL_CACHE",
-    "EXO_MODELS_DIRS",
-    "EXO_MODELS_READ_ONLY_DIRS",
-    "OLLAMA_MODELS",
-    "EXO_NO_GRAPH_CAPTURE",
-    "EXO_NO_WIRED_MEMORY",
-    "EXO_OFFLINE",
-    "EXO_RING_SECONDS",
-    "EXO_SKIP_MODEL_CHECK",
-    "EXO_SKIP_SPEED_PROBE",
-    "EXO_STALL_SECONDS",
-    "SSL_CERT_DIR",
-    "SSL_CERT_FILE",
-    "CUDA_HOME",
-    "CUDA_PATH",
-    "CUDA_VISIBLE_DEVICES",
-    "CUDA_DEVICE_ORDER",
-    "HIP_VISIBLE_DEVICES",
-    "ONEAPI_DEVICE_SELECTOR",
-    "ROCR_VISIBLE_DEVICES",
-    "VK_DRIVER_FILES",
-    "VK_ICD_FILENAMES",
-    "VK_ADD_DRIVER_FILES",
-    "AMD_VULKAN_ICD",
-    "RADV_PERFTEST",
-    "HIP_PATH",
-    "ROCM_PATH",
-    "OCL_ICD_FILENAMES",
-    "ZES_ENABLE_SYSMAN",
-    "LD_LIBRARY_PATH",
-    "DYLD_LIBRARY_PATH",
-)
-_INHERITED_ENV_PREFIXES = ("AGX_", "GGML_", "HSA_", "MLX_", "ROCBLAS_", "SYCL_", "UR_L0_")
 _LINGERING_USERS = Path("/var/lib/systemd/linger")
 SYSTEM_LIBRARY = Path("/Library")
 
@@ -95,24 +44,13 @@ class ServiceSpec:
     output: Path
 
 
-def withheld_variables(environment: Mapping[str, str]) -> list[str]:
-    """Return the set variables that a service must not inherit: the Hugging Face token, and URLs with a login."""
-    urls_with_login = [key for key in _URL_ENV_VARS if "@" in environment.get(key, "")]
-    return ["HF_TOKEN", *urls_with_login] if environment.get("HF_TOKEN") else urls_with_login
-
-
 def build_service_spec(paths: Paths, options: Sequence[str], environment: Mapping[str, str]) -> ServiceSpec:
     """Build the spec of a service that runs the node with `options`. Each EXO_HOME gets its own service name."""
     # Deferred because it imports pydantic, which would slow down `exo node list`.
     from exo_cli.engine.core.ids import derive_id
 
     name = "exo" if paths.home is None else derive_id("exo", str(paths.home))
-    withheld = withheld_variables(environment)
-    prefixed_keys = sorted(key for key in environment if key.startswith(_INHERITED_ENV_PREFIXES))
-    settings = [key for key in prefixed_keys if not key.endswith("_KEY")]  # MLX_VLM_SERVER_API_KEY is a secret.
-    keys = (*_INHERITED_ENV_VARS, *settings)
-    inherited = {key: environment[key] for key in keys if environment.get(key) and key not in withheld}
-    return ServiceSpec(name, (*NODE_ARGV, *options), inherited, paths.output())
+    return ServiceSpec(name, (*NODE_ARGV, *options), select_service_variables(environment), paths.output())
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,9 @@ from exo_cli.engine.core.protocol import rpc
 
 VERSION_MISMATCH = "version_mismatch"
 """The error's code."""
-UPGRADE_METHODS = frozenset(method.name for method in (rpc.status, rpc.stop, rpc.restart_node, rpc.reconfigure_node))
+UPGRADE_METHODS = frozenset(
+    method.name for method in (rpc.status, rpc.stop, rpc.claim, rpc.restart_node, rpc.reconfigure_node)
+)
 """The methods that reach a node of any version, since an upgrade needs them. Their messages must stay compatible."""
 
 
@@ -41,7 +43,7 @@ def _list_remedies(endpoint: Endpoint, hello: rpc.Hello) -> list[Hint]:
     if is_remote:
         return [Hint(command, "after upgrading exo on that machine")]
     if hello.get("solo"):
-        return [Hint(command, "also ends the chat, batch or server that started the node")]
+        return [Hint(command, "also ends any chat, batch or server that uses the node")]
     return [Hint(command)]
 
 

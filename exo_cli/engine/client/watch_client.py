@@ -101,7 +101,7 @@ class ReconnectingClient:
         self._client = client
         self._report = report
         self._clock = clock
-        # A solo node and its state disappear with the connection.
+        # A solo node does not come back.
         self._reconnect_seconds = 0.0 if client.hello.get("solo") else reconnect_seconds
 
     def stream(self, method: Request[ResultT, EventT] | str, /, **params: Any) -> Generator[EventT, None, ResultT]:

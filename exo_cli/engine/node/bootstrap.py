@@ -14,9 +14,10 @@ from pydantic import ValidationError
 from exo_cli import __version__
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.consensus.terms import N_NONCES
-from exo_cli.engine.core.errors import BadDataError, UsageError
+from exo_cli.engine.core.errors import BadDataError, ExoError, UsageError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.hints import Hint, quote
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.log_format import LOG_FORMAT_VERSION, SegmentFooter, SegmentHeader, SegmentLine
 from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.protocol.secret import Secret
@@ -26,6 +27,7 @@ from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.memory import MemoryLog
+from exo_cli.engine.log.reader import ScannedLine, list_segments, scan_log
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.net.addresses import (
     find_free_base_port,
@@ -51,17 +53,17 @@ _MEMORY_SEGMENT_BYTES = 1 << 20
 """A log in memory keeps up to two segments, each of about a thousand requests."""
 
 
-def initial_header(node_id: str) -> SegmentHeader:
-    """Build the header of an empty event log."""
-    empty = State()
+def initial_header(node_id: str, state: State | None = None) -> SegmentHeader:
+    """Build the header of an event log without records."""
+    state = state or State()
     return SegmentHeader(
         version=__version__,
         cluster_id="c-none",
         node_id=node_id,
         base_index=-1,
         base_term=0,
-        state_hash=empty.hash(),
-        state=empty.dump(),
+        state_hash=state.hash(),
+        state=state.dump(),
     )
 
 
@@ -78,16 +80,14 @@ class StateBuilder:
             apply(self.state, line)
 
 
-def open_log(directory: Path | None, node_id: str, *, fsync: bool) -> tuple[DiskLog | MemoryLog, State]:
+def open_log(directory: Path, node_id: str, *, fsync: bool) -> tuple[DiskLog, State]:
     """Open or create the event log and return it with its final state.
 
-    A torn tail is truncated with a warning. Without a directory, the log is kept in memory.
+    A torn tail is truncated with a warning.
 
     Raises:
         BadDataError, ConflictError, OSError: see `DiskLog.open_or_create`.
     """
-    if directory is None:
-        return MemoryLog(initial_header(node_id), limits=LogLimits(segment_bytes=_MEMORY_SEGMENT_BYTES)), State()
     builder = StateBuilder()
     try:
         log = DiskLog.open_or_create(directory, lambda: initial_header(node_id), visit=builder.visit, sync=fsync)
@@ -101,6 +101,37 @@ def open_log(directory: Path | None, node_id: str, *, fsync: bool) -> tuple[Disk
     for warning in log.warnings:
         _LOG.warning("%s", warning)
     return log, builder.state
+
+
+def read_logged_state(directory: Path) -> State:
+    """Return the final state of the event log, if there is one, without changing it. Raises ExoError or OSError."""
+    segments = list_segments(directory) if directory.is_dir() else []
+    if not segments:
+        return State()
+    builder = StateBuilder()
+    for entry in scan_log(segments[-1]):
+        if isinstance(entry, ScannedLine):
+            builder.visit(entry.line)
+    return builder.state
+
+
+def open_solo_log(directory: Path, node_id: str) -> tuple[MemoryLog, State]:
+    """Create a log in memory that starts with this node's saved placements and tunings from the log in `directory`."""
+    try:
+        logged = read_logged_state(directory)
+    except (ExoError, OSError) as error:
+        _LOG.warning("continuing without saved placements: %s", error)
+        logged = State()
+    state = State(tunings=logged.tunings)
+    for model_id, saved in logged.saved_placements.items():
+        is_local = saved.node_ids == (node_id,) and all(
+            card.origin in {None, node_id} for card in saved.cards_on_node(node_id)
+        )
+        if is_local and saved.placement and not saved.is_adopted:
+            # A pin would keep the memory from the next command.
+            placement = copy_with(saved.placement, {"pin": False})
+            state.saved_placements[model_id] = copy_with(saved, {"placement": placement})
+    return MemoryLog(initial_header(node_id, state), limits=LogLimits(segment_bytes=_MEMORY_SEGMENT_BYTES)), state
 
 
 def _upgrade_log(log: DiskLog, state: State) -> None:

@@ -4,7 +4,7 @@ import logging
 import platform
 import shutil
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,7 +17,7 @@ from exo_cli.engine.core.consensus.effects import Now, Tick
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import ConflictError, ExoError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.health import Condition
+from exo_cli.engine.core.health import Condition, ConditionKind
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -48,6 +48,7 @@ from exo_cli.engine.node.bootstrap import (
     choose_seeds,
     create_replica,
     open_log,
+    open_solo_log,
     open_transport,
     persist_vote,
     runner_command,
@@ -71,6 +72,7 @@ from exo_cli.engine.node.prefix_transfers import PrefixTransfers
 from exo_cli.engine.node.process_monitor import CHECK_SECONDS, ProcessMonitor, kill_orphaned_runners
 from exo_cli.engine.node.restart import Restarter
 from exo_cli.engine.node.shutdown import ShutdownTrigger, shut_down
+from exo_cli.engine.node.solo import SoloLifetime
 from exo_cli.engine.node.stall_monitor import StallMonitor
 from exo_cli.engine.node.version_monitor import watch_package, watch_peer_versions
 from exo_cli.engine.rpc.methods import build_method_table
@@ -178,6 +180,11 @@ class Node:
         server_argv = build_server_argv(options, paths)
         self._http_supervisor = ServerSupervisor(server_argv, self.condition_board) if options.serves_http else None
         self._stop = ShutdownTrigger()
+        self._solo: SoloLifetime | None = None
+        if options.solo:
+            self._solo = SoloLifetime(
+                options.idle_timeout_seconds, self._stop.requested, lambda: self.state, self._has_package_changed
+            )
         self._facts_probe = FactsProbe(
             self.name, options, paths, self._stop.requested, has_cluster_secret=self.has_cluster_secret
         )
@@ -196,8 +203,8 @@ class Node:
         await kill_orphaned_runners(read_home_id(self.paths), standby_pid)
         for folder in self.paths.runner_sockets.glob("[0-9a-f]" * 16):  # Stale sockets survive a power cut.
             shutil.rmtree(folder, ignore_errors=True)
-        log_dir = None if self.options.solo else self.paths.log
-        log, state = open_log(log_dir, self.node_id, fsync=self.options.fsync)
+        open_own_log = open_solo_log if self.options.solo else partial(open_log, fsync=self.options.fsync)
+        log, state = open_own_log(self.paths.log, self.node_id)
         stack.callback(self._close_log, log)
         self._facts_probe.had_clean_stop = isinstance(log, DiskLog) and log.was_closed
         journal = Journal(self.paths.journal)
@@ -307,8 +314,16 @@ class Node:
             event_loop, self.relay, self.requests, self.store, bandwidth, self._link_prober.health, self._transfers
         )
         ensure_private_dir(self.paths.control_socket.parent)
-        self.control = ControlServer(self.paths.control_socket, partial(hello_item, self), method_table)
+        open_session = self._solo.open_session if self._solo else nullcontext
+        self.control = ControlServer(self.paths.control_socket, self._build_hello, method_table, open_session)
         return dispatcher
+
+    def _build_hello(self) -> rpc.Hello:
+        hello = hello_item(self)
+        return {**hello, "fingerprint": self._solo.fingerprint} if self._solo else hello
+
+    def _has_package_changed(self) -> bool:
+        return any(condition.kind is ConditionKind.PACKAGE_CHANGED for condition in self.condition_board.conditions)
 
     async def _start_services(self, dispatcher: RequestDispatcher) -> None:
         """Start serving peers, then the replica and background tasks, then clients, then the monitors."""
@@ -324,8 +339,8 @@ class Node:
         await nursery.start(self.control.serve)  # Serve the CLI's RPC requests.
         if self._http_supervisor is not None:
             nursery.start_soon(self._http_supervisor.run)
-        if self.options.solo:  # A solo node has no peers or on-disk event log, and stops with its last client.
-            nursery.start_soon(self._stop.watch_clients, self.control)
+        if self._solo:  # A solo node has no peers or on-disk event log.
+            nursery.start_soon(self._solo.run)
         else:
             nursery.start_soon(run_monitor, LogMonitor(self.paths.log, event_loop, self.condition_board).run)
             has_dynamic_address = self._facts_probe.has_dynamic_address
@@ -404,6 +419,11 @@ class Node:
     @property
     def http_server(self) -> rpc.Server | None:
         return self._http_supervisor.item if self._http_supervisor else None
+
+    @property
+    def temporary(self) -> rpc.TemporaryNode | None:
+        """When this node exits, if it is a solo node."""
+        return self._solo.item if self._solo else None
 
     @property
     def routing_table(self) -> RoutingTable:

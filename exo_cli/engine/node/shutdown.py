@@ -13,12 +13,10 @@ from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.node.executor import ActionExecutor
-from exo_cli.engine.rpc.server import ControlServer
 
 STOP_TIMEOUT_SECONDS = 12.0
 STOP_LOG_SECONDS = 1.0
 """How long a stopping node waits for the log, which cannot advance without a master."""
-SOLO_GRACE_SECONDS = 30.0
 _LOG = logging.getLogger(__name__)
 
 
@@ -42,15 +40,6 @@ class ShutdownTrigger:
                     os._exit(128 + signum)  # second signal: exit now; runners exit on EOF
                 _LOG.info("stopping on signal %d", signum)
                 self.requested.set()
-
-    async def watch_clients(self, control: ControlServer) -> None:
-        """Stop a solo node when its last client disconnects, or if none connects within the grace period."""
-        with trio.move_on_after(SOLO_GRACE_SECONDS):
-            await control.first_connected.wait()
-        while control.connections:
-            control.all_disconnected = trio.Event()
-            await control.all_disconnected.wait()
-        self.requested.set()
 
 
 async def shut_down(

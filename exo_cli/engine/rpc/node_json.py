@@ -191,7 +191,9 @@ def cluster_status_item(node: RpcContext, reloads: Iterable[rpc.Fault] = ()) -> 
             fault["what"] = fault["what"].replace(f"{node_id} ({host})", host).replace(node_id, host)
     heartbeats = node.replica.membership.peers
     peer_streams = sum(heartbeats[node_id].open_streams for node_id in state.nodes if node_id in heartbeats)
-    server: rpc.ServerField = {"server": node.http_server} if node.http_server else {}
+    optional: rpc.LocalStatusFields = {"server": node.http_server} if node.http_server else {}
+    if node.temporary:
+        optional["temporary"] = node.temporary
     health = "pending" if faults else "ok"
     if any(fault["fatal"] for fault in faults):
         health = "failed"
@@ -222,7 +224,7 @@ def cluster_status_item(node: RpcContext, reloads: Iterable[rpc.Fault] = ()) -> 
         "open_streams": node.open_streams,  # The open response streams of this node alone.
         "dropped": dict(node.dropped),
         **master_link_item(node),
-        **server,
+        **optional,
     }
 
 

@@ -39,6 +39,8 @@ from exo_cli.engine.system.home.paths import ensure_private_dir
 from exo_cli.engine.system.random_ids import random_id
 
 RpcMethod = Callable[[JsonObject, rpc.Emit[JsonObject]], Awaitable[JsonObject]]
+SessionOpener = Callable[[dict[str, RpcMethod]], contextlib.AbstractContextManager[dict[str, RpcMethod]]]
+"""Spans one connection, and yields the methods that it may call."""
 _STREAMING_METHODS = {each.name for each in vars(rpc).values() if isinstance(each, rpc.Method) and each.is_streaming}
 LINE_LIMIT_BYTES = limits.MAX_REQUEST_BYTES
 CLIENT_STALL_SECONDS = 60.0
@@ -124,18 +126,22 @@ def _to_exo_error(error: Exception) -> ExoError:
 class ControlServer:
     """Serves RPC methods as newline-delimited JSON on a Unix socket.
 
-    Closing a connection cancels its requests. `first_connected` is set by the first client, and `all_disconnected` when
-    `connections` drops to zero.
+    Closing a connection cancels its requests.
     """
 
-    def __init__(self, path: Path, hello: Callable[[], rpc.Hello], methods: dict[str, RpcMethod]) -> None:
+    def __init__(
+        self,
+        path: Path,
+        hello: Callable[[], rpc.Hello],
+        methods: dict[str, RpcMethod],
+        open_session: SessionOpener = contextlib.nullcontext,
+    ) -> None:
         """The parent of `path` must be an existing private directory."""
         self.path = path
         self._hello = hello
         self._methods = methods
         self.connections = 0
-        self.first_connected = trio.Event()
-        self.all_disconnected = trio.Event()
+        self._open_session = open_session
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Accept clients until cancelled, then remove the socket file. Recreate the file if anyone else deletes it."""
@@ -181,18 +187,16 @@ class ControlServer:
 
     async def _serve_client(self, stream: trio.SocketStream) -> None:
         self.connections += 1
-        self.first_connected.set()
         try:
             async with stream:
-                await _Connection(stream, self._methods).run(self._hello())
+                with self._open_session(self._methods) as methods:
+                    await _Connection(stream, methods).run(self._hello())
         except* (trio.BrokenResourceError, trio.ClosedResourceError):
             pass  # The client disconnected, which cancelled its requests.
         except* Exception:
             _LOG.exception("closed a control connection after an unexpected error")
         finally:
             self.connections -= 1
-            if self.connections == 0:
-                self.all_disconnected.set()
 
 
 class _Connection:

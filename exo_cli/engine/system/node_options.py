@@ -25,6 +25,7 @@ CPU_ONLY_ENV = "EXO_RUNNER_CPU_ONLY"
 TRUST_LOCAL_USERS_ENV = "EXO_RUNNER_TRUSTS_LOCAL_USERS"
 """Set in the runners of a node with `--trust-local-users`."""
 SERVE_OFF = "off"
+IDLE_TIMEOUT_SECONDS = 300.0
 NO_GPU_NAMES = ("cpu", "none")
 EMULATE_GPU_ENV = "EXO_EMULATE_GPU"
 _MIN_CAP_BYTES = 1 << 20
@@ -78,6 +79,7 @@ class NodeOptions:
 
     Attributes:
         advertise: the address peers connect to, if it differs from `listen`.
+        solo: whether a command has started the node, which then exits after `idle_timeout_seconds` without use.
         engine: the default engine for placements requested through this node (None: automatic).
         keep_alive_seconds: the default idle timeout for those placements.
         trust_remote_code: let runners execute code shipped with a model. Only this option can allow it.
@@ -105,6 +107,7 @@ class NodeOptions:
     peers: tuple[str, ...] = ()
     name: str | None = None
     solo: bool = False
+    idle_timeout_seconds: float = IDLE_TIMEOUT_SECONDS
     engine: str | None = None
     keep_alive_seconds: int | None = None
     fsync: bool = True
@@ -131,12 +134,12 @@ class NodeOptions:
 
     @property
     def serves_http(self) -> bool:
-        """Whether the node runs a server. A node that lasts only as long as a chat does not."""
-        return self.serve not in (None, SERVE_OFF) and not self.solo
+        """Whether the node runs a server."""
+        return self.serve not in (None, SERVE_OFF)
 
     @property
     def argv(self) -> list[str]:
-        """The `exo node start` arguments that reproduce these options, except `solo`."""
+        """The `exo node start` arguments that reproduce these options, except those of a solo node."""
         keep_alive = None
         if self.keep_alive_seconds is not None:
             keep_alive = f"{self.keep_alive_seconds}s" if self.keep_alive_seconds else "forever"

@@ -397,7 +397,6 @@ def test_chat_reuses_existing_solo_node_and_waits_for_model(exo, node):
     outcome = exo("chat", "hi")
     assert (outcome.code, outcome.out) == (0, "x\n")
     assert outcome.err.splitlines()[1] == "smollm2: loading, 3 of 30 layers"
-    assert "exo node start --detach" in outcome.err.splitlines()[-1]
     assert [request["method"] for request in fake_node.requests if "method" in request] == [
         "instances",
         "place",

@@ -15,10 +15,10 @@ from exo_cli.engine.client.service import (
     find_service,
     install_service,
     uninstall_service,
-    withheld_variables,
 )
 from exo_cli.engine.core.errors import FailedError, UsageError
 from exo_cli.engine.system.home.paths import find_paths
+from exo_cli.engine.system.node_environment import withheld_variables
 from tests.support.fake_service_manager import FakeServiceManager
 
 ARGS_NEEDING_ESCAPES = ["--name=50% \"my\" $HOME\\ 'desk'; reboot", "--peer=10.0.0.5:7101"]

@@ -18,7 +18,6 @@ from exo_cli.engine.core.placement.engines import runs_on_cpu
 from exo_cli.engine.core.placement.memory import estimate_parameter_count
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
-from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.catalog_names import require_stored
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.names import find_saved, resolve_model_name, serves_model
@@ -75,7 +74,7 @@ class ModelInfoHandlers:
             file_capabilities = from_files.get("capabilities", ())
             item["capabilities"] = list(dict.fromkeys([*file_capabilities, *base_capabilities]))  # deduplicated
         if instance:
-            item = {**item, **describe_residency(self._node.state, instance)}
+            item = {**item, **describe_residency(self._node, instance)}
         return {"item": item}
 
     async def _find_file_info(self, card: ModelCard, rank0: Shard | None, *, may_ask_peer: bool) -> rpc.ModelInfo:
@@ -125,9 +124,10 @@ class ModelInfoHandlers:
         return None
 
 
-def describe_residency(state: State, instance: Instance) -> rpc.Residency:
+def describe_residency(node: RpcContext, instance: Instance) -> rpc.Residency:
     """Return an instance's memory, and the time at which it expires if it stays idle."""
-    gpu_node_ids = {node_id for node_id, node in state.nodes.items() if not runs_on_cpu(instance.engine, node.facts)}
+    state = node.state
+    gpu_node_ids = {node_id for node_id, each in state.nodes.items() if not runs_on_cpu(instance.engine, each.facts)}
 
     def count_gpu_bytes(shard: Shard) -> int:
         if shard.devices or shard.offload:  # A llama.cpp shard (`offload`) without devices is all in RAM.
@@ -137,14 +137,17 @@ def describe_residency(state: State, instance: Instance) -> rpc.Residency:
         return 0
 
     idle_start = idle_since(state, instance)
-    expires_at = None
+    end_times = []
     if idle_start and instance.keep_alive_seconds:
         seconds = min(instance.keep_alive_seconds, 10**9)  # The cap keeps the date in range.
-        expires_at = format_rfc3339(idle_start + timedelta(seconds=seconds))
+        end_times.append(idle_start + timedelta(seconds=seconds))
+    if temporary := node.temporary:
+        exit_seconds = temporary["exits_in_seconds"] or temporary["idle_timeout_seconds"]
+        end_times.append(node.now().at + timedelta(seconds=min(exit_seconds, 10**9)))
     return {
         "reserved_bytes": sum(shard.memory_bytes or 0 for shard in instance.shards),
         "gpu_bytes": sum(map(count_gpu_bytes, instance.shards)),
-        "expires_at": expires_at,
+        "expires_at": format_rfc3339(min(end_times)) if end_times else None,
     }
 
 

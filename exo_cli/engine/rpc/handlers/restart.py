@@ -46,9 +46,9 @@ class RestartHandlers:
     async def _restart_with(self, options: JsonObject) -> rpc.Restarting:
         """Begin to restart this node with `options`, and return its identity from before the restart."""
         node = self._node
-        if node.options.solo:  # A solo node is a temporary one that `exo chat` has started for itself.
+        if node.options.solo:
             hint = "exo node stop && exo node start --detach"
-            raise ConflictError("a chat, batch or server is running its own node", hint)
+            raise ConflictError("a temporary node cannot be restarted", hint)
         for file in (node.paths.secret, node.paths.node_id):
             if node.has_cluster_secret and not file.exists():
                 message = f"the node keeps running, because it could not rejoin without {file}"

@@ -187,7 +187,7 @@ class StatusHandlers:
             item["presets"] = [*preset_names, *short_names(instance.served_card.model_id)]
             item["capabilities"] = list(instance_capabilities(state, instance))
             if instance.instance_id in state.instances:  # Otherwise it is a pending placement.
-                item.update(cast("rpc.Instance", describe_residency(state, instance)))
+                item.update(cast("rpc.Instance", describe_residency(self._node, instance)))
         if unloaded := _list_unloaded(state):
             response["unloaded"] = unloaded
         if resolved_name:

@@ -201,7 +201,7 @@ class Paths:
         return self.state / "journal"
 
     def output(self, *, solo: bool = False) -> Path:
-        """Return the path of the node's log file. `solo` selects the temporary node that a chat starts."""
+        """Return the path of the node's log file. `solo` selects the temporary node that a command starts."""
         return self.state / ("solo-node.log" if solo else "node.log")
 
     @property

@@ -49,6 +49,7 @@ def node(tmp_path):
     replica = make_master_replica()
     return SimpleNamespace(
         routing_table=RoutingTable(),
+        temporary=None,
         now=RoutingNode().now,
         node_id="a",
         secret=Secret(bytes(32)),

@@ -64,6 +64,7 @@ CHANGES = {
         ("node_id", "timeout_seconds", "force"),
     ),
     "dismiss": Call("Retire a node that has left the cluster.", ("node_id",)),
+    "claim": Call("Keep a temporary node running until this connection closes."),
     "stop_voting": Call("Give up this node's vote."),
     "stop": Call("Stop this node."),
     "restart_node": Call("Begin to restart a node (default: this one) with the same options.", ("node_id",)),

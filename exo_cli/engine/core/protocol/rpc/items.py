@@ -97,10 +97,18 @@ class Server(TypedDict):
     hints: NotRequired[list[str]]
 
 
-class ServerField(TypedDict, total=False):
-    """Present for a node with `--serve`."""
+class TemporaryNode(TypedDict):
+    """When a node that a command has started exits. `exits_in_seconds` is null while a command uses it."""
+
+    idle_timeout_seconds: float
+    exits_in_seconds: float | None
+
+
+class LocalStatusFields(TypedDict, total=False):
+    """Present for a node with `--serve`, and for a temporary one."""
 
     server: Server
+    temporary: TemporaryNode
 
 
 class Node(MasterLink, Discovery, Outcome, total=False):
@@ -256,6 +264,7 @@ class Status(MasterLink):
     misplaced: NotRequired[list[MisplacedReplica]]
     overruled: NotRequired[list[OverruledDeclaration]]
     server: NotRequired[Server]
+    temporary: NotRequired[TemporaryNode]
     cluster_id: str | None
     master: str | None
     term: int

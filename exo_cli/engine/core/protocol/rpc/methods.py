@@ -18,7 +18,7 @@ _ItemT = TypeVar("_ItemT")
 
 
 class Hello(TypedDict, total=False):
-    """A node's first message on a connection. A `solo` node exits with its last client.
+    """A node's first message on a connection. A `solo` node is temporary; `claim` explains its `fingerprint`.
 
     Clients of every version read it, in order to stop or restart the node. `control` is always 1.
     """
@@ -30,6 +30,7 @@ class Hello(TypedDict, total=False):
     name: str
     pid: int
     solo: bool
+    fingerprint: str
 
 
 class Empty(TypedDict):
@@ -159,6 +160,19 @@ class Stopping(TypedDict):
     pid: int
 
 
+class ClaimParams(TypedDict, total=False):
+    """A hash of the installation and options that the client wants of a solo node. Without one, any will do."""
+
+    fingerprint: str | None
+
+
+class Claim(TypedDict):
+    """Unless it is stopping, the node stays until the connection closes. An outdated one stops if it is unused."""
+
+    is_outdated: bool
+    is_stopping: bool
+
+
 class Restarting(Stopping):
     """The node that is restarting. It keeps its `pid`, and rejoins with a higher `incarnation`."""
 
@@ -194,6 +208,7 @@ promote = Method("promote", NodeParams, ItemResult[items.Node], ProgressEvent)
 dismiss = Method("dismiss", NodeParams, ItemResult[items.Node], Never)
 stop_voting = Method("stop_voting", Empty, Empty, Never)
 stop = Method("stop", Empty, Stopping, Never)
+claim = Method("claim", ClaimParams, Claim, Never)
 restart_node = Method("restart_node", NodeParams, Restarting, Never)
 reconfigure_node = Method("reconfigure_node", ReconfigureParams, Restarting, Never)
 invite = Method("invite", Empty, ItemResult[items.Invitation], Never)

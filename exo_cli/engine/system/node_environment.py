@@ -1,0 +1,81 @@
+"""The environment variables that configure a node that a command creates: a service or a solo node."""
+
+from collections.abc import Mapping
+
+FINGERPRINT_ENV = "EXO_SOLO_FINGERPRINT"
+STARTER_ENV = "EXO_SOLO_STARTER"
+"""The PID of the command that started a solo node."""
+_PROXY_ENV_VARS = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")
+_URL_ENV_VARS = ("HF_ENDPOINT", *_PROXY_ENV_VARS, *map(str.lower, _PROXY_ENV_VARS))
+# Service files and the service manager's status output are not private, so no secret may be listed here.
+_INHERITED_ENV_VARS = (
+    "EXO_HOME",
+    "XDG_CACHE_HOME",
+    "XDG_CONFIG_HOME",
+    "XDG_DATA_HOME",
+    "XDG_STATE_HOME",
+    "HF_HOME",
+    *_URL_ENV_VARS,
+    "HF_HUB_CACHE",
+    "HF_HUB_DISABLE_XET",
+    "HF_HUB_OFFLINE",
+    "HF_TOKEN_PATH",
+    "HF_XET_CACHE",
+    "EXO_ALLOW_SLEEP",
+    "EXO_DEFAULT_MODELS_DIR",
+    "EXO_GRAPH_DUMP_DIR",
+    "EXO_KERNEL_CACHE",
+    "EXO_MODELS_DIRS",
+    "EXO_MODELS_READ_ONLY_DIRS",
+    "OLLAMA_MODELS",
+    "EXO_NO_GRAPH_CAPTURE",
+    "EXO_NO_WIRED_MEMORY",
+    "EXO_OFFLINE",
+    "EXO_RING_SECONDS",
+    "EXO_SKIP_MODEL_CHECK",
+    "EXO_SKIP_SPEED_PROBE",
+    "EXO_STALL_SECONDS",
+    "SSL_CERT_DIR",
+    "SSL_CERT_FILE",
+    "CUDA_HOME",
+    "CUDA_PATH",
+    "CUDA_VISIBLE_DEVICES",
+    "CUDA_DEVICE_ORDER",
+    "HIP_VISIBLE_DEVICES",
+    "ONEAPI_DEVICE_SELECTOR",
+    "ROCR_VISIBLE_DEVICES",
+    "VK_DRIVER_FILES",
+    "VK_ICD_FILENAMES",
+    "VK_ADD_DRIVER_FILES",
+    "AMD_VULKAN_ICD",
+    "RADV_PERFTEST",
+    "HIP_PATH",
+    "ROCM_PATH",
+    "OCL_ICD_FILENAMES",
+    "ZES_ENABLE_SYSMAN",
+    "LD_LIBRARY_PATH",
+    "DYLD_LIBRARY_PATH",
+)
+_INHERITED_ENV_PREFIXES = ("AGX_", "GGML_", "HSA_", "MLX_", "ROCBLAS_", "SYCL_", "UR_L0_")
+# A solo node inherits every variable. These configure it too, but cannot be written to a service's file.
+_SOLO_ENV_VARS = ("HF_TOKEN", *_URL_ENV_VARS, "EXO_ENGINE", "EXO_LLAMA_SERVER", "EXO_EMULATE_GPU")
+
+
+def withheld_variables(environment: Mapping[str, str]) -> list[str]:
+    """Return the set variables that a service must not inherit: the Hugging Face token, and URLs with a login."""
+    urls_with_login = [key for key in _URL_ENV_VARS if "@" in environment.get(key, "")]
+    return ["HF_TOKEN", *urls_with_login] if environment.get("HF_TOKEN") else urls_with_login
+
+
+def select_service_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that configure a node and hold no secret."""
+    withheld = withheld_variables(environment)
+    prefixed_keys = sorted(key for key in environment if key.startswith(_INHERITED_ENV_PREFIXES))
+    settings = [key for key in prefixed_keys if not key.endswith("_KEY")]  # MLX_VLM_SERVER_API_KEY is a secret.
+    keys = (*_INHERITED_ENV_VARS, *settings)
+    return {key: environment[key] for key in keys if environment.get(key) and key not in withheld}
+
+
+def select_solo_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables whose change outdates a solo node."""
+    return select_service_variables(environment) | {key: environment.get(key, "") for key in _SOLO_ENV_VARS}
