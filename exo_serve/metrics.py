@@ -17,6 +17,7 @@ _MISS_CAUSES = (
     "options_changed",
     "history_rewritten",
     "evicted",
+    "no_checkpoint",
     "reloaded",
     "other_replica",
 )

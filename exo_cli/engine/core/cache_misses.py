@@ -17,7 +17,7 @@ from exo_cli.engine.core.prompt_checksums import PromptChecksums
 
 ClientChange = Literal["tools_changed", "message_changed", "options_changed"]
 RunnerChange = Literal["reloaded", "other_replica"]
-MissCause = Literal[ClientChange, "history_rewritten", "evicted", RunnerChange]
+MissCause = Literal[ClientChange, "history_rewritten", "evicted", "no_checkpoint", RunnerChange]
 
 # An ordinary follow-up loses a few tokens too: the generation suffix, or the distance to a checkpoint.
 MIN_LOST_TOKENS, MIN_LOST_FRACTION = 64, 0.01
@@ -84,6 +84,8 @@ def _is_prompt_change_the_cause(previous: PreviousTurn, *, lost_to_change: int, 
     """Return whether to attribute a miss to a change in the prompt, rather than to the runner's loss of its cache."""
     if lost_to_change >= lost_by_runner:
         return True
+    if previous.is_branch:  # The client keeps a prefix of the conversation, so it has changed nothing that was lost.
+        return False
     # Some caches can rewind only to a checkpoint. A changed message then also loses the tokens between the checkpoint
     # and the change. Those tokens are counted in `lost_by_runner`, although the change is their cause.
     is_same_runner = previous.runner_change is None
@@ -114,7 +116,8 @@ def classify_miss(
         cause = previous.client_change or "history_rewritten"
         changed_at_token = shared_prefix_tokens
     else:
-        cause = previous.runner_change or "evicted"
+        is_past_checkpoint = previous.is_branch and previous.needs_checkpoints and cached_tokens > 0
+        cause = previous.runner_change or ("no_checkpoint" if is_past_checkpoint else "evicted")
         changed_at_token = _NOT_APPLICABLE
     changed_message_number = previous.message if cause == "message_changed" else _NOT_APPLICABLE
     return CacheMiss(

@@ -182,6 +182,14 @@ def test_recurrent_model_loses_more_than_the_changed_message(cluster, chat, monk
     assert cluster.cause == cause
 
 
+@pytest.mark.parametrize(("needs_checkpoints", "cause"), [(False, "evicted"), (True, "no_checkpoint")])
+def test_rewind_is_not_blamed_on_the_client(cluster, chat, monkeypatch, needs_checkpoints, cause):
+    monkeypatch.setattr(conversations, "_needs_checkpoints", lambda _card: needs_checkpoints)
+    cluster.cached_prompts["i"] = [cluster.cached_prompts["i"][-1][:400]]
+    cluster.send([*chat[:3], say("user")])
+    assert cluster.cause == cause
+
+
 def test_reload_and_other_replica(cluster, chat):
     chat = cluster.follow(chat, "j")
     assert cluster.cause == "other_replica"

@@ -29,6 +29,10 @@ _EXPLANATIONS: Mapping[MissCause, tuple[str, Hint]] = {
         "the prefix of {previous} was evicted",
         Hint(_SAVE_PREFIXES, "on the model's nodes, to keep prefixes on disk; or free some memory there"),
     ),
+    "no_checkpoint": (
+        "the runner had no checkpoint where the request branches off {previous}",
+        Hint(_SAVE_PREFIXES, "on the model's nodes, to keep the checkpoints of earlier turns on disk"),
+    ),
     "reloaded": (
         "the model was loaded again after {previous}",
         Hint(_SAVE_PREFIXES, "on the model's nodes, so that prefixes survive a reload"),
