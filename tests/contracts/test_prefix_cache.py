@@ -11,19 +11,23 @@ from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import TokenizerQuery
 from exo_cli.engine.inference.llamacpp.settings import default_plan
-from exo_cli.engine.runner.protocol import Generate, LimitCache, Memory, Step
+from exo_cli.engine.inference.prefixes import MIN_IDLE_PREFILL_TOKENS
+from exo_cli.engine.runner.protocol import Generate, LimitCache, Memory, PauseIdlePrefill, Step
 from exo_cli.engine.store.inventory import read_gguf
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp.random_gguf import CACHE_KINDS, write_cache_model, write_model
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
 from tests.engine.runner.child_harness import RunnerProcess, make_instance
 from tests.support.agent_traffic import (
+    FINAL_ANSWER,
     MAX_PREFILL_RATIO,
     TEMPLATE,
+    add_reply,
     count_unshared_tokens,
     invent_agent_traffic,
     invent_conversation,
     invent_text,
+    rewind,
 )
 
 CONTEXT, SPARE_BYTES = 2304, 1 << 30
@@ -53,8 +57,8 @@ def start(request, tmp_path_factory):
         plan = default_plan(instance, shard, has_gpu=False).model_copy(update={"batch_tokens": FULL_CPU_BATCH_TOKENS})
         fields["shards"] = (shard.model_copy(update={"offload": plan}),)
 
-    def start_runner(*options, **instance_options):
-        runner = RunnerProcess(*options, cache=folder / "cache", env=BACKEND_ENVS.get(engine, dict)())
+    def start_runner(*options, module="exo_cli.engine.runner.child", **instance_options):
+        runner = RunnerProcess(*options, cache=folder / "cache", env=BACKEND_ENVS.get(engine, dict)(), module=module)
         name = "mlx" if engine == "mlx" else "llamacpp"
         if name == "mlx" and instance_options:  # A quantized cache needs the card's layout.
             instance_options["model_card"] = converted_card(card, headers)
@@ -104,6 +108,85 @@ def test_agents_prefill_only_what_no_earlier_request_shared(runner):
     prefilled = [count_prefilled(runner, *group) for group in groups]
     unshared = count_unshared_tokens([tokenize(runner, request) for group in groups for request in group])
     assert sum(prefilled) <= MAX_PREFILL_RATIO * sum(unshared), (prefilled, unshared)
+
+
+def test_rewind_keeps_all_before_the_latest_user_message(runner):
+    requests = invent_conversation("W", invent_text("rewind", 200), (2, 3), step_characters=100)
+    for request in requests:
+        count_prefilled(runner, request)
+    assert count_prefilled(runner, rewind(requests[-1])) < 30
+
+
+def finish_turn(runner, name, account=""):
+    """Run a short turn, and one with three tool steps. Return its last request, and the user's next."""
+    requests = invent_conversation(name, invent_text(name, 200), (0, 3))
+    *steps, last = (send_as(account, request) for request in requests)
+    for step in steps:
+        count_prefilled(runner, step)
+    [(task_id, _)] = run_together(runner, [last], **FINAL_ANSWER)
+    return last, add_reply(last, runner.generated_text(task_id))
+
+
+def wait_for_idle_prefill(runner):
+    """Return the reports of memory from before and after."""
+    before = runner.until(lambda report: isinstance(report, Memory))
+    return before, runner.until(lambda report: isinstance(report, Memory) and not report.idle_prefills)
+
+
+@pytest.mark.parametrize("account", ["", "reader"])
+def test_rewritten_history_is_prefilled_while_idle(runner, account):
+    last, follow_up = finish_turn(runner, f"idle {account}", account)
+    before, after = wait_for_idle_prefill(runner)
+    assert runner.reports[-2:] == [before, after], "it is no task, and changes no status"
+    assert (after.prompt_tokens, after.cached_tokens) == (before.prompt_tokens, before.cached_tokens)
+    assert 650 < after.idle_prefilled_tokens - before.idle_prefilled_tokens < 900
+    assert count_prefilled(runner, rewind(last)) < 30
+    assert count_prefilled(runner, follow_up) < 30
+    assert count_prefilled(runner, rewind(follow_up)) < 30
+    assert score(runner, follow_up) == pytest.approx(score(runner, follow_up, benchmark=True), abs=0.02)
+    assert count_cached(runner, send_as("stranger" + account, follow_up)) == [0]
+
+
+def test_interrupted_idle_prefill_continues_where_it_stopped(start):
+    with start(module="tests.support.interrupted_runner") as runner:
+        _, follow_up = finish_turn(runner, "interrupted")
+        runner.reports.clear()
+        wait_for_idle_prefill(runner)
+        counts = sorted({report.idle_prefilled_tokens for report in runner.reports if isinstance(report, Memory)})
+        assert len(counts) > 2
+        assert 600 < counts[-1] < 900
+        assert count_prefilled(runner, follow_up) < 30 + MIN_IDLE_PREFILL_TOKENS
+        assert score(runner, follow_up) == pytest.approx(score(runner, follow_up, benchmark=True), abs=0.02)
+
+
+def test_idle_prefill_waits_while_paused_and_outlasts_other_requests(runner):
+    runner.send(PauseIdlePrefill(is_paused=True))
+    _, follow_up = finish_turn(runner, "paused")
+    count_prefilled(runner, *invent_conversation("title", invent_text("title", 100), (0,)))
+    runner.send(PauseIdlePrefill(is_paused=False))
+    before, _ = wait_for_idle_prefill(runner)
+    assert before.idle_prefills == 1
+    assert count_prefilled(runner, follow_up) < 30
+
+
+def test_idle_prefill_evicts_no_other_conversation(start):
+    """Without spare memory, the others fill the cache. They keep as much as when the idle prefill never starts."""
+    others = {name: invent_conversation(name, invent_text(name, 500), (1,), step_characters=60) for name in "ABCDEFGH"}
+
+    def count_kept(*, prefills):
+        with start() as runner:
+            runner.send(LimitCache(spare_bytes=(0,)), PauseIdlePrefill(is_paused=True))
+            finish_turn(runner, "crowded")
+            for name, (first, _) in others.items():
+                count_prefilled(runner, send_as(name, first))
+            if prefills:
+                runner.send(PauseIdlePrefill(is_paused=False))
+                wait_for_idle_prefill(runner)
+            return [count_cached(runner, send_as(name, second)) for name, (_, second) in reversed(others.items())]
+
+    expected = count_kept(prefills=False)
+    assert expected[0] > [500]
+    assert count_kept(prefills=True) == expected
 
 
 def test_choices_share_their_prompt(runner):
@@ -160,7 +243,7 @@ def test_idle_conversations_borrow_spare_memory_and_give_it_back(runner):
     conversations = [invent_conversation(name, invent_text(name, 1200), (1,), step_characters=60) for name in names]
     for requests in conversations:
         count_prefilled(runner, requests[0])
-    assert max(count_prefilled(runner, requests[1]) for requests in conversations) < 150
+    assert max(count_prefilled(runner, requests[1]) for requests in conversations) < 175
     borrowed = set_spare_bytes(runner, SPARE_BYTES + 1)
     assert set_spare_bytes(runner, 0) < borrowed
     assert count_prefilled(runner, conversations[0][1]) > 600

@@ -2,13 +2,15 @@
 
 import random
 
+from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference.prefixes import common_prefix_length
 
 MAX_PREFILL_RATIO = 1.05
 TEMPLATE = (
     "{% set turn = namespace(start=0) %}"
-    "{% for m in messages %}{% if m.role == 'user' %}{% set turn.start = loop.index0 %}{% endif %}{% endfor %}"
+    "{% for m in messages %}{% if m.role == 'user' and '<tool_response>' not in m.content %}"
+    "{% set turn.start = loop.index0 %}{% endif %}{% endfor %}"
     "{% for m in messages %}[{{ m.role }}]"
     "{% if m.role == 'assistant' and loop.index0 > turn.start %}({{ m.reasoning_content }}){% endif %}"
     "{{ m.content }}<|end|>{% endfor %}{% if add_generation_prompt %}[assistant]({% endif %}"
@@ -32,6 +34,25 @@ def invent_conversation(name, system, steps_per_turn, *, step_characters=140):
             if step < n_steps:
                 messages.append(ChatMessage(role="tool", content=text, call_id=f"c{step}"))
     return requests
+
+
+FINAL_ANSWER = {
+    "sampling": Sampling(temperature=0, frequency_penalty=2, max_tokens=60),
+    "logit_bias": ((ord("z"), 100), (ord("y"), 60)),
+    "stop": ("y",),
+}
+"""The fields of a request to which a model with a token per byte gives a short answer that ends by itself."""
+
+
+def add_reply(request, answer, text="Go on."):
+    messages = ChatMessage(role="assistant", content=answer), ChatMessage(role="user", content=text)
+    return request.model_copy(update={"messages": (*request.messages, *messages)})
+
+
+def rewind(request):
+    """Return a request in which the user has replaced their latest message and all that followed."""
+    index = max(index for index, message in enumerate(request.messages) if message.role == "user")
+    return request.model_copy(update={"messages": (*request.messages[:index], ChatMessage(role="user", content="No."))})
 
 
 def invent_agent_traffic():

@@ -405,6 +405,17 @@ def is_serving(state: State, instance: Instance, *, ignoring: str = "") -> bool:
     return True
 
 
+def has_busy_neighbor(state: State, instance: Instance) -> bool:
+    """Return whether another instance is loading or running requests on one of an instance's nodes."""
+    for other in state.instances.values():
+        if other.instance_id == instance.instance_id or set(other.node_ids).isdisjoint(instance.node_ids):
+            continue
+        statuses = {state.runners[each].status.type for each in other.runner_ids if each in state.runners}
+        if statuses & {"RunnerLoading", "RunnerWarmingUp", "RunnerRunning"}:
+            return True
+    return False
+
+
 def load(dumped: object) -> State:
     """Deserialize a state snapshot. Raise pydantic's ValidationError if it is invalid."""
     return ADAPTER.validate_python(dumped)

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from exo_cli.engine.core.lib.frozen import FrozenModel
-from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.inference import Cancelled
 
 MIN_PREFIX_TOKENS = 8
 """Shorter prefixes are faster to recompute than to copy."""
@@ -18,6 +19,8 @@ BOUNDARY_TOLERANCE_TOKENS = 4
 """The steps of a conversation may predict the same turn boundary this far apart."""
 RESTORE_SPEEDUP = 32
 """About how many tokens load from disk in the time that one is prefilled."""
+MIN_IDLE_PREFILL_TOKENS = 32
+"""Fewer tokens add next to nothing to the pass that prefills the user's message."""
 _MIN_INTERVAL_TOKENS = 1024
 
 Checkpoints = dict[int, int]
@@ -106,6 +109,24 @@ class PortableEngine(Protocol):
 
     def tokenize_prompt(self, params: ChatParams) -> list[int]:
         """Return the tokens by which a request looks up its prefix."""
+
+
+@runtime_checkable
+class IdlePrefillEngine(Protocol):
+    """An optional part of an `Engine`, which prepares its prefix cache for a conversation's next turn."""
+
+    def rewrites_history(self, params: ChatParams, answer: ChatMessage) -> bool:
+        """Return whether the template renders a request and its answer differently once a user replies."""
+
+    def hold_ranks(self, is_held: bool) -> None:
+        """Keep the other ranks of a split available when the running tasks end, or release them."""
+
+    def prefill_history(self, params: ChatParams, answer: ChatMessage, cancelled: Cancelled) -> int:
+        """Prefill a request and its answer as the template renders them before a user's reply, while no task runs.
+
+        Do nothing if another conversation would be evicted, or if the other ranks have been released. Stop soon after
+        `cancelled`, and keep what is done. Return the number of tokens prefilled.
+        """
 
 
 def space_checkpoints(start: int, boundaries: Sequence[int], is_affordable: Callable[[range], bool]) -> Sequence[int]:

@@ -21,7 +21,7 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.rdma import device_matrix
 from exo_cli.engine.core.runners import RunnerFailed, RunnerIdle, RunnerRunning, RunnerShutdown, RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload, LocalRunner
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import State, has_busy_neighbor
 from exo_cli.engine.core.tasks import (
     CancelTask,
     ConnectToGroup,
@@ -49,6 +49,7 @@ from exo_cli.engine.runner.protocol import (
     LimitThreads,
     Load,
     Memory,
+    PauseIdlePrefill,
     Pong,
     Report,
     RunnerCommand,
@@ -89,6 +90,7 @@ class _RunnerProcess:
     threads: int = 1
     thread_limit: int | None = None
     is_busy: bool = False
+    is_idle_prefill_paused: bool = False
     can_rejoin: bool = False
     disconnected: trio.Event | None = None
     is_spare: bool = False
@@ -215,6 +217,15 @@ class ActionExecutor:
             if spare_bytes != process.spare_bytes:
                 process.spare_bytes = spare_bytes
                 process.enqueue(LimitCache(spare_bytes=spare_bytes))
+
+    def pause_idle_prefills(self) -> None:
+        """Pause each runner's idle prefill for as long as another instance works on one of its nodes."""
+        for process in self._processes.values():
+            has_idle_prefills = process.memory is not None and process.memory.idle_prefills > 0
+            is_paused = has_idle_prefills and has_busy_neighbor(self._state(), process.local.instance)
+            if is_paused != process.is_idle_prefill_paused:
+                process.is_idle_prefill_paused = is_paused
+                process.enqueue(PauseIdlePrefill(is_paused=is_paused))
 
     async def transfer(self, runner_id: str, command: Transfer) -> TransferResult:
         """Have a runner take its end of a prefix transfer, and wait until it is done or has exited."""

@@ -372,6 +372,7 @@ class Node:
             await self.event_loop.enqueue(Tick())
             await self.requests.clean_up()
             self.executor.limit_caches()
+            self.executor.pause_idle_prefills()
             await self._transfers.tick()
             self.relay.expire_idle_streams()
             self.event_loop.diagnostics.journal.flush_counts(trio.current_time())

@@ -22,7 +22,7 @@ import signal
 import sys
 import threading
 import traceback
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 if __name__ == "__main__":
@@ -171,6 +171,8 @@ class RunnerLoop:
             self._worker.step()
             self._report_if_idle()
             self._report_changes()
+        if self._worker is not None and not self._worker.n_running:
+            self._worker.idle_prefiller.run(on_progress=self._report_memory)
         return self._inbox.next()
 
     def _dispatch(self, entry: InboxEntry) -> None:
@@ -331,7 +333,8 @@ class RunnerLoop:
         """Run one end of a prefix transfer, on a thread of its own."""
         from exo_cli.engine.runner.transfer import TransferEnd  # Its cipher is slow to import.
 
-        result = TransferEnd(command, self._assigned_engine, self._inbox, self._import_lock).run()
+        with self._worker.idle_prefiller.suspend() if self._worker else nullcontext():
+            result = TransferEnd(command, self._assigned_engine, self._inbox, self._import_lock).run()
         self._writer.send(Transferred(transfer_id=command.transfer_id, result=result))
         if self._worker is not None:
             self._inbox.call_between_steps(self._report_memory)
@@ -344,7 +347,8 @@ class RunnerLoop:
         if probe is not None and isinstance(engine, RingEngine):
             unreachable_rank = probe.find_unreachable_rank()
             pong = Pong(awaits_ring=engine.awaits_ring, unreachable_rank=unreachable_rank, redials=engine.redials)
-        if self._status.type == "RunnerRunning" and isinstance(engine, ServerEngine) and not engine.poll_server():
+        has_task = self._worker is not None and not self._inbox.is_idle()  # It may still wait behind an idle prefill.
+        if has_task and isinstance(engine, ServerEngine) and not engine.poll_server():
             pong = pong.model_copy(update={"is_server_silent": True})
         self._writer.send(pong)
 
@@ -412,6 +416,8 @@ class RunnerLoop:
                 prompt_tokens=worker.prompt_tokens if worker else 0,
                 cached_tokens=worker.cached_tokens if worker else 0,
                 note=self._precision_note,
+                idle_prefills=worker.idle_prefiller.n_pending if worker else 0,
+                idle_prefilled_tokens=worker.idle_prefiller.prefilled_tokens if worker else 0,
             )
         )
 

@@ -100,6 +100,13 @@ class LimitThreads(FrozenModel):
     threads: int | None = Field(ge=1)
 
 
+class PauseIdlePrefill(FrozenModel):
+    """Pause idle prefill because another instance is busy on the same nodes, or let it continue."""
+
+    type: Literal["PauseIdlePrefill"] = "PauseIdlePrefill"
+    is_paused: bool
+
+
 class Transfer(FrozenModel):
     """Send prefixes to another runner or receive them, if both have the same `weights`. See `TransferRequest`."""
 
@@ -140,6 +147,7 @@ RunnerCommand = Annotated[
     | Cancel
     | LimitCache
     | LimitThreads
+    | PauseIdlePrefill
     | Transfer
     | Disconnect
     | Ping
@@ -216,6 +224,7 @@ class Memory(FrozenModel):
     """Memory usage of the process, its weights and its KV caches, with prefix cache counters.
 
     `cached_tokens` counts the cache hits among all `prompt_tokens` so far. `note` describes how the weights are held.
+    `idle_prefills` counts the answers that await idle prefill, which has prefilled `idle_prefilled_tokens` so far.
     """
 
     type: Literal["Memory"] = "Memory"
@@ -225,6 +234,8 @@ class Memory(FrozenModel):
     prompt_tokens: int = 0
     cached_tokens: int = 0
     note: str | None = None
+    idle_prefills: int = 0
+    idle_prefilled_tokens: int = 0
 
 
 class Pong(FrozenModel):

@@ -16,6 +16,7 @@ from exo_cli.engine.runner.protocol import (
     Done,
     Generate,
     Load,
+    Memory,
     Ping,
     Pong,
     Report,
@@ -96,6 +97,7 @@ class Watchdog:
         self._decoding: set[str] = set()
         self._is_ready = False
         self._is_request_unconfirmed = False  # The runner got a request while idle, and has not yet confirmed it.
+        self._may_be_prefilling = False  # A chunk of idle prefill can delay that confirmation.
         self._is_nonzero_rank = self._is_rpc_server = False
         self._silent_seconds = 0.0
         self._n_reports = 0
@@ -126,7 +128,7 @@ class Watchdog:
         elif isinstance(command, Ping):
             self._pong = None  # None marks the Ping as unanswered.
         elif isinstance(command, Generate):
-            is_idle = self._is_ready and not self._tasks
+            is_idle = self._is_ready and not self._tasks and not self._may_be_prefilling
             if is_idle:  # An idle runner should confirm the request at once, so the short `accepting` timeout applies.
                 self._is_request_unconfirmed = True
             self._tasks[command.task_id] = None  # The dict serves as an ordered set.
@@ -150,6 +152,8 @@ class Watchdog:
             self._decoding.update(text.task_id for text in report.texts if text.tokens)
         elif isinstance(report, StatusReport):
             self._record_status(report.status)
+        elif isinstance(report, Memory):
+            self._may_be_prefilling = report.idle_prefills > 0
 
     def _record_status(self, status: RunnerStatus) -> None:
         """Record a runner's new status, and end the pending setup phase if that status completes it."""

@@ -35,6 +35,7 @@ from exo_cli.engine.inference.cache_salt import use_salt
 from exo_cli.engine.inference.panics import convert_panics
 from exo_cli.engine.runner import oneshot
 from exo_cli.engine.runner.health import HealthCheckError, HealthJudge
+from exo_cli.engine.runner.idle_prefill import IdlePrefiller
 from exo_cli.engine.runner.protocol import (
     COMMAND_ADAPTER,
     MAX_COMMAND_BYTES,
@@ -44,6 +45,7 @@ from exo_cli.engine.runner.protocol import (
     Generate,
     LimitCache,
     LimitThreads,
+    PauseIdlePrefill,
     Ping,
     RunnerCommand,
     Step,
@@ -124,6 +126,7 @@ class Inbox:
         self._stopping = threading.Event()
         self.is_disconnecting = False
         self.may_reject = True  # Only rank 0 may drop a waiting task. The other ranks follow its decisions.
+        self.is_idle_prefill_paused = False
         self.cache_limit: LimitCache | None = None
         self.on_ping: Callable[[], None] = lambda: None
         self.on_transfer: Callable[[Transfer], None] = lambda _: None
@@ -144,15 +147,21 @@ class Inbox:
                 return self._skipped.popleft()
             return self._waiting.start_next()  # This dequeues the request and counts it as running.
 
+    def has_entry(self, wait_seconds: float = 0.0) -> bool:
+        """Return whether `next` has an entry, after waiting at most `wait_seconds` for one."""
+        if self._peeked is None:  # The queue cannot peek, so keep its first entry in `_peeked` until `next` takes it.
+            with suppress(queue.Empty):
+                self._peeked = self._entries.get(timeout=wait_seconds)
+        return self._peeked is not None
+
     def has_request(self, n_free_slots: int, n_spare_slots: int) -> bool:
         """Return whether `next` has an entry that can be handled while a batch is running. This never blocks.
 
         A request qualifies if the batch has a free slot. A client with no running request may also take one of
         `n_spare_slots` extra slots. `SkippedTask`, `LimitCache` and `Wakeup` need no slot, so they always qualify.
         """
-        if self._peeked is None:  # The queue cannot peek, so keep its first entry in `_peeked` until `next` takes it.
-            with suppress(queue.Empty):
-                self._peeked = self._entries.get_nowait()
+        if not self.has_entry():
+            return False
         if not isinstance(self._peeked, _RequestPlaceholder):
             return isinstance(self._peeked, SkippedTask | LimitCache | Wakeup)
         with self._lock:
@@ -230,6 +239,9 @@ class Inbox:
                 self._entries.put(command)
             case LimitThreads():
                 thread_limit.count = command.threads
+            case PauseIdlePrefill():
+                self.is_idle_prefill_paused = command.is_paused
+                self.wake()
             case Disconnect():
                 self.is_disconnecting = True
                 self._entries.put(command)
@@ -356,6 +368,7 @@ class Worker:
         self._engine_uses_server = isinstance(engine, ServerEngine)
         self._next_report_at = 0.0
         self.prompt_tokens = self.cached_tokens = 0
+        self.idle_prefiller = IdlePrefiller(engine, inbox)
 
     @property
     def n_running(self) -> int:
@@ -396,6 +409,7 @@ class Worker:
         self._running_tasks[task_id] = _prompt_digest(params)
         if self._rank != 0:
             raise EngineError("only rank 0 accepts request parameters", "wrong_rank")
+        self.idle_prefiller.start_task(task_id, params)
         with convert_panics(), use_salt(params.cache_salt):
             self._engine.add_request(task_id, params, lambda: self._is_cancelled(task_id))
 
@@ -493,6 +507,7 @@ class Worker:
         results: list[tuple[str, GenerationResult | Exception]] = []
         for task_id, output in outputs:
             if isinstance(output, TextDelta | ToolCall):
+                self.idle_prefiller.add_output(task_id, output)
                 texts.append(_to_step_text(task_id, output))
                 if isinstance(output, TextDelta) and output.prefill:
                     texts.append(StepText(task_id=task_id, progress=output.prefill))
@@ -530,6 +545,7 @@ class Worker:
         if has_run_prefill:  # A request that only counts tokens must not appear as a cache miss.
             self.prompt_tokens += result.usage.prompt_tokens
             self.cached_tokens += result.usage.cached_tokens
+        self.idle_prefiller.finish_task(task_id, result)
         digest = self._running_tasks.pop(task_id)
         self._inbox.finish(task_id)
         self._health_judge.report(_to_done(task_id, result, digest), error)

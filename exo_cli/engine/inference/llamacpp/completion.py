@@ -152,6 +152,25 @@ class Completion:
             if self._must_check_for_nan:
                 self._check_for_nan()
 
+    def prefill(self, end: int, chunk_tokens: int) -> int:
+        """Instead of `run`, prefill the prompt's first `end` tokens. Return how many of them were not cached.
+
+        A cancellation takes effect between two chunks, so that the slot's content is known and can be continued.
+        """
+        if not self._lease.reserve(self._tokens, end + 1):
+            return 0
+        claim = self._lease.claim
+        start = claim.position
+        while claim.position < end and not self._is_finished and not self._prefill.cancelled():
+            save_position = self._lease.find_stop()
+            chunk_end = min(claim.position + chunk_tokens, save_position or end, end)
+            self._prefill_to(chunk_end)
+            if not self._is_finished:
+                claim.position = claim.slot_length = chunk_end
+                if chunk_end == save_position:
+                    self._lease.reach_stop(chunk_end)
+        return claim.position - start
+
     def _poll_cancellation(self) -> bool:
         """Send the caller an empty chunk, so that it can notice a cancellation. Return True if it says to stop."""
         return self._on_chunk({})

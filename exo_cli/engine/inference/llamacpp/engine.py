@@ -21,7 +21,7 @@ from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.placement.gguf_memory import count_cache_bytes, count_weight_bytes
-from exo_cli.engine.core.tasks import ChatParams, GenerationParams
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams
 from exo_cli.engine.inference import (
     REPORT_SECONDS,
     Cancelled,
@@ -54,11 +54,13 @@ from exo_cli.engine.inference.llamacpp.wheel import WheelBackend
 from exo_cli.engine.inference.model_files import read_gguf_headers
 from exo_cli.engine.inference.prefixes import PortableCache
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
+from exo_cli.engine.inference.text.turn_boundaries import append_reply, is_rewritten_by_reply
 from exo_cli.engine.system.machine.resources import memory_bytes, usable_cpu_count
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV
 from exo_cli.engine.system.software.llama_server import find_llama_server
 
 _READ_BYTES = 16 << 20
+_CPU_IDLE_CHUNK_TOKENS, _GPU_IDLE_CHUNK_TOKENS = 64, 256
 _MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.01, 0.08
 """The poll interval bounds admission latency. Backing off leaves the CPU to long steps."""
 
@@ -142,6 +144,33 @@ class LlamaCppEngine:
         assert self._backend is not None, "only a loaded model has a cache"
         request = self._create_request(self._backend, "transfer", params, cancelled=lambda: False)
         return request.create_claim(self._backend).tokens
+
+    def rewrites_history(self, params: ChatParams, answer: ChatMessage) -> bool:
+        """See `IdlePrefillEngine`, as for the next two methods."""
+        return self._backend is not None and is_rewritten_by_reply(params, answer, self._backend.metadata)
+
+    def hold_ranks(self, is_held: bool) -> None:
+        """Do nothing: other ranks serve rank 0 at any time."""
+
+    def prefill_history(self, params: ChatParams, answer: ChatMessage, cancelled: Cancelled) -> int:
+        backend, slots = self._backend, self._slots
+        if backend is None or slots is None or not slots.chooses_slots or params.images:
+            return 0  # The prompt cannot be sent in chunks.
+        try:
+            request = self._create_request(backend, "idle", append_reply(params, answer), cancelled)
+            claim = request.create_claim(backend)
+            if len(claim.tokens) >= self._context_tokens:
+                return 0
+            claim = replace(claim, boundaries=claim.boundaries[:2], old_prompt=self.tokenize_prompt(params))
+            end = claim.boundaries[-1]
+            payload = request.build_payload()
+            payload["prompt_tokens"] = payload["prompt_tokens"][: end + 1]  # A stop needs a token after it.
+            prefill = Prefill(params.client_id, backend.settings.logical_batch_tokens, cancelled, may_pause=False)
+            with closing(SlotLease(slots, claim, cancelled)) as lease:
+                completion = Completion(backend, lease, self._prefill_gate, prefill, payload, on_chunk=lambda _: False)
+                return completion.prefill(end, _choose_idle_chunk_tokens(backend.settings))
+        except ConnectionError as error:
+            raise backend.explain(error) from error
 
     def connect(self, ring: Sequence[str], rank: int) -> None:
         """Open a tunnel from this engine, which is always rank 0, to every other rank.
@@ -433,6 +462,15 @@ def _create_prefill(backend: Backend, slots: SlotPool, params: ChatParams, cance
     prefill.is_chunked = can_be_chunked and settings.has_slow_batches
     prefill.is_pipelined = prefill.is_chunked and bool(settings.remote_layers)
     return prefill
+
+
+def _choose_idle_chunk_tokens(settings: ServerSettings) -> int:
+    """Return the chunk of idle prefill, for which a new request may have to wait."""
+    if settings.is_cpu_only:
+        return _CPU_IDLE_CHUNK_TOKENS
+    if settings.plan.cpu_expert_layers:  # Each batch copies those experts to the GPU, so a small one is no quicker.
+        return settings.plan.batch_tokens
+    return _GPU_IDLE_CHUNK_TOKENS
 
 
 def _find_program() -> Path | None:

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.inference.prefixes import (
     BOUNDARY_TOLERANCE_TOKENS,
+    MIN_IDLE_PREFILL_TOKENS,
     MIN_PREFIX_TOKENS,
     RESTORE_SPEEDUP,
     SUPERSEDED_FRACTION,
@@ -75,6 +76,7 @@ class SlotClaim:
         boundaries: The prompt's turn boundaries, in ascending order.
         starts_turn: Whether the prompt ends with a user's message.
         uses_cache: False for a benchmark, which neither reuses nor leaves a prefix.
+        old_prompt: For idle prefill, the prompt that this one rewrites. Such a claim evicts no other conversation.
         stops: The positions at which its prefill has yet to stop, and the kind of state to save at each.
         awaited: The stops at which other requests wait for a copy.
         position: How far it has prefilled.
@@ -88,6 +90,7 @@ class SlotClaim:
     boundaries: Sequence[int] = ()
     starts_turn: bool = False
     uses_cache: bool = True
+    old_prompt: list[int] = field(default_factory=list)
     stops: dict[int, StateKind] = field(default_factory=dict)
     awaited: set[int] = field(default_factory=set)
     position: int = 0
@@ -163,6 +166,30 @@ class SlotTable:
 
     def has_room(self, claim: SlotClaim) -> bool:
         return len(self.running) < self.shape.n_slots and claim.reserved_tokens <= self.free_tokens
+
+    def has_spare_ram(self, *lengths: int) -> bool:
+        """Whether sequences of these lengths can be saved without evicting any but demoted states."""
+        return sum(map(self.shape.count_bytes, lengths)) <= self._count_spare_bytes()
+
+    def _count_spare_bytes(self) -> int:
+        kept_bytes = sum(len(state.data) for state in self.saved if not state.is_demoted)
+        return self.limit_bytes - self.importing_bytes - kept_bytes
+
+    def prepare_idle_prefill(self, claim: SlotClaim) -> bool:
+        """Return whether an idle prefill is worthwhile and has room. If so, give up the sequences that it replaces."""
+        n_reusable = self.count_reusable(claim)
+        replaced_slots = [slot for slot, entry in self.idle.items() if _is_obsolete(entry, claim)]
+        others = [entry for slot, entry in self.idle.items() if slot not in replaced_slots]
+        unsaved_lengths = [len(entry.tokens) for entry in others if self._has_unsaved_tokens(entry)]
+        if claim.boundaries[-1] - n_reusable < MIN_IDLE_PREFILL_TOKENS or not self.has_spare_ram(*unsaved_lengths):
+            return False
+        for slot in replaced_slots:
+            if match_prompt(self.idle[slot], claim.tokens) < max(n_reusable, MIN_PREFIX_TOKENS):
+                self.idle[slot] = replace(self.idle[slot], tokens=[], checkpoints={})  # Treat the slot as empty.
+        for state in self.saved:
+            state.is_demoted |= _is_earlier_step(state, common_prefix_length(state.entry.tokens, claim.old_prompt))
+        self.saved.sort(key=lambda state: not state.is_demoted)
+        return True
 
     def count_reusable(self, claim: SlotClaim) -> int:
         """Return the longest prefix of a prompt that an idle slot or a saved state can serve."""
@@ -269,8 +296,7 @@ class SlotTable:
 
     def _should_save_displaced(self, idle_sequence: PrefixEntry, claim: SlotClaim) -> bool:
         """Whether to save an idle sequence before `claim` overwrites its slot."""
-        is_obsolete = _continues(claim.tokens, idle_sequence)  # The new prompt is the same conversation's next step.
-        return not is_obsolete and self._is_worth_saving(idle_sequence)
+        return not _is_obsolete(idle_sequence, claim) and self._is_worth_saving(idle_sequence)
 
     def extend(self, claim: SlotClaim, reserved_tokens: int) -> tuple[dict[int, PrefixEntry], list[int]] | None:
         """Grow a claim's KV cache reservation to `reserved_tokens`, and then clear the idle slots.
@@ -295,8 +321,10 @@ class SlotTable:
             before_last_token = len(tokens) - 1  # The last sampled token may not be in the KV cache.
             checkpoints = _as_checkpoints(server_checkpoint, before_last_token)
         else:
-            # The server was given the prompt up to the next stop, if any, but has prefilled only to `claim.position`.
-            self._last_sent_lengths[slot] = min(claim.stops, default=len(claim.tokens))
+            if claim.old_prompt:  # An idle prefill finishes each chunk that it sends, but it may have sent none.
+                self._last_sent_lengths[slot] = claim.slot_length or self._last_sent_lengths.get(slot, claim.position)
+            else:  # The server was given the prompt up to the next stop, but has prefilled only to `claim.position`.
+                self._last_sent_lengths[slot] = min(claim.stops, default=len(claim.tokens))
             tokens = claim.tokens[: claim.position]
             checkpoints = {}
         # The conversation's next prompt is expected to start with the same tokens only up to the last turn boundary.
@@ -495,9 +523,7 @@ class SlotTable:
         """
         sequences_to_save = dict[int, PrefixEntry]()
         slots_to_erase = list[int]()
-        # Demoted states may be evicted to make room, so their RAM counts as spare.
-        kept_bytes = sum(len(state.data) for state in self.saved if not state.is_demoted)
-        spare_bytes = self.limit_bytes - self.importing_bytes - pending_bytes - kept_bytes
+        spare_bytes = self._count_spare_bytes() - pending_bytes
         for slot, entry in list(self.idle.items()):
             size_bytes = self.shape.count_bytes(len(entry.tokens))
             needs_saving = self._has_unsaved_tokens(entry)
@@ -570,6 +596,12 @@ def _find_needed_states(shared_tokens: dict[SavedState, int], prefix_ends: Seque
 def _is_earlier_step(state: SavedState, shared_tokens: int) -> bool:
     """Whether a new prompt, which shares `shared_tokens` with `state`, comes later in the same conversation."""
     return state.kind is StateKind.STEP and shared_tokens >= state.entry.prompt_length
+
+
+def _is_obsolete(entry: PrefixEntry, claim: SlotClaim) -> bool:
+    """Whether a claim is the next step of the conversation in `entry`, or rewrites it."""
+    is_rewritten = bool(claim.old_prompt) and shares_prefix(entry.tokens, claim.old_prompt, len(claim.old_prompt))
+    return is_rewritten or _continues(claim.tokens, entry)
 
 
 def _continues(prompt: Sequence[int], entry: PrefixEntry) -> bool:

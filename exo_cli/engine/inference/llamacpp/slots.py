@@ -72,11 +72,15 @@ class SlotPool:
         """Wait for a free slot, load the best cached prefix of the prompt into it, and return it. None if cancelled.
 
         `is_resuming` marks a response that gave up its slot midway. It goes first, and saves no states during prefill.
+        An idle prefill also gets None if it is not worthwhile, or would evict another conversation.
         """
         with self._condition:
             if not self._wait_for_turn(claim, cancelled, is_resuming=is_resuming):
                 return None
-            self._load_from_disk(claim)
+            if not claim.old_prompt:
+                self._load_from_disk(claim)
+            elif not self._table.prepare_idle_prefill(claim):
+                return None
             assignment = self._table.assign(claim)
             if is_resuming:
                 claim.stops.clear()  # Without stops, the prefill never pauses to save a state.
@@ -138,7 +142,7 @@ class SlotPool:
                 or position in claim.awaited  # Another request waits for this prefix.
                 or (self._disk is not None and self._disk.is_due(tokens, kind))
             )
-            if should_save:
+            if should_save and (not claim.old_prompt or self._table.has_spare_ram(position)):
                 self._save(slot, PrefixEntry(tokens, is_trimmable, checkpoints={}, prompt_length=position), kind)
             # `refresh` moves this prompt's states to the end of the eviction order. An interval state does not deserve
             # that protection, because it is only a guess at where another prompt will diverge.
@@ -353,9 +357,7 @@ class SlotLease:
     def _acquire_slot(self, tokens: list[int], reserved_tokens: int, *, is_resuming: bool) -> None:
         """Start a new claim for the prompt `tokens`, and wait for its slot. `_slot` stays None if cancelled."""
         old = self.claim
-        self.claim = SlotClaim(
-            tokens, reserved_tokens, boundaries=old.boundaries, starts_turn=old.starts_turn, uses_cache=old.uses_cache
-        )
+        self.claim = SlotClaim(tokens, reserved_tokens, old.boundaries, old.starts_turn, old.uses_cache, old.old_prompt)
         self._slot = self._pool.acquire(self.claim, self._cancelled, is_resuming=is_resuming)
 
     def record_progress(self, cached_tokens: int, processed_tokens: int) -> None:

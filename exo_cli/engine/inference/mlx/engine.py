@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, cast
 
 from exo_cli.engine.core.fair_share import MLX_SLOTS
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
-from exo_cli.engine.core.tasks import ChatParams, GenerationParams
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams
 from exo_cli.engine.inference import (
     REPORT_SECONDS,
     Cancelled,
@@ -32,6 +32,7 @@ from exo_cli.engine.inference.mlx.mode_checks import check_device
 from exo_cli.engine.inference.prefixes import PortableCache
 from exo_cli.engine.inference.text.structured_output import GrammarQueue
 from exo_cli.engine.inference.text.tokenizer_query import answer_tokenizer_query
+from exo_cli.engine.inference.text.turn_boundaries import is_rewritten_by_reply
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.caches.rank_cache import RankCache
@@ -82,7 +83,7 @@ class MlxEngine:
 
     def _reset_task_state(self) -> None:
         self._tasks_received = self._tasks_finished = 0
-        self._is_health_check_due = False
+        self._is_health_check_due = self._holds_ranks = False
         self._tokenizer_answers: list[tuple[str, EngineOutput]] = []
         self._grammar_queue = GrammarQueue(lambda params: self._loaded.tokenizer.precompile_grammar(params))
 
@@ -260,9 +261,7 @@ class MlxEngine:
 
         The check is skipped if rank 0 has already released its followers, because they would not run the request.
         """
-        has_followers = self._ring is not None
-        are_followers_released = self._tasks_finished == self._tasks_received
-        if has_followers and are_followers_released:
+        if self._are_followers_released:
             return
         run_request(self._active_scheduler, MINIMAL_CHAT, cancelled)
         self._is_health_check_due = False
@@ -311,6 +310,25 @@ class MlxEngine:
         counting = params.model_copy(update={"count_only": True})
         return self._active_scheduler.create_request("transfer", counting, cancelled=lambda: False).tokens
 
+    def rewrites_history(self, params: ChatParams, answer: ChatMessage) -> bool:
+        """See `IdlePrefillEngine`, as for the next two methods."""
+        return is_rewritten_by_reply(params, answer, self._loaded.tokenizer)
+
+    def hold_ranks(self, is_held: bool) -> None:
+        self._holds_ranks = is_held and self._ring is not None
+        if self._tasks_finished < self._tasks_received:
+            self._release_ranks_if_idle()
+
+    def prefill_history(self, params: ChatParams, answer: ChatMessage, cancelled: Cancelled) -> int:
+        if self._are_followers_released:
+            return 0
+        try:
+            n_tokens = self._active_scheduler.prefill_history(params, answer, cancelled)
+            check_kv_range()
+        finally:
+            self._release_ranks_if_idle()
+        return n_tokens
+
     def close(self) -> None:
         """Finish saving the prefix cache and release the model and ring before the process exits."""
         if (rank_cache := self._rank_cache) is not None:
@@ -333,12 +351,18 @@ class MlxEngine:
                 yield task_id, error
 
     def _release_ranks_if_idle(self) -> None:
-        """If no request or health check is pending, tell all ranks that the tasks received so far have finished."""
-        if self._active_scheduler.has_unfinished_requests or self._grammar_queue.count or self._is_health_check_due:
+        """If no work is pending, tell all ranks that the tasks received so far have finished."""
+        has_requests = self._active_scheduler.has_unfinished_requests or self._grammar_queue.count
+        if has_requests or self._is_health_check_due or self._holds_ranks:
             return
         self._active_scheduler.prepare_idle()
         self._loaded.model_runner.finish_tasks(self._tasks_received)
         self._tasks_finished = self._tasks_received
+
+    @property
+    def _are_followers_released(self) -> bool:
+        """Whether there are other ranks, and they do not listen until their nodes announce another task."""
+        return self._ring is not None and self._tasks_finished == self._tasks_received
 
     @property
     def _rank_cache(self) -> "RankCache | None":

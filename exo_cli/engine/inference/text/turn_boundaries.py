@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import takewhile
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
@@ -10,23 +11,23 @@ from exo_cli.engine.inference.prefixes import common_prefix_length
 from exo_cli.engine.inference.text.prompt import ModelFormats, prepare_prompt
 
 _USER, _ASSISTANT = ChatMessage(role="user", content="\u2063"), ChatMessage(role="assistant", content="\u2063")
-"""Real messages do not start with this invisible character."""
+_REPLY = ChatMessage(role="user", content="\u2064")
+"""Real messages do not start with these invisible characters."""
+_CONTEXT_CHARS = 80
 
 
 def find_turn_boundaries(
     params: ChatParams, prompt: str, formats: ModelFormats, encode: Callable[[str], Sequence[int]], n_tokens: int
 ) -> list[int]:
-    """Return up to three ascending token positions at which later prompts are likely to diverge from `prompt`.
+    """Return up to four ascending token positions at which later prompts are likely to diverge from `prompt`.
 
-    They are the end of the system prompt and tools, the end of the part that survives another user turn (templates drop
-    earlier reasoning), and the start of the generation suffix. Each leaves at least one of `n_tokens` after it.
+    They are the end of the system prompt and tools, the start of the latest user message (a rewind replaces it), the
+    end of the part that survives another user turn (templates drop earlier reasoning), and the start of the generation
+    suffix. Each leaves at least one of `n_tokens` after it.
     """
     if params.raw:
         return [n_tokens - 1]
-
-    def render(request: ChatParams, messages: Sequence[ChatMessage]) -> str:
-        rendered, _parser = prepare_prompt("", request.model_copy(update={"messages": tuple(messages)}), formats)
-        return str(rendered.content)
+    render = partial(_render, formats)
 
     def find_tail(text: str, request: ChatParams, later_messages: Sequence[ChatMessage]) -> str:
         """Return the end of `text` that a later prompt does not share, or "" if the template rejects that prompt."""
@@ -43,6 +44,15 @@ def find_turn_boundaries(
         excerpt_prompt = render(excerpt, excerpt.messages)
     except EngineError:
         excerpt, excerpt_prompt = params, prompt
+    if history := _select_history(params.messages):
+        # The excerpt lacks some later steps, so only the text around the turn's start can be found in the prompt.
+        excerpt_tail = find_tail(excerpt_prompt, excerpt, [*_select_history(excerpt.messages), _USER])
+        context_before = excerpt_prompt.removesuffix(excerpt_tail)[-_CONTEXT_CHARS:]
+        _, context, rest = prompt.rpartition(context_before + excerpt_tail[:_CONTEXT_CHARS])
+        is_found = bool(context and excerpt_tail)
+        tails.append(
+            context[len(context_before) :] + rest if is_found else find_tail(prompt, params, [*history, _USER])
+        )
     for continuation in ((_ASSISTANT,), (_ASSISTANT, _USER)):
         tail = find_tail(excerpt_prompt, excerpt, excerpt.messages + continuation)
         if not prompt.endswith(tail):
@@ -50,6 +60,39 @@ def find_turn_boundaries(
         tails.append(tail)
     # The token before a boundary may merge with different text after it.
     return sorted({n_tokens - len(encode(tail)) - 1 for tail in tails})
+
+
+def is_rewritten_by_reply(params: ChatParams, answer: ChatMessage, formats: ModelFormats) -> bool:
+    """Return whether a user's reply changes how a request and its answer are rendered. Raises EngineError."""
+    excerpt = _select_excerpt(params, formats)
+    next_prompt = _render(formats, excerpt, (*excerpt.messages, answer, _REPLY))
+    keeps_reasoning = (answer.reasoning or "").strip() in next_prompt
+    return not keeps_reasoning or not next_prompt.startswith(_render(formats, excerpt, excerpt.messages))
+
+
+def append_reply(params: ChatParams, answer: ChatMessage) -> ChatParams:
+    """Return the request with its answer and a placeholder for the user's reply, at the second turn boundary."""
+    return params.model_copy(update={"messages": (*params.messages, answer, _REPLY)})
+
+
+def _render(formats: ModelFormats, request: ChatParams, messages: Sequence[ChatMessage]) -> str:
+    rendered, _parser = prepare_prompt("", request.model_copy(update={"messages": tuple(messages)}), formats)
+    return str(rendered.content)
+
+
+def _select_history(messages: Sequence[ChatMessage]) -> Sequence[ChatMessage]:
+    """Return the messages before the latest user turn, or none if it is the first.
+
+    Agents append user messages to tool results and to other user messages. Those start no turn.
+    """
+    history_length = 0
+    follows_answer = False
+    for index, message in enumerate(messages):
+        if message.role == "user" and follows_answer:
+            history_length = index
+        if message.role not in {"system", "developer"}:
+            follows_answer = message.role == "assistant"
+    return messages[:history_length]
 
 
 def _select_excerpt(params: ChatParams, formats: ModelFormats) -> ChatParams:

@@ -327,7 +327,10 @@ class Rotation(TypedDict):
 
 
 class Memory(TypedDict):
-    """The memory of a runner's process, weights and KV caches. `cached_tokens` counts prefix cache hits so far."""
+    """The memory of a runner's process, weights and KV caches. `cached_tokens` counts prefix cache hits so far.
+
+    `idle_prefills` counts the answers that await idle prefill, which has prefilled `idle_prefilled_tokens` so far.
+    """
 
     type: NotRequired[Literal["Memory"]]
     resident_bytes: int
@@ -336,6 +339,8 @@ class Memory(TypedDict):
     prompt_tokens: int
     cached_tokens: int
     note: str | None
+    idle_prefills: NotRequired[int]
+    idle_prefilled_tokens: NotRequired[int]
 
 
 class Reservation(TypedDict):
@@ -787,9 +792,9 @@ class Task(TypedDict):
 class CacheMiss(TypedDict):
     """Why a request prefilled `lost_tokens` that the previous request of its conversation had prefilled.
 
-    `cause` is tools_changed, message_changed, options_changed, history_rewritten, evicted, reloaded or other_replica.
-    `message` is the first one that changed, counted from 1. `lost_seconds`, the share of the prefill time, is given
-    for logged requests.
+    `cause` is tools_changed, message_changed, options_changed, history_rewritten, evicted, no_checkpoint, reloaded or
+    other_replica. `message` is the first one that changed, counted from 1. `lost_seconds`, the share of the prefill
+    time, is given for logged requests.
     """
 
     cause: str

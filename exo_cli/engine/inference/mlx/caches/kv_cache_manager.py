@@ -14,6 +14,7 @@ from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.prefixes import (
     BOUNDARY_TOLERANCE_TOKENS,
+    MIN_IDLE_PREFILL_TOKENS,
     MIN_PREFIX_TOKENS,
     RESTORE_SPEEDUP,
     Checkpoints,
@@ -21,6 +22,7 @@ from exo_cli.engine.inference.prefixes import (
     PrefixEntry,
     PrefixOffer,
     common_prefix_length,
+    shares_prefix,
     space_checkpoints,
 )
 
@@ -147,6 +149,34 @@ class KVCacheManager:
             self._plan_checkpoints(request)
         self.evict_prefixes(self._running_lengths())
 
+    def allocate_history(self, request: Request, end: int, old_prompt: list[int]) -> bool:
+        """Allocate a cache to prefill a rewritten history up to position `end`, or return False to skip it.
+
+        The sequences that start with `old_prompt`, which the history replaces, make room for it. No others do.
+        """
+        source_id, n_cached = self._prefixes.find_longest(request.tokens)
+        if end - n_cached < MIN_IDLE_PREFILL_TOKENS:
+            return False
+        entries = self._prefixes.entries
+        replaced_ids = [each for each in entries if shares_prefix(entries[each].tokens, old_prompt, len(old_prompt))]
+        if source_id and len(entries[source_id].tokens) == n_cached:  # An interrupted attempt has left it.
+            replaced_ids.append(source_id)
+        kept = [entry for each, entry in entries.items() if each not in replaced_ids and not entry.is_demoted]
+        checkpoint_ids = {saved_id for entry in kept for saved_id in entry.checkpoints.values()}
+        if source_id:
+            inherited = entries[source_id].checkpoints
+            checkpoint_ids |= {saved_id for position, saved_id in inherited.items() if position <= n_cached}
+        n_checkpoints = len(checkpoint_ids - self._optional_checkpoint_ids)
+        lengths = [len(request.tokens), *(len(entry.tokens) for entry in kept)]
+        if len(lengths) > _MAX_PREFIXES or self._budget.excess_bytes(lengths, n_checkpoints, self._spare_bytes):
+            return False
+        request.cache_id = self.next_cache_id()
+        self._add_row(request, source_id, prefill_length=len(request.tokens) - n_cached)
+        for cache_id in replaced_ids:
+            self._prefixes.demote(cache_id)
+        self.evict_prefixes(self._running_lengths())
+        return True
+
     def _add_row(self, request: Request, prefix_id: int, prefill_length: int) -> None:
         """Add the request's row to its batch's cache, leaving exactly `prefill_length` positions to prefill."""
         n_reused = max(0, len(request.tokens) - prefill_length)
@@ -191,18 +221,25 @@ class KVCacheManager:
         self.checkpoint_positions[request] = self._choose_regular_positions(request, turn_boundaries)
 
     def _choose_regular_positions(self, request: Request, boundaries: list[int]) -> list[int]:
-        """Return the positions for a request's regular checkpoints: its turn boundaries, then its branch point."""
+        """Return the positions for a request's regular checkpoints, among its turn boundaries and its branch point."""
         candidates = list(boundaries)
         # The prompt diverges from all cached sequences here, as when a document is followed by different questions.
         branch_point = self._prefixes.find_branch(request.tokens)
-        if request.num_computed_tokens < branch_point < len(request.tokens):
+        n_cached = request.num_computed_tokens
+        is_in_new_message = len(boundaries) > 1 and n_cached <= boundaries[-2] < branch_point
+        if n_cached < branch_point < len(request.tokens) and (len(boundaries) < MAX_CHECKPOINTS or is_in_new_message):
             candidates.append(branch_point)
         positions = list[int]()
         for position in candidates:
             is_far_from_others = all(abs(position - other) >= MIN_PREFIX_TOKENS for other in positions)
             if position >= MIN_PREFIX_TOKENS and is_far_from_others:
                 positions.append(position)
-        return positions[:MAX_CHECKPOINTS]
+        positions.sort()
+        while len(positions) > MAX_CHECKPOINTS:
+            # The first and last are used most. Without another, a prompt continues from the one before it.
+            saved_tokens = {position: position - previous for previous, position in itertools.pairwise(positions[:-1])}
+            positions.remove(min(saved_tokens, key=saved_tokens.__getitem__))
+        return positions
 
     def _has_room_for_checkpoints(self, n_checkpoints: int) -> bool:
         return not self._count_excess_bytes(self._running_lengths(), self._spare_bytes, n_checkpoints)
@@ -268,7 +305,7 @@ class KVCacheManager:
             tokens = request.tokens[: request.num_computed_tokens]
             if self._disk is not None:
                 self._disk.save(request.cache_id, tokens, len(request.prompt))
-            self._cache_prefix(request.cache_id, tokens, checkpoints, len(request.prompt))
+            self._cache_prefix(request.cache_id, tokens, checkpoints, min(len(request.prompt), len(tokens)))
         request.cache_id = 0
         self._free_unused_checkpoints()
 

@@ -75,7 +75,10 @@ class PrefixIndex:
     def record_copy(self, cache_id: int, length: int) -> None:
         """Demote an entry if a request has copied most of it: it is evicted next, and whole rather than trimmed."""
         if length >= SUPERSEDED_FRACTION * len(self.entries[cache_id].tokens):
-            self.entries = {cache_id: replace(self.entries.pop(cache_id), is_demoted=True), **self.entries}
+            self.demote(cache_id)
+
+    def demote(self, cache_id: int) -> None:
+        self.entries = {cache_id: replace(self.entries.pop(cache_id), is_demoted=True), **self.entries}
 
     def shrink(self) -> Trim:
         """Shorten or remove the first entry in eviction order, and return the `Trim` that does the same to its cache.

@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import cycle, islice
 from typing import TYPE_CHECKING
 
@@ -38,7 +39,7 @@ from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
 from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, SpeculationConfig
 from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
 from exo_cli.engine.inference.text.tokenizer import ModelTokenizer
-from exo_cli.engine.inference.text.turn_boundaries import find_turn_boundaries
+from exo_cli.engine.inference.text.turn_boundaries import append_reply, find_turn_boundaries
 
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
@@ -186,6 +187,8 @@ def _report_prefill(prefill_batch: list[Request], *, is_last_chunk: bool) -> Ite
 
 INTERLEAVED_CHUNK_TOKENS = 512
 """The largest prefill chunk that decoding requests have to wait for."""
+_MIN_IDLE_CHUNK_TOKENS, _IDLE_CHUNK_OVERHEADS = 64, 8
+"""A new request waits for one chunk of idle prefill, so that is only large enough to outweigh a pass's fixed cost."""
 _CLEAR_EVERY_STEPS = 256
 _WARMUP_TOKENS = 2
 
@@ -234,6 +237,15 @@ class Scheduler:
 
     def create_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> Request:
         """Tokenize a request and propose its checkpoints. Raises EngineError if the request is invalid."""
+        request, find_boundaries = self._tokenize_request(task_id, params, cancelled)
+        if self._uses_checkpoints and not params.count_only:
+            self._cache_manager.checkpoint_positions[request] = find_boundaries()
+        return request
+
+    def _tokenize_request(
+        self, task_id: str, params: ChatParams, cancelled: Cancelled
+    ) -> tuple[Request, Callable[[], list[int]]]:
+        """Return a request, and a function that finds its turn boundaries."""
         tokenizer = self._tokenizer
         images = None
         if params.images:
@@ -243,12 +255,40 @@ class Scheduler:
             params = images.params
             tokenizer = images.tokenizer
         request = Request(task_id, params, cancelled, tokenizer, self._config.context_tokens, images)
-        if self._uses_checkpoints and not params.count_only:
-            boundaries = find_turn_boundaries(
-                params, request.prompt_text, tokenizer, tokenizer.encode, len(request.prompt)
-            )
-            self._cache_manager.checkpoint_positions[request] = boundaries
-        return request
+        find_boundaries = partial(
+            find_turn_boundaries, params, request.prompt_text, tokenizer, tokenizer.encode, len(request.prompt)
+        )
+        return request, find_boundaries
+
+    def prefill_history(self, params: ChatParams, answer: ChatMessage, cancelled: Cancelled) -> int:
+        """See `IdlePrefillEngine`. It saves no checkpoint, which could replace the one that a rewind needs."""
+        params = params.model_copy(update={"count_only": True})  # Nothing is sampled.
+        old_prompt = self.create_request("idle", params, cancelled).tokens
+        request, find_boundaries = self._tokenize_request("idle", append_reply(params, answer), cancelled)
+        end = find_boundaries()[:2][-1]
+        if len(request.tokens) >= self._config.context_tokens or cancelled():
+            return 0
+        chunk_tokens = max(_MIN_IDLE_CHUNK_TOKENS, int(_IDLE_CHUNK_OVERHEADS * self._config.forward_overhead_tokens))
+        chunk_tokens = min(chunk_tokens, INTERLEAVED_CHUNK_TOKENS, self._effective_chunk_tokens)
+        self._cache_manager.prepare_step()
+        try:
+            if not self._cache_manager.allocate_history(request, end, old_prompt):
+                return 0
+            while request.num_computed_tokens < end and not cancelled():
+                self._prefill([request], min(chunk_tokens, end - request.num_computed_tokens))
+            # Other ranks report a failure only in place of logits, which nothing here asks for.
+            has_rank_failed = not all(self._model_runner.gather("holds", request.cache_id))
+        except GroupLostError:
+            raise
+        except Exception:
+            self._model_runner.set_image_inputs(None)
+            self._cache_manager.drop(request)
+            raise
+        if has_rank_failed:
+            self._cache_manager.clear()
+            return 0
+        self._cache_manager.release(request)
+        return request.num_computed_tokens - request.cached_tokens
 
     def add_request(self, task_id: str, params: ChatParams, cancelled: Cancelled) -> None:
         """Queue a request for prefill. Raises EngineError if the request is invalid."""
@@ -282,7 +322,7 @@ class Scheduler:
             unfinished_prefill = prefill_batch
             client_id = prefill_batch[0].client_id
             is_other_client_decoding = any(request.client_id != client_id for request in self._decoding)
-            n_tokens, first_tokens = self._prefill(prefill_batch)
+            n_tokens, first_tokens = self._prefill(prefill_batch, self._effective_chunk_tokens)
             is_last = first_tokens is not None  # Only a prompt's last chunk samples a token.
             yield from _report_prefill(prefill_batch, is_last_chunk=is_last)
             if first_tokens is not None:
@@ -363,7 +403,7 @@ class Scheduler:
             request.scheduled_at = request.scheduled_at or now
         return prefill_batch
 
-    def _prefill(self, prefill_batch: list[Request]) -> tuple[int, SampledTokens | None]:
+    def _prefill(self, prefill_batch: list[Request], chunk_tokens: int) -> tuple[int, SampledTokens | None]:
         """Prefill one chunk. Return its padded size, and the first sampled tokens (None before the last chunk).
 
         Only plain, short prompts are batched. A prompt that needs several chunks, checkpoints, images or prompt
@@ -375,7 +415,7 @@ class Scheduler:
         # A checkpoint copies the sliding windows and recurrent states, so that later prompts can reuse this prefix.
         self._cache_manager.checkpoint_if_due(first)
 
-        chunks = self._cut_chunks(prefill_batch)
+        chunks = self._cut_chunks(prefill_batch, chunk_tokens)
         longest = max(map(len, chunks))
         is_last = first.num_computed_tokens + len(chunks[0]) == len(first.tokens)
         input_ids = mx.array([[0] * (longest - len(chunk)) + chunk for chunk in chunks])  # Left-padded.
@@ -405,9 +445,8 @@ class Scheduler:
             waiting = [other for other in self._prefill_queue if not other.is_prefilling]
             self._cache_manager.snapshot_prompt(request, waiting)
 
-    def _cut_chunks(self, prefill_batch: list[Request]) -> list[list[int]]:
+    def _cut_chunks(self, prefill_batch: list[Request], chunk_tokens: int) -> list[list[int]]:
         """Return the next chunk of each prompt. In a pipeline, a lone prompt is cut finer, so that stages overlap."""
-        chunk_tokens = self._effective_chunk_tokens
         n_stages = self._model_runner.num_microbatches
         if n_stages > 1 and len(prefill_batch) == 1:
             n_tokens = len(prefill_batch[0].tokens) - prefill_batch[0].cached_tokens
