@@ -25,6 +25,8 @@ from exo_cli.engine.runner.oneshot import print_redacted_traceback
 _DELAY_SECONDS = 0.5
 """A program that reads the answer, such as the parent of a subagent, sends its next request sooner."""
 _MAX_PENDING = 8
+_QUOTED_PART = slice(-120, -40)
+"""The characters by which a summary is recognized. Agents remove its start, and the tags around it."""
 
 
 class _Inbox(Protocol):
@@ -52,15 +54,18 @@ class _Turn:
         return ChatMessage(role="assistant", content="".join(self.text), reasoning="".join(self.reasoning) or None)
 
     def is_superseded_by(self, request: ChatParams) -> bool:
-        """Return whether a request continues or repeats this one, or has its answer as a subagent's result."""
+        """Return whether a request continues or repeats this one, or has its answer as a subagent's or a summary."""
         if request.cache_salt != self.params.cache_salt:
             return False
         messages = self.params.messages
         if request.messages[: len(messages)] == messages:
             return True
         answer = "".join(self.text).strip()
+        quote = answer[_QUOTED_PART] if len(answer) > -_QUOTED_PART.start else answer
         latest = takewhile(lambda message: message.role != "assistant", reversed(request.messages))
-        return any(message.role == "tool" and answer in message.content for message in latest)
+        # A request for a title quotes the answer too, but under another system prompt.
+        is_same_agent = request.messages[0] == messages[0]
+        return any(quote in message.content for message in latest if is_same_agent or message.role == "tool")
 
 
 class IdlePrefiller:

@@ -9,7 +9,7 @@ from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
 from exo_cli.engine.runner import idle_prefill
 from exo_cli.engine.runner.worker import Inbox
 from tests.engine.runner.child_harness import make_chat_params
-from tests.support.agent_traffic import add_reply
+from tests.support.agent_traffic import add_reply, invent_text
 
 QUESTION = make_chat_params("Why?")
 OUTPUTS = (TextDelta(text="Hm.", tokens=1, kind="reasoning"), TextDelta(text="Because.", tokens=1))
@@ -108,6 +108,19 @@ def test_later_request_may_supersede_an_answer(runner, later, n_prefills):
     runner.answer()
     runner.answer(later, reason="length")
     assert runner.idle() == n_prefills
+
+
+def test_summary_is_not_prefilled_once_the_agent_has_compacted(runner):
+    def ask(text):
+        messages = ChatMessage(role="system", content="Agent."), ChatMessage(role="user", content=text)
+        return QUESTION.model_copy(update={"messages": messages})
+
+    summary = invent_text("summary", 300)
+    runner.answer(
+        ask("Summarize."), [TextDelta(text=f"<analysis>Hm.</analysis><summary>{summary}</summary>", tokens=1)]
+    )
+    runner.answer(ask(f"So far: {summary}"), reason="length")
+    assert runner.idle() == 0
 
 
 def test_command_displaces_the_prefill_until_it_is_handled(runner):
