@@ -131,7 +131,7 @@ def test_remedy_of_a_miss_is_never_an_option_that_is_already_on(cause):
     miss = CacheMiss(cause=cause, lost_tokens=900, previous_task_id="t-1")
     assert "restart --save-prefixes" not in explain_miss(miss, saves_prefixes=True)["remedy"]
     suggests_saving = "restart --save-prefixes" in explain_miss(miss, saves_prefixes=False)["remedy"]
-    assert suggests_saving == (cause in {"evicted", "reloaded"})
+    assert suggests_saving == (cause in {"evicted", "no_checkpoint", "reloaded"})
 
 
 def test_migrated_request_links_its_tasks_and_names_the_pause():
