@@ -136,20 +136,20 @@ def llama_server(program: Path, gguf: Path, *options: object) -> AbstractContext
     return _run_server(command, port, gguf)
 
 
-def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS) -> AbstractContextManager[Server]:
-    """Run the server of the xllamacpp wheel, an AVX2 build on x86-64, on all cores. It needs `make llamacpp`."""
+def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS, threads: int = 0) -> AbstractContextManager[Server]:
+    """Run the xllamacpp wheel's server, an AVX2 build on x86-64, by default on all cores. It needs `make llamacpp`."""
     port = free_port()
-    command = [sys.executable, "-m", "bench.servers", gguf, port, context]
+    command = [sys.executable, "-m", "bench.servers", gguf, port, context, threads or usable_cpu_count()]
     return _run_server(command, port, gguf, PYTHONPATH=str(LLAMACPP_DIR))
 
 
-def run_llamacpp(gguf: str, port: str, context: str) -> None:
+def run_llamacpp(gguf: str, port: str, context: str, threads: str) -> None:
     import xllamacpp
 
     params = xllamacpp.CommonParams()
     params.model.path, params.hostnames, params.port = gguf, ["127.0.0.1"], int(port)
     params.n_parallel, params.n_ctx = STREAMS, int(context)
-    params.cpuparams.n_threads = params.cpuparams_batch.n_threads = usable_cpu_count()
+    params.cpuparams.n_threads = params.cpuparams_batch.n_threads = int(threads)
     _server = xllamacpp.Server(params)
     signal.pause()
 
