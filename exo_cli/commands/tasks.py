@@ -44,6 +44,7 @@ def tasks(
 
     A finished request has four phases: load (waiting for a ready instance), queue, prefill and decode. exo replay --why
     TASK compares them with the model's usual times. If a request prefilled its history again, MISS gives the cause.
+    LOOP says whether its reasoning or its answer was ended for repeating itself.
     """
     if ctx.invoked_subcommand is None:
         _print_tasks(Host.of(ctx), watch, reconnect_timeout, finished=finished, last=last)

@@ -55,6 +55,7 @@ FINISHED_TASK = Kind(
         Column("CACHED", field_formatter("cached_tokens")),
         Column("TOKENS", field_formatter("tokens")),
         Column("MISS", _format_cache_miss, hides_if_empty=True),
+        Column("LOOP", field_formatter("loop"), hides_if_empty=True),
         Column("TOKENS/S", field_formatter("tokens_per_second"), wide=True),
         Column("TOTAL", _latency_formatter("seconds"), wide=True),
         Column("DATE", lambda item: _format_local_time(item.get("finished_at"), "%Y-%m-%d"), wide=True),

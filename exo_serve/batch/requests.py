@@ -249,6 +249,9 @@ class RowRequest(NamedTuple):
         # Truncated prose is still usable, unlike truncated JSON, a truncated tool call or no text at all.
         if reason == "length" and (is_structured or not message["content"]):
             item = ends[0].item
+            if item.get("cut_by") == "loop":
+                hint = Hint.advice("run it again with another --seed, or with --repetition-penalty 1.1")
+                raise BadStateError("the answer fell into a repetition loop", hint, code="truncated")
             context_tokens = item["source"]["context_tokens"] if item.get("cut_by") == "context" else None
             cause = "context" if context_tokens else "token limit"
             is_adopted = bool(context_tokens and item["source"]["adopted_model"])

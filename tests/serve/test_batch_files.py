@@ -532,3 +532,8 @@ def test_anthropic_usage_counts_the_whole_prompt_whatever_was_cached(cached_toke
 def test_a_row_whose_reasoning_was_cut_short_belongs_to_its_token_limit(warning, expected):
     usage = {"tokens": 90, "reasoning_tokens": 76, "warning": warning}
     assert build_record_id("key", 100, [SimpleNamespace(item={"finish_reason": "stop", "usage": usage})]) == expected
+
+
+def test_a_row_that_ended_in_a_loop_fits_any_higher_limit():
+    item = {"finish_reason": "length", "cut_by": "loop", "usage": {"tokens": 90}}
+    assert build_record_id("key", 100, [SimpleNamespace(item=item)]) == "key_min91_loop"

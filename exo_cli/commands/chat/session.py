@@ -493,11 +493,15 @@ def _to_option_error(error: ExoError, conversation: Conversation) -> ExoError:
 
 
 def _report_truncation(host: Host, item: rpc.Generation, writer: AnswerWriter, conversation: Conversation) -> None:
-    """Print which token limit cut a response off, or raise BadStateError if that makes the response unusable."""
+    """Print what cut a response off, or raise BadStateError if that makes the response unusable."""
     tokens = item["usage"].get("tokens", 0)
     reached_option_limit = tokens == conversation.sampling.get("max_tokens")
     reached_preset_limit = tokens == writer.metadata.get("max_tokens")
-    if reached_option_limit or reached_preset_limit:
+    if item.get("cut_by") == "loop":
+        limit = "loop"
+        cause = "a repetition loop"
+        hint = "exo chat --repetition-penalty 1.1"
+    elif reached_option_limit or reached_preset_limit:
         limit = "max_tokens"
         cause = "--max-tokens" if reached_option_limit else "the preset's max_tokens"
         hint = f"exo chat --max-tokens {max(4 * tokens, 1024)}"

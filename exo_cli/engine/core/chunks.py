@@ -36,6 +36,9 @@ CallIssue = Literal[
 ]
 """What can be amiss with a tool call or with reasoning. A malformed, truncated or fenced (quoted) call stays text."""
 
+LoopSection = Literal["reasoning", "answer"]
+"""Where a repetition loop was ended. The answer includes tool calls, and reasoning that no grammar can close."""
+
 
 class Usage(FrozenModel):
     """Token counts and timings of a finished request.
@@ -45,6 +48,7 @@ class Usage(FrozenModel):
     Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
     `call_issues` counts each issue of its tool calls and reasoning.
     `warning` says why requested reasoning is missing or, with `reasoning_tokens`, that it was cut short.
+    `loop` is the last section in which a repetition loop was ended.
     """
 
     prompt_tokens: int = 0
@@ -57,6 +61,7 @@ class Usage(FrozenModel):
     accepted_draft_tokens: int = Field(default=0, exclude_if=lambda value: not value)
     call_issues: dict[CallIssue, int] = Field(default_factory=dict, exclude_if=lambda value: not value)
     warning: str | None = Field(default=None, exclude_if=is_none)
+    loop: LoopSection | None = omitted_if_unset(None)
     # Only for benchmark requests to a split model. None stands for a rank that cannot time its waits.
     ranks: tuple[RankTime | None, ...] = Field(default=(), exclude_if=lambda value: not value)
 

@@ -158,6 +158,18 @@ class SamplingOptions:
             always_stored=True,
         ),
     ]
+    loop_tolerance: Annotated[
+        float | None,
+        SamplingOption(
+            "--loop-tolerance",
+            "Scale the amount of repetition after which a loop is ended; 0 never ends one.",
+            "Response",
+            metavar="FACTOR",
+            minimum=0,
+            maximum=1000,
+            default_help="1",
+        ),
+    ]
     seed: Annotated[
         int | None,
         SamplingOption(

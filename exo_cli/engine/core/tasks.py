@@ -11,7 +11,7 @@ from typing import Annotated, ClassVar, Literal, cast
 from pydantic import Field
 
 from exo_cli.engine.core.cache_misses import CacheMiss
-from exo_cli.engine.core.chunks import GeneratedToken
+from exo_cli.engine.core.chunks import GeneratedToken, LoopSection
 from exo_cli.engine.core.fair_share import ClientId
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import ImageData, ImageSize, InputImage
@@ -68,6 +68,7 @@ class RequestTiming(FrozenModel):
         cached_tokens: The part of `prompt_tokens` that came from the prefix cache.
         cache_miss: Why more of it did not, although its conversation had been prefilled before.
         speed: How it compared with the prediction, if it ran alone and for long enough.
+        loop: The section in which a repetition loop was ended.
     """
 
     load_seconds: float = omitted_if_unset(0.0)
@@ -78,6 +79,7 @@ class RequestTiming(FrozenModel):
     cached_tokens: int = omitted_if_unset(0)
     cache_miss: CacheMiss | None = omitted_if_unset(None)
     speed: SpeedSample | None = omitted_if_unset(None)
+    loop: LoopSection | None = omitted_if_unset(None)
 
 
 MAX_PREDICTED_SECONDS = 1e6

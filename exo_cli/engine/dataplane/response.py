@@ -141,6 +141,7 @@ class ResponseTracker:
         totals = {
             **output_counts,
             "warning": frame.usage.warning,
+            "loop": frame.usage.loop,
             "first_token_seconds": self._first_token_seconds,
             "seconds": now - self._started_at,
         }

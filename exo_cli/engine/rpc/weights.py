@@ -167,6 +167,8 @@ def find_cut_cause(finish: Finish, max_tokens: int | None, context_tokens: int) 
         return "context"
     if finish.usage.warning == REASONING_CUT_WARNING:  # The tighter of the two sets the reasoning budget.
         return "max_tokens" if max_tokens and finish.usage.prompt_tokens + max_tokens <= context_tokens else "context"
+    if finish.usage.loop == "answer":
+        return "loop"
     if finish.reason == "length":
         return "max_tokens" if max_tokens and finish.usage.tokens >= max_tokens else "context"
     return None

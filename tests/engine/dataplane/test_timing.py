@@ -31,6 +31,11 @@ def test_phases_add_up_to_the_time_since_admission(observed, result, phases):
     assert (timing.load_seconds, timing.prompt_tokens, timing.cached_tokens) == (20, 90, 30)
 
 
+def test_loop_is_recorded():
+    done = Done(task_id="t", reason="length", usage=Usage(loop="answer"))
+    assert measure_request(Stream("t", "i", started_at=100), done, now=110).loop == "answer"
+
+
 def test_request_that_is_cancelled_before_it_starts_was_only_queued():
     timing = measure_request(Stream("t", "i", started_at=100), Done(task_id="t", reason="cancelled"), now=110)
     assert timing == RequestTiming(queue_seconds=10)

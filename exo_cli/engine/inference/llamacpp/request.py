@@ -436,6 +436,7 @@ class Request:
                 "reasoning_tokens": self._parser.reasoning_tokens,
                 "call_issues": self._parser.call_issues,
                 "warning": self._parser.warning,
+                "loop": self._parser.loop,
                 "draft_tokens": sum(drafted for drafted, _ in self._draft_counts),
                 "accepted_draft_tokens": sum(accepted for _, accepted in self._draft_counts),
             }
@@ -524,6 +525,8 @@ class Request:
 
         if is_complete:
             self._finish_reason = "stop"
+        elif self._parser.must_truncate:
+            self._finish_reason = "length"
         elif self.must_resume and self._usage.tokens >= (self._sampling.max_tokens or self._context_tokens):
             self._finish_reason = "length"  # A new completion is needed, but no tokens are left for it.
 

@@ -11,13 +11,14 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Literal
 
-from exo_cli.engine.core.chunks import CallIssue, SampledTokenLogprob
+from exo_cli.engine.core.chunks import CallIssue, LoopSection, SampledTokenLogprob
 from exo_cli.engine.core.limits import REASONING_CUT_WARNING
 from exo_cli.engine.core.models.tool_syntax import TO_FUNCTIONS
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, TextDelta
 from exo_cli.engine.inference.text.call_templates import Partial
+from exo_cli.engine.inference.text.loop_detector import QUICK_RULE, STRICT_RULE, LoopDetector
 from exo_cli.engine.inference.text.markers import MarkerFinder, QuoteTracker
 from exo_cli.engine.inference.text.structured_output import Choice, Constraint
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, get_harmony_recipient
@@ -207,6 +208,10 @@ _CONCLUSION = "...\n\nTime to give the final answer.\n"
 """Ends reasoning that is cut short. After a bare end marker, a model continues its sentence instead of answering."""
 _CONCLUSION_TOKENS = 12
 _MIN_BUDGET_TO_CONCLUDE = 24
+_LOOP_WARNINGS: dict[LoopSection, str] = {
+    "reasoning": "the reasoning was ended because it kept repeating itself",
+    "answer": "the answer was ended because it kept repeating itself; to allow that, set loop_tolerance to 0",
+}
 
 
 class OutputParser:
@@ -266,6 +271,9 @@ class OutputParser:
         self._explain_missing_reasoning: Callable[[], str | None] = lambda: None  # This supplies `warning`.
         self.effort_warning: str | None = None  # The `warning` if the model reasons at a level other than requested.
 
+        self._loop_detectors: dict[LoopSection, list[LoopDetector]] = {}
+        self.loop: LoopSection | None = None  # The last section in which a loop was found.
+
         # The progress of the response.
         self.is_finished = False  # The parser itself has ended the response, for example at a stop string.
         self._pending = ""
@@ -313,6 +321,18 @@ class OutputParser:
             self.limit_reasoning(room - n_reserved, self._end_marker)
             self._is_budget_automatic = True
 
+    def end_loops(self, prompt: str, tolerance: float) -> None:
+        """Close reasoning that falls into a loop. If the answer does, set `must_truncate`."""
+        self._loop_detectors = {
+            "reasoning": [LoopDetector(rule, prompt, tolerance) for rule in (QUICK_RULE, STRICT_RULE)],
+            "answer": [LoopDetector(STRICT_RULE, prompt, tolerance)],
+        }
+
+    @property
+    def must_truncate(self) -> bool:
+        """Whether the engine has to end the response as if it had reached its token limit."""
+        return self.loop == "answer"
+
     @property
     def may_reason(self) -> bool:
         """Before any output, whether the prompt has opened the reasoning or leaves that to the model."""
@@ -325,6 +345,8 @@ class OutputParser:
     @property
     def warning(self) -> str | None:
         """What a finished response lacks that the request asked for."""
+        if self.loop:
+            return _LOOP_WARNINGS[self.loop]
         if self._was_reasoning_cut and self._is_budget_automatic:
             return REASONING_CUT_WARNING
         if self._issues["unfinished_reasoning"] and not self._was_truncated:
@@ -401,6 +423,8 @@ class OutputParser:
             if text and self._reasoning_budget is not None and not was_forced:
                 n_concluding = _CONCLUSION_TOKENS if self._unwritten_conclusion else 0
                 self._is_over_reasoning_budget = self.reasoning_tokens + n_concluding >= self._reasoning_budget
+        if text and tokens and self._loop_detectors:
+            self._check_for_loop(text)
         yield from self._parse(text)
         if self._is_over_reasoning_budget and self._is_reasoning and self._end_of_reasoning:
             self._was_reasoning_cut = True
@@ -412,6 +436,17 @@ class OutputParser:
             open_call_text = self._guide.preview if self._guide else self._call_text
             if open_call_text:
                 yield from self._emit_up_to_call_limit(self._call_streamer.update(open_call_text))
+
+    def _check_for_loop(self, text: str) -> None:
+        """Pass a token to its section's detectors. Reasoning that cannot be closed, or not again, counts as answer."""
+        can_close = self._is_reasoning and self._end_of_reasoning is not None and not self._is_over_reasoning_budget
+        section: LoopSection = "reasoning" if can_close else "answer"
+        if not any(detector.feed(text) for detector in self._loop_detectors[section]):
+            return
+        self.loop = section
+        if can_close:
+            self.limit_reasoning(self.reasoning_tokens + _CONCLUSION_TOKENS, self._end_marker)
+            self._is_over_reasoning_budget = True
 
     def _follow_conclusion(self, text: str) -> None:
         """Leave only the end marker to write, if the budget is spent or `text` does not continue the conclusion.

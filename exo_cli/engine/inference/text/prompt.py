@@ -70,7 +70,16 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         EngineError: The model cannot serve the request.
     """
     if params.raw:
-        return _prepare_raw_prompt(params, formats.infill_format)
+        prompt, parser = _prepare_raw_prompt(params, formats.infill_format)
+    else:
+        prompt, parser = _prepare_chat_prompt(task_id, params, formats)
+    tolerance = params.sampling.loop_tolerance
+    if tolerance != 0 and not params.benchmark:
+        parser.end_loops(prompt.content if isinstance(prompt.content, str) else "", tolerance or 1)
+    return prompt, parser
+
+
+def _prepare_chat_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> tuple[Prompt, OutputParser]:
     if params.suffix or params.prompt_token_ids or params.prompt_logprobs is not None:
         raise EngineError("a suffix, token IDs or prompt logprobs require a raw prompt", "bad_request")
 

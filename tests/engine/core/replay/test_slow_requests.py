@@ -116,6 +116,13 @@ def test_cache_miss_is_named_with_its_cost_and_remedy():
     assert column.cell({"cache_miss": miss.model_dump()}) == "message 3 changed"
 
 
+def test_loop_is_named_as_the_cause():
+    log = Log()
+    log.finish(100, "t-loop", loop="reasoning")
+    assert "its reasoning fell into a repetition loop, which exo ended" in log.explain("t-loop")
+    assert "repetition" not in log.explain("t-usual2")
+
+
 def test_first_request_after_a_load_says_so():
     log = Log()
     for status in ("Loading", "Ready"):

@@ -52,6 +52,22 @@ def render(tokenizer, shape="u", **fields):
     return prepare_prompt("t", ChatParams(messages=make_conversation(shape), **fields), tokenizer)[0].content
 
 
+@pytest.mark.parametrize(
+    ("fields", "loop"),
+    [
+        ({}, "answer"),
+        ({"raw": True}, "answer"),
+        ({"benchmark": True}, None),
+        ({"sampling": {"loop_tolerance": 0}}, None),
+    ],
+)
+def test_loops_are_ended_by_default(load, fields, loop):
+    _, parser = prepare_prompt("t", ChatParams(messages=make_conversation("u"), **fields), load())
+    for _ in range(4300):
+        parser.feed_token("\n")
+    assert parser.loop == loop
+
+
 @pytest.mark.parametrize("name", SOURCES)
 def test_no_message_is_lost(name):
     template = ChatTemplate(SOURCES[name], {})

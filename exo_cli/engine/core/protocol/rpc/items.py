@@ -810,7 +810,8 @@ class FinishedTask(TypedDict):
 
     `load_seconds` is the wait for a ready instance. The phases are null if the request ended with its instance or node.
     A task that `resumes` an interrupted one starts with a pause. `transfer_seconds` is a further phase, in which
-    another replica supplied its prefix, and may have prefilled it first.
+    another replica supplied its prefix, and may have prefilled it first. `loop` is `reasoning` or `answer`, if that
+    was ended for repeating itself.
     """
 
     task_id: str
@@ -836,6 +837,7 @@ class FinishedTask(TypedDict):
     pause_seconds: NotRequired[float]
     transfer_seconds: NotRequired[float]
     cache_miss: NotRequired[CacheMiss]
+    loop: NotRequired[str]
 
 
 class RankTime(TypedDict):
@@ -852,6 +854,7 @@ class Usage(TypedDict):
     `call_issues` counts the tool calls that were repaired, unknown_tool, malformed, truncated, fenced or
     unconstrained, and each stray_marker and unfinished_reasoning.
     `warning` says why requested reasoning is missing or, with `reasoning_tokens`, that it was cut short.
+    `loop` is `reasoning` or `answer`, if that was ended for repeating itself.
     """
 
     prompt_tokens: int
@@ -864,6 +867,7 @@ class Usage(TypedDict):
     accepted_draft_tokens: NotRequired[int]
     call_issues: NotRequired[dict[str, int]]
     warning: NotRequired[str]
+    loop: NotRequired[str]
     ranks: NotRequired[list[RankTime | None]]
 
 
@@ -878,7 +882,8 @@ class AnswerSource(TypedDict):
 class Completion(TypedDict):
     """A finished request. `stopped_by` is the stop string that matched.
 
-    `cut_by` is `max_tokens` or `context`, if that cut off the answer, its reasoning or a text to embed.
+    `cut_by` is `max_tokens` or `context`, if that cut off the answer, its reasoning or a text to embed. It is `loop`
+    if the answer was ended for repeating itself.
     """
 
     task_id: str

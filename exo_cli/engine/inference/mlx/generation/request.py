@@ -241,7 +241,7 @@ class Request:
         whole_answer_grammar = None if isinstance(self._constraint, Step) else self._grammar
         if self._parser.is_finished or (whole_answer_grammar and whole_answer_grammar.is_finished):
             self.finish_reason = "stop"
-        elif self._num_generated == self._max_tokens:
+        elif self._num_generated == self._max_tokens or self._parser.must_truncate:
             self.finish_reason = "length"
         if self._logprobs is None or logprob is None:
             return outputs
@@ -269,6 +269,7 @@ class Request:
             reasoning_tokens=self._parser.reasoning_tokens,
             call_issues=self._parser.call_issues,
             warning=self._parser.warning,
+            loop=self._parser.loop,
             draft_tokens=self.draft_tokens,
             accepted_draft_tokens=self.accepted_draft_tokens,
             first_token_seconds=self._first_token_seconds,
