@@ -29,6 +29,7 @@ SAMPLING = {
     "presence_penalty": st.floats(-2, 2),
     "frequency_penalty": st.floats(-2, 2),
     "max_tokens": st.integers(1),
+    "loop_tolerance": st.floats(0, 1000),
     "seed": st.integers(0, 2**32 - 1),
 }
 MODEL = st.sampled_from(["smollm2", "org/tiny-GGUF:Q4_K_M@main", '/my models/"a" #1.gguf '])
