@@ -47,10 +47,10 @@ def _list_files(folders: Sequence[Path]) -> dict[str, list[Path]]:
     return files
 
 
-def _read_texts(paths: Sequence[Path]) -> dict[str, Path]:
+def _read_texts(paths: Sequence[Path], seed: int) -> dict[str, Path]:
     """Return the distinct beginnings of a sample of the files, in random order."""
     texts = {}
-    for path in random.Random(0).sample(sorted(paths), min(len(paths), _MAX_CANDIDATES)):
+    for path in random.Random(seed).sample(sorted(paths), min(len(paths), _MAX_CANDIDATES)):
         try:
             with path.open(encoding="utf-8") as file:
                 texts[file.read(_MAX_BYTES)] = path
@@ -59,10 +59,10 @@ def _read_texts(paths: Sequence[Path]) -> dict[str, Path]:
     return texts
 
 
-def select_documents(folders: Sequence[Path], tokenizer: Tokenizer) -> Iterator[Document]:
+def select_documents(folders: Sequence[Path], tokenizer: Tokenizer, seed: int) -> Iterator[Document]:
     """Yield up to `KIND_TOKENS` of each kind of file: in turn, the one that zlib compresses best and a random one."""
     for kind, paths in sorted(_list_files(folders).items()):
-        texts = _read_texts(paths)
+        texts = _read_texts(paths, seed)
         by_repetition = sorted(texts, key=lambda text: len(zlib.compress(text.encode(), 1)) / len(text))
         n_tokens = 0
         for text in dict.fromkeys(chain.from_iterable(zip(by_repetition, texts, strict=True))):

@@ -72,7 +72,7 @@ def score(recordings: Path, folders: Sequence[Path], half: str, model: str) -> N
     report_false_stops("working", working, _STATES)
     requested = [(prompt, split_tokens(tokenizer, text)) for prompt, text in make_requested()]
     report_false_stops("requested", requested, ["text"])
-    files = [(str(document.path), document.pieces) for document in select_documents(folders, tokenizer)]
+    files = [(str(document.path), document.pieces) for document in select_documents(folders, tokenizer, first)]
     report_false_stops("files", files, _STATES)
 
 

@@ -23,6 +23,7 @@ class LoopRule:
         novelty_cost: The evidence that a new phrase cancels.
         request_factor: Multiplies the limit if the cycle is a few words, or is in the prompt, which may ask for it.
         data_factor: Multiplies the limit if the cycle is a few numbers or symbols, like an array of zeros.
+        ignores_list_numbers: Whether the items of a list count as equal if only their numbers differ.
     """
 
     window_tokens: int
@@ -31,10 +32,17 @@ class LoopRule:
     novelty_cost: int
     request_factor: float
     data_factor: float
+    ignores_list_numbers: bool = False
 
 
 QUICK_RULE = LoopRule(
-    window_tokens=1024, min_occurrences=4, limit_tokens=150, novelty_cost=1, request_factor=1, data_factor=math.inf
+    window_tokens=1024,
+    min_occurrences=4,
+    limit_tokens=150,
+    novelty_cost=1,
+    request_factor=1,
+    data_factor=math.inf,
+    ignores_list_numbers=True,
 )
 """Only for reasoning, where a false verdict makes the model answer early, but loses no answer."""
 STRICT_RULE = LoopRule(
@@ -43,6 +51,7 @@ STRICT_RULE = LoopRule(
 
 _PHRASE_WORDS, _MAX_PHRASE_TOKENS = 6, 128
 _SHINGLE_LETTERS, _MIN_SHINGLES = 8, 16
+_MAX_LIST_DIGITS = 3
 _FILLER_TOKENS, _FILLER_SHARE = 3, 0.75
 _WORD = re.compile(r" [a-z]+| ?[^\W\x00-\x7f]+")
 """A token of running text. Some scripts have no spaces or lower case."""
@@ -57,6 +66,7 @@ class LoopDetector:
         self._rule = rule
         self._prompt = prompt
         self._limit = rule.limit_tokens * tolerance
+        self._held_digits = ""  # They begin the line, and the next token shows whether they number a list.
         self._position = 0
         self._tokens: tuple[str, ...] = ()  # The longest phrase that ends at the last token.
         self._word_positions = deque[int](maxlen=_PHRASE_WORDS)  # Only of words after the last digit.
@@ -67,6 +77,10 @@ class LoopDetector:
 
     def feed(self, text: str) -> bool:
         """Take the text of the next token, and return whether the output is in a loop."""
+        if self._rule.ignores_list_numbers:
+            text = self._drop_list_number(text)
+        if not text:
+            return False
         n_occurrences = self._count_phrase(hash(self._extend_phrase(text)))
         if n_occurrences >= self._rule.min_occurrences:
             self._evidence += 1
@@ -79,6 +93,16 @@ class LoopDetector:
         if self._factor is None:
             self._factor = self._choose_factor()
         return self._evidence >= self._limit * self._factor
+
+    def _drop_list_number(self, text: str) -> str:
+        """Return a token's text with any digits that were held back, or "" to hold it back too."""
+        digits = self._held_digits
+        is_line_start = bool(self._tokens) and self._tokens[-1].rstrip(" ").endswith("\n")
+        if is_line_start and text.isdigit() and len(digits + text) <= _MAX_LIST_DIGITS:
+            self._held_digits += text
+            return ""
+        self._held_digits = ""
+        return text if text in (".", ")") else digits + text
 
     def _extend_phrase(self, text: str) -> tuple[str, ...]:
         """Append a token, and return the phrase that it ends."""

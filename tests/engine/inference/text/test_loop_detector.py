@@ -48,7 +48,7 @@ def feed_until_loop(parser, text):
         CODE * 50,
         CHINESE * 50,
         "Wait, no.\n" * 200,
-        "".join(f"{number}. {DOUBT}{SENTENCES[0]}\n" for number in range(50)),
+        "".join(f"{number}. The dog is small.\n" for number in range(150)),
         "".join(f"Maybe it is {name}. {DOUBT}" for name in NAMES),
     ],
     ids=["sentence", "code", "chinese", "word", "numbered", "varied"],
@@ -71,6 +71,10 @@ def test_strict_rule_needs_far_more_and_finds_longer_cycles():
 )
 def test_what_may_have_been_asked_for_ends_later(cycle, prompt, limit):
     assert limit / 100 < find_loop(STRICT_RULE, cycle * 1000, prompt, tolerance=0.01) < limit / 100 + 200
+
+
+def test_other_numbers_at_the_start_of_a_line_are_progress():
+    assert find_loop(QUICK_RULE, "".join(f"{number} is not a divisor of it.\n" for number in range(900))) is None
 
 
 def test_endless_whitespace_is_not_data():
