@@ -21,7 +21,7 @@ from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.control_tokens import ControlTokens, encode_escaped
 from exo_cli.engine.inference.text.output_parser import detect_reasoning_markers
 from exo_cli.engine.inference.text.prompt import prepare_prompt
-from exo_cli.engine.inference.text.turn_boundaries import _select_history, find_turn_boundaries
+from exo_cli.engine.inference.text.turn_boundaries import _create_tool_step, _select_history, find_turn_boundaries
 from exo_cli.engine.store.gguf_reader import read_header
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp_env import find_program, require_llama_source
@@ -145,7 +145,8 @@ def test_turn_boundaries_are_where_whole_later_prompts_diverge():
             *_, params = generate_turns(random.Random(f"{name} {seed}"), ["<s>"], 20)
             prompt = render(params, formats)
             boundaries = find_turn_boundaries(params, prompt, formats, list, len(prompt))
-            later_messages = [(*params.messages, answer), (*params.messages, answer, question)]
+            step = _create_tool_step(params.enabled_tools[0]) if params.enabled_tools else (answer,)
+            later_messages = [params.messages + step, (*params.messages, answer, question)]
             if history := _select_history(params.messages):
                 later_messages.append((*history, question))
             for messages in later_messages:

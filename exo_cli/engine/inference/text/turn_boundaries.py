@@ -6,6 +6,7 @@ from functools import partial
 from itertools import takewhile
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.prefixes import common_prefix_length
 from exo_cli.engine.inference.text.prompt import ModelFormats, prepare_prompt
@@ -53,7 +54,9 @@ def find_turn_boundaries(
         tails.append(
             context[len(context_before) :] + rest if is_found else find_tail(prompt, params, [*history, _USER])
         )
-    for continuation in ((_ASSISTANT,), (_ASSISTANT, _USER)):
+    # A plain answer would not do for the next step: gpt-oss's template drops a turn's reasoning as soon as it has one.
+    next_step = _create_tool_step(excerpt.enabled_tools[0]) if excerpt.enabled_tools else (_ASSISTANT,)
+    for continuation in (next_step, (_ASSISTANT, _USER)):
         tail = find_tail(excerpt_prompt, excerpt, excerpt.messages + continuation)
         if not prompt.endswith(tail):
             tail = find_tail(prompt, params, params.messages + continuation)
@@ -78,6 +81,14 @@ def append_reply(params: ChatParams, answer: ChatMessage) -> ChatParams:
 def _render(formats: ModelFormats, request: ChatParams, messages: Sequence[ChatMessage]) -> str:
     rendered, _parser = prepare_prompt("", request.model_copy(update={"messages": tuple(messages)}), formats)
     return str(rendered.content)
+
+
+def _create_tool_step(tool: Tool) -> tuple[ChatMessage, ...]:
+    call = ToolCall(id="boundary0", name=tool.name)
+    return (
+        ChatMessage(role="assistant", content="", calls=(call,)),
+        ChatMessage(role="tool", content=_USER.content, call_id=call.id),
+    )
 
 
 def _select_history(messages: Sequence[ChatMessage]) -> Sequence[ChatMessage]:
