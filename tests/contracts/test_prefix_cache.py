@@ -117,6 +117,13 @@ def test_rewind_keeps_all_before_the_latest_user_message(runner):
     assert count_prefilled(runner, rewind(requests[-1])) < 30
 
 
+def test_spare_memory_keeps_the_checkpoints_of_earlier_turns(runner):
+    requests = invent_conversation("V", invent_text("earlier", 200), (0, 1, 1, 1), step_characters=100)
+    for request in requests:
+        count_prefilled(runner, request)
+    assert count_prefilled(runner, rewind(requests[1])) < 30
+
+
 def finish_turn(runner, name, account=""):
     """Run a short turn, and one with three tool steps. Return its last request, and the user's next."""
     requests = invent_conversation(name, invent_text(name, 200), (0, 3))

@@ -39,7 +39,8 @@ class KVCacheManager:
 
     A checkpoint is a copy of the sliding windows and recurrent states at one position, to which a prefix can be
     rewound. Each request has memory reserved for `MAX_CHECKPOINTS` *regular* checkpoints, mostly at turn boundaries.
-    *Optional* checkpoints are evenly spaced within a system prompt, and are all dropped when memory runs short.
+    *Optional* checkpoints are evenly spaced within a system prompt, or remain from earlier turns. They are all dropped
+    when memory runs short.
     Speculative decoding briefly keeps snapshots of the same layers, so that it can roll back rejected draft tokens.
 
     Idle ranks do not communicate, so each gets an *eviction plan* to follow if the node withdraws spare memory.
@@ -63,6 +64,7 @@ class KVCacheManager:
         self._optional_positions = WeakKeyDictionary[Request, Sequence[int]]()
         self._allocated_checkpoint_ids: set[int] = set()  # The cache IDs of all saved checkpoints, of both kinds.
         self._optional_checkpoint_ids: set[int] = set()
+        self._anchor_checkpoint_ids: set[int] = set()  # Other prompts may branch off here, and not only the next step.
         self._incoming: PrefixOffer | None = None
         # The cache ID and offer of each export, for as long as its sender holds the parts.
         self._outgoing = WeakKeyDictionary[Iterator[bytes], tuple[int, PrefixOffer]]()
@@ -258,7 +260,9 @@ class KVCacheManager:
             return
         if position in self.checkpoint_positions.get(request, ()):  # A regular checkpoint is due.
             self._stay_below_max_checkpoints(request)
-            self._save_checkpoint(request, position)
+            checkpoint_id = self._save_checkpoint(request, position)
+            if position < max(self.checkpoint_positions[request]):
+                self._anchor_checkpoint_ids.add(checkpoint_id)
             if self._disk is not None and not request.is_benchmark:
                 self._disk.save(request.cache_id, request.tokens[:position])
         elif position in self._optional_positions.get(request, ()) and self._has_room_for_checkpoints(1):
@@ -275,12 +279,19 @@ class KVCacheManager:
         return checkpoint_id
 
     def _stay_below_max_checkpoints(self, request: Request) -> None:
-        """Remove one of the request's regular checkpoints if it already has `MAX_CHECKPOINTS` of them."""
+        """If the request has `MAX_CHECKPOINTS` regular checkpoints, remove one or make it optional."""
         saved_ids = self._checkpoints_by_request[request]  # Checkpoint IDs by position.
         optional_ids = self._optional_checkpoint_ids
         regular_positions = {position for position in saved_ids if saved_ids[position] not in optional_ids}
-        if len(regular_positions) == MAX_CHECKPOINTS:
-            del saved_ids[self._select_replaced_checkpoint(request, regular_positions)]
+        if len(regular_positions) < MAX_CHECKPOINTS:
+            return
+        position = self._select_replaced_checkpoint(request, regular_positions)
+        is_anchor = saved_ids[position] in self._anchor_checkpoint_ids
+        # Leave as much memory free as the optional checkpoints take, because running out drops them all.
+        if is_anchor and self._has_room_for_checkpoints(len(optional_ids) + 2):
+            optional_ids.add(saved_ids[position])
+        else:
+            del saved_ids[position]
 
     def _select_replaced_checkpoint(self, request: Request, saved_positions: set[int]) -> int:
         """Return the earliest of `saved_positions` whose checkpoint the request does not need.
@@ -521,6 +532,7 @@ class KVCacheManager:
         unused = self._allocated_checkpoint_ids - self._used_checkpoints()
         self._allocated_checkpoint_ids -= unused
         self._optional_checkpoint_ids &= self._allocated_checkpoint_ids
+        self._anchor_checkpoint_ids &= self._allocated_checkpoint_ids
         self._free_caches(sorted(unused))
 
     def _free_caches(self, cache_ids: Iterable[int]) -> None:
