@@ -9,7 +9,7 @@ from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.core.tasks import TokenizerQuery
+from exo_cli.engine.core.tasks import ChatMessage, TokenizerQuery
 from exo_cli.engine.inference.llamacpp.settings import default_plan
 from exo_cli.engine.inference.prefixes import MIN_IDLE_PREFILL_TOKENS
 from exo_cli.engine.runner.protocol import Generate, LimitCache, Memory, PauseIdlePrefill, Step
@@ -122,6 +122,16 @@ def test_spare_memory_keeps_the_checkpoints_of_earlier_turns(runner):
     for request in requests:
         count_prefilled(runner, request)
     assert count_prefilled(runner, rewind(requests[1])) < 30
+
+
+def test_questions_share_a_document_before_them(runner):
+    document = invent_text("document", 600)
+    [request] = invent_conversation("D", invent_text("questions", 200), (0,))
+    counts = []
+    for name in "XYZ":
+        question = ChatMessage(role="user", content=f"{document} {name} {invent_text(name, 20)}")
+        counts.append(count_prefilled(runner, request.model_copy(update={"messages": (request.messages[0], question)})))
+    assert counts[-1] < 50
 
 
 def finish_turn(runner, name, account=""):

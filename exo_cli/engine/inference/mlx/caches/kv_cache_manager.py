@@ -1,5 +1,6 @@
 """KV cache management for the scheduler: the memory budget, prefix reuse, checkpoints and eviction."""
 
+import bisect
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -224,19 +225,21 @@ class KVCacheManager:
 
     def _choose_regular_positions(self, request: Request, boundaries: list[int]) -> list[int]:
         """Return the positions for a request's regular checkpoints, among its turn boundaries and its branch point."""
-        candidates = list(boundaries)
+        positions = list[int]()
+
+        def add(position: int) -> None:
+            is_far_from_others = all(abs(position - other) >= MIN_PREFIX_TOKENS for other in positions)
+            if position >= MIN_PREFIX_TOKENS and is_far_from_others:
+                bisect.insort(positions, position)
+
+        for boundary in boundaries:
+            add(boundary)
         # The prompt diverges from all cached sequences here, as when a document is followed by different questions.
         branch_point = self._prefixes.find_branch(request.tokens)
         n_cached = request.num_computed_tokens
-        is_in_new_message = len(boundaries) > 1 and n_cached <= boundaries[-2] < branch_point
-        if n_cached < branch_point < len(request.tokens) and (len(boundaries) < MAX_CHECKPOINTS or is_in_new_message):
-            candidates.append(branch_point)
-        positions = list[int]()
-        for position in candidates:
-            is_far_from_others = all(abs(position - other) >= MIN_PREFIX_TOKENS for other in positions)
-            if position >= MIN_PREFIX_TOKENS and is_far_from_others:
-                positions.append(position)
-        positions.sort()
+        is_in_new_message = len(positions) > 1 and n_cached <= positions[-2] < branch_point
+        if n_cached < branch_point < len(request.tokens) and (len(positions) < MAX_CHECKPOINTS or is_in_new_message):
+            add(branch_point)
         while len(positions) > MAX_CHECKPOINTS:
             # The first and last are used most. Without another, a prompt continues from the one before it.
             saved_tokens = {position: position - previous for previous, position in itertools.pairwise(positions[:-1])}
