@@ -419,8 +419,8 @@ def test_withdrawn_tool_is_listed_but_never_called(child):
     assert calls == ["look"]
     for params in ({"kept_tools": tools}, {"tools": tools, "tool_choice": "none"}):
         n_tokens, calls, text = run(**params, logit_bias=((GGUF_VOCAB.index("<tool_call>"), 100),))
-        assert (n_tokens, calls) == (prompt_tokens, [])
-        assert "<tool_call>" not in text
+        assert 0 < n_tokens - prompt_tokens < 64, "the prompt gains only a sentence"
+        assert (calls, "<tool_call>" in text) == ([], False)
     n_tokens, calls, _ = run(kept_tools=tools, tools=(other,), only_offered_tools=True)
     assert n_tokens == prompt_tokens
     assert "look" not in calls

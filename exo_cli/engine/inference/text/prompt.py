@@ -83,7 +83,7 @@ def _prepare_chat_prompt(task_id: str, params: ChatParams, formats: ModelFormats
     if params.suffix or params.prompt_token_ids or params.prompt_logprobs is not None:
         raise EngineError("a suffix, token IDs or prompt logprobs require a raw prompt", "bad_request")
 
-    params = _normalize_request(_restore_calls(params))
+    params = _mention_forbidden_calls(_normalize_request(_restore_calls(params)))
     has_prefill = bool(_get_prefill(params))  # Whether the response continues a final assistant message.
     markers = formats.reasoning_markers
     render = partial(_render, formats)
@@ -143,6 +143,18 @@ def _restore_calls(params: ChatParams) -> ChatParams:
         for message in params.messages
     )
     return params.model_copy(update={"messages": messages})
+
+
+def _mention_forbidden_calls(params: ChatParams) -> ChatParams:
+    """Say that the listed tools cannot be called, or a model writes its answer as the JSON of a call.
+
+    The sentence ends the last user message, where it leaves the cached prefix intact.
+    """
+    *history, last = params.messages
+    if not params.forbids_calls or last.role != "user" or params.json_schema:
+        return params
+    last = last.model_copy(update={"content": f"{last.content}\n\nNo tool is available now. Answer in plain text."})
+    return params.model_copy(update={"messages": (*history, last)})
 
 
 def _normalize_request(params: ChatParams) -> ChatParams:

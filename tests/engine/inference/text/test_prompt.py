@@ -333,9 +333,13 @@ def test_withdrawn_tools_leave_the_prompt_unchanged(load, source):
     tools = (TOOL, TOOL.model_copy(update={"name": "other", "description": "<|end|>"}))
     prompt = render(tokenizer, "uctau", tools=tools)
     assert "other" in prompt
-    assert render(tokenizer, "uctau", kept_tools=tools) == prompt
     assert render(tokenizer, "uctau", kept_tools=tools, tools=tools[:1]) == prompt
-    assert render(tokenizer, "uctau", tools=tools, tool_choice="none") == prompt
+    for fields in ({"kept_tools": tools}, {"tools": tools, "tool_choice": "none"}):
+        note = "\n\nNo tool is available now. Answer in plain text."
+        before, after = render(tokenizer, "uctau", **fields).split(note)
+        assert before + after == prompt
+        assert after == ";[assistant]"
+        assert note not in render(tokenizer, "uct", **fields) + render(tokenizer, "u", json_schema="{}", **fields)
 
 
 def test_template_gets_the_conversations_time_in_its_own_zone(load):
