@@ -14,6 +14,11 @@ from tests.commands.test_node_runners import RUNNER
 from tests.support.fake_rpc_server import reply_with
 
 
+@pytest.fixture(autouse=True)
+def no_settings(isolated_home, monkeypatch):
+    monkeypatch.delenv("EXO_NODE_START_IDLE_TIMEOUT")
+
+
 @pytest.fixture
 def write_config(home):
     """Return a function that writes the user's config file."""
