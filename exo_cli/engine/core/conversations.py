@@ -140,11 +140,15 @@ class _Rendering(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """A running request, and the one that it follows."""
+    """A running request, and the one that it follows.
+
+    `n_opening` counts the messages of the conversation's first request, whose replies may be a greeting or examples.
+    """
 
     conversation: Conversation
     destination: Destination
     rendering: _Rendering
+    n_opening: int
     previous: PreviousTurn | None
 
 
@@ -157,6 +161,7 @@ class _FinishedTurn:
     prompt_tokens: int
     checksums: PromptChecksums
     rendering: _Rendering
+    n_opening: int
     calls: tuple[ToolCall, ...]
     kept_chars: int
 
@@ -169,7 +174,8 @@ class _Match(NamedTuple):
         recurring_chars: The size of the earlier request's messages and reply that recur after the common prefix.
         first_new_index: The index of the first message that was added since. The earlier reply counts as added.
         is_branch: Whether the client replaced the end of the conversation, instead of extending or editing it.
-        shares_reply: Whether it has the earlier reply, or one in the common prefix. Strangers may share a question.
+        shares_reply: Whether it has a reply that was generated in that conversation, with a message that led to it.
+            Strangers may share a question, a greeting, examples or a short answer.
     """
 
     n_common: int
@@ -221,7 +227,8 @@ class ConversationHistory:
         best = self._find_best_match(conversation, destination.model_id)
         previous = _describe_previous_turn(best, conversation, destination) if best else None
         rendering = _Rendering(request.listed_tools, request.prompt_time, request.restored_calls)
-        return Turn(conversation, destination, rendering, previous)
+        n_opening = best.turn.n_opening if best and best.match.shares_reply else len(conversation.messages)
+        return Turn(conversation, destination, rendering, n_opening, previous)
 
     def _find_best_match(self, conversation: Conversation, model_id: str) -> _Candidate | None:
         """Return the finished turn of this account and model that best matches the conversation, if any."""
@@ -264,6 +271,7 @@ class ConversationHistory:
             finish.usage.prompt_tokens,
             finish.prompt_checksums,
             turn.rendering,
+            turn.n_opening,
             tuple(calls),
             kept_chars,
         )
@@ -342,7 +350,9 @@ def _match_turn(
     recurring_indexes = _find_recurring(old_tail, request.messages, start=n_common)
     first_new_index = max(recurring_indexes) + 1 if recurring_indexes else n_common
     turn_reply_index = reply_index_by_digest.get(turn.reply) if turn.reply else None
+    shares_reply = any(turn.n_opening <= index < n_common for index, _ in request.replies)
     if turn_reply_index is not None and turn_reply_index >= n_common:
+        shares_reply |= not old_tail or any(index < turn_reply_index for index in recurring_indexes)
         recurring_indexes.add(turn_reply_index)
         first_new_index = max(first_new_index, turn_reply_index)
 
@@ -356,7 +366,7 @@ def _match_turn(
         has_same_tools=turn.conversation.tools == request.tools,
         first_new_index=first_new_index,
         is_branch=is_branch,
-        shares_reply=turn_reply_index is not None or any(index < n_common for index, _ in request.replies),
+        shares_reply=shares_reply,
     )
 
 

@@ -101,10 +101,45 @@ async def test_same_question_with_another_answer_is_another_conversation(agent):
     assert request.prompt_time > first.prompt_time
 
 
-async def test_time_is_fixed_for_a_conversation_and_not_by_the_client(agent):
-    first = await agent.send(prompt_time="noon", kept_tools=[{"name": "x"}])
-    assert first.prompt_time.startswith("20")
-    assert first.listed_tools == (EDIT, READ)
+@pytest.mark.parametrize("example", ["Hello, how can I help?", "answer 4"])
+async def test_shared_greeting_or_example_does_not_join_conversations(agent, example):
+    opening = [*agent.messages, {"role": "user", "content": "an example"}, {"role": "assistant", "content": example}]
+    agent.messages = opening.copy()
+    first = await agent.send()
+    assert (await agent.send(())).listed_tools == (EDIT, READ)
+    for _ in range(2):
+        agent.messages = opening.copy()
+        request = await agent.send((READ,))
+        assert request.listed_tools == (READ,)
+        assert request.prompt_time > first.prompt_time
+        first = request
+
+
+async def test_same_answer_to_another_question_is_another_conversation(agent):
+    first = await agent.send()
+    agent.messages[1] = {"role": "user", "content": "an example"}
+    assert (await agent.send()).prompt_time > first.prompt_time
+
+
+async def test_rewind_keeps_the_rendering(agent):
+    first = await agent.send()
+    for _ in range(3):
+        await agent.send()
+    del agent.messages[3:]
+    request = await agent.send(())
+    assert (request.listed_tools, request.prompt_time) == ((EDIT, READ), first.prompt_time)
+
+
+@pytest.mark.parametrize("sampling", [{}, {"seed": 0}])
+async def test_client_cannot_set_the_rendering(agent, sampling):
+    calls = [[{"id": "c", "name": "edit"}, {"id": "c", "name": "read"}]]
+    request = await agent.send(prompt_time="noon", kept_tools=[{"name": "x"}], restored_calls=calls, sampling=sampling)
+    assert request.prompt_time.startswith("20")
+    assert (request.listed_tools, request.restored_calls) == ((EDIT, READ), ())
+
+
+async def test_time_is_fixed_for_a_conversation(agent):
+    first = await agent.send()
     assert (await agent.send()).prompt_time == first.prompt_time
     agent.messages[0] = {"role": "system", "content": "Be kind."}
     assert (await agent.send()).prompt_time == first.prompt_time
