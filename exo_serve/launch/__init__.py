@@ -92,7 +92,7 @@ def launch(
     if api_key_file is not None and not print_only:
         raise UsageError("--api-key-file requires --print, since a launch generates its own key", "exo launch --help")
     request = ModelRequest(
-        agent=AGENTS.get(agent) or describe_command(agent),
+        agent=describe_command(agent),
         model=normalize_model_name(model) if model else "",  # If this is empty, the model is chosen later.
         context_tokens=context,
         kv_bits=kv_bits,

@@ -1,9 +1,11 @@
 """Settings for any other program: the standard variables of the OpenAI, Anthropic and Ollama APIs."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from exo_cli.api import Hint
+from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.claude import PROVIDERS
 from exo_serve.launch.settings import Agent, AgentSettings, Backend
 
@@ -34,6 +36,8 @@ def _configure(backend: Backend, arguments: Sequence[str], _directory: Path) -> 
 
 
 def describe_command(program: str) -> Agent:
-    """Describe a program that exo knows nothing about, and that may therefore use any context length."""
+    """Describe a program by its name or path. Any but the known agents may use any context length."""
+    if agent := AGENTS.get(Path(program).name):  # Its saved server or login would override the standard variables.
+        return replace(agent, name=program)
     hint = Hint.advice("name a program on PATH, or the path of an executable file, such as ./run.sh")
     return Agent(program, _configure, hint, min_context_tokens=1)

@@ -129,6 +129,13 @@ def test_script_writes_files_and_removes_them():
     assert (result.returncode, Path(path).parent.exists()) == (7, False)
 
 
+@pytest.mark.parametrize("name", AGENTS)
+def test_agent_named_by_its_path_gets_its_own_settings(name, tmp_path):
+    agent = describe_command(f"node_modules/.bin/{name}")
+    assert agent.name == f"node_modules/.bin/{name}"
+    assert agent.configure(BACKEND, (), tmp_path) == AGENTS[name].configure(BACKEND, (), tmp_path)
+
+
 def test_script_for_a_command_replaces_the_users_keys(monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", "real")
     monkeypatch.setenv("ANTHROPIC_AUTH_TOKEN", "real")
