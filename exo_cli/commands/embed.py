@@ -68,9 +68,7 @@ def embed(
     lines = _read_input(host, texts or [], file)
     n_truncated = 0
     with host.connect_or_start("command", start=start) as client:
-        instances = [
-            item for item in client.call(rpc.instances())["items"] if "embedding" in item.get("capabilities", ())
-        ]
+        instances = [item for item in client.list_default_instances() if "embedding" in item.get("capabilities", ())]
         params: rpc.EmbeddingRequest = {
             "model": normalize_model_name(model) if model else _select_model(instances),
             "dimensions": dimensions,

@@ -48,8 +48,7 @@ def offer_model(console: Console, client: Client, purpose: str, default: str | N
 
 
 def _has_language_model(client: Client) -> bool:
-    instances = client.call(rpc.instances())["items"]
-    return any("completion" in item["capabilities"] for item in instances)
+    return any("completion" in item["capabilities"] for item in client.list_default_instances())
 
 
 def _is_stored(client: Client, model: str) -> bool:

@@ -19,7 +19,6 @@ from exo_cli.api import (
     chat_options,
     quote,
     read_lines,
-    rpc,
 )
 from exo_serve.batch.rows import HELP_HINT, MODELS_HINT, InputFormat, RowReader
 
@@ -196,7 +195,8 @@ def _find_placed_model(host: Host, *, embeds: bool) -> str:
     Raises UsageError if there is none or several: a job runs too long to risk a wrong guess.
     """
     try:
-        instances = host.call(rpc.instances())["items"]
+        with host.connect() as client:
+            instances = client.list_default_instances()
     except UnavailableError as error:
         if error.details.get("reason") != "absent":  # "absent" means that no node is running.
             raise

@@ -141,7 +141,7 @@ def find_instances(client: Client, request: ModelRequest) -> tuple[str, list[rpc
     """Return the model to use, by default the only placed one, and its instances."""
     if model := request.model:
         return model, select_matches(client.call(rpc.instances(model=model)))
-    instances = [item for item in client.call(rpc.instances())["items"] if _can_chat(item)]
+    instances = [item for item in client.list_default_instances() if _can_chat(item)]
     names = sorted({item["model"] for item in instances})
     if not names:
         raise no_model_error(request)

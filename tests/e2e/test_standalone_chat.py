@@ -4,6 +4,7 @@ import http.client
 import json
 import random
 import re
+import shutil
 import signal
 import time
 from contextlib import closing, suppress
@@ -12,6 +13,7 @@ import psutil
 import pytest
 
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_by_argument, find_home_processes, wait_until
+from tests.models.embedding_reference import DATA
 from tests.support.ports import free_port
 from tests.support.terminal import Terminal
 
@@ -73,6 +75,31 @@ def test_later_commands_share_the_loaded_model_until_node_stop(warm_home):
     home.exo("place", "org/other").failed(5, "only a temporary node", "hint: exo node start --detach")
     home.exo("node", "stop").ok()
     wait_for_cleanup(home)
+
+
+def test_leftover_model_is_no_default(warm_home, tmp_path):
+    home = warm_home
+    chat_briefly(home, "-m", "org/mine")
+    home.exo("delete", "org/mine").ok()
+    home.exo("launch", "-m", "org/other", "--", "true").ok()
+    rows = tmp_path / "rows.txt"
+    rows.write_text("hello\n")
+    home.exo("batch", rows, "--out", tmp_path / "out.jsonl", "--max-tokens", 1).failed(2, "-m MODEL is required")
+    home.exo("launch", "--", "true").failed(2, "--model is required")
+    chat = ("chat", "hello", "--max-tokens", 1, "-o", "json")
+    assert home.exo(*chat).ok().item["model"] == "org/mine"
+
+
+def test_leftover_gives_way_to_its_namesake_and_embeds_nothing_unasked(warm_home, tmp_path):
+    home = warm_home
+    del home.environment["EXO_ENGINE"]
+    instance_ids = set()
+    for run in ("run1", "run2"):
+        home.exo("embed", "-m", shutil.copytree(DATA / "bert", tmp_path / run / "final"), "a").ok()
+        [instance] = home.exo("ps", "-o", "json").ok().items
+        instance_ids.add(instance["instance_id"])
+    assert len(instance_ids) == 2
+    home.exo("embed", "--no-place", "a").failed(3, "all-MiniLM-L6-v2")
 
 
 def test_node_exits_after_idle_timeout_although_it_is_watched(home):

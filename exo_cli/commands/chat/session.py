@@ -143,10 +143,15 @@ def preload_model(host: Host, client: Client, conversation: Conversation) -> boo
             conversation.model = choice.name  # Placing the model replaces this with the full ID.
             conversation.requested_model = choice.name  # This keeps the name that the user chose.
             conversation.start_turn()  # Restart the --timeout clock, so that the time spent choosing does not count.
-    if not client.hello.get("solo") or client.call(rpc.instances())["items"]:
+    if not client.hello.get("solo"):
         return False  # The model is placed later, and only if it is missing.
-    _place_and_wait(host, client, conversation, conversation.model or load_last_model(host) or DEFAULT_MODEL)
-    return True
+    model = conversation.model or load_last_model(host) or DEFAULT_MODEL
+    if not client.call(rpc.instances())["items"]:
+        _place_and_wait(host, client, conversation, model)
+        return True
+    if conversation.model is None and not any(map(_can_chat, client.list_default_instances())):
+        conversation.requested_model = conversation.model = model  # Otherwise the node would choose a leftover.
+    return False
 
 
 def require_model(host: Host, client: Client, conversation: Conversation) -> list[rpc.Instance]:

@@ -163,6 +163,11 @@ class Client:
         """The node's handshake message: its ID, name, version, PID and whether it is a solo node."""
         return self._connection.hello
 
+    def list_default_instances(self) -> list[rpc.Instance]:
+        """Return the instances among which a command without a model may choose: all but a solo node's leftovers."""
+        leftover_ids = self.hello.get("leftover_ids", ())
+        return [item for item in self.call(rpc.instances())["items"] if item["instance_id"] not in leftover_ids]
+
     @overload
     def call(self, method: Request[ResultT, Any], /, *, deadline_seconds: float = ...) -> ResultT: ...
     @overload

@@ -320,7 +320,9 @@ class Node:
 
     def _build_hello(self) -> rpc.Hello:
         hello = hello_item(self)
-        return {**hello, "fingerprint": self._solo.fingerprint} if self._solo else hello
+        if self._solo is None:
+            return hello
+        return {**hello, "fingerprint": self._solo.fingerprint, "leftover_ids": self._solo.list_leftovers()}
 
     def _has_package_changed(self) -> bool:
         return any(condition.kind is ConditionKind.PACKAGE_CHANGED for condition in self.condition_board.conditions)

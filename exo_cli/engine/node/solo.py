@@ -2,21 +2,26 @@
 
 A connection that asks for work is a *user* until it closes, even while it is silent. A user keeps the node from exiting
 and from being replaced. A connection that only observes does neither.
+
+An instance is a *leftover* if nobody has used it since the node last had no user. It only saves time: a command's
+choice of model must not depend on whether an earlier command ended four minutes ago or six.
 """
 
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from functools import partial
 
 import trio
 
-from exo_cli.engine.core.errors import UnavailableError
+from exo_cli.engine.core.errors import ConflictError, UnavailableError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.placement.eligibility import idle_since
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.state import State, is_serving
-from exo_cli.engine.rpc.server import RpcMethod, bind
+from exo_cli.engine.rpc.server import RpcMethod, bind, discard_event
 from exo_cli.engine.system.node_environment import FINGERPRINT_ENV, STARTER_ENV
 
 _POLL_SECONDS = 0.25
@@ -29,6 +34,7 @@ _OBSERVER_METHODS = frozenset(
 )
 _LASTING_METHODS = frozenset(method.name for method in (rpc.place, rpc.apply, rpc.tune, rpc.drain))
 """The methods whose result a user expects to outlast the node."""
+_PLACING_METHODS = frozenset(method.name for method in (rpc.place, rpc.chat, rpc.embed, rpc.image))
 
 
 class SoloLifetime:
@@ -50,6 +56,7 @@ class SoloLifetime:
         self._users = set[object]()
         self._claimants = set[object]()
         self._used_at: float | None = None
+        self._last_uses = dict[str, datetime | None]()  # Of each instance, when the node last had no user.
 
     @property
     def item(self) -> rpc.TemporaryNode:
@@ -58,6 +65,17 @@ class SoloLifetime:
         if not self._users and self._used_at is not None:
             exits_in_seconds = max(0.0, round(self._used_at + self._idle_seconds - trio.current_time(), 1))
         return {"idle_timeout_seconds": self._idle_seconds, "exits_in_seconds": exits_in_seconds}
+
+    def list_leftovers(self) -> list[str]:
+        """Return the IDs of the instances that only remain from finished commands."""
+        last_uses = self._find_last_uses()
+        if not self._users:
+            return list(last_uses)
+        return [instance_id for instance_id, _ in last_uses.items() & self._last_uses.items()]
+
+    def _find_last_uses(self) -> dict[str, datetime | None]:
+        state = self._state()
+        return {instance_id: idle_since(state, instance) for instance_id, instance in state.instances.items()}
 
     async def run(self) -> None:
         while True:
@@ -69,6 +87,8 @@ class SoloLifetime:
         """Yield the methods of one connection, which add it to the users."""
         session = object()
         methods = methods | bind(rpc.claim, partial(self._claim, session))
+        for name in _PLACING_METHODS:
+            methods[name] = partial(self._replace_namesakes, methods[name], methods[rpc.delete.name])
         work = {name: method for name, method in methods.items() if name not in _OBSERVER_METHODS}
         try:
             yield methods | {name: partial(self._serve_user, session, name, method) for name, method in work.items()}
@@ -88,8 +108,23 @@ class SoloLifetime:
                 "only a temporary node is running, which would lose this change when it exits",
                 Hint("exo node start --detach", "replaces it"),
             )
+        if not self._users:
+            self._last_uses = self._find_last_uses()
         self._users.add(session)
         return await method(params, emit)
+
+    async def _replace_namesakes(
+        self, method: RpcMethod, delete: RpcMethod, params: JsonObject, emit: rpc.Emit[JsonObject]
+    ) -> JsonObject:
+        """Call a method that may place a model. Delete any leftover that has the model's name, but other files."""
+        while True:
+            try:
+                return await method(params, emit)
+            except ConflictError as error:
+                namesake_id = error.details.get("namesake_id")
+                if namesake_id not in self.list_leftovers() or len(self._claimants) > 1:
+                    raise
+                await delete({"instance_id": namesake_id}, discard_event)
 
     async def _claim(self, session: object, params: rpc.ClaimParams, _emit: object) -> rpc.Claim:
         fingerprint = params.get("fingerprint")

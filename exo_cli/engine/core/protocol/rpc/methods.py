@@ -20,6 +20,7 @@ _ItemT = TypeVar("_ItemT")
 class Hello(TypedDict, total=False):
     """A node's first message on a connection. A `solo` node is temporary; `claim` explains its `fingerprint`.
 
+    Its `leftover_ids` are the instances that only remain from finished commands.
     Clients of every version read it, in order to stop or restart the node. `control` is always 1.
     """
 
@@ -31,6 +32,7 @@ class Hello(TypedDict, total=False):
     pid: int
     solo: bool
     fingerprint: str
+    leftover_ids: list[str]
 
 
 class Empty(TypedDict):
