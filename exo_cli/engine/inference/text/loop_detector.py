@@ -3,7 +3,8 @@
 Each token ends a *phrase*: the last few words in prose, but a long run of tokens in code, or where there is a number.
 So prose may vary and still repeat, while one new value in a table or a log makes a long stretch new. The *evidence* is
 a cumulative sum (CUSUM), which rises with each phrase that has recently occurred several times, and falls with each new
-one. It depends only on the prompt and the tokens, so a resumed response gets the same verdict at the same token.
+one. Taking up another part of the prompt clears it, since a model may work through a list with one formula.
+It depends only on the prompt and the tokens, so a resumed response gets the same verdict at the same token.
 """
 
 import math
@@ -72,6 +73,7 @@ class LoopDetector:
         self._word_positions = deque[int](maxlen=_PHRASE_WORDS)  # Only of words after the last digit.
         self._window = deque[int]()  # The hashes of recent phrases.
         self._counts = Counter[int]()
+        self._seen_terms = set[str]()  # Every token so far, and every pair of tokens.
         self._evidence = 0
         self._factor: float | None = None  # Chosen when the evidence reaches the limit, and kept until it is gone.
 
@@ -82,7 +84,10 @@ class LoopDetector:
         if not text:
             return False
         n_occurrences = self._count_phrase(hash(self._extend_phrase(text)))
-        if n_occurrences >= self._rule.min_occurrences:
+        new_terms = self._add_terms()
+        if self._evidence and any(term in self._prompt for term in new_terms):
+            self._evidence = 0
+        elif n_occurrences >= self._rule.min_occurrences:
             self._evidence += 1
         elif n_occurrences == 1:
             self._evidence = max(0, self._evidence - self._rule.novelty_cost)
@@ -127,6 +132,12 @@ class LoopDetector:
         self._window.append(phrase_hash)
         self._counts[phrase_hash] += 1
         return self._counts[phrase_hash]
+
+    def _add_terms(self) -> set[str]:
+        """Record the last token and the last pair of tokens. Return those that are new."""
+        new_terms = {"".join(self._tokens[-n_tokens:]).strip() for n_tokens in (1, 2)} - self._seen_terms
+        self._seen_terms |= new_terms
+        return new_terms
 
     def _choose_factor(self) -> float:
         """Classify the latest text. Only its letters are compared, since a copy may be numbered, quoted or escaped."""

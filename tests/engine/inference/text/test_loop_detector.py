@@ -77,6 +77,17 @@ def test_other_numbers_at_the_start_of_a_line_are_progress():
     assert find_loop(QUICK_RULE, "".join(f"{number} is not a divisor of it.\n" for number in range(900))) is None
 
 
+@pytest.mark.parametrize(
+    ("rule", "formula"), [(QUICK_RULE, DOUBT), (STRICT_RULE, " ".join(SENTENCES[:15]))], ids=["checklist", "letters"]
+)
+def test_working_through_the_prompts_list_is_progress_until_it_starts_over(rule, formula):
+    guests = [f"{first.title()} {last.title()}" for first in NAMES[:8] for last in NAMES[-10:]]
+    text = "".join(f"Next, {guest}. {formula}\n" for guest in guests)
+    assert find_loop(rule, text)
+    assert find_loop(rule, text, "\n".join(guests)) is None
+    assert find_loop(rule, text * 2, "\n".join(guests))
+
+
 def test_endless_whitespace_is_not_data():
     detector = LoopDetector(STRICT_RULE)
     assert any(detector.feed("\n") for _ in range(4300))
