@@ -64,7 +64,7 @@ def test_chat_starts_and_stops_temporary_node(home):
 def test_later_commands_share_the_loaded_model_until_node_stop(warm_home):
     home = warm_home
     _, first_pid = chat_briefly(home, "-m", "org/mine")
-    second, second_pid = chat_briefly(home, "-m", "org/mine")
+    second, second_pid = chat_briefly(home, "-m", "org/mine", no_proxy="example.com")
     assert (second_pid, second.err) == (first_pid, "stopped at 1 tokens (--max-tokens)\n")
     temporary = home.exo("status", "-o", "json").ok().item["temporary"]
     assert 200 < temporary["exits_in_seconds"] <= temporary["idle_timeout_seconds"] == 300

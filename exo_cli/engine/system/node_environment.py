@@ -78,4 +78,6 @@ def select_service_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 def select_solo_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variables whose change outdates a solo node."""
-    return select_service_variables(environment) | {key: environment.get(key, "") for key in _SOLO_ENV_VARS}
+    variables = select_service_variables(environment) | {key: environment.get(key, "") for key in _SOLO_ENV_VARS}
+    # `exo launch` extends the list of hosts without a proxy, and its agent may run exo.
+    return {key: value for key, value in variables.items() if key.upper() != "NO_PROXY"}
