@@ -260,7 +260,8 @@ def _place_and_wait(host: Host, client: Client, conversation: Conversation, mode
     for line in views.format_hardware_warnings(instance):
         host.console.info(line)
     host.console.info(views.format_placement(host.with_names(instance)))
-    _wait_ready(host, client, conversation, instance)
+    if instance.get("status") != "ready":
+        host.wait_until_ready(client, instance, conversation.remaining_seconds)
 
 
 def _request_placement(host: Host, client: Client, conversation: Conversation, model: str) -> rpc.Instance:
@@ -326,11 +327,6 @@ def _suggest_other_command(error: ExoError, model: str | None) -> ExoError:
     if "image" in capabilities:
         error.hints = (f"exo image -m {quote(model)} TEXT", *error.hints)
     return error
-
-
-def _wait_ready(host: Host, client: Client, conversation: Conversation, item: rpc.Instance) -> None:
-    if item.get("status") != "ready":
-        host.wait_until_ready(client, item, conversation.remaining_seconds)
 
 
 def _last_model_path(host: Host) -> Path:

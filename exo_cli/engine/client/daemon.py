@@ -172,11 +172,7 @@ def stop_solo_node() -> None:
 def wait_for_solo_exit(client: Client) -> None:
     """Wait for the process of a stopping solo node, whose socket another may take. Raises WaitTimeoutError."""
     pid = client.hello["pid"]
-    deadline = time.monotonic() + SOLO_EXIT_SECONDS
-    while _is_process_alive(pid):
-        if time.monotonic() > deadline:
-            raise _stop_timeout_error(client, pid, SOLO_EXIT_SECONDS)
-        time.sleep(0.02)
+    _wait_for_stop(client, pid, SOLO_EXIT_SECONDS, has_stopped=lambda: not _is_process_alive(pid))
 
 
 def check_no_node_running() -> None:
@@ -316,8 +312,12 @@ def stop_node(client: Client, timeout_seconds: float, report: Callable[[str], No
     pid = client.call(rpc.stop()).get("pid")
     # Leave out the node ID. To display an ID as a host name, the console would query the node, which is now stopping.
     report(f"stopping the node, pid {pid}")
+    _wait_for_stop(client, pid, timeout_seconds, has_stopped=lambda: _has_node_stopped(client, pid))
+
+
+def _wait_for_stop(client: Client, pid: object, timeout_seconds: float, has_stopped: Callable[[], bool]) -> None:
     deadline = time.monotonic() + timeout_seconds
-    while not _has_node_stopped(client, pid):
+    while not has_stopped():
         if time.monotonic() > deadline:
             raise _stop_timeout_error(client, pid, timeout_seconds)
         time.sleep(0.02)

@@ -175,7 +175,7 @@ class _Match(NamedTuple):
         first_new_index: The index of the first message that was added since. The earlier reply counts as added.
         is_branch: Whether the client replaced the end of the conversation, instead of extending or editing it.
         shares_reply: Whether it has a reply that was generated in that conversation, with a message that led to it.
-            Strangers may share a question, a greeting, examples or a short answer.
+            Unrelated conversations may share a question, a greeting, examples or a short answer.
     """
 
     n_common: int
