@@ -15,6 +15,16 @@ def test_waits_are_subtracted_and_a_stopped_timer_reads_no_clock():
         pass
 
 
+def test_nested_waits_count_once():
+    timer = RankTimer(iter([10, 11, 12, 15, 16, 20]).__next__)
+    timer.start()
+    with timer.waiting():
+        with timer.waiting():
+            pass
+        timer.add_wait(0.5)
+    assert timer.stop() == 5
+
+
 def test_one_untimed_all_reduce_invalidates_only_the_current_measurement():
     timer = RankTimer(lambda: 0)
     timer.start()

@@ -49,8 +49,9 @@ class RankTimer:
     @contextmanager
     def _time_wait(self) -> Iterator[None]:
         start = self._clock()
+        earlier_seconds = self._wait_seconds
         yield
-        self._wait_seconds += self._clock() - start
+        self._wait_seconds = earlier_seconds + self._clock() - start  # This replaces the waits nested in the block.
 
     @contextmanager
     def _invalidate_unless_collectives_timed(self) -> Iterator[None]:
