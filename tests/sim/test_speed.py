@@ -96,6 +96,29 @@ def test_observed_speeds_decide_a_placement_after_the_master_restarts():
     assert [instance.node_ids for instance in cluster.settle()] == [("n1",)]
 
 
+@pytest.mark.parametrize("used", [0, 1])
+def test_node_keeps_its_standing_after_serving_alone(used):
+    def place_and_delete(**options):
+        cluster.place(**options)
+        [instance] = cluster.settle()
+        cluster.submit(DeleteInstance(instance_id=instance.instance_id))
+        cluster.run(10)
+        return {shard.node_id: len(shard.layers) for shard in instance.shards}
+
+    cluster = start(1, 1)
+    fresh = place_and_delete(min_nodes=2), place_and_delete()
+    node = cluster.nodes[used]
+    instance_id = cluster.place(nodes=(node.name,))
+    for index in range(3):
+        node.open_chat(make_task(f"t-{index}", instance_id))
+        cluster.run(10)
+    cluster.submit(DeleteInstance(instance_id=instance_id))
+    cluster.run(10)
+    [observed] = node.replica.state.speeds
+    assert observed.decode_slowdown < 0.5
+    assert (place_and_delete(min_nodes=2), place_and_delete()) == fresh
+
+
 def test_tuned_options_survive_a_node_loss():
     cluster, options = start(1, 1, 1), TunableOptions(threads=1)
     placement_id = cluster.place()

@@ -1,4 +1,4 @@
-"""The speeds that finished requests have shown, per kind of model and set of processors.
+"""The speeds that finished requests have shown, per model and set of processors.
 
 The node that admitted a request logs how much slower it was than the speed model's prediction. The reducer only
 collects those ratios, so a change of the model never changes the state that an older log produces.
@@ -14,7 +14,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from exo_cli.engine.core.devices import Backend, DeviceId, Throughput
+from exo_cli.engine.core.devices import Backend, Bytes, DeviceId, Throughput
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
 
@@ -57,9 +57,14 @@ class ModelClass(FrozenModel):
 
 
 class SpeedBasis(FrozenModel):
-    """What ran where, and the rates that the prediction assumed. Those for prefill are absent before format 7."""
+    """What ran where, and the rates that the prediction assumed. Those for prefill are absent before format 7.
+
+    Attributes:
+        token_bytes: The weights that a token reads, which tell the models of a class apart. Absent before format 9.
+    """
 
     model_class: ModelClass
+    token_bytes: Bytes = omitted_if_unset(0)
     processors: tuple[Processor, ...] = Field(min_length=1)
     is_tensor_parallel: bool = omitted_if_unset(False)
     bytes_per_second: tuple[Throughput, ...]
@@ -73,10 +78,11 @@ class SpeedBasis(FrozenModel):
         return self
 
     def has_same_subject(self, other: Self) -> bool:
-        """Return whether both describe the same class of model on the same processors, whatever their rates."""
+        """Return whether both describe the same model on the same processors, whatever their rates."""
         return (
             self.processors == other.processors
             and self.model_class == other.model_class
+            and self.token_bytes == other.token_bytes
             and self.is_tensor_parallel == other.is_tensor_parallel
         )
 
@@ -119,6 +125,12 @@ class SlowdownEstimate(FrozenModel):
             value = median if is_faster or is_slower else self.value
         return self.model_copy(update={"value": value, "samples": samples, "depths": depths})
 
+    def find_median(self, accepts_depth: Callable[[int], bool]) -> float | None:
+        """Return the median of the recent samples at some depths, or None if they are too few."""
+        newest_first = zip(reversed(self.depths), reversed(self.samples), strict=False)  # Older ones lack a depth.
+        samples = [sample for depth, sample in newest_first if accepts_depth(depth)]
+        return median_low(samples) if len(samples) >= _MIN_SAMPLES else None
+
 
 class PhaseSlowdown(SlowdownEstimate):
     """The estimate for shallow requests, with another for deep ones."""
@@ -133,6 +145,11 @@ class PhaseSlowdown(SlowdownEstimate):
     @property
     def shallowest_value(self) -> float | None:
         return self.value or (self.deep.value if self.deep else None)
+
+    def is_timed_near(self, depth: int) -> bool:
+        """Return whether requests have been timed that were, like one at `depth`, shallow or deep."""
+        estimate = self if depth < MIN_DEEP_TOKENS else self.deep
+        return bool(estimate and estimate.value)
 
     def correct(self, predict_seconds: Callable[[int], float], depth: int) -> float:
         """Return `predict_seconds(depth)` times the slowdown at that depth.
@@ -177,7 +194,7 @@ class ObservedSpeed(FrozenModel):
 
 
 def add_sample(speeds: tuple[ObservedSpeed, ...], sample: SpeedSample, at: datetime) -> tuple[ObservedSpeed, ...]:
-    """Return `speeds` with a sample added to the entry for its model class and processors, which moves to the end.
+    """Return `speeds` with a sample added to the entry for its model and processors, which moves to the end.
 
     If the processors' assumed rates have changed, that entry starts over. The least recently updated entries come
     first, and are dropped beyond `MAX_ENTRIES`.

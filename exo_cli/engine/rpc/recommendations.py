@@ -10,10 +10,11 @@ from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.capabilities import Capability
 from exo_cli.engine.core.placement import Plan, without_instances
 from exo_cli.engine.core.placement.capability_match import served_capabilities
+from exo_cli.engine.core.placement.common_scale import MIN_SPEED_RATIO
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.other_programs import can_overcommit, describe_other_programs, without_other_programs
+from exo_cli.engine.core.placement.plan import compare_plans
 from exo_cli.engine.core.placement.second_machine import compare_second_machine
-from exo_cli.engine.core.placement.speed import MIN_SPEED_RATIO
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.scheduler.placement_advice import assume_gpu_builds
@@ -36,6 +37,11 @@ _GIGABIT_LINK = Edge(source="a", sink="b", address="lan:1", rtt_seconds=5e-4, by
 class _Options(NamedTuple):
     context_tokens: int | None = None
     kv_bits: int | None = None
+
+
+class _Choice(NamedTuple):
+    item: rpc.Recommendation
+    plan: Plan
 
 
 class _Purpose(NamedTuple):
@@ -93,21 +99,27 @@ class Recommender:
 
     def recommend(self, purpose: str) -> rpc.Recommendation | None:
         """Return the best model that is fast enough, else the fastest that fits, or None if none does."""
-        slow = list[rpc.Recommendation]()
-        for item in self._list_fitting(purpose):
-            if not _is_slow(item):
-                # A small model may be slow, but a worse model must be clearly faster than a better one.
-                max_seconds = MIN_SPEED_RATIO * _get_seconds(item)
-                return next((better for better in slow if _get_seconds(better) <= max_seconds), item)
-            slow.append(item)
-        return min(slow, key=_get_seconds, default=None)
+        slow = list[_Choice]()
+        for choice in self._list_fitting(purpose):
+            if _is_slow(choice.item):
+                slow.append(choice)
+                continue
+            if not slow or not _get_seconds(choice.item):
+                return choice.item
+            # A small model may be slow, but a worse model must be clearly faster than a better one.
+            choices = [*slow, choice]
+            seconds = compare_plans([each.plan for each in choices])
+            max_seconds = MIN_SPEED_RATIO * seconds[-1]
+            return next(each.item for each, time in zip(choices, seconds, strict=True) if time <= max_seconds)
+        seconds = compare_plans([each.plan for each in slow])
+        return slow[seconds.index(min(seconds))].item if slow else None
 
     def list_choices(self, purpose: str) -> list[rpc.Recommendation]:
         """Return the best model, the best one of at most half its size, and the best that fits the free memory."""
         if (best := self.recommend(purpose)) is None:
             return []
         choices = [best]
-        for item in self._list_fitting(purpose):
+        for item, _ in self._list_fitting(purpose):
             if 2 * item["total_bytes"] <= best["total_bytes"] and not _is_slow(item):
                 choices.append(item)
                 break
@@ -244,9 +256,9 @@ class Recommender:
         by_size = sorted(entries, key=lambda entry: -entry.storage_bytes)
         return next((entry for entry in by_size if self._plan(entry, PURPOSES["chat"], _Options())), None)
 
-    def _list_fitting(self, purpose: str) -> Iterator[rpc.Recommendation]:
+    def _list_fitting(self, purpose: str) -> Iterator[_Choice]:
         """Yield the candidates that fit, in order. For an agent, which prefills a lot, those on a CPU come last."""
-        deferred = list[rpc.Recommendation]()
+        deferred = list[_Choice]()
         for name, options in PURPOSES[purpose].candidates:
             entry = load_catalog().get(name)
             if entry is None:
@@ -254,11 +266,11 @@ class Recommender:
             plan = self._plan(entry, PURPOSES[purpose], options)
             if plan is None:
                 continue
-            item = self._describe(purpose, entry, options, plan)
+            choice = _Choice(self._describe(purpose, entry, options, plan), plan)
             if purpose == "agent" and not plan.uses_gpu:
-                deferred.append(item)
+                deferred.append(choice)
             else:
-                yield item
+                yield choice
         yield from deferred
 
     def _plan(self, entry: CatalogEntry, purpose: _Purpose, options: _Options) -> Plan | None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 
 from exo_cli.engine.core.placement.pipeline import choose_plan
-from exo_cli.engine.core.placement.plan import Plan
+from exo_cli.engine.core.placement.plan import Plan, compare_plans
 from exo_cli.engine.core.placement.proposers import create_proposer
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT, CONTEXT_STEP, Layout
 from exo_cli.engine.core.placement.score import AUTO_TOLERANCE, keeps_safeguards
@@ -135,7 +135,8 @@ def _is_as_good(longer: Plan, plan: Plan) -> bool:
     if _summarize_layout(longer) != _summarize_layout(plan) or not keeps_safeguards(longer, plan):
         return False
     if plan.problem.is_auto and {*longer.node_ids} != {*plan.node_ids}:
-        return longer.expected_seconds <= AUTO_TOLERANCE * plan.expected_seconds
+        longer_seconds, seconds = compare_plans([longer, plan])
+        return longer_seconds <= AUTO_TOLERANCE * seconds
     return True
 
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from exo_cli.engine.core.devices import DeviceReservation, OffloadPlan
 from exo_cli.engine.core.ids import derive_instance_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Precision, Shard
+from exo_cli.engine.core.placement.common_scale import RequestPrediction, compare_times
 from exo_cli.engine.core.placement.connectivity import NodeSet
 from exo_cli.engine.core.placement.disk import downloaded_fraction, has_full_disk, storable_layers
 from exo_cli.engine.core.placement.engines import is_offloaded
@@ -170,18 +171,15 @@ class Plan:
 
     @cached_property
     def expected_seconds(self) -> float:
-        """The mean time of a request, by which plans are compared. With `--strategy auto`, it includes speculation."""
-        return self._estimate_seconds(self.problem.speed)
+        """The mean time of a request. With `--strategy auto`, it includes speculation."""
+        problem = self.problem
+        return problem.speed.estimate_mean(self.shards, problem.workload, with_drafts=problem.is_auto).seconds
 
     @cached_property
-    def unobserved_seconds(self) -> float:
-        """What `expected_seconds` would be if no request had ever finished."""
-        return self._estimate_seconds(self.problem.speed.with_basis(None))
-
-    def _estimate_seconds(self, speed: SpeedModel) -> float:
-        time = speed.estimate_mean(self.shards, self.problem.workload)
-        speedup = speed.estimate_draft_speedup(self.shards) if self.problem.is_auto else 1
-        return time.prefill_seconds + time.decode_seconds / speedup
+    def prediction(self) -> RequestPrediction:
+        """The same time with its evidence, by which `compare_plans` compares."""
+        problem = self.problem
+        return problem.speed.predict(self.shards, problem.workload, with_drafts=problem.is_auto)
 
     @cached_property
     def speed_source(self) -> SpeedSource:
@@ -315,3 +313,8 @@ class Plan:
 def _exclude_ranges(layers: Iterable[int], ranges: Iterable[range]) -> set[int]:
     """Return the `layers` that are in none of the `ranges`."""
     return set(layers).difference(*ranges)
+
+
+def compare_plans(plans: Sequence[Plan]) -> list[float]:
+    """Return each plan's seconds per request on one scale, whichever of them requests have been timed on."""
+    return [time.seconds for time in compare_times([plan.prediction for plan in plans])]

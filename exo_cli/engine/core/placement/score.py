@@ -5,22 +5,19 @@ docs/concepts/placement.md.
 
 A format is one published version of a model's weights, such as a GGUF file. A stored format is already downloaded.
 A split is a plan on several nodes. `is_auto` means `--strategy auto`, with which the user asks for the fastest plan.
-
-A plan is "observed" if real requests have been timed on its hardware. A plan's `unobserved_seconds` is its predicted
-time per request without any such timings, and its `expected_seconds` is the prediction as the timings correct it.
 """
 
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from exo_cli.engine.core.placement.capability_match import has_multimodal
+from exo_cli.engine.core.placement.common_scale import MIN_SPEED_RATIO
 from exo_cli.engine.core.placement.disk import downloaded_fraction
 from exo_cli.engine.core.placement.engines import runs_on_cpu
 from exo_cli.engine.core.placement.impairments import list_impairments
-from exo_cli.engine.core.placement.plan import Plan
+from exo_cli.engine.core.placement.plan import Plan, compare_plans
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT
 from exo_cli.engine.core.placement.replicas import Sharing
-from exo_cli.engine.core.placement.speed import MAX_SHARED_ERROR, MIN_SPEED_RATIO
 from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 
 LARGE_DOWNLOAD_BYTES = 1 << 30
@@ -115,28 +112,10 @@ def _measure_change(candidate: Candidate) -> tuple[float, bool]:
 
 
 def _create_time_key(candidates: Sequence[Candidate]) -> Callable[[Candidate], float]:
-    """Return a function that estimates a candidate's seconds per request, for comparison with the other candidates.
-
-    Predictions can be optimistic, which would favor the plans that are not observed. So if every observed plan ran at
-    least 1.5 times slower than predicted, for example, then the other plans are assumed to run 1.5 times slower too.
-    """
-    plans = (candidate.plan for candidate in candidates)
-    plans_with_timings = (plan for plan in plans if plan.problem.speed.has_observations)  # A cheap first filter.
-    observed_plans = [plan for plan in plans_with_timings if plan.speed_source == "observed"]
-    if not observed_plans:
-        return lambda candidate: candidate.plan.expected_seconds
-    smallest_slowdown = min(plan.expected_seconds / plan.unobserved_seconds for plan in observed_plans)
-    # Cap the slowdown, because a very large one is probably specific to the hardware on which it was observed.
-    assumed_slowdown = min(smallest_slowdown, MAX_SHARED_ERROR)
-
-    def estimate_seconds(candidate: Candidate) -> float:
-        plan = candidate.plan
-        if plan.speed_source == "observed":
-            return plan.expected_seconds
-        slowed_seconds = assumed_slowdown * plan.unobserved_seconds
-        return max(plan.expected_seconds, slowed_seconds)  # The adjustment must never make a plan look faster.
-
-    return estimate_seconds
+    """Return a function that gives a candidate's seconds per request, for comparison with the other candidates."""
+    plans = [candidate.plan for candidate in candidates]
+    seconds = dict(zip(map(id, plans), compare_plans(plans), strict=True))
+    return lambda candidate: seconds[id(candidate.plan)]
 
 
 def _select_relying_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
@@ -289,6 +268,13 @@ def _select_fast_links(candidates: Sequence[Candidate]) -> list[Candidate]:
     return [candidate for candidate, bandwidth in zip(candidates, bottlenecks, strict=True) if bandwidth > threshold]
 
 
+def _select_fastest_if_auto(candidates: Sequence[Candidate]) -> list[Candidate]:
+    if not candidates[0].plan.problem.is_auto:
+        return list(candidates)
+    estimate_seconds = _create_time_key(candidates)
+    return _least(lambda each: round(estimate_seconds(each), 2))(candidates)
+
+
 def _list_positions(candidate: Candidate) -> list[int]:
     return sorted(map(candidate.plan.problem.positions.__getitem__, candidate.plan.node_ids))
 
@@ -322,9 +308,7 @@ CRITERIA = (
     Criterion("has a slower link", _select_fast_links),
     Criterion("is no better than mlx", _least(lambda each: each.plan.problem.command.engine != "mlx")),
     Criterion("is no better on these nodes", _least(_list_positions)),
-    Criterion(
-        "is slightly slower", _least(lambda each: each.plan.problem.is_auto and round(each.plan.expected_seconds, 2))
-    ),
+    Criterion("is slightly slower", _select_fastest_if_auto),
 )
 
 

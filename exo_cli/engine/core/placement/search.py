@@ -217,7 +217,7 @@ class Search:
         previous_seconds = math.inf  # It stays infinite until the model fits.
         for size in self._list_split_sizes(order):
             plans = self._try_set(order[:size], context_tokens, tried)
-            seconds = min((plan.expected_seconds for plan in plans), default=math.inf)
+            seconds = min((plan.prediction.prior_seconds for plan in plans), default=math.inf)
             yield from plans
             has_fit_before = previous_seconds < math.inf
             is_clearly_faster = AUTO_TOLERANCE * seconds < previous_seconds

@@ -1,15 +1,15 @@
 """What a second machine gains a coding agent whose model fits one: as half of a split, or with a replica."""
 
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement.common_scale import MIN_SPEED_RATIO, compare_times
 from exo_cli.engine.core.placement.impairments import list_impairments
 from exo_cli.engine.core.placement.pipeline import plan_placement
 from exo_cli.engine.core.placement.plan import Plan
 from exo_cli.engine.core.placement.score import MIN_SPLIT_GAIN
-from exo_cli.engine.core.placement.speed import MIN_SPEED_RATIO
-from exo_cli.engine.core.placement.workloads import AGENT, RequestSize
+from exo_cli.engine.core.placement.workloads import AGENT, RequestSize, RequestTime, Workload
 from exo_cli.engine.core.protocol import rpc
 
-_COLD_START = RequestSize(new_tokens=AGENT.request.cached_tokens, output_tokens=0)
+_COLD_START = Workload(RequestSize(new_tokens=AGENT.request.cached_tokens, output_tokens=0))
 
 
 def compare_second_machine(plan: Plan) -> list[rpc.SecondMachineUse]:
@@ -37,10 +37,13 @@ def _is_usable(plan: Plan) -> bool:
     return not plan.shards_without_disk and not list_impairments(plan.problem.state, plan.node_ids)
 
 
+def _time_both(plan: Plan, other: Plan, workload: Workload) -> list[RequestTime]:
+    return compare_times([plan.problem.speed.predict(each.shards, workload) for each in (plan, other)])
+
+
 def _compare_split(plan: Plan, split: Plan) -> rpc.SecondMachineUse:
-    speed = plan.problem.speed
-    old_cold, new_cold = (speed.estimate(each.shards, _COLD_START).seconds for each in (plan, split))
-    old_step, new_step = (speed.estimate_mean(each.shards, AGENT).seconds for each in (plan, split))
+    old_cold, new_cold = (time.seconds for time in _time_both(plan, split, _COLD_START))
+    old_step, new_step = (time.seconds for time in _time_both(plan, split, AGENT))
     offload = plan.shards[0].offload
     loses_head = offload is not None and offload.defaults_to_mtp  # The estimate omits what the head gains.
     summary = (
@@ -59,13 +62,16 @@ def _compare_split(plan: Plan, split: Plan) -> rpc.SecondMachineUse:
 
 def _compare_replica(plan: Plan, replica: Plan) -> rpc.SecondMachineUse:
     speed = plan.problem.speed
-    alone = speed.estimate_mean(plan.shards, AGENT)
+    alone, on_replica = _time_both(plan, replica, AGENT)
     old_step = 2 * alone.seconds
     offload = plan.shards[0].offload
     if offload is None or offload.n_slots > 1:  # Two agents then decode in one batch, which reads both caches.
         both = AGENT.request._replace(cached_tokens=2 * AGENT.request.cached_tokens)
-        old_step = 2 * alone.prefill_seconds + speed.estimate(plan.shards, both, n_positions=2).decode_seconds
-    new_step = max(alone.seconds, speed.estimate_mean(replica.shards, AGENT).seconds)
+        batched = alone.scale(
+            speed.estimate(plan.shards, both, n_positions=2), speed.estimate(plan.shards, AGENT.request)
+        )
+        old_step = 2 * alone.prefill_seconds + batched.decode_seconds
+    new_step = max(alone.seconds, on_replica.seconds)
     return {
         "kind": "replica",
         "nodes": list(replica.node_ids),

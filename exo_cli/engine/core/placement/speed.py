@@ -3,10 +3,13 @@
 A token reads every active weight once (Pope et al., "Efficiently Scaling Transformer Inference", 2022), and a message
 costs latency plus size over bandwidth. Pipeline stages and hops add up. Tensor-parallel ranks wait for the slowest rank
 and link. Prefill is limited by compute instead, so it counts weights and not their bytes. Other load is ignored.
-`SpeedModel.estimate` gives the time that the planner, the recommendations, the router and the tuner all compare.
+`SpeedModel.estimate` gives the best guess at one time. To compare plans or replicas, pass the results of
+`SpeedModel.predict` to `common_scale.compare_times`.
 
 A processor is a CPU or GPU, and its rate is the bytes of weights that it reads per second. The source of a rate is
-"observed" (in finished requests), else "measured" (by a benchmark on synthetic weights), else "estimated".
+"observed" (in the same work as another processor's), else "measured" (by a benchmark on synthetic weights), else
+"estimated". Rates can be compared whatever their sources, because a processor that lacks some evidence is scaled like
+those of its kind that have it.
 
 Finished requests are timed against a prediction. The *basis* of that prediction is the processors that ran the request
 and the rates assumed for them. An *observation* holds a basis and the *slowdown* of prefill and of decode, which is the
@@ -14,17 +17,25 @@ actual time divided by the predicted time. `card` is always the model card, whic
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import copy
 from functools import cached_property, partial
 from itertools import accumulate
-from statistics import fmean
+from statistics import fmean, median_low
 from typing import Literal, NamedTuple, Protocol, Self
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.devices import CPU_ID, Device, DeviceReservation, OffloadPlan
 from exo_cli.engine.core.links import best_links
 from exo_cli.engine.core.observed_speeds import ModelClass, ObservedSpeed, Processor, SpeedBasis
+from exo_cli.engine.core.placement.common_scale import (
+    MIN_SPEED_RATIO,
+    Evidence,
+    Prediction,
+    RequestPrediction,
+    compare_times,
+    extend_rates,
+)
 from exo_cli.engine.core.placement.connectivity import ring_hops
 from exo_cli.engine.core.placement.engines import engine_name, engine_profile, has_gpu, is_offloaded, runs_on
 from exo_cli.engine.core.placement.ledger import Ledger
@@ -37,12 +48,12 @@ from exo_cli.engine.core.topology import Edge, NodeFacts
 
 SpeedSource = Literal["observed", "measured", "estimated"]
 
-MIN_SPEED_RATIO = 1.25
-"""Speeds that differ by less than this are within the error of a measurement."""
-_MIN_ESTIMATED_RATIO = 2.5
-"""The same for the speed of nodes that have not been measured."""
-MAX_SHARED_ERROR = 2
-"""A prediction may be optimistic by this factor for reasons that hold on any hardware."""
+MIN_ESTIMATED_RATIO = 2.5
+"""Speeds that differ by less than this are within the error of an estimate."""
+_MAX_CPU_OPTIMISM = 2
+"""A CPU's predicted time may be too low by this factor."""
+_MAX_READ_RATIO = 1.03
+"""Steps of one model are equal work if their caches make the bytes that they read differ by less than this."""
 _SMALL_MODEL_BYTES = 1 << 30
 _KV_VALUE_BYTES = 2
 _ALL_REDUCES_PER_LAYER = 2
@@ -123,6 +134,14 @@ _RAM_RATE, _METAL_RATE, _DISCRETE_GPU_RATE = Rate(30e9, 0.27e12), Rate(100e9, 1.
 """Assumed until a node is measured: two channels of DDR4, a base Apple chip and a mid-range GPU."""
 
 
+_ProcessorKey = tuple[str, str | None]
+"""A node's ID, and that of a GPU or None for its CPU."""
+
+
+def _to_key(processor: Processor) -> _ProcessorKey:
+    return processor.node_id, processor.device_id
+
+
 class _WholeModel(NamedTuple):
     """A rank that has every layer on one processor."""
 
@@ -200,7 +219,7 @@ class SpeedModel:
         self._ledger = ledger
         self._card = card = command.model_card
         self._uses_llamacpp = is_offloaded(command.engine, card)
-        self._mlx_rate_cache = dict[tuple[str, bool], Rate]()  # The key is (node ID, whether the rate is the GPU's).
+        self._bandwidth_rate_cache = dict[tuple[str, bool], Rate]()  # By node ID, and whether the rate is the GPU's.
         self._cache_prefix_sums = dict[int, list[int]]()  # The key is the length of the context.
 
         # Count the active bytes, which are the weights that one token reads. They exclude the experts that it skips.
@@ -224,29 +243,27 @@ class SpeedModel:
             bytes_per_layer = [card.layer_bytes] * card.n_layers
         self._active_bytes_prefix_sums = list(accumulate(bytes_per_layer, initial=0))
         self._total_active_bytes = self._active_bytes_prefix_sums[-1]
+        self._token_bytes = round(self._total_active_bytes + self._head_bytes)
 
-        # Keep the observations of similar models, and derive from them the rates of individual processors.
         self._observations = [speed for speed in state.speeds if speed.basis.model_class == self._model_class]
-        self._known_rates = dict[tuple[str, str | None], Rate]()
-        self._known_rates |= self._find_observed_rates()
+        self._observations.sort(key=self._rank_observation)
+        self._basis_models = dict[SpeedBasis | None, Self]()
+
+        self._devices = dict[_ProcessorKey, Device | None]()
+        for node_id, node in state.nodes.items():
+            self._devices[node_id, None] = None
+            self._devices |= {(node_id, device.device_id): device for device in node.facts.devices}
+        self._known_rates = dict[_ProcessorKey, Rate]()
+        self._adopt_rates(self._find_mlx_rates())
+        self._adopt_rates(self._find_llamacpp_rates())
+        self._adopt_rates(self._find_observed_rates())
 
     # Observations
 
-    def _find_observed_rates(self) -> dict[tuple[str, str | None], Rate]:
-        """Return the rate of each processor that has run a whole model by itself, by node ID and device ID."""
-        rates = dict[tuple[str, str | None], Rate]()
-        for observed in self._observations:
-            processor, *other_processors = observed.basis.processors  # The processors that ran the timed requests.
-            if other_processors:
-                continue  # A shared slowdown cannot be attributed to one processor.
-            slowdown = observed.decode_slowdown  # None if too few requests were timed.
-            if slowdown and self._is_processor_unchanged(processor):
-                # The slowdown applies to the whole step, so it lowers the read rate and also raises the fixed costs.
-                [assumed] = self._list_basis_rates(observed.basis)
-                prefill = assumed.prefill_weights_per_second / (observed.prefill_slowdown or slowdown)
-                rate = Rate(assumed.bytes_per_second / slowdown, prefill, "observed", overhead=slowdown)
-                rates[processor.node_id, processor.device_id] = rate
-        return rates
+    def _rank_observation(self, observed: ObservedSpeed) -> tuple[bool, bool, int]:
+        """Return a sort key that puts first the observations with enough samples, and of the most similar model."""
+        is_empty = not (observed.decode_slowdown or observed.prefill_slowdown)
+        return not observed.decode_slowdown, is_empty, abs(observed.basis.token_bytes - self._token_bytes)
 
     @cached_property
     def _model_class(self) -> ModelClass:
@@ -266,15 +283,11 @@ class SpeedModel:
             return Processor(node_id=node_id, threads=self._command.threads or self._state.nodes[node_id].facts.threads)
         return Processor(node_id=node_id, device_id=device.device_id, backend=device.backend)
 
-    def _find_device(self, processor: Processor) -> Device | None:
-        devices = self._state.nodes[processor.node_id].facts.devices
-        return next((device for device in devices if device.device_id == processor.device_id), None)
-
     def _is_processor_unchanged(self, processor: Processor) -> bool:
         """Return whether a processor is in the cluster, and would run with the same backend or threads."""
         if processor.node_id not in self._state.nodes:
             return False
-        return processor == self._to_processor(processor.node_id, self._find_device(processor))
+        return processor == self._to_processor(processor.node_id, self._devices.get(_to_key(processor)))
 
     def _list_processors(self, ranks: Sequence[Rank]) -> tuple[Processor, ...]:
         """Return the GPUs and CPUs that read any weights, sorted by node so that the rank order does not matter."""
@@ -286,85 +299,207 @@ class SpeedModel:
                 processors.append(self._to_processor(rank.node_id, None))
         return tuple(sorted(processors, key=lambda processor: processor.node_id))
 
+    def _list_observed(self, ranks: Sequence[Rank]) -> list[ObservedSpeed]:
+        """Return the speeds observed on exactly these ranks' processors with the same kind of split."""
+        if not self._observations:
+            return []
+        subject = self._list_processors(ranks), self._is_tensor_parallel(ranks)
+        return [
+            each for each in self._observations if (each.basis.processors, each.basis.is_tensor_parallel) == subject
+        ]
+
     def _find_observed(self, ranks: Sequence[Rank]) -> ObservedSpeed | None:
-        """Return the speed observed on exactly these ranks' processors with the same kind of split, or None."""
+        """Return the most relevant of those speeds that has enough samples, or None."""
+        timed = (each for each in self._list_observed(ranks) if each.prefill_slowdown or each.decode_slowdown)
+        return next(timed, None)
+
+    def _find_similar(self, ranks: Sequence[Rank], depth: int) -> ObservedSpeed | None:
+        """Return the observation whose slowdowns ranks that have none of their own are the most likely to share."""
         if not self._observations:
             return None
-        processors = self._list_processors(ranks)
-        is_tensor_parallel = self._is_tensor_parallel(ranks)
+        kinds = self._find_kinds(self._list_processors(ranks))
+        similar = list[ObservedSpeed]()
         for observed in self._observations:
-            if observed.basis.processors == processors and observed.basis.is_tensor_parallel == is_tensor_parallel:
-                return observed
-        return None
+            processors = observed.basis.processors
+            is_usable = observed.decode_slowdown and all(map(self._is_processor_unchanged, processors))
+            if is_usable and kinds & self._find_kinds(processors):
+                similar.append(observed)
 
-    @property
-    def has_observations(self) -> bool:
-        """Whether requests to this class of model have been timed anywhere."""
-        return bool(self._observations)
+        def measure_similarity(observed: ObservedSpeed) -> tuple[bool, bool]:
+            return self._find_kinds(observed.basis.processors) == kinds, observed.decode.is_timed_near(depth)
+
+        return max(similar, key=measure_similarity, default=None)
 
     def find_basis(self, ranks: Sequence[Rank]) -> SpeedBasis:
         """Return the basis for predicting the speed of `ranks`: their processors, and the rate assumed for each."""
-        if (observed := self._find_observed(ranks)) and observed.basis.prefill_weights_per_second:
-            return observed.basis  # Reuse the basis of earlier timed requests, so that all slowdowns are comparable.
+        for observed in self._list_observed(ranks):
+            if observed.basis.token_bytes == self._token_bytes and observed.basis.prefill_weights_per_second:
+                return observed.basis  # Reuse the basis of earlier requests, so that all slowdowns are comparable.
         processors = self._list_processors(ranks)
-        rates = [self._find_rate(processor) for processor in processors]
+        rates = [self._find_rate(_to_key(processor)) for processor in processors]
         return SpeedBasis(
             model_class=self._model_class,
+            token_bytes=self._token_bytes,
             processors=processors,
             is_tensor_parallel=self._is_tensor_parallel(ranks),
             bytes_per_second=tuple(max(1, round(rate.bytes_per_second)) for rate in rates),
             prefill_weights_per_second=tuple(max(1, round(rate.prefill_weights_per_second)) for rate in rates),
         )
 
-    def _list_basis_rates(self, basis: SpeedBasis) -> list[Rate]:
-        current_prefill = (self._find_rate(processor).prefill_weights_per_second for processor in basis.processors)
-        return list(map(Rate, basis.bytes_per_second, basis.prefill_weights_per_second or current_prefill))
+    def _find_basis_rates(self, basis: SpeedBasis) -> dict[_ProcessorKey, Rate]:
+        keys = [_to_key(processor) for processor in basis.processors]
+        current_prefill = (self._find_rate(key).prefill_weights_per_second for key in keys)
+        rates = map(Rate, basis.bytes_per_second, basis.prefill_weights_per_second or current_prefill)
+        return dict(zip(keys, rates, strict=True))
 
     def with_basis(self, basis: SpeedBasis | None) -> Self:
-        """Return a copy of this model that ignores all observed requests, and uses the rates of `basis` if given."""
-        model = copy(self)
-        model._observations = []
-        model._known_rates = {}
-        if basis is not None:
-            for processor, rate in zip(basis.processors, model._list_basis_rates(basis), strict=True):
-                model._known_rates[processor.node_id, processor.device_id] = rate
-        return model
+        """Return a copy of this model that applies no slowdowns, and has its rates on the scale of `basis` if given."""
+        if basis not in self._basis_models:
+            model = self._basis_models[basis] = copy(self)
+            model._observations = []
+            model._basis_models = {}
+            if basis is not None:
+                model._adopt_rates(self._find_basis_rates(basis))
+        return self._basis_models[basis]
+
+    def _find_equal_work(self) -> dict[ObservedSpeed, float]:
+        """Return the most observations of lone processors on one model, with their decode slowdowns at one depth.
+
+        Slowdowns vary with the model, the depth and the drafts, so other timings do not say which processor is faster.
+        """
+        if self._model_class.drafts_new_text:
+            return {}
+        lone = list[ObservedSpeed]()
+        for observed in self._observations:
+            processor, *others = observed.basis.processors
+            names_its_work = observed.basis.token_bytes and observed.decode.depths
+            if names_its_work and not others and self._is_processor_unchanged(processor):
+                lone.append(observed)
+        groups = list[dict[ObservedSpeed, float]]()
+        for reference in lone:
+            is_similar = partial(self._is_similar_depth, median_low(reference.decode.depths))
+            of_same_model = (each for each in lone if each.basis.token_bytes == reference.basis.token_bytes)
+            slowdowns = ((each, each.decode.find_median(is_similar)) for each in of_same_model)
+            groups.append({each: slowdown for each, slowdown in slowdowns if slowdown})
+        return max(groups, key=len, default={})
+
+    def _is_similar_depth(self, depth: int, other_depth: int) -> bool:
+        whole = _WholeModel("", range(self._card.n_layers))
+        fewer, more = sorted(self._token_bytes + self._count_cache_bytes(whole, each) for each in (depth, other_depth))
+        return more <= _MAX_READ_RATIO * fewer
+
+    def _find_observed_rates(self) -> dict[_ProcessorKey, Rate]:
+        """Return rates in the ratio of the timings of equal work. The one that was least overrated keeps its value."""
+        slowdowns = self._find_equal_work()
+        if len(slowdowns) < 2:
+            return {}
+        has_prefill_timings = all(observed.prefill_slowdown for observed in slowdowns)
+        timed = dict[_ProcessorKey, Rate]()
+        for observed, slowdown in slowdowns.items():
+            [(key, assumed)] = self._find_basis_rates(observed.basis).items()
+            read_seconds = observed.basis.token_bytes / assumed.bytes_per_second
+            token_seconds = slowdown * (read_seconds + self._estimate_fixed_seconds(key))
+            timed[key] = self._find_rate(key).scale_to(observed.basis.token_bytes / token_seconds)
+            if has_prefill_timings and observed.prefill_slowdown:
+                prefill = assumed.prefill_weights_per_second / observed.prefill_slowdown
+                timed[key] = timed[key]._replace(prefill_weights_per_second=prefill)
+        pairs = [(self._find_rate(key), rate) for key, rate in timed.items()]
+        read_scale = min(prior.bytes_per_second / rate.bytes_per_second for prior, rate in pairs)
+        prefill_scale = min(prior.prefill_weights_per_second / rate.prefill_weights_per_second for prior, rate in pairs)
+        return {
+            key: Rate(read_scale * rate.bytes_per_second, prefill_scale * rate.prefill_weights_per_second, "observed")
+            for key, rate in timed.items()
+        }
+
+    def _estimate_fixed_seconds(self, key: _ProcessorKey) -> float:
+        """Return what a step of the whole model on one processor takes besides its reads."""
+        node_id, device_id = key
+        if device_id is None:
+            return _CPU_TOKEN_SECONDS + self._card.n_layers * _CPU_LAYER_SECONDS
+        return _GPU_TOKEN_SECONDS + self._card.n_layers * self._gpu_layer_seconds(node_id)
 
     # Processors
 
-    def _find_rate(self, processor: Processor) -> Rate:
-        device = self._find_device(processor)
-        return self.gpu_rate(processor.node_id, device) if device else self.cpu_rate(processor.node_id)
+    def _find_kind(self, key: _ProcessorKey) -> tuple[object, ...]:
+        """Return what processors must share for their rates to be estimated in the same way, with the same error."""
+        if device := self._devices[key]:
+            return device.backend, device.shares_ram, device.runs_mlx
+        node_id, _ = key
+        return CPU_ID, has_gpu(self._state.nodes[node_id].facts)
 
-    def _find_timed_rate(self, node_id: str, device_id: str | None) -> Rate | None:
-        """Return a processor's rate as observed, or else as llama.cpp measured it if that is the engine."""
-        if known := self._known_rates.get((node_id, device_id)):
-            return known
-        for speed in self._state.nodes[node_id].facts.llamacpp_speeds:
-            if self._uses_llamacpp and speed.device_id == (device_id or CPU_ID):
-                return Rate(speed.bytes_per_second, speed.prefill_weights_per_second, "measured")
-        return None
+    def _find_kinds(self, processors: Sequence[Processor]) -> set[tuple[object, ...]]:
+        return {self._find_kind(_to_key(processor)) for processor in processors}
+
+    def _adopt_rates(self, rates: Mapping[_ProcessorKey, Rate]) -> None:
+        """Use better rates for some processors, and scale the others of their kinds to match."""
+        if not rates:
+            return
+        keys_by_kind = defaultdict[object, list[_ProcessorKey]](list)
+        for key in self._devices:
+            keys_by_kind[self._find_kind(key)].append(key)
+        adopted = dict(rates)
+        reads = {key: rate.bytes_per_second for key, rate in rates.items()}
+        prefills = {key: rate.prefill_weights_per_second for key, rate in rates.items()}
+        for keys in keys_by_kind.values():
+            other_keys = [key for key in keys if key not in rates]
+            if len(other_keys) in (0, len(keys)):
+                continue
+            priors = {key: self._find_rate(key) for key in keys}
+            new_reads = extend_rates({key: priors[key].bytes_per_second for key in keys}, reads)
+            new_prefills = extend_rates({key: priors[key].prefill_weights_per_second for key in keys}, prefills)
+            # A scaled rate is only as good as the former rates, whose ratios it keeps.
+            scales_by_estimate = any(priors[key].source == "estimated" for key in keys if key in rates)
+            for key in other_keys:
+                source = "estimated" if scales_by_estimate else priors[key].source
+                adopted[key] = Rate(new_reads[key], new_prefills[key], source)
+        self._known_rates = self._known_rates | adopted  # A copy of the model shares the old dictionary.
+
+    def _find_mlx_rates(self) -> dict[_ProcessorKey, Rate]:
+        """Return the rates that MLX's probe has measured. It times a node's GPU if MLX uses one, and else its CPU."""
+        rates = dict[_ProcessorKey, Rate]()
+        for (node_id, device_id), device in self._devices.items():
+            facts = self._state.nodes[node_id].facts
+            runs_mlx = device.runs_mlx if device else not has_gpu(facts)
+            if runs_mlx and facts.speed:
+                rates[node_id, device_id] = self._find_mlx_rate(node_id, on_gpu=device is not None)
+        return rates
+
+    def _find_llamacpp_rates(self) -> dict[_ProcessorKey, Rate]:
+        """Return the rates that llama.cpp's probe has measured, if that is the engine."""
+        if not self._uses_llamacpp:
+            return {}
+        rates = dict[_ProcessorKey, Rate]()
+        for node_id, node in self._state.nodes.items():
+            for speed in node.facts.llamacpp_speeds:
+                device_id = None if speed.device_id == CPU_ID else speed.device_id
+                rates[node_id, device_id] = Rate(speed.bytes_per_second, speed.prefill_weights_per_second, "measured")
+        return rates
+
+    def _find_rate(self, key: _ProcessorKey) -> Rate:
+        node_id, _ = key
+        device = self._devices.get(key)
+        return self.gpu_rate(node_id, device) if device else self.cpu_rate(node_id)
 
     def cpu_rate(self, node_id: str) -> Rate:
         """Return the rate of a node's CPU."""
-        if timed := self._find_timed_rate(node_id, None):
-            return timed
+        if known := self._known_rates.get((node_id, None)):
+            return known
         if has_gpu(self._state.nodes[node_id].facts):  # MLX's measurements are then of the GPU.
             return _RAM_RATE
-        return self._get_mlx_rate(node_id, on_gpu=False)
+        return self._get_bandwidth_rate(node_id, on_gpu=False)
 
     def gpu_rate(self, node_id: str, device: Device) -> Rate:
         """Return the rate of one of a node's GPUs: as timed, else as MLX runs on it, else assumed from its kind."""
-        if timed := self._find_timed_rate(node_id, device.device_id):
-            return timed
+        if known := self._known_rates.get((node_id, device.device_id)):
+            return known
         if device.runs_mlx:
-            return self._get_mlx_rate(node_id, on_gpu=True)
+            return self._get_bandwidth_rate(node_id, on_gpu=True)
         if device.backend == "metal":
             return _METAL_RATE
         if device.shares_ram:  # An integrated GPU reads the same RAM as the CPU. A basic one is slower.
             cpu = self.cpu_rate(node_id)
             slowdown = _BASIC_GPU_SLOWDOWN if device.is_basic else 1
-            return _METAL_RATE.scale_to(cpu.bytes_per_second / slowdown)._replace(overhead=cpu.overhead * slowdown)
+            return _METAL_RATE.scale_to(cpu.bytes_per_second / slowdown)._replace(overhead=slowdown)
         return _DISCRETE_GPU_RATE
 
     def best_rate(self, node_id: str) -> Rate:
@@ -378,7 +513,7 @@ class SpeedModel:
             return self.cpu_rate(node_id)
         mlx_gpu = next((device for device in devices if device.runs_mlx), None)
         if mlx_gpu is None:  # An older log lists no devices, even for a node with a GPU.
-            return self._get_mlx_rate(node_id, on_gpu=True)
+            return self._find_mlx_rate(node_id, on_gpu=True)
         return self.gpu_rate(node_id, mlx_gpu)
 
     def list_unwanted_gpus(self, node_id: str) -> list[Device]:
@@ -393,58 +528,50 @@ class SpeedModel:
     def _beats_cpu(self, node_id: str, device: Device) -> bool:
         """Return whether an integrated GPU would serve a chat request faster than the node's CPU."""
         is_usually_faster = not device.is_basic  # A "basic" GPU is of a product family that tends to lose to a CPU.
-        if self.gpu_rate(node_id, device).source == "estimated":
-            return is_usually_faster  # The GPU has not been timed, so go by its family.
-        cpu_seconds = self._request_seconds(node_id, gpu=None)
-        is_cpu_time_predicted = self.cpu_rate(node_id).source != "observed"
-        if is_cpu_time_predicted and is_usually_faster:
-            # Give such a GPU the benefit of the doubt, because the CPU's predicted time may be too low by this factor.
-            cpu_seconds *= MAX_SHARED_ERROR
-        return self._request_seconds(node_id, gpu=device) < cpu_seconds
-
-    def _request_seconds(self, node_id: str, gpu: Device | None) -> float:
-        """Return the time of a chat request with the whole model on `gpu`, or on the node's CPU if `gpu` is None."""
         # The reservation only tells the speed model which GPU to use. Its sizes are ignored.
-        devices = [] if gpu is None else [DeviceReservation(device_id=gpu.device_id, memory_bytes=0, n_layers=0)]
-        ranks = [_WholeModel(node_id, range(self._card.n_layers), devices)]
-        return self.estimate(ranks, CHAT.request).seconds
+        reservation = DeviceReservation(device_id=device.device_id, memory_bytes=0, n_layers=0)
+        on_cpu = [_WholeModel(node_id, range(self._card.n_layers))]
+        on_gpu = [_WholeModel(node_id, range(self._card.n_layers), [reservation])]
+        are_both_observed = self.find_source(on_cpu) == self.find_source(on_gpu) == "observed"
+        if not are_both_observed and self.gpu_rate(node_id, device).source == "estimated":
+            return is_usually_faster  # The GPU has not been timed beside the CPU, so go by its family.
+        cpu_time, gpu_time = compare_times([self.predict(ranks, CHAT) for ranks in (on_cpu, on_gpu)])
+        if is_usually_faster and not are_both_observed:  # Give such a GPU the benefit of the doubt.
+            return gpu_time.seconds < _MAX_CPU_OPTIMISM * cpu_time.seconds
+        return gpu_time.seconds < cpu_time.seconds
 
     def list_distinct_speeds(self, node_ids: Sequence[str]) -> list[float] | None:
         """Return each node's speed in bytes per second, or None unless some node is known to be clearly faster."""
         rates = [self.best_rate(node_id) for node_id in node_ids]
-        n_observed = sum(rate.source == "observed" for rate in rates)
-        if 0 < n_observed < len(rates):  # Only some nodes were observed. Ignore that, to judge all nodes alike.
-            without_observations = self.with_basis(None)  # A copy of this speed model that ignores real requests.
-            rates = [without_observations.best_rate(node_id) for node_id in node_ids]
-        sources = {rate.source for rate in rates}
-        if len(sources) > 1:
-            return None  # A measured rate cannot be compared with an estimated rate.
         speeds = [rate.bytes_per_second for rate in rates]
-        min_significant_ratio = _MIN_ESTIMATED_RATIO if "estimated" in sources else MIN_SPEED_RATIO
-        return speeds if max(speeds) >= min_significant_ratio * min(speeds) else None
+        min_ratio = MIN_ESTIMATED_RATIO if any(rate.source == "estimated" for rate in rates) else MIN_SPEED_RATIO
+        return speeds if max(speeds) >= min_ratio * min(speeds) else None
 
     def _runs_on_gpu(self, node_id: str) -> bool:
         """Return whether a shard that has no offload plan computes on the node's GPU."""
         return bool(engine_profile(self._command.engine).backends) and has_gpu(self._state.nodes[node_id].facts)
 
-    def _get_mlx_rate(self, node_id: str, *, on_gpu: bool) -> Rate:
-        if (node_id, on_gpu) not in self._mlx_rate_cache:
-            self._mlx_rate_cache[node_id, on_gpu] = self._find_mlx_rate(node_id, on_gpu=on_gpu)
-        return self._mlx_rate_cache[node_id, on_gpu]
+    def _get_bandwidth_rate(self, node_id: str, *, on_gpu: bool) -> Rate:
+        """Return the estimate that the node's bandwidth test gives for the processor that MLX uses."""
+        if (node_id, on_gpu) not in self._bandwidth_rate_cache:
+            estimate = self._estimate_gpu_rate if on_gpu else self._estimate_cpu_rate
+            self._bandwidth_rate_cache[node_id, on_gpu] = estimate(node_id)
+        return self._bandwidth_rate_cache[node_id, on_gpu]
 
     def _find_mlx_rate(self, node_id: str, *, on_gpu: bool) -> Rate:
         """Return the rate of the processor that MLX uses: from the node's matmul benchmark, or else an estimate."""
         facts = self._state.nodes[node_id].facts
-        if on_gpu:
-            assumed = _METAL_RATE if "mlx_metal" in facts.backends else _DISCRETE_GPU_RATE
-            estimate = assumed.scale_to(facts.bytes_per_second or assumed.bytes_per_second)
-        else:
-            estimate = self._estimate_cpu_rate(node_id)
+        estimate = self._get_bandwidth_rate(node_id, on_gpu=on_gpu)
         if facts.speed is None:
             return estimate
         bandwidth = weights_per_second(facts, self._card) * bits_per_weight(self._card) / 8
         prefill = facts.speed.prefill or estimate.scale_to(bandwidth).prefill_weights_per_second
         return Rate(bandwidth, prefill, "measured")
+
+    def _estimate_gpu_rate(self, node_id: str) -> Rate:
+        facts = self._state.nodes[node_id].facts
+        assumed = _METAL_RATE if "mlx_metal" in facts.backends else _DISCRETE_GPU_RATE
+        return assumed.scale_to(facts.bytes_per_second or assumed.bytes_per_second)
 
     def _estimate_cpu_rate(self, node_id: str) -> Rate:
         """Estimate the rate of a node's CPU from the RAM bandwidth of its host."""
@@ -515,7 +642,7 @@ class SpeedModel:
         n_cpu_layers = len(rank.layers) - reads.n_gpu_layers
         if rank.offload:
             n_cpu_layers += len(rank.offload.cpu_expert_layers)
-        launch_seconds = n_cpu_layers * _CPU_LAYER_SECONDS * cpu.overhead
+        launch_seconds = n_cpu_layers * _CPU_LAYER_SECONDS
         if reads.gpu_bytes:
             gpu = self._find_gpu_rate(rank)
             read_seconds += reads.gpu_bytes / gpu.bytes_per_second
@@ -657,13 +784,11 @@ class SpeedModel:
         return float(f"{1 / first_token.decode_seconds:.3g}")
 
     def estimate(self, ranks: Sequence[Rank], request: RequestSize, *, n_positions: float = 1) -> RequestTime:
-        """Return the time of a request at its depth, corrected by any slowdown observed in real requests.
+        """Return the time of a request at its depth, corrected by the slowdown observed on these or similar ranks.
 
         Each output token takes one forward pass over `n_positions`.
         """
-        observed = self._find_observed(ranks)
-        if observed and not (observed.prefill_slowdown or observed.decode_slowdown):
-            observed = None
+        observed = self._find_observed(ranks) or self._find_similar(ranks, request.decode_depth)
         model = self.with_basis(observed.basis) if observed else self  # Slowdowns are relative to that basis.
         prefill_at = partial(model._prefill_seconds, ranks, request.new_tokens)
         step_seconds = model._step_seconds(ranks, n_positions)
@@ -678,13 +803,42 @@ class SpeedModel:
             prefill.correct(prefill_at, request.prefill_depth), observed.decode.correct(decode_at, request.decode_depth)
         )
 
-    def estimate_mean(self, ranks: Sequence[Rank], workload: Workload) -> RequestTime:
+    def estimate_mean(self, ranks: Sequence[Rank], workload: Workload, *, with_drafts: bool = False) -> RequestTime:
         """Return the mean time of a workload's requests, including the cold ones."""
-        warm = self.estimate(ranks, workload.request)
-        if not workload.cold_fraction:
-            return warm
-        history = self.estimate(ranks, RequestSize(new_tokens=workload.request.cached_tokens, output_tokens=0))
-        return RequestTime(warm.prefill_seconds + workload.cold_fraction * history.prefill_seconds, warm.decode_seconds)
+        prefill_seconds, decode_seconds = self.estimate(ranks, workload.request)
+        if workload.cold_fraction:
+            history = self.estimate(ranks, RequestSize(new_tokens=workload.request.cached_tokens, output_tokens=0))
+            prefill_seconds += workload.cold_fraction * history.prefill_seconds
+        if with_drafts:
+            decode_seconds /= self.estimate_draft_speedup(ranks)
+        return RequestTime(prefill_seconds, decode_seconds)
+
+    def predict(self, ranks: Sequence[Rank], workload: Workload, *, with_drafts: bool = False) -> RequestPrediction:
+        """Return `estimate_mean` with its evidence, for `compare_times`.
+
+        A slowdown counts only if it is this model's. Other models count through the rates.
+        """
+        prior = self.with_basis(None).estimate_mean(ranks, workload, with_drafts=with_drafts)
+        # Without observations, no timed prediction can be of this kind.
+        processor_kinds = self._find_kinds(self._list_processors(ranks)) if self._observations else None
+        kind = self._model_class, len(ranks), self._is_tensor_parallel(ranks), processor_kinds
+        observed = self._find_observed(ranks)
+        if observed is None or observed.basis.token_bytes != self._token_bytes:
+            return RequestPrediction(Prediction(kind, prior.prefill_seconds), Prediction(kind, prior.decode_seconds))
+        timed = self.estimate_mean(ranks, workload, with_drafts=with_drafts)
+        prefill_evidence = Evidence(
+            is_timed=True,
+            has_same_phase=bool(observed.prefill_slowdown),
+            has_similar_depth=observed.prefill.is_timed_near(workload.request.prefill_depth),
+        )
+        decode_evidence = Evidence(
+            is_timed=bool(observed.decode_slowdown),
+            has_similar_depth=observed.decode.is_timed_near(workload.request.decode_depth),
+        )
+        return RequestPrediction(
+            Prediction(kind, prior.prefill_seconds, timed.prefill_seconds, prefill_evidence),
+            Prediction(kind, prior.decode_seconds, timed.decode_seconds, decode_evidence),
+        )
 
     def _prefill_seconds(self, ranks: Sequence[Rank], n_tokens: int, context_tokens: int) -> float:
         """Return the time to prefill `n_tokens` at a mean depth of `context_tokens`."""

@@ -24,9 +24,10 @@ from exo_cli.engine.core.health import Condition, ConditionKind, Impact, affects
 from exo_cli.engine.core.ids import instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
+from exo_cli.engine.core.placement.common_scale import MIN_SPEED_RATIO, compare_times
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
-from exo_cli.engine.core.placement.speed import DENSE_POSITION_COST, MIN_SPEED_RATIO
-from exo_cli.engine.core.placement.workloads import CHAT, RequestSize, RequestTime
+from exo_cli.engine.core.placement.speed import DENSE_POSITION_COST
+from exo_cli.engine.core.placement.workloads import CHAT, RequestSize, RequestTime, Workload
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.transfers import SETUP_SECONDS, estimate_transfer_seconds
 from exo_cli.engine.core.state import State
@@ -46,7 +47,6 @@ MAX_PREFIXES = 4096
 MAX_SPEED_AGE = timedelta(days=1)
 """A replica that was found slow gets no request that could show otherwise, so it is tried again after this time."""
 TRANSFER_RETRY_DELAY = timedelta(minutes=10)
-_UNIT = RequestTime(1, 1)
 _CHARS_PER_TOKEN = 4
 _DIGEST_BYTES = 6
 _RECENT_OUTPUTS = 32
@@ -100,37 +100,32 @@ class _ReplicaSpeeds:
         intact = [replica for replica in replicas if state.nodes.keys() >= {*replica.node_ids}]
         self._models = {replica.instance_id: create_speed_model(state, replica) for replica in intact}
         self._shards = {replica.instance_id: replica.shards for replica in intact}
-        self._native_ids = {replica.instance_id for replica in intact if not replica.is_adopted}
+        self._native_ids = [replica.instance_id for replica in intact if not replica.is_adopted]
         self.observed_ids = {
             key for key, model in self._models.items() if model.find_source(self._shards[key]) == "observed"
         }
         self.estimate = cache(self._estimate)
-        self._find_least_slowdown = cache(self._compute_least_slowdown)
+        self._get_native_times = cache(self._compare_native_replicas)
 
     def _estimate(self, instance_id: str, request: RequestSize) -> RequestTime:
         """Return the time of a request that runs alone on a replica."""
         if instance_id not in self._models:  # It has lost a node.
             return RequestTime(MAX_PREDICTED_SECONDS, MAX_PREDICTED_SECONDS)
-        is_native = instance_id in self._native_ids
-        peer_ids = self.observed_ids & self._native_ids if is_native else self.observed_ids | self._native_ids
-        if instance_id in self.observed_ids or not peer_ids:
-            return self._models[instance_id].estimate(self._shards[instance_id], request)
-        if is_native:
-            guess = self._estimate_from_hardware(instance_id, request).scale(self._find_least_slowdown(request), _UNIT)
-        else:  # An adopted server's hardware is unknown, so it counts as the fastest replica.
+        if instance_id in self._native_ids:
+            guess = self._get_native_times(request)[instance_id]
+            if instance_id in self.observed_ids or self.observed_ids.isdisjoint(self._native_ids):
+                return guess
+        else:
+            peer_ids = self.observed_ids.union(self._native_ids)
+            if instance_id in self.observed_ids or not peer_ids:
+                return self._models[instance_id].estimate(self._shards[instance_id], request)
+            # An adopted server's hardware is unknown, so it counts as the fastest replica.
             guess = _min_by_phase([self.estimate(key, request) for key in peer_ids])
         return RequestTime(guess.prefill_seconds, guess.decode_seconds / _EXPLORATION_BONUS)
 
-    def _estimate_from_hardware(self, instance_id: str, request: RequestSize) -> RequestTime:
-        return self._models[instance_id].with_basis(None).estimate(self._shards[instance_id], request)
-
-    def _compute_least_slowdown(self, request: RequestSize) -> RequestTime:
-        """Return how long a predicted second of each phase takes on the observed replica where that is shortest."""
-        slowdowns = [
-            _UNIT.scale(self.estimate(key, request), self._estimate_from_hardware(key, request))
-            for key in self.observed_ids & self._native_ids
-        ]
-        return _min_by_phase(slowdowns)
+    def _compare_native_replicas(self, request: RequestSize) -> dict[str, RequestTime]:
+        predictions = [self._models[key].predict(self._shards[key], Workload(request)) for key in self._native_ids]
+        return dict(zip(self._native_ids, compare_times(predictions), strict=True))
 
 
 def _min_by_phase(times: Sequence[RequestTime]) -> RequestTime:

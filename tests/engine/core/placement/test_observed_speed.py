@@ -112,12 +112,14 @@ def test_plans_follow_observed_speeds_but_not_one_slow_request():
     assert (plan(state).node_ids, plan(state, min_nodes=2).shards) == (("b",), split.shards)
 
 
-@pytest.mark.parametrize(("slowdown", "node_id"), [(1.8, "a"), (3, "b")])
-def test_untried_node_wins_only_if_the_tried_one_is_far_slower_than_predicted(slowdown, node_id):
+@pytest.mark.parametrize("slowdown", [0.3, 1.8, 9])
+def test_untried_twin_shares_the_slowdown_of_the_tried_node(slowdown):
     state = make_pair()
     rates = predict_rates(state, place(state, "a"))
     finish(state, place(state, "a"), rates.decode / slowdown, rates.prefill / slowdown, times=3)
-    assert plan(state).node_ids == (node_id,)
+    tried, untried = (predict_rates(state, place(state, node_id)) for node_id in "ab")
+    assert untried[:2] == pytest.approx(tried[:2])
+    assert plan(state).node_ids == ("a",)
 
 
 @pytest.mark.parametrize(

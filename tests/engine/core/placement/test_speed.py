@@ -128,7 +128,7 @@ def test_speed_does_not_inflate_a_shortfall():
         (make_cluster(5, 5, bytes_per_second=1_250_000), ("pipeline", {"a": 12})),
         (make_cluster(50, 51, rtt_seconds=0.02), ("pipeline", {"a": 12})),
         (make_cluster(1, 3, memory_mib=(LARGE, 12_000)), ("pipeline", {"a": 1, "b": 11})),
-        (make_cluster(None, 9), ("pipeline", {"b": 12})),
+        (make_cluster(None, 9), ("tensor", {"a": 12, "b": 12})),
         (make_cluster(None, None, rtt_seconds=0.1), ("pipeline", {"a": 6, "b": 6})),
         (make_cluster(None, None, rtt_seconds=0.3), ("pipeline", {"a": 12})),
         (make_cluster(1, 1, 1, 1, 9, 1, 1, 9), ("tensor", {"e": 12, "h": 12})),

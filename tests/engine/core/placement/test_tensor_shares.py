@@ -13,6 +13,7 @@ from exo_cli.engine.core.scheduler.rescheduler import plan_rescheduling
 from exo_cli.engine.core.topology import NodeSpeed
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.builders import make_node_facts, make_place_command, make_state
+from tests.support.households import make_mac
 
 GIB = 1 << 30
 DENSE, MOE = (load_catalog()[name].card for name in ("llama3.1-8b", "qwen3-235b-a22b-2507"))
@@ -64,7 +65,8 @@ def test_every_catalog_model_with_tensor_parallelism_runs_on_three_nodes():
     ("speeds", "shares"), [((30, 10), (3, 1)), ((11, 10), (1, 1)), ((30, None), (1, 1)), ((10, 10, 20), (1, 1, 2))]
 )
 def test_shares_follow_measured_speed(speeds, shares):
-    state = make_cluster(*(make_node(speed=speed, **MAC) for speed in speeds))
+    devices = make_mac("a", 64).devices
+    state = make_cluster(*(make_node(speed=speed, devices=devices, **MAC) for speed in speeds))
     assert plan(state, min_nodes=len(speeds)).shares == shares
 
 

@@ -30,9 +30,10 @@ def connect(i=(20, 5), j=(20, 5), **link):
     state = cluster.state
     for instance, (prefill, decode) in zip(state.instances.values(), (i, j), strict=True):
         model = create_speed_model(state, instance)
-        predicted = model.estimate(instance.shards, SIZE)
+        basis = model.find_basis(instance.shards)
+        predicted = model.with_basis(basis).estimate(instance.shards, SIZE)
         sample = SpeedSample(
-            basis=model.find_basis(instance.shards),
+            basis=basis,
             prefill=prefill / predicted.prefill_seconds,
             decode=decode / predicted.decode_seconds,
         )

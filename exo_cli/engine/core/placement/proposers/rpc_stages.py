@@ -16,6 +16,7 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from exo_cli.engine.core.lib.apportionment import to_ranges
+from exo_cli.engine.core.placement.common_scale import MIN_SPEED_RATIO
 from exo_cli.engine.core.placement.connectivity import NodeSet
 from exo_cli.engine.core.placement.ledger import NODE_LIMIT, RAM, Budget
 from exo_cli.engine.core.placement.offload import (
@@ -29,18 +30,23 @@ from exo_cli.engine.core.placement.offload import (
 from exo_cli.engine.core.placement.plan import PlacementProblem, Plan, PlannedShard
 from exo_cli.engine.core.placement.proposers.contract import Layout
 from exo_cli.engine.core.placement.proposers.cuts import align_to_cuts
-from exo_cli.engine.core.placement.speed import MIN_SPEED_RATIO
+from exo_cli.engine.core.placement.speed import MIN_ESTIMATED_RATIO, SpeedSource
 
 _MAX_RAM_READ_GROWTH = 1.25
 """A larger batch may raise the weights that a token reads from RAM by this factor, which bounds its cost to decode."""
 
 
 class _Segment(NamedTuple):
-    """A rank's room for `n_layers` more layers in one kind of memory, each adding `layer_seconds` to a token."""
+    """A rank's room for `n_layers` more layers in one kind of memory, each adding `layer_seconds` to a token.
+
+    Attributes:
+        cpu_source: What the time rests on, if the rank uses only its CPU.
+    """
 
     layer_seconds: float
     n_layers: int
     is_on_gpus: bool = False
+    cpu_source: SpeedSource | None = None
     rank: int = 0
 
 
@@ -217,6 +223,8 @@ class StagePlanner:
 
         The segment on GPUs comes before those in RAM. Return None if the rank cannot hold even one layer.
         """
+        speed = self._problem.speed
+        cpu_source = None if role.budget.devices else speed.cpu_rate(role.node_id).source
 
         def plan_layers(count: int) -> Offload:
             stage = Stage(self._select_layers(role, count), role.is_first, role.group_has_gpu)
@@ -224,7 +232,7 @@ class StagePlanner:
 
         def estimate_seconds(count: int) -> float:
             shard = _to_shard(role.node_id, self._select_layers(role, count), plan_layers(count))
-            return self._problem.speed.stage_seconds(shard, has_head=role.is_first)
+            return speed.stage_seconds(shard, has_head=role.is_first)
 
         limits = self._find_layer_limits(role, plan_layers)
         if limits.total == 0:
@@ -235,7 +243,8 @@ class StagePlanner:
         segments = list[_Segment]()
         for low, high in pairwise(breakpoints):
             layer_seconds = (estimate_seconds(high) - estimate_seconds(low)) / (high - low)
-            segments.append(_Segment(layer_seconds, n_layers=high - low, is_on_gpus=high <= limits.all_on_gpus))
+            is_on_gpus = high <= limits.all_on_gpus
+            segments.append(_Segment(layer_seconds, high - low, is_on_gpus, cpu_source))
         if limits.before_dropping_gpus != limits.total:
             # The remaining layers fit only if the rank stops using its GPUs, which slows down all of its layers. An
             # infinite time makes this segment the last resort.
@@ -297,12 +306,16 @@ def _count_gpu_layers(shard: PlannedShard) -> int:
 
 def _list_speed_tiers(segments: Sequence[_Segment]) -> Iterator[list[_Segment]]:
     """Yield the segments in tiers, fastest first. Within a tier, times differ only by the error of an estimate."""
-    error_factor = MIN_SPEED_RATIO  # Times count as different only beyond this ratio.
     remaining = sorted(segments, key=lambda segment: segment.layer_seconds)
     while remaining:
-        fastest_seconds = remaining[0].layer_seconds
-        # A time per layer is a difference of two estimates, so it can be negative. `max` then keeps the tier non-empty.
-        threshold_seconds = max(fastest_seconds, error_factor * fastest_seconds)
-        tier = [segment for segment in remaining if segment.layer_seconds <= threshold_seconds]
-        yield tier
-        remaining = remaining[len(tier) :]
+        fastest = remaining[0]
+        yield [segment for segment in remaining if _is_as_fast(segment, fastest)]
+        remaining = [segment for segment in remaining if not _is_as_fast(segment, fastest)]
+
+
+def _is_as_fast(segment: _Segment, fastest: _Segment) -> bool:
+    sources = {segment.cpu_source, fastest.cpu_source}
+    rests_on_bandwidth_test = "estimated" in sources and None not in sources
+    error_factor = MIN_ESTIMATED_RATIO if rests_on_bandwidth_test else MIN_SPEED_RATIO
+    # A time per layer is a difference of two estimates, so it can be negative. `max` then keeps the tier non-empty.
+    return segment.layer_seconds <= max(fastest.layer_seconds, error_factor * fastest.layer_seconds)
