@@ -1,6 +1,7 @@
 """What a second machine gains: a split's cold prefill, its decode, and two agents on two replicas.
 
 Two network namespaces have one core each and a link of 1 Gbit/s, so this needs Linux, root and llama.cpp with RPC.
+As in a household, the first machine has served the model alone before the second gets any of it.
 `BENCH_CASES` selects cases by patterns such as `prefill/mlx/* agents/*/135m`. `BENCH_TOKENS` sets the length of the
 cold prompt, and `BENCH_ROUNDS` the rounds. With `--baseline`, decode is compared with that executable's split.
 """
@@ -25,7 +26,7 @@ from bench.speed import GIGABIT, start_cluster
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.inference.llamacpp.client import ServerClient
 from exo_cli.engine.system.filesystem.files import create_once
-from tests.e2e.cluster import PROGRAM
+from tests.e2e.cluster import PROGRAM, wait_until
 from tests.e2e.namespaces import Machine
 from tests.engine.inference.llamacpp.random_gguf import write_recipe_model
 from tests.engine.inference.llamacpp_env import require_rpc_env
@@ -35,6 +36,7 @@ from tests.support.real_width_ggufs import SMALL_HYBRID
 ROUNDS = int(os.environ.get("BENCH_ROUNDS", "3"))
 PROMPT_TOKENS = int(os.environ.get("BENCH_TOKENS", "4096"))
 WARMUP_TOKENS, DECODE_TOKENS = 300, 96
+SOLO_REQUESTS, SOLO_PROMPT_TOKENS, SOLO_OUTPUT_TOKENS = 4, 150, 32
 AGENT_PROMPT_FACTORS, AGENT_OUTPUT_FACTOR = (4, 1, 1), 0.28
 """A cold start and two steps, which prefill seven tokens per token of output, like the planner's agent workload."""
 LETTERS = range(81, 107)
@@ -84,6 +86,19 @@ def decode(machine: Machine, instance: JsonObject, n_tokens: int) -> None:
     complete(machine, instance["instance_id"], n_tokens, [make_message(1)])
 
 
+def serve_alone(machine: Machine, model: Path, engine: str) -> None:
+    """Let one machine run the model until its speed has been observed, and unload it."""
+    instance = place(machine, model, engine, "--nodes", machine.name)
+    for _ in range(SOLO_REQUESTS):
+        complete(machine, instance["instance_id"], SOLO_OUTPUT_TOKENS, [make_message(SOLO_PROMPT_TOKENS)])
+
+    def is_observed() -> bool:
+        return place(machine, model, engine, "--nodes", machine.name, "--dry-run")["speed_source"] == "observed"
+
+    wait_until(is_observed, "an observed speed", 60)
+    machine.exo("delete", instance["instance_id"]).ok()
+
+
 def run_agents(machine: Machine, model: str, n_tokens: int) -> None:
     """Run two conversations at once. A step adds `n_tokens` of prompt."""
 
@@ -124,6 +139,10 @@ def compare(label: str, seconds: Mapping[str, list[float]], targets: Mapping[str
 def measure_prefill(root: Path, model: Path, engine: str) -> Iterator[Measurement]:
     with start_cluster(root, GIGABIT, require_rpc_env()) as machines, ExitStack() as stack:
         first = machines[0]
+        serve_alone(first, model, engine)
+        shards = place(first, model, engine, "--min-nodes", 2, "--dry-run")["shards"]
+        n_layers = [len(range(*shard["layers"])) for shard in shards]
+        yield Measurement("prefill, layers of the smaller / larger stage", min(n_layers) / max(n_layers), 0.75)
         split = place(first, model, engine, "--min-nodes", 2)
         single = place(first, model, engine)
         sides = {"two nodes": partial(prefill, first, split), "one node": partial(prefill, first, single)}
@@ -140,12 +159,14 @@ def measure_decode(root: Path, model: Path, engine: str, baseline: Path | None) 
         for name, program in {"two nodes": PROGRAM, "baseline": baseline}.items():
             if program:
                 first, _ = stack.enter_context(start_cluster(root, GIGABIT, require_rpc_env(), program))
+                serve_alone(first, model, engine)
                 sides[name] = partial(decode, first, place(first, model, engine, "--min-nodes", 2))
         yield from compare("decode", time_sides(sides, DECODE_TOKENS, DECODE_TOKENS, 3 * ROUNDS), {"baseline": 0.95})
 
 
 def measure_agents(root: Path, model: Path, engine: str) -> Iterator[Measurement]:
     with start_cluster(root, GIGABIT, require_rpc_env()) as (first, _):
+        serve_alone(first, model, engine)
         replica = place(first, model, engine)
         place(first, model, engine)
         targets = {"two nodes": replica["model"], "one node": replica["instance_id"]}
