@@ -126,7 +126,8 @@ class SimExecutor:
             del self.processes[process.runner_id]
         if status in {"Ready", "Running"} and self.world.fallbacks:
             fields["fallbacks"] = self.world.fallbacks
-        if status in {"Ready", "Running"} and self.world.head_fault == "loss" and process.instance.defaults_to_mtp:
+        slow_drafts = {"loss": {"mtp"}, "any loss": {"mtp", "lookup"}}.get(self.world.head_fault, ())
+        if status in {"Ready", "Running"} and process.instance.effective_draft in slow_drafts:
             fields["fallbacks"] = (*self.world.fallbacks, {"kind": "draft_speedup", "cause": "too slow"})
         runner_status = make_status(status, **fields)
         self.world.log_trace(self.node.name, f"runner {process.runner_id}@{process.attempt} {status}")

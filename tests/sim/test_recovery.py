@@ -58,8 +58,8 @@ def test_recorded_recoveries_rerun(tmp_path):
     assert [rerun_recording(str(file))["exit_code"] for file in tmp_path.iterdir()] == [0, 0]
 
 
-@pytest.mark.parametrize("fault", ["crash", "loss"])
-def test_default_head_is_dropped_once_and_stays_off_on_another_node(tmp_path, fault):
+@pytest.mark.parametrize("fault", ["crash", "loss", "any loss"])
+def test_default_drafts_are_dropped_once_and_stay_off_on_another_node(tmp_path, fault):
     cluster = make_cluster(24, 24)
     cluster.world.recording_dir, cluster.world.head_fault = tmp_path, fault
     for node in cluster.nodes:
@@ -70,15 +70,14 @@ def test_default_head_is_dropped_once_and_stays_off_on_another_node(tmp_path, fa
     cluster.place(card, engine="llamacpp", context_tokens=8192)
     cluster.run(20)
     [first] = cluster.settle()
-    assert sorted(count_loads(cluster)) == [0, 2]
+    assert sorted(count_loads(cluster)) == [0, 3 if fault == "any loss" else 2]
     survivor, victim = sorted(cluster.nodes, key=lambda node: node.name in first.node_ids)
     victim.kill()
     cluster.run(60)
     [moved] = survivor.replica.state.instances.values()
     assert is_serving(survivor.replica.state, moved)
-    assert (moved.effective_draft, moved.dropped_head.kind, survivor.executor.load_attempts) == (
-        "none",
-        "draft_head",
+    assert (moved.effective_draft, moved.dropped_drafts.kind, survivor.executor.load_attempts) == (
+        *(("none", "drafts") if fault == "any loss" else ("lookup", "draft_head")),
         1,
     )
     for recorder in cluster.world.recorders:

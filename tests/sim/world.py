@@ -79,7 +79,7 @@ class World:
         self.load_faults: dict[str, str] = {}
         """The cause with which every load fails on some nodes."""
         self.head_fault: str | None = None
-        """What a default MTP head does wrong: "crash" or "loss"."""
+        """What a default MTP head does wrong: "crash" or "loss". With "any loss", prompt lookup is slow too."""
         self.overflows_float16 = False
         """Whether every model fails unless its plan dictates a precision."""
         self.recording_dir: Path | None = None

@@ -142,6 +142,8 @@ def _make_facts(name, ram_gib, gpus, mlx_backends, overrides):
         "backends": (*mlx_backends, llamacpp_backend),
         "engines": (*MLX_ENGINES, "llamacpp", "scripted"),
     }
+    if "limits_logits" in NodeFacts.model_fields:  # `make plans` also runs this with earlier releases.
+        facts["limits_logits"] = True
     return NodeFacts.model_validate(facts | overrides)
 
 

@@ -99,8 +99,8 @@ def plan_real_model(state, name, **options):
     return plan_with_advice(state, resolve_real_model(state, name, **options), request_real_model(name, **options))
 
 
-def make_mtp_card():
-    """Return the catalog's estimate of Qwen3.8-27B as GGUF, with the MTP head that the real file has."""
-    card = load_catalog()["qwen3.8-27b"].gguf_card
+def make_mtp_card(name="qwen3.8-27b"):
+    """Return the catalog's estimate of a model as GGUF, with the MTP head that the real file has."""
+    card = load_catalog()[name].gguf_card
     head = DraftHead(kind="mtp", hidden_size=card.hidden_size, kv_size=2 * 4 * 256, is_whole_file=False)
     return card.model_copy(update={"gguf_layout": card.gguf_layout.model_copy(update={"draft_head": head})})

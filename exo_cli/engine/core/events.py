@@ -12,7 +12,7 @@ from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Instance, Placement, Tuning
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset, stored_as
 from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.models.weight_files import LayerRanges, is_covered_by
 from exo_cli.engine.core.runners import RunnerStatus
@@ -140,7 +140,7 @@ class RecoveryAction(StrEnum):
 class RecoveryDecided(FrozenModel):
     """The master decided about an instance that failed on `node_id`, and learned `limits`; see `scheduler.recovery`.
 
-    With `dropped_head`, the replacement lacks the default MTP head. `cause` is null if that head was only slow.
+    With `dropped_drafts`, the replacement lacks those default drafts. `cause` is null if they were only slow.
     """
 
     type: Literal["RecoveryDecided"] = "RecoveryDecided"
@@ -149,7 +149,7 @@ class RecoveryDecided(FrozenModel):
     cause: FailureCause | None = None
     action: RecoveryAction
     limits: tuple[MemoryLimit, ...] = omitted_if_unset(())
-    dropped_head: Fallback | None = omitted_if_unset(None)
+    dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = omitted_if_unset(None)
 
 
 class KeepAliveChanged(FrozenModel):

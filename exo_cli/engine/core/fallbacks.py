@@ -1,8 +1,9 @@
 """Fallbacks: the ways in which a runner serves with less speed or accuracy than its placement assumed.
 
 A serving runner's status lists its fallbacks, so they reach every node no later than its readiness. A mode that the
-user chose is not a fallback, and neither is one that concerns a single request. `DRAFT_HEAD` and `FLOAT16_CACHE`
-outlast their runner, so the placement holds them instead. Only the logs of earlier releases have `KV_RANGE`.
+user chose is not a fallback, and neither is one that concerns a single request. `DRAFT_HEAD`, `DRAFTS` and
+`FLOAT16_CACHE` outlast their runner, so the placement holds them instead. Only the logs of earlier releases have
+`KV_RANGE`.
 """
 
 from collections.abc import Mapping
@@ -36,6 +37,7 @@ class FallbackKind(StrEnum):
     PREFILL_CHUNKS = "prefill_chunks"
     DRAFT_SPEEDUP = "draft_speedup"
     DRAFT_HEAD = "draft_head"
+    DRAFTS = "drafts"
     FLOAT16_CACHE = "float16_cache"
 
 
@@ -45,6 +47,11 @@ class Fallback(FrozenModel):
     kind: FallbackKind
     cause: str = Field(max_length=MAX_CAUSE_CHARS)
     remedy: str = Field(default="", max_length=MAX_REMEDY_CHARS, exclude_if=lambda value: not value)
+
+    @property
+    def dropped_source(self) -> str:
+        """What a placement with these `dropped_drafts` does without."""
+        return "its MTP head" if self.kind is FallbackKind.DRAFT_HEAD else "prompt lookup"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +68,7 @@ class FallbackType:
 
 
 _OTHER_ENGINE = Hint.advice("a GGUF file of this model may run faster with --engine llamacpp")
-_TUNE_DRAFTS = Hint("exo bench --tune {model}", "tries it with and without the head, and keeps the faster")
+_TUNE_DRAFTS = Hint("exo bench --tune {model}", "tries it with and without drafts, and keeps the faster")
 
 FALLBACK_TYPES: Final[Mapping[FallbackKind, FallbackType]] = {
     FallbackKind.GPU: FallbackType(
@@ -120,12 +127,16 @@ FALLBACK_TYPES: Final[Mapping[FallbackKind, FallbackType]] = {
         "long prompts take longer",
     ),
     FallbackKind.DRAFT_SPEEDUP: FallbackType(
-        Diagnostic("is slowed by its MTP head", _TUNE_DRAFTS),
-        "it will be loaded again without the head when it is idle",
+        Diagnostic("is slowed by its drafts", _TUNE_DRAFTS),
+        "it will be loaded again without them when it is idle",
     ),
     FallbackKind.DRAFT_HEAD: FallbackType(
         Diagnostic("runs without its MTP head", _TUNE_DRAFTS),
         "new text is decoded one token at a time",
+    ),
+    FallbackKind.DRAFTS: FallbackType(
+        Diagnostic("runs without drafts", _TUNE_DRAFTS),
+        "even repeated text is decoded one token at a time",
     ),
     FallbackKind.FLOAT16_CACHE: FallbackType(
         Diagnostic("keeps its KV cache in float32", Hint.advice("another conversion of this model may not overflow")),

@@ -16,7 +16,7 @@ from exo_cli.engine.core.devices import MAX_DEVICES, DeviceReservation, OffloadP
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName, NodeId, RunnerId
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset, stored_as
 from exo_cli.engine.core.models.tensor_split import MAX_SHARE, WHOLE, TensorSlice
 from exo_cli.engine.core.options_model import OptionsModel
 from exo_cli.engine.core.placement_options import InstanceOptions, ProcessorKind, Transport, option_values, options_of
@@ -58,6 +58,7 @@ class TunableOptions(FrozenModel):
     threads: Annotated[int, Field(ge=1, le=1024)] | None = omitted_if_unset(None)
     batch_tokens: Annotated[int, Field(ge=32, le=8192)] | None = omitted_if_unset(None)
     expert_cache: bool | None = Field(default=None, exclude_if=is_none)
+    expert_cpu_percent: Annotated[int, Field(ge=1, le=100)] | None = omitted_if_unset(None)
     draft: Draft | None = omitted_if_unset(None)
 
     @classmethod
@@ -172,7 +173,7 @@ class Placement(FrozenModel):
         failed_plans: The instances that have been replaced for a failure since the placement last served.
         is_trial: Whether `exo bench --tune` is trying the instance's options. A failure then corrects no plan.
         is_saved: Whether an owner chose the options, so that the model returns with them after an unload.
-        dropped_head: Why recovery turned off the default MTP head, which no later instance of the placement gets.
+        dropped_drafts: Why recovery turned off the default MTP head, or all default drafts, for this placement.
         has_float32_cache: Whether its KV cache has overflowed float16, so that its CPUs compute as stored from then on.
         is_terminating: Whether a user has deleted it, and it only finishes its running requests.
     """
@@ -192,7 +193,7 @@ class Placement(FrozenModel):
     is_trial: bool = omitted_if_unset(False)
     is_saved: bool = omitted_if_unset(False)
     pin: bool = omitted_if_unset(False)
-    dropped_head: Fallback | None = omitted_if_unset(None)
+    dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = omitted_if_unset(None)
     is_terminating: bool = omitted_if_unset(False)
     has_float32_cache: bool = omitted_if_unset(False)
 
@@ -240,9 +241,9 @@ class Instance(ResolvedOptions, _InstanceFields):
         return offload is not None and offload.defaults_to_mtp
 
     @property
-    def dropped_head(self) -> Fallback | None:
-        """Why it lacks its default MTP head, unless `--draft` has overridden the default since."""
-        return self.placement.dropped_head if self.placement and self.draft is None else None
+    def dropped_drafts(self) -> Fallback | None:
+        """Why it lacks default drafts, unless `--draft` has overridden the default since."""
+        return self.placement.dropped_drafts if self.placement and self.draft is None else None
 
     @property
     def has_float32_cache(self) -> bool:
@@ -309,7 +310,7 @@ class Instance(ResolvedOptions, _InstanceFields):
     def effective_options(self) -> dict[str, object]:
         """The options in force, including the engine's defaults."""
         defaults = {"transport": self.effective_transport, "draft": self.effective_draft}
-        return {"expert_cache": False} | option_values(self, InstanceOptions) | defaults
+        return {"expert_cache": self.wants_expert_cache} | option_values(self, InstanceOptions) | defaults
 
     @property
     def placement_id(self) -> str:

@@ -110,6 +110,22 @@ class InstanceOptions(EngineOptions):
             default_help="only if tuning chose it",
         ),
     ]
+    expert_cpu_percent: Annotated[
+        int | None,
+        Option(
+            "--expert-cpu-share",
+            "Compute this share of the expert cache's misses on the CPU, instead of uploading them. Implies the cache.",
+            metavar="PERCENT",
+            default_help="none, unless tuning chose one",
+            minimum=1,
+            maximum=100,
+        ),
+    ]
+
+    @property
+    def wants_expert_cache(self) -> bool:
+        """Whether the options ask for an expert cache. `--no-expert-cache` overrides a tuned share."""
+        return bool(self.expert_cpu_percent) if self.expert_cache is None else self.expert_cache
 
 
 class PresetOptions(EngineOptions):

@@ -359,7 +359,7 @@ class ChatParams(ToolParams):
         report_prompt: Start the stream with a `PromptChunk`.
         stream_calls: Precede a long tool call with its header and a prefix of its arguments, as they are generated.
         benchmark: Set by `exo bench`. Ignore end-of-sequence tokens, do not speculate or cache, and time the ranks.
-            `speculative` allows drafts.
+            `speculative` allows drafts, and `cached` also the prefix cache.
         only_offered_tools: Return a call to any other tool as text, because the client may run one that it excluded.
         checkpoint: Set by the node that accepted the request, for built-in engines only.
         client_id: Set by that node too. Slots, queue places and time are divided among clients.
@@ -390,7 +390,7 @@ class ChatParams(ToolParams):
     only_offered_tools: Literal[True] | None = Field(default=None, exclude_if=is_none)
     count_only: Literal[True] | None = Field(default=None, exclude_if=is_none)
     tokenizer_query: TokenizerQuery | None = Field(default=None, exclude_if=is_none)
-    benchmark: Literal[True, "speculative"] | None = Field(default=None, exclude_if=is_none)
+    benchmark: Literal[True, "speculative", "cached"] | None = Field(default=None, exclude_if=is_none)
     checkpoint: PartialResponse | None = Field(default=None, exclude_if=is_none)
     client_id: ClientId = omitted_if_unset(())
     cache_salt: str = omitted_if_unset("")

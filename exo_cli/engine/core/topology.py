@@ -117,6 +117,7 @@ class NodeFacts(FrozenModel):
         build: A hash of the source that it runs, which can change while `version` does not.
         is_client: Whether it only sends requests. It then has no backends and does not vote.
         llama_rpc: Whether it can hold a part of a model on the llamacpp engine.
+        limits_logits: Whether its llama.cpp allocates logits for sampled positions, and not for a whole batch.
         threads: The CPU threads of a runner that is alone. Null before protocol 6.
     """
 
@@ -158,6 +159,7 @@ class NodeFacts(FrozenModel):
     build: str | None = Field(default=None, max_length=64, exclude_if=is_none)
     is_client: bool = omitted_if_unset(False)
     llama_rpc: LlamaRpcFacts | None = omitted_if_unset(None)
+    limits_logits: bool = omitted_if_unset(False)
     threads: int | None = Field(default=None, ge=1, exclude_if=is_none)
 
     @property

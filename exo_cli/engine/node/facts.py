@@ -28,7 +28,7 @@ from exo_cli.engine.system.machine.macos_memory import keeps_weights_wired
 from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerProcess
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.software.build import running_package
-from exo_cli.engine.system.software.llama_rpc import probe_rpc
+from exo_cli.engine.system.software.llama_rpc import limits_logits, probe_rpc
 
 FACTS_REFRESH_SECONDS = 10.0
 INTERFACE_POLL_SECONDS = 1.0
@@ -47,7 +47,8 @@ class FactsProbe:
             _LOG.warning("this llama.cpp build is not used: %s", inventory.build.fault)
         os.environ.update(inventory.environment)
         self._monitor = MemoryMonitor(inventory)
-        self._llama_server = inventory.build.program if inventory.build and not inventory.build.fault else None
+        self._llama_build = inventory.build if inventory.build and not inventory.build.fault else None
+        self._llama_server = self._llama_build.program if self._llama_build else None
         self._name = name
         self._options = options
         self._paths = paths
@@ -84,6 +85,7 @@ class FactsProbe:
             updates["free_disk_bytes"] = await trio.to_thread.run_sync(free_download_bytes, locations)
         probe_llama_rpc = partial(probe_rpc, self._llama_server, trusts_local_users=self._options.trust_local_users)
         updates["llama_rpc"] = await trio.to_thread.run_sync(probe_llama_rpc)
+        updates["limits_logits"] = await trio.to_thread.run_sync(limits_logits, self._llama_build)
         updates["is_restarting"] = self.is_restarting
         updates |= {"is_stopping": self._stopping.is_set(), "build": running_package().build}
         return self.speed_probe.add_speeds(facts.model_copy(update=updates))

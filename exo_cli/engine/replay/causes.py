@@ -168,8 +168,8 @@ def _explain_placed(fold: LogFold, instance: Instance, verdicts: Sequence[Reason
     problem = next(_iter_problems(fold, instance, verdicts), None)
     if problem is not None:
         return "not ready", problem
-    if instance.dropped_head:
-        return "ready", f"it serves without its MTP head, because {instance.dropped_head.cause}"
+    if dropped := instance.dropped_drafts:
+        return "ready", f"it serves without {dropped.dropped_source}, because {dropped.cause}"
     return "ready", "every runner is serving"
 
 

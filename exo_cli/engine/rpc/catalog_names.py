@@ -66,7 +66,7 @@ async def find_entry(node: ModelHost, name: str) -> CatalogEntry | None:
 
 def list_entry_formats(entry: CatalogEntry, stored_ids: Collection[str] = ()) -> list[ModelFormat]:
     """Return the catalog's estimates of an entry's formats, which need no request to the hub."""
-    cards = filter(None, (entry.card, entry.gguf_card))
+    cards = filter(None, (entry.card, entry.prefer_stored(stored_ids).gguf_card))
     return [ModelFormat(card, is_stored=card.model_id in stored_ids) for card in cards]
 
 
@@ -83,6 +83,7 @@ def choose_entry_format(
     A format that is already placed wins. Otherwise both formats are planned, the better plan wins, and the loser may
     become the fallback. Users expect the MLX conversion, so only the choice of the GGUF file comes with a reason.
     """
+    entry = entry.prefer_stored(stored_ids)
     mlx_id = entry.repository
     request = build_entry_request(entry, command, stored_ids)
     if placed := find_placed_variant(state, list_variants(state, request)):
@@ -125,7 +126,9 @@ async def add_related_formats(node: ModelHost, name: str, request: PlacementRequ
         return request
     stored_ids = await list_available(node, entry)
     requested_format = replace(requested_format, is_stored=model_id in stored_ids)
-    other_formats = [each for each in list_entry_formats(entry, stored_ids) if each.card.model_id != model_id]
+    entry_formats = list_entry_formats(entry, stored_ids)
+    is_mlx = model_id == entry.repository
+    other_formats = [each for each in entry_formats if (each.card.model_id == entry.repository) != is_mlx]
     smaller_formats = [each for smaller in _list_smaller_entries(entry) for each in list_entry_formats(smaller)]
     user_allows_either_format = await find_entry(node, name) is not None
     if user_allows_either_format:

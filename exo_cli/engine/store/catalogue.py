@@ -6,14 +6,15 @@ vision tower, or layers at higher precision. A downloaded model gets its card fr
 model as a GGUF file with as many bits. `released` is the month in which the original weights were published, and
 `purposes` has some of chat, code, agent (trained for long tool use), vision and embedding. `lazy_bytes` is the part of
 the tensor bytes in a lookup table that llama.cpp leaves on disk. If exo can load no MLX conversion, `repository` is the
-GGUF file, and the sizes are those that a conversion would have.
+GGUF file, and the sizes are those that a conversion would have. If a publisher offers files with and without the MTP
+head, `gguf` has the head, and `headless_gguf` is the other.
 """
 
 import json
 import re
 import sys
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from importlib.resources import files
 from pathlib import Path
@@ -42,11 +43,18 @@ class CatalogEntry:
     purposes: tuple[str, ...] = ()
     extra_bytes: int = 0
     lazy_bytes: int = 0
+    headless_gguf: str | None = None
 
     @property
     def model_ids(self) -> tuple[str, ...]:
         """The models that the short name can mean."""
-        return (self.repository, self.gguf) if self.gguf else (self.repository,)
+        return tuple(filter(None, (self.repository, self.gguf, self.headless_gguf)))
+
+    def prefer_stored(self, stored_ids: Collection[str]) -> "CatalogEntry":
+        """Return the entry with its headless file as `gguf` if only that is stored, which saves a second download."""
+        if self.headless_gguf in stored_ids and self.gguf not in stored_ids:
+            return replace(self, gguf=self.headless_gguf, headless_gguf=None)
+        return self
 
     @cached_property
     def card(self) -> "ModelCard":

@@ -95,6 +95,15 @@ def test_placed_format_keeps_the_name():
     assert [serves_model(on_llamacpp, name) for name in (ENTRY.name, ENTRY.repository)] == [True, False]
 
 
+def test_file_with_the_head_is_chosen_unless_only_the_one_without_is_stored():
+    entry = load_catalog()["qwen3.6-35b-a3b"]
+    command = PlaceInstance(model_card=entry.card, engine="auto")
+    with_head, headless = (f"unsloth/Qwen3.6-35B-A3B{suffix}-GGUF:UD-Q4_K_M" for suffix in ("-MTP", ""))
+    for stored, expected in (((), with_head), ((headless,), headless), ((headless, with_head), with_head)):
+        assert choose_entry_format(state_of("amd"), entry, command, stored).model_id == expected
+        assert shorten_model_name(expected) == entry.name
+
+
 def test_each_gguf_file_is_a_normalized_name_of_one_entry():
     for entry in (entry for entry in load_catalog().values() if entry.gguf):
         assert (normalize_hub_name(entry.gguf), validate_model_name(entry.gguf)) == (entry.gguf, None)

@@ -25,7 +25,7 @@ CASES = [
     (MODEL, {"engine": "mlx"}, {"min_nodes": 2, "strategy": "auto", "transport": "tcp", "draft": "qwen3-0.6b"}),
     (MODEL, {"nodes": ["b", "a"], "layers": [10, 26], "engine": "mlx"}, {"adapter": "org/lora"}),
     (MODEL, {"engine": "llamacpp"}, {"batch_tokens": 64, "processor": "cpu", "nodes": ["b"]}),
-    ("qwen3-30b-a3b", {"engine": "llamacpp"}, {"mmap_experts": True, "expert_cache": False}),
+    ("qwen3-30b-a3b", {"engine": "llamacpp"}, {"mmap_experts": True, "expert_cache": False, "expert_cpu_percent": 50}),
 ]
 
 

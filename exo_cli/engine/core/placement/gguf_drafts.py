@@ -4,10 +4,12 @@ tests/engine/inference/llamacpp/test_draft_heads.py compares the sizes with what
 """
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.core.instance import Draft
-from exo_cli.engine.core.models.layout import DraftHead, GgufLayer
+from exo_cli.engine.core.models.layout import DraftHead, GgufLayer, GgufLayout
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.placement.runtime_memory import FLOAT32_BYTES
+from exo_cli.engine.core.protocol.commands import PlaceInstance
 
 LOOKUP_DRAFT_TOKENS = 12
 """Also the length of the match that starts a draft, which llama.cpp does not allow to be the longer one.
@@ -20,21 +22,14 @@ _HEAD_INPUT_COPIES = 3
 """The hidden states that a head reads are in the model's output, in the drafter and in the head's batch."""
 
 
-def is_lookup_cheap(card: ModelCard, *, has_experts_in_ram: bool) -> bool:
-    """Return whether prompt lookup is safe as a default, because a rejected draft costs this model little.
-
-    llama.cpp keeps drafting however many drafts are rejected, and cannot turn drafting off for one request.
-    """
-    layout = card.gguf_layout
-    if layout is None or layout.pooling:  # A model with pooling embeds or reranks, and generates no tokens.
+def defaults_to_lookup(command: PlaceInstance, layout: GgufLayout, *, is_split: bool) -> bool:
+    """Return whether prompt lookup drafts without `--draft`. A runner measures it, and recovery ends a loss."""
+    if command.draft is not None or layout.pooling:  # A model with pooling embeds or reranks, and generates no tokens.
         return False
-    if card.projector_bytes:  # With an image projector, recent llama.cpp mistakes lookup for a missing draft model.
+    if command.dropped_drafts and command.dropped_drafts.kind is FallbackKind.DRAFTS:
         return False
-    if has_experts_in_ram:  # Verifying a draft would read experts from RAM for each of its tokens.
-        return False
-    # A recurrent state is costly: it must be copied before each draft, and restored and recomputed after a rejection.
-    is_recurrent = any(spec.state_size for spec in layout.specs)
-    return not is_recurrent
+    # Before each draft, llama.cpp copies the recurrent states to rank 0: tens of megabytes from every other rank.
+    return not (is_split and any(spec.state_size for spec in layout.specs))
 
 
 def find_draft_head(target: ModelCard, draft: Draft | None) -> DraftHead | None:

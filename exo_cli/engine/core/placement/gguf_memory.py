@@ -32,6 +32,7 @@ class GgufMemory:
     """The memory of a model whose card has a `gguf_layout`, at one configuration of the server.
 
     `n_snapshots` is how many earlier recurrent states each slot keeps, in order to reject the drafts of a head.
+    `max_logit_rows` is the most positions of a batch that get logits, if the build has such a limit.
     """
 
     card: ModelCard
@@ -40,6 +41,7 @@ class GgufMemory:
     batch_tokens: int
     kv_bits: int | None = None
     n_snapshots: int = 0
+    max_logit_rows: int | None = None
 
     @classmethod
     def for_plan(cls, instance: Instance, card: ModelCard, plan: OffloadPlan) -> "GgufMemory":
@@ -93,8 +95,9 @@ class GgufMemory:
         if self.layout.pooling and not self.layout.has_cache:  # An encoder attends only within its batch.
             return self.batch_tokens * (FLOAT32_BYTES * values_per_token + _ENCODER_MASK_BYTES * self.batch_tokens)
         if has_head:
-            head_values = self.card.vocab_size + 2 * self.card.hidden_size  # The logits, and two hidden states.
-            values_per_token = max(values_per_token, head_values)
+            n_rows = min(self.batch_tokens, self.max_logit_rows or self.batch_tokens)
+            logit_values = -(-self.card.vocab_size * n_rows // self.batch_tokens)  # Per batch token, rounded up.
+            values_per_token = max(values_per_token, logit_values + 2 * self.card.hidden_size)  # Two hidden states.
         mask_bytes = _MASK_BYTES
         if self.layout.has_head_masks:  # Two copies of each head's bias, and of the distances in both kinds of cache.
             mask_bytes += 2 * FLOAT32_BYTES * (self.card.n_heads + 2)

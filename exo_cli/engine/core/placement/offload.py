@@ -18,11 +18,12 @@ from exo_cli.engine.core.models.families import find_family
 from exo_cli.engine.core.models.layout import GgufLayout
 from exo_cli.engine.core.placement.engines import engine_profile
 from exo_cli.engine.core.placement.gguf_drafts import (
+    LOOKUP_DRAFT_TOKENS,
     count_draft_tokens,
     count_head_bytes,
     count_verification_bytes,
+    defaults_to_lookup,
     find_draft_head,
-    is_lookup_cheap,
 )
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory, count_rpc_graph_bytes
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -50,11 +51,15 @@ _N_CHECKPOINTS = 3
 
 
 class MachineBudget(NamedTuple):
-    """The bytes that a new shard may use on a node: in RAM, on each GPU that llama.cpp can use, and in total."""
+    """The bytes that a new shard may use on a node: in RAM, on each GPU that llama.cpp can use, and in total.
+
+    `limits_logits` is the node's fact of that name.
+    """
 
     ram_bytes: int
     devices: Sequence[tuple[Device, int]] = ()
     total_bytes: int | None = None
+    limits_logits: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,6 +243,7 @@ class _Planner:
 
     def _size_model(self, card: ModelCard, *, on_gpu: bool) -> GgufMemory:
         """Return a calculator of llama.cpp's buffer sizes for the model or its draft model, with these settings."""
+        limits_logits = self._budget.limits_logits and card.supports("completion")
         return GgufMemory(
             card,
             batch_tokens=self._choose_batch_tokens(card.gguf_layout, on_gpu=on_gpu),
@@ -246,6 +252,7 @@ class _Planner:
             kv_bits=self._command.kv_bits if card is self._card else None,  # A draft model's cache is not quantized.
             # Any token from a draft head may be rejected, so a recurrent state is saved for each token of a draft.
             n_snapshots=count_draft_tokens(self._draft_head) if self._draft_head else 0,
+            max_logit_rows=self._settings.n_slots * (1 + LOOKUP_DRAFT_TOKENS) if limits_logits else None,
         )
 
     def _choose_batch_tokens(self, layout: GgufLayout | None, *, on_gpu: bool) -> int:
@@ -309,7 +316,7 @@ class _Planner:
 
     def _use_expert_cache(self, assignment: _Assignment) -> _Assignment:
         """If an expert cache is requested and possible, move all experts to RAM and cache them in the freed VRAM."""
-        if not self._command.expert_cache or self._is_split:  # A split across machines has no expert cache.
+        if not self._command.wants_expert_cache or self._is_split:  # A split across machines has no expert cache.
             return assignment
         if not can_cache_experts(self._layout, len(assignment.devices), assignment.first_expert_layer):
             return assignment
@@ -412,17 +419,6 @@ class _Planner:
             return 0
         return count_head_bytes(self._size_model(self._card, on_gpu=on_gpu), self._draft_head)
 
-    def _defaults_to_lookup(self, assignment: _Assignment) -> bool:
-        """Return whether the instance speculates with prompt lookup by default. Only rank 0 decides."""
-        if self._command.draft is not None or not self._is_rank0:
-            return False
-        # Experts in RAM make speculation costly, because verifying a draft reads experts for each of its tokens.
-        if self._is_split:  # Rank 0 does not know where the other ranks keep their experts, so assume the worst.
-            has_experts_in_ram = self._layout.has_experts
-        else:
-            has_experts_in_ram = self._expert_bytes_before[assignment.first_expert_layer] > 0
-        return is_lookup_cheap(self._card, has_experts_in_ram=has_experts_in_ram)
-
     def _count_speculation_ram(self, plan: OffloadPlan, *, on_gpu: bool) -> int:
         """Return the RAM for the buffers of speculative decoding. The layers of a draft model are counted elsewhere."""
         is_requested = self._command.draft not in (None, "none")  # None is unset, and "none" turns speculation off.
@@ -483,6 +479,7 @@ class _Planner:
         # These layers are on GPUs, but any experts that they have stay in RAM.
         gpu_layers_without_experts = range(assignment.first_layer, assignment.first_expert_layer)
         cpu_expert_layers = tuple(filter(self._has_experts, gpu_layers_without_experts))
+        has_lookup = self._is_rank0 and defaults_to_lookup(self._command, self._layout, is_split=self._is_split)
         return OffloadPlan(
             cache_tokens=memory.cache_tokens,
             n_slots=memory.n_slots,
@@ -492,7 +489,7 @@ class _Planner:
             cpu_expert_layers=cpu_expert_layers,
             expert_cache_bytes=assignment.expert_cache_bytes,
             has_gpu_head=self._can_offload_output_head,  # Means that the last GPU, if there is any, holds the head.
-            defaults_to_lookup=self._defaults_to_lookup(assignment),  # Speculation with prompt lookup.
+            defaults_to_lookup=has_lookup,
             defaults_to_mtp=settings.defaults_to_mtp,
         )
 

@@ -274,7 +274,7 @@ class SpeedModel:
             has_experts=self._has_experts,
             is_small=self._total_active_bytes < _SMALL_MODEL_BYTES,
             batch_tokens=self._command.batch_tokens,
-            has_expert_cache=bool(self._command.expert_cache),
+            has_expert_cache=self._command.wants_expert_cache,
             drafts_new_text=self._command.draft not in (None, "none", "lookup"),
         )
 

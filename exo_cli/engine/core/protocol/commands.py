@@ -15,7 +15,7 @@ from exo_cli.engine.core.events import By, DownloadProgress, NodeCordoned, NodeU
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Draft, Instance, RequestedStrategy, ResolvedOptions, TunableOptions, Tuning
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset, stored_as
 from exo_cli.engine.core.placement_options import PlacementOptions
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import GenerationTask
@@ -34,7 +34,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
         reschedule: Null means true.
         is_default_context: Whether the receiving node chose `context_tokens`, and not the user.
         is_saved: See `Placement`.
-        dropped_head: See `Placement`.
+        dropped_drafts: See `Placement`.
         has_float32_cache: See `Placement`.
         takes_turns: See `scheduler.turns`.
         amends: Unused, but recordings of format 8 have it.
@@ -53,7 +53,7 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     is_saved: bool = omitted_if_unset(False)
     takes_turns: bool = omitted_if_unset(False)
     amends: Identifier | None = omitted_if_unset(None)
-    dropped_head: Fallback | None = omitted_if_unset(None)
+    dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = omitted_if_unset(None)
     has_float32_cache: bool = omitted_if_unset(False)
 
 

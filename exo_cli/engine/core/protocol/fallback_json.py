@@ -18,8 +18,8 @@ def fallback_items(state: State, instance: Instance, shard: Shard) -> list[rpc.F
     items = list[rpc.Fallback]()
     model = instance.served_card.model_id
     fallbacks = get_fallbacks(runner.status)
-    if instance.dropped_head and shard.rank == 0:
-        fallbacks += (instance.dropped_head,)
+    if instance.dropped_drafts and shard.rank == 0:
+        fallbacks += (instance.dropped_drafts,)
     if instance.has_float32_cache and shard.rank == 0:
         fallbacks += (Fallback(kind=FallbackKind.FLOAT16_CACHE, cause=KV_OVERFLOW),)
     for fallback in fallbacks:

@@ -210,8 +210,8 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         item["terminating"] = True
     if instance.failed_plans:
         item["replaced_because"] = _describe_failed_plan(state, instance.failed_plans[-1])
-    elif instance.dropped_head and instance.replaces:
-        item["replaced_because"] = "its MTP head was turned off"
+    elif instance.dropped_drafts and instance.replaces:
+        item["replaced_because"] = f"{instance.dropped_drafts.dropped_source} was turned off"
     if not pending:
         _add_layout_fields(item, instance)
     fallbacks = [fallback for shard in instance.shards for fallback in fallback_items(state, instance, shard)]

@@ -294,8 +294,8 @@ def _describe_edge(edge: Edge) -> str:
 
 
 def _describe_recovery(event: RecoveryDecided) -> str:
-    if event.dropped_head:
-        return f"instance {event.instance_id} is planned again without its MTP head: {event.dropped_head.cause}"
+    if dropped := event.dropped_drafts:
+        return f"instance {event.instance_id} is planned again without {dropped.dropped_source}: {dropped.cause}"
     outcome = {"restart": "restarts", "replace": "is planned again", "stop": "stops"}[event.action]
     decision = f"instance {event.instance_id} {outcome} after {event.cause} on {event.node_id}"
     return "; ".join([decision, *(limit.describe(limit.node_id) for limit in event.limits)])

@@ -117,7 +117,7 @@ def build_placement(state: State, command: PlaceInstance, instance: Instance) ->
         default_context_tokens=instance.context_tokens if is_default_context else None,
         is_saved=command.is_saved,
         pin=bool(command.pin),
-        dropped_head=command.dropped_head,
+        dropped_drafts=command.dropped_drafts,
         has_float32_cache=command.has_float32_cache,
     )
     return copy_with(placement, read_constraints(state, command))
@@ -203,7 +203,7 @@ def replacement_command(instance: Instance) -> PlaceInstance:
             "min_nodes": auto_placement.min_nodes if auto_placement else len(instance.shards),
             "context_tokens": instance.context_tokens,
             "keep_alive_seconds": instance.keep_alive_seconds,
-            "dropped_head": instance.dropped_head,
+            "dropped_drafts": instance.dropped_drafts,
             "has_float32_cache": instance.has_float32_cache,
             "new": True,
         }

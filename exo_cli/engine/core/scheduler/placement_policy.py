@@ -116,8 +116,8 @@ def resolve_command(
         _check_kv_bits(command)
     if command.mmap_experts:
         _check_expert_option(command, "--mmap-experts", without={"mmap_experts": False})
-    if command.expert_cache:
-        _check_expert_option(command, "--expert-cache", without={"expert_cache": None})
+    if command.wants_expert_cache:
+        _check_expert_option(command, "--expert-cache", without={"expert_cache": None, "expert_cpu_percent": None})
     _check_llamacpp_options(command)
     return resolve_transport(command)
 

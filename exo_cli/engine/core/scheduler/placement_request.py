@@ -213,7 +213,7 @@ def _rank_error(state: State, outcome: Outcome) -> tuple[bool, bool, bool]:
 
 def _find_implied_engine(command: PlaceInstance) -> str | None:
     """Return the engine that a command's engine-specific options require, or None if it has no such option."""
-    if command.mmap_experts or command.expert_cache or command.batch_tokens or command.processor:
+    if command.mmap_experts or command.wants_expert_cache or command.batch_tokens or command.processor:
         return "llamacpp"
     if command.draft == "mtp":
         return "llamacpp" if command.model_card.source == "gguf" else "mlx"

@@ -59,12 +59,12 @@ class Recovery(NamedTuple):
 
 
 def needs_recovery(state: State, instance: Instance) -> bool:
-    """Return whether an instance is blocked by a known cause, is slowed by its head, or exceeds a GPU reservation."""
+    """Return whether an instance is blocked by a known cause, is slowed by drafts, or exceeds a GPU reservation."""
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.blocks_restart:
         is_from_old_log = instance.placement is None  # Such an instance lacks the options to be planned again.
         return failures.cause is not None and not is_from_old_log
-    if _find_head_loss(state, instance):
+    if _find_draft_loss(state, instance):
         return True
     return any(excess_bytes > 0 for shard in instance.shards for excess_bytes in count_excess_bytes(state, shard))
 
@@ -90,16 +90,16 @@ def decide_recovery(state: State, instance: Instance, replan: Replanner, *, is_r
         return None
     failures = state.failures.get(instance.instance_id)
     if failures is None or not failures.blocks_restart:
-        if loss := _find_head_loss(state, instance):
-            return _drop_head(state, instance, replan, loss.cause)
+        if loss := _find_draft_loss(state, instance):
+            return _drop_drafts(state, instance, replan, loss.cause)
         return _replace_if_gpu_overflows(state, instance, replan)
     runner = state.runners.get(failures.runner_id)
     shard = instance.shard_for_runner(failures.runner_id)
     if runner is None or shard is None or not isinstance(runner.status, RunnerFailed):
         return None  # The state no longer has the failed runner.
-    if failures.cause in _HEAD_CAUSES:
+    if failures.cause in _HEAD_CAUSES and instance.defaults_to_mtp:
         reason = f"it failed with the head: {failures.last_error}"
-        if recovery := _drop_head(state, instance, replan, reason, failures.cause):
+        if recovery := _drop_drafts(state, instance, replan, reason, failures.cause):
             return recovery
     if failures.cause is FailureCause.KV_OVERFLOW and (recovery := _widen_cache(state, instance, shard, replan)):
         return recovery
@@ -109,38 +109,39 @@ def decide_recovery(state: State, instance: Instance, replan: Replanner, *, is_r
     return handler.reconsider(is_retry_due=is_retry_due)  # The instance is stopped.
 
 
-def _find_head_loss(state: State, instance: Instance) -> Fallback | None:
-    """Return a runner's report that its head slows it down, once a reload would interrupt no request."""
+def _find_draft_loss(state: State, instance: Instance) -> Fallback | None:
+    """Return a runner's report that its drafts slow it down, once a reload would interrupt no request."""
     runner = state.runners.get(instance.shards[0].runner_id)
     if runner is None or not isinstance(runner.status, RunnerReady):
         return None
     return next((each for each in runner.status.fallbacks if each.kind is FallbackKind.DRAFT_SPEEDUP), None)
 
 
-def _drop_head(
+def _drop_drafts(
     state: State, instance: Instance, replan: Replanner, reason: str, cause: FailureCause | None = None
 ) -> Recovery | None:
-    """Plan an instance again on its node without its default MTP head. Return None if it has none, or nothing fits.
+    """Plan an instance again on its nodes without its default MTP head or, if it has none, its default prompt lookup.
 
-    This applies even with `--force`, because the head was not the user's choice.
+    Return None if nothing fits. This applies even with `--force`, because the drafts were not the user's choice.
     """
     placement = instance.placement
-    if not instance.defaults_to_mtp or placement is None or placement.is_trial:
+    has_default_drafts = instance.draft is None and instance.effective_draft != "none"
+    if not has_default_drafts or placement is None or placement.is_trial:
         return None
     if find_replacement(state, instance.instance_id) is not None:
         return None
-    [node_id] = instance.node_ids
-    fallback = Fallback(kind=FallbackKind.DRAFT_HEAD, cause=reason[:MAX_CAUSE_CHARS])
-    headless = copy_with(instance, {"placement": copy_with(placement, {"dropped_head": fallback})})
-    plan = replan(without_instances(state, [instance]), headless, state.nodes.keys() - {node_id})
+    kind = FallbackKind.DRAFT_HEAD if instance.defaults_to_mtp else FallbackKind.DRAFTS
+    fallback = Fallback(kind=kind, cause=reason[:MAX_CAUSE_CHARS])
+    reduced = copy_with(instance, {"placement": copy_with(placement, {"dropped_drafts": fallback})})
+    plan = replan(without_instances(state, [instance]), reduced, state.nodes.keys() - instance.node_ids)
     if plan is None:
         return None
     event = RecoveryDecided(
         instance_id=instance.instance_id,
-        node_id=node_id,
+        node_id=instance.node_ids[0],
         cause=cause,
         action=RecoveryAction.REPLACE,
-        dropped_head=fallback,
+        dropped_drafts=fallback,
     )
     return Recovery(event, plan)
 

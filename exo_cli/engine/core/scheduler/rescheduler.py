@@ -97,8 +97,8 @@ def _recovery_events(state: State, instance: Instance, recovery: Recovery, comma
     if plan is None:
         return (event,)
     placement = _get_placement(instance)
-    if event.dropped_head:  # The head takes the blame, so later plans need not avoid the node.
-        placement = copy_with(placement, {"dropped_head": event.dropped_head})
+    if event.dropped_drafts:  # The drafts take the blame, so later plans need not avoid the node.
+        placement = copy_with(placement, {"dropped_drafts": event.dropped_drafts})
     elif event.cause is FailureCause.KV_OVERFLOW:
         placement = copy_with(placement, {"has_float32_cache": True})
     elif event.cause:

@@ -17,16 +17,18 @@ from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.offload import can_cache_experts
 from exo_cli.engine.core.placement.speed import COPIED_FRACTION
-from exo_cli.engine.core.placement.workloads import RequestSize, RequestTime, choose_workload
+from exo_cli.engine.core.placement.workloads import AGENT, RequestSize, RequestTime, choose_workload
 from exo_cli.engine.core.protocol.commands import PlaceInstance, ReconfigureInstance, SaveTuning
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance
 from exo_cli.engine.core.scheduler.rescheduler import replace_in_place
 from exo_cli.engine.core.state import State
 
-TUNED_KEYS = ("processor", "threads", "batch_tokens", "expert_cache", "draft")
+TUNED_KEYS = ("processor", "threads", "batch_tokens", "expert_cache", "expert_cpu_percent", "draft")
 """In the order in which they are tried. Each can change which values of the later ones matter."""
 MIN_TUNING_RUNS, _MIN_TUNING_GAIN = 3, 1.1
 _GPU_BATCH_TOKENS = (512, 1024, 2048, 4096)
+_EXPERT_CPU_PERCENTS = (50, 95)
+_MAX_DEPTH_SECONDS = 30.0
 
 
 class RunRates(NamedTuple):
@@ -35,6 +37,8 @@ class RunRates(NamedTuple):
     prefill: Sequence[float]
     decode: Sequence[float]
     edit: Sequence[float]
+    depth_tokens: int = 0
+    """The length of the context in which the last two were measured."""
 
     @property
     def medians(self) -> tuple[float, float, float]:
@@ -60,17 +64,23 @@ class Profile:
         return max(self.seconds) < min(other.seconds) and self.has_better_median(other)
 
 
+def choose_depth(instance: Instance, prefill_rate: float) -> int:
+    """Return the context at which to time decoding: an agent's, unless that does not fit or is slow to prefill."""
+    return min(AGENT.request.cached_tokens, instance.context_tokens // 2, int(prefill_rate * _MAX_DEPTH_SECONDS))
+
+
 def estimate_profile(state: State, instance: Instance, rates: RunRates, prompt_tokens: int) -> Profile:
     """Scale the estimate for an instance's workload by each run, whose prefill test had `prompt_tokens`."""
     workload = choose_workload(instance.context_tokens, is_default_context=instance.has_default_context)
     model = create_speed_model(state, instance)
     mean = model.estimate_mean(instance.shards, workload)
+    one_token = RequestSize(new_tokens=0, output_tokens=1, cached_tokens=rates.depth_tokens)
     predicted = RequestTime(
         model.estimate(instance.shards, RequestSize(new_tokens=prompt_tokens, output_tokens=0)).prefill_seconds,
-        model.estimate(instance.shards, RequestSize(new_tokens=0, output_tokens=1)).decode_seconds,
+        model.estimate(instance.shards, one_token).decode_seconds,
     )
     seconds = list[float]()
-    for prefill_rate, decode_rate, edit_rate in zip(*rates, strict=True):
+    for prefill_rate, decode_rate, edit_rate in zip(rates.prefill, rates.decode, rates.edit, strict=True):
         # Part of a typical output is copied from the prompt, as in an edit of a text.
         token_seconds = (1 - COPIED_FRACTION) / decode_rate + COPIED_FRACTION / edit_rate
         seconds.append(mean.scale(RequestTime(prompt_tokens / prefill_rate, token_seconds), predicted).seconds)
@@ -84,6 +94,7 @@ def list_trial_values(state: State, instance: Instance, key: str) -> list[object
         "threads": _list_threads,
         "batch_tokens": _list_batches,
         "expert_cache": _list_expert_cache_values,
+        "expert_cpu_percent": _list_expert_cpu_percents,
         "draft": _list_drafts,
     }
     return list(listers_by_key[key](state, instance))
@@ -137,21 +148,32 @@ def _list_batches(_state: State, instance: Instance) -> Iterator[object]:
         yield from (size for size in _GPU_BATCH_TOKENS if min_size <= size <= max_size and size != current_size)
 
 
-def _list_expert_cache_values(_state: State, instance: Instance) -> Iterator[bool | None]:
-    """Yield the opposite of an instance's `expert_cache` setting, if that is worth a trial."""
+def _can_have_expert_cache(instance: Instance) -> bool:
     shard, *other_shards = instance.shards
     layout = instance.model_card.gguf_layout
     if other_shards or layout is None or shard.offload is None:  # Only llama.cpp on a single node has an expert cache.
-        return
-    if shard.offload.expert_cache_bytes:
-        yield None  # The instance has a cache, so try the default, which is no cache.
-        return
-    if instance.expert_cache:  # The option is already on and produced no cache, so trying it again would be futile.
-        return
+        return False
+    if instance.wants_expert_cache:
+        return shard.offload.expert_cache_bytes > 0
     # The CPU has the experts of the first layers, and the GPU has the rest. A cache is possible only if both have some.
     first_gpu_expert_layer = max(shard.offload.cpu_expert_layers, default=-1) + 1
-    if can_cache_experts(layout, len(shard.devices), first_gpu_expert_layer):
+    return can_cache_experts(layout, len(shard.devices), first_gpu_expert_layer)
+
+
+def _list_expert_cache_values(_state: State, instance: Instance) -> Iterator[bool | None]:
+    """Yield the setting that turns an instance's expert cache on or off, if it can have one."""
+    if not _can_have_expert_cache(instance):
+        return
+    if not instance.wants_expert_cache:
         yield True
+    else:
+        yield False if instance.expert_cpu_percent else None
+
+
+def _list_expert_cpu_percents(_state: State, instance: Instance) -> Iterator[int | None]:
+    """Yield the CPU's other shares of the cache's misses. With one, a cache may win that has lost without."""
+    if _can_have_expert_cache(instance) and instance.expert_cache is not False:
+        yield from (each for each in (None, *_EXPERT_CPU_PERCENTS) if each != instance.expert_cpu_percent)
 
 
 def _list_drafts(_state: State, instance: Instance) -> Iterator[object]:

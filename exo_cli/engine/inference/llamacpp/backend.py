@@ -10,8 +10,8 @@ from typing import Any
 from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError, NonFiniteLogitsError
 from exo_cli.engine.inference.cache_salt import salted_digest
 from exo_cli.engine.inference.llamacpp.client import ServerClient
+from exo_cli.engine.inference.llamacpp.draft_meter import DraftMeter
 from exo_cli.engine.inference.llamacpp.guidance import Vocabulary
-from exo_cli.engine.inference.llamacpp.head_meter import HeadMeter
 from exo_cli.engine.inference.llamacpp.images import IMAGE_MARKER, defuse_text, format_marker
 from exo_cli.engine.inference.llamacpp.server_log import find_gpu_shortage, report_load_fallbacks
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings
@@ -64,7 +64,7 @@ class Backend(ABC):
         self.vocabulary = Vocabulary(self.client, metadata)
         self._image_tokens: dict[int, int] = {}
         self._token_cache = TokenCache(self.client.tokenize, metadata.control_tokens)
-        self._head_meter = HeadMeter()
+        self._draft_meter = DraftMeter(settings.plan)
 
     @property
     def pid(self) -> int | None:
@@ -148,7 +148,8 @@ class Backend(ABC):
         An error from the server is passed to `on_chunk` as the last chunk, unless the GPU ran out of memory.
         In that case this raises GroupLostError, which fails the whole runner and not just this request.
         """
-        head_timings = list[Mapping[str, float]]()
+        has_default_drafts = self.settings.plan.defaults_to_mtp or self.settings.plan.defaults_to_lookup
+        step_timings = list[Mapping[str, float]]()
 
         def on_event(event: dict[str, Any]) -> bool:
             if "error" in event:
@@ -157,13 +158,13 @@ class Backend(ABC):
                     raise GroupLostError(f"llama.cpp: {cause}")
                 on_chunk(event)
                 return True
-            if self.settings.plan.defaults_to_mtp and "timings" in event and "prompt_progress" not in event:
-                head_timings.append(event["timings"])
+            if has_default_drafts and "timings" in event and "prompt_progress" not in event:
+                step_timings.append(event["timings"])
             return on_chunk(_to_chunk(event)) or bool(event["stop"])
 
         # Unlike the OpenAI-style route, `/completion` always reports token IDs and accepts them for a vision model.
         self.client.stream("/completion", self._to_request(payload) | {"response_fields": _FINAL_FIELDS}, on_event)
-        self._head_meter.record(head_timings)
+        self._draft_meter.record(step_timings)
 
     def sample_token(self, payload: Payload) -> Chunk:
         """Return one token without streaming, which would withhold part of a character."""

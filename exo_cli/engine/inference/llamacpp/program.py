@@ -19,6 +19,7 @@ from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_envir
 from exo_cli.engine.inference.llamacpp.server_log import count_buffer_bytes
 from exo_cli.engine.inference.llamacpp.settings import (
     EXPERT_CACHE_OPTION,
+    EXPERT_SHARE_OPTION,
     LOOKUP_OPTION,
     RECENT_BUILD_OPTION,
     ServerSettings,
@@ -189,8 +190,9 @@ def check_arguments(program: Path, arguments: list[str], known: frozenset[str]) 
     elif not is_recent and all(name.startswith("--spec-") or name in draft_types for name in missing):
         reason = f"is too old for --draft (it has no {missing[0]})"
         remedy = "update llama.cpp, or place the model without --draft"
-    elif missing == [EXPERT_CACHE_OPTION]:
-        reason, remedy = "cannot follow --expert-cache", "run exo engine install"
+    elif {EXPERT_CACHE_OPTION, EXPERT_SHARE_OPTION}.issuperset(missing):
+        flag = "--expert-cache" if EXPERT_CACHE_OPTION in missing else "--expert-cpu-share"
+        reason, remedy = f"cannot follow {flag}", "run exo engine install"
     else:
         reason = f"has no {missing[0]}, and may be too new for this version of exo"
         remedy = f"run exo engine install for {PINNED_RELEASE}, the tested build"

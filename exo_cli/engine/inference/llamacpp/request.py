@@ -302,7 +302,7 @@ class Request:
         if params.raw and last_batch_start > 0:
             # A raw prompt has no turns. Its end is the most likely part to change, so save the cache one batch earlier.
             save_positions.insert(0, last_batch_start)
-        uses_cache = not params.benchmark
+        uses_cache = params.benchmark in {None, "cached"}
         key = salt_tokens(tokens, self.cache_salt)
         return SlotClaim(key, self.reserved_tokens, save_positions, ends_with_user_message, uses_cache)
 
@@ -345,7 +345,7 @@ class Request:
         if self._images:
             payload["images"] = self._images
         if self._params.benchmark:
-            payload |= {"ignore_eos": True, "cache_prompt": False}
+            payload |= {"ignore_eos": True, "cache_prompt": self._params.benchmark == "cached"}
         if self._params.top_logprobs is not None:
             payload["n_probs"] = max(1, self._params.top_logprobs)
         # The server cannot start a grammar midway, so it gets no grammar if the prompt ends with the segment's tokens.

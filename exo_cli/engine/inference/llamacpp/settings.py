@@ -24,6 +24,7 @@ _GPU_LOGICAL_BATCH_TOKENS = 2048
 _CHECKPOINTS, _MIN_CHECKPOINTS_CONTEXT_TOKENS = 3, 16384
 """Without a plan: checkpoints of sliding-window and recurrent layers per slot, and the context that can hold them."""
 EXPERT_CACHE_OPTION = "--moe-cache-mib"
+EXPERT_SHARE_OPTION = "--moe-cache-cpu-share"
 RECENT_BUILD_OPTION = EXPERT_CACHE_OPTION
 """No option announces complete and compact slot files. The builds that are known to have them also have this one."""
 _CACHE_TYPES = {None: "f16", 8: "q8_0", 4: "q4_0"}
@@ -66,6 +67,7 @@ class ServerSettings:
     has_checkpoints: bool = False
     has_lazy_table: bool = False
     is_looped: bool = False
+    expert_cpu_percent: int | None = None
 
     @property
     def file_names(self) -> str:
@@ -81,7 +83,7 @@ class ServerSettings:
 
     @property
     def speculation_types(self) -> list[str]:
-        """llama.cpp's names for all sources of drafts. A default head comes with lookup only where that is cheap."""
+        """llama.cpp's names for all sources of drafts. The plans of 0.7.0 may have a head without lookup."""
         has_lookup = self.plan.defaults_to_lookup or not self.plan.defaults_to_mtp
         lookup = ["ngram-simple"] if has_lookup else []
         return [*lookup, self.draft_type] if self.draft_type else lookup
@@ -244,6 +246,7 @@ def plan_settings(
         has_checkpoints=layout is not None and not layout.is_trimmable,
         has_lazy_table=layout is not None and layout.lazy_bytes > 0,
         is_looped=layout is not None and layout.is_looped,
+        expert_cpu_percent=instance.expert_cpu_percent if plan.expert_cache_bytes else None,
     )
 
 
@@ -310,6 +313,7 @@ def server_arguments(settings: ServerSettings, options: Collection[str] = ()) ->
         "--ctx-checkpoints": plan.n_checkpoints if server_caches_prompts else settings.n_server_checkpoints,
         "--override-tensor": settings.tensor_override,
         EXPERT_CACHE_OPTION: (plan.expert_cache_bytes // _MIB) or None,
+        EXPERT_SHARE_OPTION: settings.expert_cpu_percent / 100 if settings.expert_cpu_percent else None,
         "--mmproj": settings.projector_path,
         "--pooling": settings.pooling,
         "--log-verbosity": _select_log_level(settings, options),

@@ -104,6 +104,8 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
         params.tensor_buft_overrides = settings.tensor_override
     if plan.expert_cache_bytes:
         params.moe_cache_size = plan.expert_cache_bytes
+    if settings.expert_cpu_percent:
+        raise EngineError("the xllamacpp wheel cannot follow --expert-cpu-share: run exo engine install", "no_backend")
     if settings.projector_path:
         params.mmproj.path = str(settings.projector_path)
         params.mmproj_use_gpu = not settings.is_cpu_only

@@ -4,6 +4,8 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from statistics import median
+from typing import Literal
 
 import trio
 
@@ -18,7 +20,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.benchmark import Phase, RequestTiming, Run, Workload, summarize_runs
 from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.core.scheduler.tuning import RunRates, drafts_new_text
+from exo_cli.engine.core.scheduler.tuning import RunRates, choose_depth, drafts_new_text
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.rpc.context import RpcContext
@@ -30,6 +32,7 @@ from exo_cli.engine.rpc.node_json import no_master_error
 DEFAULT_PROMPT_TOKENS, DEFAULT_OUTPUT_TOKENS = 512, 64
 _SHORT_PROMPT_WORDS, _LONGER_PROMPT_WORDS = 1, 9
 _WARMUP_TOKENS = 8
+_DEPTH_MARGIN_TOKENS = 16
 # Common words of equal length, so that a tokenizer gives each the same number of tokens.
 _WORDS = (
     "time", "year", "work", "life", "hand", "part", "case", "week", "home", "room", "area", "book", "word", "side",
@@ -59,11 +62,19 @@ class _Test:
     max_tokens: int
     streams: int = 1
     allows_drafts: bool = False
+    is_cached: bool = False
+
+    @property
+    def mode(self) -> Literal[True, "speculative", "cached"]:
+        """The value of `ChatParams.benchmark`."""
+        if self.is_cached:
+            return "cached"
+        return "speculative" if self.allows_drafts else True
 
 
-def _create_random_prompt(n_words: int) -> str:
-    """Return a new prompt, which misses the prefix cache of any engine."""
-    return "".join(f" {word}" for word in random.choices(_WORDS, k=n_words))
+def _create_random_prompt(n_words: int, seed: int | None = None) -> str:
+    """Return a prompt. Without a seed it is new, and misses the prefix cache of any engine."""
+    return "".join(f" {word}" for word in random.Random(seed).choices(_WORDS, k=n_words))
 
 
 def _list_usage_warnings(test: _Test, runs: list[Run]) -> list[str]:
@@ -172,26 +183,33 @@ class BenchmarkSession:
         prompt_tokens = self._workload.prompt_tokens or min(DEFAULT_PROMPT_TOKENS, context_tokens // 2)
         self._check_length("--prompt-tokens", prompt_tokens, limit=context_tokens - 1)  # Prefill generates one token.
         await self._emit({"type": "progress", "text": "calibrating the prompt length"})
-        # Only the runner has the tokenizer, so send it two prompts with known word counts.
+        # The decode tests generate their output after a short prompt.
+        short_prompt_tokens = await self._count_tokens(_create_short_prompt())
+        self._check_length("--output-tokens", self._output_tokens, limit=context_tokens - short_prompt_tokens)
+        return _Test("prefill", partial(_create_random_prompt, await self._count_words(prompt_tokens)), max_tokens=1)
+
+    async def _count_words(self, n_tokens: int) -> int:
+        """Return how many random words make a prompt of `n_tokens`. Only the runner has the tokenizer, so ask it."""
         short_prompt_tokens = await self._count_tokens(_create_random_prompt(_SHORT_PROMPT_WORDS))
         longer_prompt_tokens = await self._count_tokens(_create_random_prompt(_LONGER_PROMPT_WORDS))
-        # The decode tests generate their output after a short prompt.
-        self._check_length("--output-tokens", self._output_tokens, limit=context_tokens - short_prompt_tokens)
-        n_words = _estimate_word_count(prompt_tokens, short_prompt_tokens, longer_prompt_tokens)
-        return _Test("prefill", partial(_create_random_prompt, n_words), max_tokens=1)
+        return _estimate_word_count(n_tokens, short_prompt_tokens, longer_prompt_tokens)
 
-    async def measure_rates(self) -> RunRates:
-        """Measure how fast one stream prefills a prompt, writes new text ("prose"), and edits a given text."""
-        prefill = await self._calibrate_prefill_test()
+    async def measure_rates(self, depth_tokens: int | None) -> RunRates:
+        """Measure how fast one stream prefills a prompt, writes new text ("prose"), and edits a given text.
+
+        The last two follow `depth_tokens` of other text, which is prefilled once. With None, the prefill rate decides.
+        """
+        prefill_rates = self._require_rates(await self._run_test(await self._calibrate_prefill_test()))
+        if depth_tokens is None:
+            depth_tokens = choose_depth(self._instance, median(prefill_rates))
         max_tokens = min(self._output_tokens, _MAX_TEXT_TOKENS)
-        if drafts_new_text(self._instance):  # A draft model or head needs realistic text to predict.
-            prose = _Test("prose", lambda: _PROSE_PROMPT, max_tokens, allows_drafts=True)
-        else:  # This instance has at most prompt lookup, which cannot draft new text, so any prompt will do.
-            prose = _Test("prose", _create_short_prompt, max_tokens)
-        edit = _Test("edit", lambda: _EDIT_PROMPT, max_tokens, allows_drafts=True)
-        results = [await self._run_test(test) for test in (prefill, prose, edit)]
-        prefill_rates, prose_rates, edit_rates = map(self._require_rates, results)
-        return RunRates(prefill_rates, prose_rates, edit_rates)
+        spare_tokens = self._instance.context_tokens - max_tokens - await self._count_tokens(_EDIT_PROMPT)
+        n_words = await self._count_words(min(depth_tokens, spare_tokens - _DEPTH_MARGIN_TOKENS))
+        history = _create_random_prompt(n_words, seed=0)
+        prose = _Test("prose", lambda: f"{history}\n\n{_PROSE_PROMPT}", max_tokens, allows_drafts=True, is_cached=True)
+        edit = replace(prose, phase="edit", create_prompt=lambda: f"{history}\n\n{_EDIT_PROMPT}")
+        prose_rates, edit_rates = [self._require_rates(await self._run_test(test)) for test in (prose, edit)]
+        return RunRates(prefill_rates, prose_rates, edit_rates, depth_tokens)
 
     def _require_rates(self, result: rpc.Benchmark) -> list[float]:
         """Return the tokens per second of each run of a test. Raise BadStateError if a run could not be timed."""
@@ -295,12 +313,12 @@ class BenchmarkSession:
 
         Prompt lookup drafts tokens from repeated text, and some engines cannot disable it for a single request.
         """
+        # `exo bench --tune` compares instances with and without lookup. For fairness, its prose samples alike on both.
+        if test.is_cached and test.phase == "prose":
+            return not drafts_new_text(self._instance)  # A draft model or head needs realistic text to predict.
         if test.allows_drafts or self._can_disable_drafts:
             return False
-        uses_prompt_lookup = self._instance.effective_draft == "lookup"
-        # `exo bench --tune` compares instances with and without lookup. For fairness, its test samples alike on both.
-        is_tuning_test = test.phase == "prose"
-        return uses_prompt_lookup or is_tuning_test
+        return self._instance.effective_draft == "lookup"
 
     async def _time_request(self, test: _Test, start: float) -> RequestTiming:
         """Send one request. Return its usage, and the seconds from `start` to its first output and to its end."""
@@ -318,7 +336,7 @@ class BenchmarkSession:
             messages=(ChatMessage(role="user", content=test.create_prompt()),),
             sampling=sampling,
             raw=True,
-            benchmark="speculative" if test.allows_drafts else True,  # True means a benchmark without drafts.
+            benchmark=test.mode,
         )
         result = await self._generation.generate_on(self._instance, request, "exo bench", record_event)
         end = trio.current_time()

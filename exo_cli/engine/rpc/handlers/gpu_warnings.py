@@ -22,9 +22,8 @@ def list_gpu_warnings(state: State, instance: Instance) -> Iterator[rpc.GpuWarni
     for shard in instance.shards:
         yield from _list_shard_warnings(state, instance, shard, engine)
     offload_plan = instance.shards[0].offload
-    is_expert_cache_requested = instance.expert_cache
     is_expert_cache_planned = offload_plan and offload_plan.expert_cache_bytes
-    if is_expert_cache_requested and not is_expert_cache_planned:
+    if instance.wants_expert_cache and not is_expert_cache_planned:
         message = "--expert-cache has no effect: it needs one node whose only card holds some experts, but not all"
         yield {"message": message, "hints": [Hint("exo runners -o wide", "shows where the experts are")]}
 

@@ -289,7 +289,10 @@ class PlacementResolver:
             resolved.notes["format_note"] = f"using the saved placement: {command_line}"
         remembered: dict[str, object] = {"is_saved": is_saved}
         if self.saved:
-            remembered |= {"dropped_head": self.saved.dropped_head, "has_float32_cache": self.saved.has_float32_cache}
+            remembered |= {
+                "dropped_drafts": self.saved.dropped_drafts,
+                "has_float32_cache": self.saved.has_float32_cache,
+            }
         return resolved._replace(command=tuned_command.model_copy(update=remembered), preset=preset)
 
     async def _restore(self, saved: Instance, params: rpc.PlaceParams) -> tuple[str, rpc.PlaceParams, bool]:
@@ -542,7 +545,7 @@ class PlacementResolver:
             has_llamacpp = any(runs_on("llamacpp", node.facts) for node in self._node.state.nodes.values())
             target_may_run_on_llamacpp = target.source == "gguf" and engine != "mlx" and has_llamacpp
             if target_may_run_on_llamacpp:
-                name = entry.gguf
+                name = entry.headless_gguf or entry.gguf
         return await self._resolve_card(name, engine)
 
     async def _list_members_and_lost_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:

@@ -107,6 +107,7 @@ class _TuningSession:
         self._workload = copy_with(workload, {"prompt_tokens": self._prompt_tokens})
         self._rows = list[rpc.TuningTrial]()
         self._baseline: Profile | None = None
+        self._depth_tokens: int | None = None  # The first trial sets it for all.
 
     def _choose_prompt_tokens(self) -> int:
         """Return a prompt length that fills the largest prefill batch to be tried, up to half the context."""
@@ -196,7 +197,8 @@ class _TuningSession:
         # If the model fails with the changed options, `is_trial` keeps the scheduler from placing it differently.
         instance = await self._load(options, is_trial=has_changed_options)
         session = BenchmarkSession(self._node, self._generation, instance, self._workload, emit_progress)
-        rates = await session.measure_rates()
+        rates = await session.measure_rates(self._depth_tokens)
+        self._depth_tokens = rates.depth_tokens
         if session.was_shared:  # Another request ran during the benchmark.
             raise _busy_error()
         profile = estimate_profile(self._original_state, self._original, rates, self._prompt_tokens)

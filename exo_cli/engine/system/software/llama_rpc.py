@@ -1,4 +1,4 @@
-"""Detect whether a node's llama.cpp build can serve a part of a model that is split over llama.cpp's RPC."""
+"""Read the version of a node's llama.cpp build, and detect whether it can serve a part of a split over RPC."""
 
 import re
 from functools import lru_cache
@@ -6,8 +6,16 @@ from pathlib import Path
 
 from exo_cli.engine.core.topology import UNKNOWN_BUILD, LlamaRpcFacts
 from exo_cli.engine.system.private_ports import has_private_ports
-from exo_cli.engine.system.software.llama_server import build_command, file_stamp, find_rpc_server, run_listing
+from exo_cli.engine.system.software.llama_server import (
+    LlamaBuild,
+    build_command,
+    file_stamp,
+    find_rpc_server,
+    run_listing,
+)
 
+_FIRST_BUILD_WITH_LIMITED_LOGITS = 11549
+"""The oldest that was checked: the wheel's."""
 _VERSION = re.compile(r"version: (?:\S+ \(build )?(?P<number>\d{1,9})(?:, commit | \()(?P<commit>\w{1,7})", re.ASCII)
 
 
@@ -24,6 +32,15 @@ def probe_rpc(llama_server: Path | None, *, trusts_local_users: bool) -> LlamaRp
         commit=commit,
         is_exposed=not (trusts_local_users or has_private_ports()),
     )
+
+
+def limits_logits(build: LlamaBuild | None) -> bool:
+    """Return whether a build is known to allocate logits only for the positions that it samples."""
+    if build is None or build.program is None:
+        return build is not None  # The wheel does.
+    name, _commit = read_build(build.program, file_stamp(build.program))
+    number = re.fullmatch(r"b(\d{1,5})", name)  # A commit has more characters.
+    return number is not None and int(number[1]) >= _FIRST_BUILD_WITH_LIMITED_LOGITS
 
 
 @lru_cache(maxsize=2)

@@ -3,7 +3,9 @@
 import pytest
 
 from exo_cli.engine.core.errors import InfeasibleError, Rejection
+from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.placement import choose_plan, explain_plan, plan_placement
+from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
 from exo_cli.engine.core.placement.offload import DEVICE_MARGIN_BYTES
 from exo_cli.engine.core.protocol.commands import PlaceInstance
@@ -97,20 +99,25 @@ def test_batch_grows_if_many_experts_are_in_ram_beside_a_card(machine, name, bat
 
 
 @pytest.mark.parametrize(
-    ("machine", "name", "draft"),
-    [
-        ("cpu", "qwen3-8b", "lookup"),
-        ("8+32", "gemma4-31b", "lookup"),
-        ("24+32", "qwen3-30b-a3b", "lookup"),
-        ("12+64", "qwen3-30b-a3b", "none"),
-        ("cpu", "qwen3-30b-a3b", "none"),
-        ("24+32", "qwen3.6-27b", "none"),
-    ],
+    ("machine", "name"), [("cpu", "qwen3-8b"), ("12+64", "qwen3-30b-a3b"), ("24+32", "qwen3.6-27b")]
 )
-def test_lookup_is_the_default_without_recurrent_layers_or_experts_in_ram(machine, name, draft):
-    instance = place(machine, name, context_tokens=8192)
-    assert instance.effective_draft == draft
+def test_lookup_is_the_default(machine, name):
+    assert place(machine, name, context_tokens=8192).effective_draft == "lookup"
     assert place(machine, name, context_tokens=8192, draft="none").effective_draft == "none"
+
+
+def test_build_that_limits_logits_leaves_their_room_to_experts():
+    """llama.cpp b11549 reports a compute buffer of 368 MiB for this model, batch and context."""
+    card = with_gguf_layout(*read_real_width_model("qwen3.6-35b-a3b"))
+    whole_batch, limited = (GgufMemory(card, 16384, 1, 2048, max_logit_rows=rows) for rows in (None, 13))
+    assert 368 * MIB < limited.compute_bytes(has_head=True) < 600 * MIB
+    assert whole_batch.compute_bytes(has_head=True) > 4 * 2048 * card.vocab_size
+    n_in_ram = []
+    for limits_logits in (False, True):
+        machine = make_machine("a", 64, make_card_device(12), limits_logits=limits_logits)
+        [shard] = place(machine, "qwen3.6-35b-a3b", context_tokens=16384).shards
+        n_in_ram.append(len(shard.offload.cpu_expert_layers))
+    assert n_in_ram[1] <= n_in_ram[0] - 3
 
 
 def test_sliding_window_layers_are_charged_only_their_window():

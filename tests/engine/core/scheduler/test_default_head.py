@@ -1,4 +1,4 @@
-"""Where a GGUF file's MTP head drafts by default, and how recovery drops it."""
+"""Where a GGUF file's MTP head drafts by default, and how recovery drops default drafts."""
 
 import pytest
 
@@ -14,9 +14,9 @@ from tests.support.tiers import sample_first
 LOSS = ({"kind": "draft_speedup", "cause": "too slow"},)
 
 
-def place(machine, **options):
+def place(machine, model="qwen3.8-27b", **options):
     home = Household(machine)
-    command = make_place_command(make_mtp_card(), engine="llamacpp", **{"context_tokens": 32768} | options)
+    command = make_place_command(make_mtp_card(model), engine="llamacpp", **{"context_tokens": 32768} | options)
     home.submit(select_context(home.state, command))
     return home
 
@@ -31,14 +31,14 @@ def list_fallbacks(home):
     [
         (make_card_pc(24), {}, "mtp"),
         (make_card_pc(24), {"draft": "lookup"}, "lookup"),
-        (make_card_pc(24), {"context_tokens": 81920}, "none"),
-        (make_card_pc(12), {}, "none"),
-        (make_card_pc(16, 16), {}, "none"),
-        (make_card_pc(), {}, "none"),
-        (make_mac("mac", 64), {}, "none"),
+        (make_card_pc(24), {"context_tokens": 81920}, "lookup"),
+        (make_card_pc(12), {}, "lookup"),
+        (make_card_pc(16, 16), {}, "lookup"),
+        (make_card_pc(), {}, "lookup"),
+        (make_mac("mac", 64), {}, "lookup"),
     ],
 )
-def test_head_needs_room_beside_the_whole_model_on_one_gpu_other_than_metal(machine, options, draft):
+def test_head_needs_room_beside_all_layers_on_one_gpu_other_than_metal(machine, options, draft):
     instance = place(machine, **options).instance
     assert instance.effective_draft == draft
     assert not find_overcommitments(make_household(machine), instance)
@@ -64,12 +64,12 @@ def test_default_head_reserves_as_much_as_a_requested_one():
 def test_first_crash_drops_the_head_for_good(options, fields):
     home = place(make_card_pc(24), **options)
     assert home.fail("engine_error", error_message="abort", **fields) == "replace"
-    assert (home.instance.effective_draft, home.instance.failed_plans) == ("none", ())
+    assert (home.instance.effective_draft, home.instance.failed_plans) == ("lookup", ())
     assert home.fail("engine_error") == "restart"
     command = restore_command(home.instance)
     home.delete()
     home.submit(command)
-    assert home.instance.effective_draft == "none"
+    assert home.instance.effective_draft == "lookup"
     assert list_fallbacks(home) == [("draft_head", "it failed with the head: abort")]
 
 
@@ -78,10 +78,34 @@ def test_head_stays_if_requested_or_blameless(draft, cause):
     assert place(make_card_pc(24), draft=draft).fail(cause) == "restart"
 
 
-def test_slow_head_is_dropped_between_requests():
+def test_slow_head_and_then_slow_lookup_are_each_dropped_once_between_requests():
     home = place(make_card_pc(24))
-    for status, draft in (("Running", "mtp"), ("Ready", "none")):
-        home.report(status, [0], fallbacks=LOSS)
-        home.tick()
-        assert home.instance.effective_draft == draft
-    assert list_fallbacks(home) == [("draft_head", "too slow")]
+    for before, after, kind in (("mtp", "lookup", "draft_head"), ("lookup", "none", "drafts")):
+        for status, draft in (("Running", before), ("Ready", after)):
+            home.report(status, [0], fallbacks=LOSS)
+            home.tick()
+            assert home.instance.effective_draft == draft
+        assert list_fallbacks(home) == [(kind, "too slow")]
+    instance_id = home.instance.instance_id
+    home.report("Ready", [0], fallbacks=LOSS)
+    home.tick()
+    assert home.instance.instance_id == instance_id
+
+
+def test_requested_lookup_stays_although_it_is_slow():
+    home = place(make_card_pc(12), draft="lookup")
+    home.report("Ready", [0], fallbacks=LOSS)
+    home.tick()
+    assert home.instance.effective_draft == "lookup"
+
+
+@pytest.mark.parametrize("context_tokens", [None, 65536])
+def test_head_beside_experts_in_ram_displaces_few_of_them_and_costs_no_context(context_tokens):
+    default, plain = (
+        place(make_card_pc(12), "qwen3.6-35b-a3b", context_tokens=context_tokens, draft=draft).instance
+        for draft in (None, "none")
+    )
+    plan, plain_plan = default.shards[0].offload, plain.shards[0].offload
+    assert (plan.defaults_to_mtp, plan.defaults_to_lookup) == (True, True)
+    assert 0 < len(plan.cpu_expert_layers) <= 1.15 * len(plain_plan.cpu_expert_layers)
+    assert (default.context_tokens, plan.batch_tokens) == (plain.context_tokens, plain_plan.batch_tokens)

@@ -4,9 +4,12 @@ import json
 
 import pytest
 
-from exo_cli.engine.runner.protocol import Warmup
-from tests.engine.inference.llamacpp.random_gguf import write_model
-from tests.engine.inference.llamacpp.test_backends import PLAN, generate, send_load, start
+from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.runner.protocol import Assign, Generate, Load, Warmup
+from tests.engine.inference.llamacpp.random_gguf import write_hybrid_model, write_model, write_projector
+from tests.engine.inference.llamacpp.test_backends import PLAN, generate, make_image, send_load, start
+from tests.engine.inference.llamacpp.test_draft_heads import place
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS, require_llama_server_env, wrap_program
 from tests.engine.inference.smollm import LAYERS, gguf_file
 from tests.engine.runner.child_harness import RunnerProcess
@@ -44,6 +47,33 @@ def test_a_repeated_phrase_starts_no_draft():
         done, text, _ = generate(runner, prompt, sampling={"max_tokens": 12})
     assert "quick brown fox jumps over" in text
     assert done.usage.draft_tokens == 0
+
+
+@pytest.mark.parametrize("backend", BACKEND_ENVS)
+def test_lookup_keeps_the_text_of_a_recurrent_model_after_an_image_and_in_concurrent_streams(tmp_path, backend):
+    files = {"model": write_hybrid_model(tmp_path / "model.gguf", has_good_head=True)}
+    projector = write_projector(tmp_path / "projector.gguf")
+    texts, usages = {}, []
+    for draft in ("none", None):
+        instance = place(files, draft, context_tokens=1024)
+        with RunnerProcess(env=BACKEND_ENVS[backend]()) as runner:
+            runner.send(Assign(instance=instance, runner_id=instance.shards[0].runner_id, threads=1))
+            runner.send(Load(model_path=str(files["model"]), projector_path=str(projector)))
+            runner.send(Warmup())
+            runner.wait_for_status("RunnerReady")
+            long_cycles = {"max_tokens": 400, "repetition_penalty": 2, "repetition_context": 16}
+            done, text, _ = generate(runner, images=(make_image("red"),), sampling=long_cycles)
+            usages.append(done.usage)
+            texts[draft] = [text]
+            for name in "abcd":
+                messages, sampling = (ChatMessage(role="user", content=name),), Sampling(temperature=0, max_tokens=200)
+                runner.send(Generate(task_id=name, params=ChatParams(messages=messages, sampling=sampling)))
+            for name in "abcd":
+                usages.append(runner.wait_for_done(name, 300).usage)
+                texts[draft].append(runner.generated_text(name))
+    assert usages[-5].accepted_draft_tokens, "the answer about the image had no drafts"
+    assert texts[None] == texts["none"]
+    assert 0 < sum(usage.accepted_draft_tokens for usage in usages) < sum(usage.draft_tokens for usage in usages)
 
 
 def test_old_program_serves_without_lookup_and_says_so(tmp_path):

@@ -1,6 +1,7 @@
 """`exo bench --tune` on the real planner and decider, with invented timings."""
 
 import json
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +11,8 @@ from exo_cli.engine.core.errors import BadStateError, InfeasibleError, UsageErro
 from exo_cli.engine.core.instance import TunableOptions
 from exo_cli.engine.core.protocol.commands import DeleteInstance
 from exo_cli.engine.core.scheduler.drainer import plan_replacement
-from exo_cli.engine.core.scheduler.tuning import RunRates, estimate_profile, list_trial_values
+from exo_cli.engine.core.scheduler.tuning import RunRates, choose_depth, estimate_profile, list_trial_values
+from exo_cli.engine.inference.llamacpp.settings import plan_settings, server_arguments
 from exo_cli.engine.rpc.handlers import tune
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.store.catalogue import load_catalog
@@ -45,7 +47,7 @@ def run_tune(monkeypatch):
             await trio.lowlevel.checkpoint()
 
         def create_session(_node, _generation, instance, *_):
-            async def measure_rates():
+            async def measure_rates(_depth_tokens):
                 rates = rate if isinstance(rate := speed(instance), list) else [rate] * 3
                 return RunRates(rates, rates, rates)
 
@@ -99,6 +101,26 @@ def test_expert_cache_is_tried_where_it_has_an_effect(run_tune):
     assert node.place(MOE, expert_cache=False, dry_run=True)["item"]["matching_instances"] == [placed]
     [warning] = make_node(make_gpu(48, llamacpp="cuda")).place(MOE, expert_cache=True)["item"]["gpu_warnings"]
     assert warning["message"].startswith("--expert-cache has no effect")
+
+
+def test_expert_cache_that_wins_only_with_a_cpu_share_is_found(run_tune):
+    node = make_node(make_gpu(12, llamacpp="cuda"))
+    node.place(MOE, context_tokens=16384)
+    rates = {(False, None): 10, (True, None): 8, (True, 50): 14, (True, 95): 12}
+    run_tune(node, lambda each: rates[each.shards[0].offload.expert_cache_bytes > 0, each.expert_cpu_percent])
+    instance = find_instance(node)
+    arguments = server_arguments(plan_settings(instance, instance.shards[0], Path("m.gguf")))
+    assert arguments[arguments.index("--moe-cache-cpu-share") + 1] == "0.5"
+    delete(node)
+    node.place(MOE, context_tokens=16384, expert_cache=False)
+    assert not find_instance(node).shards[0].offload.expert_cache_bytes
+
+
+@pytest.mark.parametrize(
+    ("context_tokens", "rate", "depth"), [(65536, 1500, 30000), (65536, 100, 3000), (4096, 900, 2048)]
+)
+def test_decode_is_timed_at_an_agents_depth_if_that_fits_and_is_quick_to_prefill(context_tokens, rate, depth):
+    assert choose_depth(SimpleNamespace(context_tokens=context_tokens), rate) == depth
 
 
 def test_expert_cache_is_not_tried_on_a_card_without_experts():

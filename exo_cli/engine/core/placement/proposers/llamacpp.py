@@ -29,6 +29,8 @@ MAX_DEVICES = 15
 """llama.cpp's scheduler takes 16 backends, one of which is rank 0's CPU."""
 _MAX_NODES = MAX_DEVICES // 2
 _SMALLEST_SETTINGS = SETTINGS[-1]
+_HEAD_RAM_READ_GROWTH = 1.15
+"""The experts that a default head displaces may raise a token's reads from RAM by this factor."""
 
 
 class LlamaCppProposer:
@@ -123,7 +125,7 @@ class LlamaCppProposer:
     def finish(self, plan: Plan, *, may_move_layers: bool) -> Plan:
         """Spend a plan's spare memory on an MTP head, concurrent requests, caches and, on CPUs, a larger batch.
 
-        No weights leave the GPUs to make room for these.
+        No weights leave the GPUs to make room for these, except a few experts for the head.
         """
         if plan.missing_bytes or plan.mapped_bytes:  # No memory is spare if the plan does not fit or pages from disk.
             return plan
@@ -144,20 +146,23 @@ class LlamaCppProposer:
     def _add_default_head(self, plan: Plan) -> Plan | None:
         """Return the plan with its file's MTP head and the most useful settings, or None if it should have no head.
 
-        Published measurements show a gain where one GPU holds the whole model, except on Metal.
+        Published measurements show a gain where one GPU holds all but the experts, except on Metal.
         """
         command = self._problem.command
-        if command.draft is not None or command.dropped_head or not find_draft_head(self._card, "mtp"):
+        if command.draft is not None or command.dropped_drafts or not find_draft_head(self._card, "mtp"):
             return None
-        if len(plan.shards) > 1 or plan.gpu_fraction < 1 or not self._card.supports("completion"):
+        if len(plan.shards) > 1 or not self._card.supports("completion"):
             return None
         if any(device.backend == "metal" for device in self._problem.state.nodes[plan.node_ids[0]].facts.devices):
             return None
         layout = Layout(plan.node_ids, [plan.shards[0].layers])
+        smallest = self._stages.improve(plan, layout, MTP_SETTINGS[-1], _HEAD_RAM_READ_GROWTH)
+        if smallest is None:
+            return None
         for settings in MTP_SETTINGS:
-            with_head = self._stages.improve(plan, layout, settings)
-            if with_head and len(with_head.shards[0].devices) == 1:
-                return with_head
+            with_head = self._stages.improve(smallest, layout, settings)
+            if with_head and [each.n_layers for each in with_head.shards[0].devices] == [self._card.n_layers + 1]:
+                return with_head  # One GPU has every layer and the output head.
         return None
 
     def _select_settings(self, plan: Plan, *, may_move_layers: bool) -> tuple[Plan, Settings]:

@@ -93,14 +93,14 @@ class StagePlanner:
         """Fit each rank's layers to its machine."""
         return self._plan_and_check_budgets(layout, context_tokens, settings)[0]
 
-    def improve(self, plan: Plan, layout: Layout, settings: Settings) -> Plan | None:
+    def improve(self, plan: Plan, layout: Layout, settings: Settings, max_ram_read_growth: float = 1) -> Plan | None:
         """Return an upgrade of `plan` to `settings` that need more memory, or None if it does not fit or is slower."""
         offload = plan.shards[0].offload
         # If the plan's prefill batch is one of the enlarged sizes for models with experts in RAM, keep that size.
         if offload and offload.batch_tokens in EXPERT_BATCH_TOKENS:
             settings = settings._replace(gpu_batch_tokens=offload.batch_tokens)
         new_plan, is_within_budgets = self._plan_and_check_budgets(layout, plan.context_tokens, settings)
-        moves_weights_off_gpus = new_plan.gpu_fraction < plan.gpu_fraction
+        moves_weights_off_gpus = 1 - new_plan.gpu_fraction > max_ram_read_growth * (1 - plan.gpu_fraction)
         pages_from_disk = bool(new_plan.mapped_bytes)
         if moves_weights_off_gpus or pages_from_disk:
             return None
@@ -164,10 +164,10 @@ class StagePlanner:
         return any(pool != RAM for node_id in node_ids for pool in self._problem.pools[node_id])
 
     def _to_machine_budget(self, node_id: str, budget: Budget) -> MachineBudget:
-        devices = self._problem.state.nodes[node_id].facts.devices
+        facts = self._problem.state.nodes[node_id].facts
         pools = self._problem.pools[node_id]
-        usable = tuple((device, budget[device.device_id]) for device in devices if device.device_id in pools)
-        return MachineBudget(budget[RAM], usable, budget.get(NODE_LIMIT))
+        usable = tuple((device, budget[device.device_id]) for device in facts.devices if device.device_id in pools)
+        return MachineBudget(budget[RAM], usable, budget.get(NODE_LIMIT), facts.limits_logits)
 
     def divide(
         self, node_ids: NodeSet, context_tokens: int, settings: Settings, *, gpus_first: bool

@@ -288,6 +288,7 @@ class PlaceParams(CommandMetadata, total=False):
     processor: str | None
     mmap_experts: bool
     expert_cache: bool | None
+    expert_cpu_percent: int | None
     kv_bits: int | None
     draft: str | None
     adapter: str | None

@@ -107,7 +107,7 @@ class KVCacheManager:
 
     def restore_from_disk(self, request: Request) -> None:
         """Load the request's longest saved prefix into memory, if that is faster than prefilling it."""
-        if self._disk is None or request.is_benchmark:
+        if self._disk is None or request.skips_cache:
             return
         tokens = request.reusable_tokens
         _, cached_length = self._prefixes.find_longest(tokens)
@@ -127,7 +127,7 @@ class KVCacheManager:
 
     def save_chunk(self, request: Request, start: int) -> None:
         """Save to disk what a request has just prefilled from `start` on, alone in its batch."""
-        if self._disk is not None and not request.is_benchmark:
+        if self._disk is not None and not request.skips_cache:
             self._disk.save_chunk(request.cache_id, request.tokens, start, request.num_computed_tokens)
 
     def count_uncached_tokens(self, request: Request) -> int:
@@ -266,7 +266,7 @@ class KVCacheManager:
             checkpoint_id = self._save_checkpoint(request, position)
             if position < max(self.checkpoint_positions[request]):
                 self._anchor_checkpoint_ids.add(checkpoint_id)
-            if self._disk is not None and not request.is_benchmark:
+            if self._disk is not None and not request.skips_cache:
                 self._disk.save(request.cache_id, request.tokens[:position])
         elif position in self._optional_positions.get(request, ()) and self._has_room_for_checkpoints(1):
             checkpoint_id = self._save_checkpoint(request, position)
@@ -313,7 +313,7 @@ class KVCacheManager:
     def release(self, request: Request) -> None:
         """Move the request's KV cache, if it still has one, into the prefix cache. That of a benchmark is freed."""
         checkpoints = self._checkpoints_by_request.pop(request, {})
-        if request.cache_id and request.is_benchmark:
+        if request.cache_id and request.skips_cache:
             self._free_caches([request.cache_id])
         elif request.cache_id:
             tokens = request.tokens[: request.num_computed_tokens]
@@ -333,7 +333,7 @@ class KVCacheManager:
 
     def snapshot_prompt(self, request: Request, waiting: Iterable[Request]) -> None:
         """Copy a prefilled prompt into the prefix cache now, unless that can wait until the request ends."""
-        if request.is_benchmark:
+        if request.skips_cache:
             return
         checkpoints = self._checkpoints_by_request[request].copy()
         can_rewind_after_decoding = bool(checkpoints) or self._model_runner.kv_caches.is_trimmable(request.cache_id)

@@ -120,9 +120,9 @@ class Request:
     ) -> None:
         """Set up detokenization and the stop conditions, and replay the checkpoint of an interrupted response."""
         self.error: Exception | None = None
-        self.is_benchmark = bool(params.benchmark)
-        self.allows_drafts = not self.is_benchmark or params.benchmark == "speculative"
-        self._eos_token_ids = frozenset[int]() if self.is_benchmark else tokenizer.eos_token_ids
+        self.skips_cache = params.benchmark not in {None, "cached"}
+        self.allows_drafts = params.benchmark is not True
+        self._eos_token_ids = frozenset[int]() if params.benchmark else tokenizer.eos_token_ids
         self._detokenizer = tokenizer.create_detokenizer(continues_text=continues_text)
         self._first_token_seconds: float | None = None
         self._num_generated = 0
