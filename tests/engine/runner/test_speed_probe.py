@@ -169,6 +169,23 @@ def test_only_placements_that_depend_on_speed_measure_it(layer_mib, options, exp
     assert list_unmeasured_nodes(state, command, lists_all=False) == expected
 
 
+@pytest.mark.parametrize(
+    ("machine", "is_measured"),
+    [
+        (make_pc("a", 64), False),
+        (make_mac("a", 32), False),
+        (make_pc("a", 64, make_gpu(12, llamacpp="cuda")), False),
+        (make_pc("a", 64, make_gpu(12, llamacpp="cuda", runs_mlx=True)), True),
+        (make_pc("a", 64, make_gpu(12, llamacpp="cuda"), make_gpu(8, index=1, llamacpp="cuda")), True),
+        (make_pc("a", 64, make_gpu(16, "amd", llamacpp="vulkan", shares_ram=True)), True),
+    ],
+)
+def test_one_machine_is_measured_only_if_it_has_a_choice_of_processors(machine, is_measured):
+    state, command = make_state(nodes={"a": machine}), make_place_command(make_card(layer_bytes=100 * MIB))
+    assert bool(list_unmeasured_nodes(state, command, lists_all=False)) == is_measured
+    assert list_unmeasured_nodes(state, command, lists_all=True) == ["a"]
+
+
 async def test_placement_outlives_stuck_and_unreachable_nodes(autojump_clock):
     async def request_peer(*_):
         raise trio.BrokenResourceError

@@ -1,5 +1,7 @@
 """On-demand speed measurement: the `measure_speed` RPC, and its use on several nodes at once."""
 
+from collections.abc import Collection
+
 import trio
 
 from exo_cli.engine.core.errors import ExoError, FailedError
@@ -24,12 +26,23 @@ def list_unmeasured_nodes(state: State, command: PlaceInstance, *, lists_all: bo
 
     Set `lists_all` if the user asked to see all alternative plans, rather than only the best one.
     """
-    is_decided = command.layers or find_existing_instance(state, command)
+    node_ids = command.nodes or list(state.nodes)
+    is_decided = command.layers or find_existing_instance(state, command) or not _has_choice(state, node_ids)
     is_worthwhile = command.strategy == AUTO_STRATEGY or command.model_card.storage_bytes >= MIN_MODEL_BYTES
     needs_speeds = lists_all or (is_worthwhile and not is_decided)
     if command.engine not in _ENGINES_PLANNED_BY_SPEED or not needs_speeds:
         return []
-    return [node_id for node_id in command.nodes or state.nodes if _is_unmeasured(state, node_id)]
+    return [node_id for node_id in node_ids if _is_unmeasured(state, node_id)]
+
+
+def _has_choice(state: State, node_ids: Collection[str]) -> bool:
+    """Return whether a plan may depend on speeds: it has several machines or GPUs, or a GPU with a rival."""
+    hosts = [node.facts for node_id, node in state.nodes.items() if node_id in node_ids and not node.facts.is_client]
+    gpus = [gpu for facts in hosts for gpu in facts.devices if not gpu.is_idle]
+    if len(hosts) > 1 or len(gpus) > 1:
+        return True
+    # The CPU may beat an integrated GPU, and either engine may win on a card that both can use.
+    return any(gpu.is_integrated or (gpu.runs_mlx and gpu.llamacpp_name and not gpu.shares_ram) for gpu in gpus)
 
 
 def _is_unmeasured(state: State, node_id: str) -> bool:
