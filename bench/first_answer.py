@@ -1,10 +1,11 @@
-"""The time to a first answer: with no node started against a running node, and on a GGUF file against Ollama.
+"""The time to a first answer: with no node started against a running node, and on a GGUF file against peers.
 
-A cold run starts with an empty cache directory, and for the GGUF file also without it in the page cache. A warm run
+A cold run starts with an empty cache directory, and against Ollama also without the file in the page cache. A warm run
 follows it. Downloads are not timed. Every answer is cut to the same few tokens.
 """
 
 import argparse
+import hashlib
 import json
 import os
 import shutil
@@ -18,8 +19,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from bench.architectures import build_llamacpp
 from bench.measure import Measurement, median_ratio, relative_spread
-from bench.servers import EXO
+from bench.servers import EXO, llama_server
 from tests.e2e.cluster import wait_until
 from tests.models.model_cache import ModelCache
 from tests.support import prerequisites
@@ -45,9 +47,9 @@ class Installation:
     def run(self, *arguments: object) -> str:
         return run_command([self._program, *arguments], self._environment)
 
-    def time_answer(self, model: object) -> float:
+    def time_answer(self, model: object, n_tokens: int = TOKENS) -> float:
         start = time.perf_counter()
-        answer = self.run("chat", "-m", model, "--seed", 1, "--max-tokens", TOKENS, PROMPT)
+        answer = self.run("chat", "-m", model, "--seed", 1, "--max-tokens", n_tokens, PROMPT)
         seconds = time.perf_counter() - start
         assert answer.strip(), "the answer is empty"
         return seconds
@@ -173,30 +175,55 @@ def compare_with_ollama(gguf: Path, rounds: int) -> Iterator[Measurement]:
     yield from summarize(timings, "GGUF load", "Ollama")
 
 
-def summarize(timings: Timings, label: str, peer: str) -> Iterator[Measurement]:
+def compare_with_llama_server(gguf: Path, rounds: int) -> Iterator[Measurement]:
+    """Time a first token from a file in the page cache: exo from the request to a node, the server from its start."""
+    program = build_llamacpp("llama-server")
+    timings: Timings = defaultdict(list)
+    with tempfile.TemporaryDirectory() as temp_dir, gguf.open("rb") as file:
+        hashlib.file_digest(file, "md5")  # This reads it into the page cache.
+        exo = Installation(EXO, Path(temp_dir, "exo"))
+        for _ in range(rounds):
+            with suppress(FileNotFoundError):
+                exo.clear_cache()
+            for state in ("cold", "warm"):
+                with exo.stopping_node():
+                    exo.run("node", "start", "--detach")
+                    timings["exo", state].append(exo.time_answer(gguf, n_tokens=1))
+                start = time.perf_counter()
+                with llama_server(program, gguf) as server:
+                    timings["llama-server", state].append(server.complete(PROMPT, 1).end - start)
+    yield from summarize(timings, "GGUF load", "llama-server", cold_limit=2)
+
+
+def summarize(timings: Timings, label: str, peer: str, cold_limit: float | None = None) -> Iterator[Measurement]:
     for state in ("warm", "cold"):
         ratio = median_ratio(timings["exo", state], timings[peer, state])
+        limit = cold_limit if state == "cold" else None
         spread = relative_spread(timings[peer, state])
-        yield Measurement(f"{label}, {state}: exo / {peer}", ratio, at_least=False, spread=spread)
+        yield Measurement(f"{label}, {state}: exo / {peer}", ratio, limit, at_least=False, spread=spread)
         for name in ("exo", peer):
             yield Measurement(f"  {name}", statistics.median(timings[name, state]), unit="s")
 
 
+GGUF_COMPARISONS = {"llama-server": compare_with_llama_server, "ollama": compare_with_ollama}
+
+
 def run() -> Iterator[Measurement]:
     yield from compare_with_running_node(ROUNDS)
-    yield from compare_with_ollama(ModelCache().gguf("1.7b", "Q4_K_M"), ROUNDS)
+    for compare in GGUF_COMPARISONS.values():
+        yield from compare(ModelCache().gguf("1.7b", "Q4_K_M"), ROUNDS)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.first_answer", description=__doc__)
-    parser.add_argument("peer", choices=("node", "ollama"), help="the comparison to run")
+    parser.add_argument("peer", choices=("node", *GGUF_COMPARISONS), help="the comparison to run")
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     parser.add_argument("--gguf", type=Path, metavar="FILE", help="a SmolLM2 file, instead of the 1.7B as Q4_K_M")
     args = parser.parse_args()
     if args.peer == "node":
         rows = compare_with_running_node(args.rounds)
     else:
-        rows = compare_with_ollama((args.gguf or ModelCache().gguf("1.7b", "Q4_K_M")).resolve(), args.rounds)
+        rows = GGUF_COMPARISONS[args.peer]((args.gguf or ModelCache().gguf("1.7b", "Q4_K_M")).resolve(), args.rounds)
     for row in rows:
         print(f"{row.what:35} {row.value:8.2f} {row.unit:6} {row.verdict}", flush=True)
 

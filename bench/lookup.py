@@ -77,7 +77,7 @@ def list_forced_requests(folder: Path) -> Requests:
     for workload, prompts in PROMPTS.items():
         for index, (prompt, answer) in enumerate(zip(prompts, answers[workload], strict=True)):
             schema = folder / f"{workload}-{index}.json"
-            schema.write_text(json.dumps({"const": spell(answer)}))
+            schema.write_text(json.dumps({"const": spell(answer)[: MAX_TOKENS - 8]}))
             requests[workload].append(("--json-schema", str(schema), spell(prompt)))
     return requests
 

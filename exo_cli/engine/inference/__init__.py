@@ -283,6 +283,14 @@ class Engine(Protocol):
 
 
 @runtime_checkable
+class PrecompilingEngine(Protocol):
+    """An engine that can compile kernels before it has the model's files."""
+
+    def precompile(self, should_stop: Callable[[], bool]) -> None:
+        """Compile the kernels that the load will probably need, until `should_stop`."""
+
+
+@runtime_checkable
 class ElasticCache(Protocol):
     """An optional part of an `Engine`, whose prefix cache can use memory beyond its reservation."""
 

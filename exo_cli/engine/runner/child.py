@@ -52,6 +52,7 @@ from exo_cli.engine.inference import (
     GroupLostError,
     OperationCancelledError,
     ParentEngine,
+    PrecompilingEngine,
     ReconnectableEngine,
     RingEngine,
     RunnerOptions,
@@ -231,6 +232,14 @@ class RunnerLoop:
         if shard.uses_cpu:
             interleave_memory()
         self._assigned_engine = create_engine(config)
+        self._prepare_load()
+
+    def _prepare_load(self) -> None:
+        """Import the engine's libraries. Until the next command, which may await a download, compile its kernels."""
+        _preload_engine(self._engine_config.instance.engine)
+        if isinstance(self._engine, PrecompilingEngine):
+            with suppress(Exception):  # The load reports any error, with its remedy.
+                self._engine.precompile(self._inbox.has_entry)
 
     def _connect(self, command: Connect) -> None:
         self._require_status(command, "RunnerIdle")
@@ -275,9 +284,6 @@ class RunnerLoop:
                 reported_layers = loaded
                 self._report_status(RunnerLoading(layers_loaded=loaded, total_layers=total))
 
-        is_first_load = not self._model_bytes  # Later, it would also exempt the last group's garbage from collection.
-        if is_first_load:
-            _preload_engine(self._engine_config.instance.engine)
         result = self._engine.load(Path(command.model_path), report_load_progress, self._inbox.is_stopping)
         self._model_bytes = result.model_bytes
         self._report_status(RunnerLoaded(device_bytes=result.device_bytes))

@@ -3,13 +3,17 @@
 tests/engine/inference/llamacpp/test_draft_heads.py compares the sizes with what llama.cpp reports.
 """
 
+from typing import TYPE_CHECKING
+
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.core.instance import Draft
 from exo_cli.engine.core.models.layout import DraftHead, GgufLayer, GgufLayout
 from exo_cli.engine.core.placement.gguf_memory import GgufMemory
 from exo_cli.engine.core.placement.runtime_memory import FLOAT32_BYTES
-from exo_cli.engine.core.protocol.commands import PlaceInstance
+
+if TYPE_CHECKING:  # A runner imports this module, and needs no commands.
+    from exo_cli.engine.core.protocol.commands import PlaceInstance
 
 LOOKUP_DRAFT_TOKENS = 12
 """Also the length of the match that starts a draft, which llama.cpp does not allow to be the longer one.
@@ -22,7 +26,7 @@ _HEAD_INPUT_COPIES = 3
 """The hidden states that a head reads are in the model's output, in the drafter and in the head's batch."""
 
 
-def defaults_to_lookup(command: PlaceInstance, layout: GgufLayout, *, is_split: bool) -> bool:
+def defaults_to_lookup(command: "PlaceInstance", layout: GgufLayout, *, is_split: bool) -> bool:
     """Return whether prompt lookup drafts without `--draft`. A runner measures it, and recovery ends a loss."""
     if command.draft is not None or layout.pooling:  # A model with pooling embeds or reranks, and generates no tokens.
         return False

@@ -174,6 +174,12 @@ class MlxEngine:
         self._load_result = LoadResult(loader.model_bytes, loader.precision.note)
         return self._load_result
 
+    def precompile(self, should_stop: Cancelled) -> None:
+        if self._config.instance.model_card.source == "gguf" and device.has_cpu_kernels():
+            from exo_cli.engine.inference.mlx.cpu.gemm.ggml_matrix import USUAL_FORMATS, precompile_formats
+
+            precompile_formats(USUAL_FORMATS, should_stop)
+
     def warmup(self, cancelled: Cancelled) -> None:
         """Prefill one chunk and decode a few tokens on all ranks. Rank 0 then creates the scheduler."""
         if self._config.shard.rank > 0:

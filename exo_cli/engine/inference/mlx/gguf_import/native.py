@@ -8,6 +8,7 @@ module has no `weight`, so code that bypasses the kernels raises an error.
 import math
 from collections.abc import Mapping
 from pathlib import Path
+from threading import Thread
 from typing import Any
 
 import mlx.core as mx
@@ -21,7 +22,7 @@ from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.cpu.codegen import dot_products
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import aligned_zeros
 from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BLOCK_FORMATS
-from exo_cli.engine.inference.mlx.cpu.gemm.ggml_matrix import GgmlMatrix
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_matrix import GgmlMatrix, precompile_formats
 from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import PANEL_ROWS
 from exo_cli.engine.inference.mlx.gguf_import.reader import Array, TensorReader
 from exo_cli.engine.system.machine.resources import usable_cpu_count
@@ -53,6 +54,10 @@ class NativeWeights:
                 padding_bytes = PANEL_ROWS * _count_row_bytes(weight)  # Rows are padded to a multiple of `PANEL_ROWS`.
                 arena_floats += (weight.size_bytes + padding_bytes) // 4 + _CACHE_LINE_FLOATS  # With room to align.
         self._arena = aligned_zeros(arena_floats)
+        formats = dict.fromkeys(
+            weight.tensor.type.name for weight in weights if weight.tensor.type.name in BLOCK_FORMATS
+        )
+        Thread(target=precompile_formats, args=[formats], daemon=True).start()  # LLVM runs while the weights are read.
 
     def check_unchanged(self, sanitized: Mapping[str, mx.array]) -> None:
         """Raise ValueError if the model's `sanitize` has computed something from a placeholder."""

@@ -7,7 +7,7 @@ All trampolines have this same signature, so the native thread pool can call any
 import ctypes
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -69,17 +69,18 @@ def _load_or_compile_kernel(n_pointers: int, n_integers: int, emit_body: Callabl
         "trampoline": 2,  # The argument array and the scratch buffer.
     }
     alias = find_build_entry(n_pointers, n_integers, emit_body)
-    cached_code = alias.follow() if alias else None
-    if cached_code is not None:
-        return _link(cached_code, arg_counts)
+    with alias.lock if alias else nullcontext():  # Another thread may be compiling this kernel.
+        cached_code = alias.follow() if alias else None
+        if cached_code is not None:
+            return _link(cached_code, arg_counts)
 
-    source = _generate_source(n_pointers, n_integers, emit_body)
-    functions = compile_functions(source, **arg_counts)
-    # Store the alias only if the running build is still the installed build. After an upgrade on disk, this process may
-    # have imported newer modules, so the IR might not match the build ID in the alias's key.
-    if alias and is_build_installed():
-        alias.point_to(ObjectCacheEntry(source, *_describe_target()))
-    return functions
+        source = _generate_source(n_pointers, n_integers, emit_body)
+        functions = compile_functions(source, **arg_counts)
+        # Store the alias only if the running build is still the installed build. After an upgrade on disk, this process
+        # may have imported newer modules, so the IR might not match the build ID in the alias's key.
+        if alias and is_build_installed():
+            alias.point_to(ObjectCacheEntry(source, *_describe_target()))
+        return functions
 
 
 def find_build_entry(*values: object) -> ObjectCacheEntry | None:

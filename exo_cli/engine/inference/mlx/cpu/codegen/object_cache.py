@@ -10,6 +10,7 @@ from exo_cli.engine.system.filesystem.files import atomic_write
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
 
 _CHECKSUM_BYTES = 32
+_locks_by_key: dict[str, threading.Lock] = {}
 
 
 class ObjectCacheEntry:
@@ -18,6 +19,11 @@ class ObjectCacheEntry:
     def __init__(self, *key_parts: str) -> None:
         """Identify the entry by everything that affects the code: source, compiler, options and CPU."""
         self._key = hashlib.sha256(repr(key_parts).encode()).hexdigest()
+
+    @property
+    def lock(self) -> threading.Lock:
+        """The lock that this process's threads hold while they look up or fill the entry."""
+        return _locks_by_key.setdefault(self._key, threading.Lock())
 
     def load(self) -> bytes | None:
         """Return the stored code, or None if it is missing or damaged. LLVM would crash on a damaged object."""

@@ -1,14 +1,15 @@
 """Weight matrices that keep the quantized blocks of a GGUF file."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import product
 from typing import Any
 
 import numpy as np
 
-from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import InstructionSet
+from exo_cli.engine.inference.mlx.cpu.codegen.dot_products import InstructionSet, host_instruction_set
 from exo_cli.engine.inference.mlx.cpu.codegen.jit import Array, CompiledKernel, aligned_zeros
-from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BlockFormat
+from exo_cli.engine.inference.mlx.cpu.gemm.ggml_formats import BLOCK_FORMATS, BlockFormat
 from exo_cli.engine.inference.mlx.cpu.gemm.ggml_matmul import compile_ggml_matmul
 from exo_cli.engine.inference.mlx.cpu.gemm.ggml_panels import (
     INPUT_WORDS,
@@ -19,6 +20,9 @@ from exo_cli.engine.inference.mlx.cpu.gemm.ggml_panels import (
 )
 from exo_cli.engine.inference.mlx.cpu.gemm.matmul import WeightMatrix
 from exo_cli.engine.inference.mlx.cpu.gemm.panel_format import PANEL_ROWS, InputFormat
+
+USUAL_FORMATS = ("Q4_K", "Q6_K", "Q8_0", "Q5_K")
+"""Most GGUF files mix some of these."""
 
 
 class _RunFormat(InputFormat):
@@ -95,3 +99,14 @@ class GgmlMatrix(WeightMatrix):
         dequantize = compile_dequantize(self._block_format, self._isa)
         dequantize(panels.ctypes.data, indices.ctypes.data, out.ctypes.data, len(indices), self.columns)
         return out
+
+
+def precompile_formats(names: Iterable[str], should_stop: Callable[[], bool] = lambda: False) -> None:
+    """Compile the kernels of some block formats in the order in which a load needs them, until `should_stop`."""
+    if (isa := host_instruction_set()) is None:
+        return
+    compilers: list[Callable[[BlockFormat], object]] = [compile_pack, lambda each: compile_ggml_matmul(each, isa)]
+    for compile_kernel, name in product(compilers, names):
+        if should_stop():
+            return
+        compile_kernel(BLOCK_FORMATS[name])
