@@ -1,5 +1,6 @@
 """`exo embed`: print the embedding of each argument or input line."""
 
+import os
 import sys
 import threading
 import time
@@ -11,7 +12,7 @@ from typing import Annotated, Generic, TypeVar
 import typer
 
 from exo_cli.api import PRODUCT, EndpointOption, Host, UsageError, decode_vector, normalize_model_name, split_inputs
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
@@ -92,9 +93,20 @@ def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line
         raise UsageError("--file cannot be combined with TEXT arguments", "exo embed --help")
     if not all(text.strip() for text in texts):
         raise UsageError("a TEXT argument is empty", "exo embed --help")
+    if name := next((text for text in texts if os.path.exists(text) and _looks_like_path(text)), None):  # noqa: PTH110
+        hints = [
+            Hint(f"exo batch {quote(name)} --embed --input-format files --out vectors.jsonl", "embeds whole files")
+        ]
+        if os.path.isfile(name):  # noqa: PTH113 - this never raises
+            hints.insert(0, Hint(f"exo embed --file {quote(name)}", "embeds each line"))
+        host.console.warning(f"embedding the name {name}, not its content", *hints)
     if texts:
         return enumerate(map(replace_invalid_utf8, texts), 1)
     return _read_lines(host, file)
+
+
+def _looks_like_path(text: str) -> bool:
+    return os.path.isfile(text) or "/" in text  # noqa: PTH113 - a folder's bare name is often just a word
 
 
 def _read_lines(host: Host, file: str | None) -> Iterator[Line]:
@@ -108,6 +120,8 @@ def _read_lines(host: Host, file: str | None) -> Iterator[Line]:
     option = "--file" if file else ""  # Errors name --file only if it was given.
     lines = iter_lines(path, option, _MAX_LINE_BYTES, warn=host.console.info)
     first = next(lines, None)  # Read one line now, so that empty input is reported before a node starts.
+    if first is None and path != "-":
+        raise UsageError(f"--file: {path} has no text", f"wc {quote(path)}")
     if first is None:
         raise no_input_error
     return chain([first], lines)

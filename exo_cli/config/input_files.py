@@ -49,6 +49,11 @@ def read_input_bytes(file: str, option: str, max_bytes: int) -> bytes:
         return stream.read(max_bytes)
 
 
+def is_image_name(file: str) -> bool:
+    """Return whether a file name has the extension of an image that `read_image` accepts."""
+    return file.lower().endswith((".png", ".jpg", ".jpeg", ".webp", ".gif"))
+
+
 def read_image(file: str, option: str) -> dict[str, Any]:
     """Read an image (`-` for stdin) in the node's format. Raises ExoError if it is missing, too large or no image."""
     data = read_input_bytes(file, option, limits.MAX_INPUT_IMAGE_BYTES + 1)

@@ -1,6 +1,7 @@
 """Interactive input on prompt_toolkit: bracketed paste, persistent history and slash-command completion."""
 
 import json
+import re
 import sys
 import termios
 import tty
@@ -80,13 +81,24 @@ class CommandCompleter(Completer):
         text = document.text_before_cursor
         name, space, argument = text.partition(" ")
         if space and name in self._path_commands:
-            yield from PathCompleter(expanduser=True).get_completions(Document(argument.lstrip()), complete_event)
+            # The argument is one name, which may have unquoted spaces, or else several shell words.
+            last_word = re.split(r"(?<!\\) ", argument)[-1].replace("\\ ", " ")
+            yield from _complete_path(argument.lstrip(), " ") or _complete_path(last_word, "\\ ")
             return
         word_start = text.rfind(" ") + 1
         for command, description in self._commands.items():
             completion = command[word_start:]
             if command.startswith(text) and " " not in completion:  # A subcommand is offered only after its parent.
                 yield Completion(completion, start_position=word_start - len(text), display_meta=description)
+
+
+def _complete_path(text: str, space: str) -> list[Completion]:
+    """Complete a file name, writing `space` for each space. A folder gets its slash, so that Tab can go on."""
+    completions = []
+    for match in PathCompleter(expanduser=True).get_completions(Document(text), CompleteEvent()):
+        slash = "/" if match.display_text.endswith("/") else ""
+        completions.append(Completion(match.text.replace(" ", space) + slash, display=match.display))
+    return completions
 
 
 @contextmanager

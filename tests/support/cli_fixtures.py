@@ -60,7 +60,7 @@ def exo(
             stdin_path.write_bytes(stdin.encode() if isinstance(stdin, str) else stdin)
         with stdin_path.open() as file, monkeypatch.context() as patch:
             patch.setattr(sys, "stdin", file)
-            code = main(list(argv))
+            code = main(list(map(str, argv)))
         captured = capsys.readouterr()
         return CommandResult(code, captured.out, captured.err)
 

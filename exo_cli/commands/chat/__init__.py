@@ -15,13 +15,13 @@ import typer
 
 from exo_cli.api import AnswerFormat, EndpointOption, Host, chat_options, normalize_model_name, parse_keep_alive
 from exo_cli.cmdutil.chat_store import open_store
+from exo_cli.commands.chat.file_names import NAME_SEPARATOR, FileListCommand, warn_of_file_names
 from exo_cli.commands.chat.history import build_snapshot, resume_chat, save_chat
 from exo_cli.commands.chat.images import find_image_paths
 from exo_cli.commands.chat.model_hint import is_model_name
 from exo_cli.commands.chat.request import (
     MAX_PROMPT_BYTES,
     PROMPT_TOO_LONG,
-    read_attachments,
     read_prompt_file,
     read_stdin_text,
 )
@@ -54,11 +54,12 @@ Model = Annotated[
     ),
 ]
 File = Annotated[
-    list[str] | None, typer.Option(metavar="FILE", help="Add a text file to the prompt. Repeatable; - is stdin.")
+    list[str] | None,
+    typer.Option(metavar="FILE", help="Add files, folders or patterns to the prompt. Repeatable; - is stdin."),
 ]
 ImageFile = Annotated[
     list[str] | None,
-    typer.Option(metavar="FILE", help="Add a PNG, JPEG, WebP or GIF image to the prompt. Repeatable; - is stdin."),
+    typer.Option(metavar="FILE", help="Add PNG, JPEG, WebP or GIF images to the prompt. Repeatable; - is stdin."),
 ]
 Continue = Annotated[
     bool,
@@ -108,11 +109,12 @@ Raw = Annotated[bool, typer.Option("--raw/--no-raw", help="Do not render Markdow
 Stats = Annotated[bool, typer.Option("--stats", help="Print token counts and timing to stderr.")]
 Output = Annotated[AnswerFormat, typer.Option("--output", "-o", help="Output format.")]
 
+_NO_PROMPT = "no prompt: pass an argument or pipe text to stdin"
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 
 
-@app.command()
+@app.command(cls=FileListCommand)
 @chat_options.with_option_flags(chat_options.RequestOptions)
 def chat(
     ctx: typer.Context,
@@ -146,6 +148,9 @@ def chat(
     session: Ctrl-C cancels a response, Ctrl-D exits, and /help lists commands. An image file that PROMPT or
     a typed message names is attached, if the model accepts images.
 
+    --file also takes the existing files that follow it, as in --file *.md; put -- before a prompt that may be a file's
+    name. Of several files or a folder, it skips what is hidden, ignored by Git, possibly secret or not text.
+
     Conversations are saved, and exo history lists them. A response that goes to a pipe or file is saved only with
     --history. When a conversation outgrows the context, the model no longer sees its oldest turns.
 
@@ -158,7 +163,7 @@ def chat(
     host = Host.of(ctx)
     prompt_argument = " ".join(prompt) if prompt else None
     files = file or []
-    images = image or []
+    images = [name for value in image or [] for name in value.split(NAME_SEPARATOR)]
     is_stdin_free = _is_stdin_free([prompt_argument, *chat_options.list_input_files(flags), *files, *images])
     cli_option_names = ctx.params.keys() - implicit_options(ctx).keys()  # the options on the command line
     requested_model = normalize_model_name(model) if model else model
@@ -184,12 +189,18 @@ def chat(
     resume = resume or conversation_id is not None
     if prompt and model is None and not resume:
         _warn_if_model_name(host, prompt[0])
-    full_prompt = _build_prompt(host, prompt_argument, files, read_stdin and is_stdin_free)
     conversation.pending_images = [read_image(name, "--image") for name in images]
+    attached_texts = _read_files(host, conversation, files) if files else []
+    full_prompt = _build_prompt(host, prompt_argument, attached_texts, read_stdin and is_stdin_free)
+    if full_prompt is None and files and not interactive:  # They are all images.
+        raise UsageError(_NO_PROMPT, 'exo chat "Describe this"')
     if resume:
         with open_store(host) as store:
             saved = store.find(conversation_id)
         resume_chat(host, conversation, saved, cli_option_names)
+
+    if prompt:
+        warn_of_file_names(host, prompt, [*conversation.messages, {"content": full_prompt}], "--file")
 
     # Image files that `typed_text` names are attached. Text from files and stdin is untrusted, so it is left out.
     if full_prompt is None or interactive:
@@ -237,12 +248,23 @@ def _is_stdin_free(files: Sequence[str | None]) -> bool:
     return not count
 
 
-def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_stdin: bool) -> str | None:
+def _read_files(host: Host, conversation: Conversation, values: Sequence[str]) -> list[str]:
+    """Return the texts of --file, and add its images to the conversation."""
+    from exo_cli.commands.chat.attachments import Attachments
+
+    attachments = Attachments(host, "--file")
+    attachments.read([value.split(NAME_SEPARATOR) for value in values])
+    if any(value != "-" and not os.path.isfile(value) for value in values):  # noqa: PTH113 - this never raises
+        host.console.note(attachments.describe())
+    conversation.pending_images += attachments.images
+    return attachments.texts
+
+
+def _build_prompt(host: Host, argument: str | None, attachments: Sequence[str], read_stdin: bool) -> str | None:
     """Join the argument, files and stdin with blank lines. Return None to request an interactive session."""
     if argument == "-":
         argument = read_prompt_file(host, "-", option="")
-    attachments = read_attachments(host, files)
-    has_other_input = argument is not None or bool(files)
+    has_other_input = argument is not None or bool(attachments)
     stdin_text = read_stdin_text(host, beside_argument=has_other_input) if read_stdin else None
     _warn_if_image_named(host, stdin_text or "")
 
@@ -254,7 +276,7 @@ def _build_prompt(host: Host, argument: str | None, files: Sequence[str], read_s
         return prompt
     if argument is None and host.console.stdin_is_tty:
         return None
-    raise UsageError("no prompt: pass an argument or pipe text to stdin", 'exo chat "Say hello"')
+    raise UsageError(_NO_PROMPT, 'exo chat "Say hello"')
 
 
 def _warn_if_image_named(host: Host, piped_text: str) -> None:

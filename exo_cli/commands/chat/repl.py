@@ -11,21 +11,16 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from glob import glob
 from pathlib import Path
 from typing import NamedTuple
 
 from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError, normalize_model_name
 from exo_cli.cmdutil.chat_store import INPUT_HISTORY_FILE, open_store
 from exo_cli.cmdutil.transcript import encode_transcript, load_transcript, save_transcript
+from exo_cli.commands.chat.file_names import warn_of_file_names
 from exo_cli.commands.chat.history import build_snapshot, collect_settings, resume_chat, save_chat
 from exo_cli.commands.chat.interrupts import InterruptGate
-from exo_cli.commands.chat.request import (
-    MAX_PROMPT_BYTES,
-    PROMPT_TOO_LONG,
-    is_image_name,
-    read_attachments,
-)
+from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG
 from exo_cli.commands.chat.session import Conversation, attach_named_images, require_model, stream_response
 from exo_cli.config.chat_options import JSON_OBJECT_SCHEMA, SAMPLING_OPTIONS
 from exo_cli.config.input_files import read_image
@@ -147,6 +142,7 @@ def _handle_entry(repl: Repl) -> None:
         if len(text.encode()) > MAX_PROMPT_BYTES:
             raise UsageError(PROMPT_TOO_LONG, "head -c 10000 FILE | exo chat")
         repl.conversation.add_prompt(text)
+        warn_of_file_names(repl.host, [text], repl.conversation.messages, "/file")
         _run_turn(repl, text)
 
 
@@ -317,16 +313,20 @@ def _attach_image(repl: Repl, argument: str) -> str:
 
 
 def _attach_file(repl: Repl, argument: str) -> str:
-    """Attach a file, or all or none of a pattern's, to the next prompt. Of images, only SVG is attached as text."""
-    name = str(parse_path_argument(argument, "/file notes.txt"))
-    matches = [] if os.path.lexists(name) else glob(name, recursive=True)  # noqa: PTH207 - it may be absolute
-    files = sorted(filter(os.path.isfile, matches)) or [name]
-    files = ["./-" if file == "-" else file for file in files]  # A bare `-` would read stdin.
-    images = {file: read_image(file, "/file") for file in files if is_image_name(file) and not file.endswith(".svg")}
-    texts = read_attachments(repl.host, [file for file in files if file not in images], "/file")
-    repl.conversation.pending_images += images.values()
-    repl.conversation.pending_files += [text.rstrip("\n") for text in texts]
-    return "\n".join(f"attached {file} to the next prompt" for file in files)
+    """Attach files, folders and patterns to the next prompt, as --file does."""
+    from exo_cli.commands.chat.attachments import Attachments
+
+    hint = "/file notes.txt"
+    words = [argument]
+    if argument and not os.path.lexists(parse_path_argument(argument, hint)):  # One name may have unquoted spaces.
+        with suppress(ValueError):
+            words = [shlex.quote(word) for word in shlex.split(argument)]
+    names = [str(parse_path_argument(word, hint)) for word in words]
+    attachments = Attachments(repl.host, "/file")
+    attachments.read([["./-" if name == "-" else name for name in names]])  # A bare `-` would read stdin.
+    repl.conversation.pending_images += attachments.images
+    repl.conversation.pending_files += map(replace_invalid_utf8, attachments.texts)
+    return f"{attachments.describe()} to the next prompt"
 
 
 def _show_or_switch_model(repl: Repl, argument: str) -> str:
@@ -506,7 +506,7 @@ SLASH_COMMANDS = {
     "/clear": SlashCommand("", "start a new conversation", _clear_history),
     "/system": SlashCommand("[TEXT]", "show or set the system prompt", _show_or_set_system_prompt),
     "/model": SlashCommand("[NAME]", "show the model, or continue with another", _show_or_switch_model),
-    "/file": SlashCommand("FILE", "attach a file, or a pattern like *.py, to the next prompt", _attach_file),
+    "/file": SlashCommand("FILE...", "attach files, folders or patterns to the next prompt", _attach_file),
     "/image": SlashCommand("FILE", "attach an image to the next prompt", _attach_image),
     "/save": SlashCommand("FILE", "save the conversation", _save_conversation),
     "/load": SlashCommand("FILE", "load a conversation", _load_conversation),

@@ -1,7 +1,4 @@
-"""Read the prompt of `exo chat` from attached files and stdin."""
-
-from collections.abc import Sequence
-from mimetypes import guess_type
+"""Read the prompt of `exo chat` from a file or stdin."""
 
 from exo_cli.api import BadDataError, Host, UsageError
 from exo_cli.config.input_files import decode_input, read_input_bytes
@@ -11,27 +8,6 @@ from exo_cli.engine.system.filesystem.files import quote_path
 MAX_PROMPT_BYTES = 4 << 20
 """About a million tokens, more than any model accepts. The node enforces the actual context length."""
 PROMPT_TOO_LONG = f"prompt exceeds the size limit ({format_bytes(MAX_PROMPT_BYTES)})"
-
-
-def read_attachments(host: Host, files: Sequence[str], option: str = "--file") -> list[str]:
-    """Read each text file (`-` for stdin) and prefix its content with its name.
-
-    Raises:
-        NotFoundError: a file does not exist.
-        BadDataError: a file is unreadable or is not text.
-        UsageError: the files together exceed `MAX_PROMPT_BYTES`.
-    """
-    texts = list[str]()
-    remaining_bytes = MAX_PROMPT_BYTES
-    for file in files:
-        text = _read_required_stdin(host) if file == "-" else read_prompt_file(host, file, option)
-        remaining_bytes -= len(text.encode())
-        if remaining_bytes < 0:
-            raise UsageError(
-                f"{option}: {file}: {PROMPT_TOO_LONG}", f"head -c 10000 {quote_path(file)} | exo chat --file -"
-            )
-        texts.append(f"File {'stdin' if file == '-' else file}:\n{text}")
-    return texts
 
 
 def read_stdin_text(host: Host, *, beside_argument: bool) -> str | None:
@@ -46,23 +22,15 @@ def read_stdin_text(host: Host, *, beside_argument: bool) -> str | None:
     return None if data is None else _decode_prompt(host, data, file="-", option="")
 
 
-def _read_required_stdin(host: Host) -> str:
-    if (text := read_stdin_text(host, beside_argument=False)) is None:
-        raise UsageError("--file -: no input on stdin", "echo hello | exo chat --file -")
-    return text
-
-
 def read_prompt_file(host: Host, file: str, option: str) -> str:
-    """Read a text file, or stdin until EOF even if it is a terminal. Raises like `read_attachments`."""
-    data = read_input_bytes(file, option, MAX_PROMPT_BYTES + 1)
-    try:
-        return _decode_prompt(host, data, file, option)
-    except (BadDataError, UsageError):
-        if is_image_name(file):
-            raise BadDataError(
-                f"{option}: {file} is an image, not text", f"exo chat --image {quote_path(file)}"
-            ) from None
-        raise
+    """Read a text file, or stdin until EOF even if it is a terminal.
+
+    Raises:
+        NotFoundError: the file does not exist.
+        BadDataError: it is unreadable or is not text.
+        UsageError: it exceeds `MAX_PROMPT_BYTES`.
+    """
+    return _decode_prompt(host, read_input_bytes(file, option, MAX_PROMPT_BYTES + 1), file, option)
 
 
 def _decode_prompt(host: Host, data: bytes, file: str, option: str) -> str:
@@ -76,8 +44,3 @@ def _decode_prompt(host: Host, data: bytes, file: str, option: str) -> str:
             f"{option}: {file}: {PROMPT_TOO_LONG}" if option else PROMPT_TOO_LONG, "head -c 10000 FILE | exo chat"
         )
     return decode_input(data, file, option, MAX_PROMPT_BYTES, warn=host.console.info)
-
-
-def is_image_name(file: str) -> bool:
-    """Return whether a file name has the extension of an image."""
-    return (guess_type(file)[0] or "").startswith("image/")

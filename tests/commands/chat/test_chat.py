@@ -183,9 +183,9 @@ def test_attachments_are_added_to_prompt_with_file_names(exo, node, tmp_path):
         ("absent", None, 3, "no such file:"),
         ("program", b"\x7fELF\0\0", 12, "not UTF-8 text"),
         ("latin", "\u00e9".encode("latin1"), 12, "not UTF-8 text"),
-        ("cat.png", b"\x89PNG\r\n", 12, "is an image, not text"),
+        ("cat.png", b"<svg", 12, "is not a PNG"),
         ("long", b"\xc3\xa9" * (3 << 20), 2, "prompt exceeds the size limit"),
-        (".", None, 12, "cannot read {path}: Is a directory"),
+        (".", None, 12, "nothing to attach in {path}"),
     ],
 )
 def test_chat_rejects_invalid_attachment(exo, tmp_path, name, content, code, expected):

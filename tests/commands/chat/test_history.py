@@ -187,14 +187,6 @@ def test_a_conversation_may_outgrow_a_request(chat, monkeypatch):
     assert (get_contents(request), "no longer sees" in err) == (["b", "Hello.", "c" * 500], True)
 
 
-def test_a_pattern_attaches_all_of_its_files_or_none(chat, tmp_path):
-    for name, content in {"a.py": b"1", "b.py": b"2", "c.pdf": b"%PDF-1.7\n\xe2"}.items():
-        (tmp_path / name).write_bytes(content)
-    err, request = chat(lines=["/file *.p*", "/file *.py", "read"])
-    assert "c.pdf is a PDF" in err
-    assert request["messages"] == [{"role": "user", "content": "read\n\nFile a.py:\n1\n\nFile b.py:\n2"}]
-
-
 def test_ctrl_c_keeps_a_single_question(start_session, node, exo):
     node(chat=reply_with_events(STARTED, *make_chunk_events("The cap"), outcome=None))
     process = start_session("hi")

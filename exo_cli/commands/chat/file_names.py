@@ -1,0 +1,79 @@
+"""Tell the names of files from the words of a prompt."""
+
+import os
+import re
+from collections.abc import Callable, Sequence
+from glob import glob
+from itertools import takewhile
+from typing import Any
+
+from typer.core import TyperCommand
+
+from exo_cli.api import Host, JsonObject, quote
+from exo_cli.config.file_lists import format_names
+from exo_cli.config.input_files import is_image_name
+
+# ruff: noqa: PTH110, PTH207 - pathlib raises for inaccessible paths
+NAME_SEPARATOR = "\0"
+"""Joins the names that follow one option. No argument can contain it."""
+_MAX_SCANNED_CHARACTERS = 1000
+
+
+class FileListCommand(TyperCommand):
+    """A command whose --file and --image also take the files that follow their value, as from a shell's wildcard."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        def has_quoted_prompt() -> bool:
+            values, _, _ = self.make_parser(ctx).parse_args(list(args))
+            return any(" " in word and not os.path.lexists(word) for word in values.get("prompt") or ())
+
+        joined = list[str]()
+        position = 0
+        while position < len(args) and args[position] != "--":
+            word = args[position]
+            option = args[position - 1] if position else ""
+            if word.startswith(("--file=", "--image=")):
+                option = word.partition("=")[0]
+            position += 1
+            names = []
+            if option in ("--file", "--image") and word != "-":
+                names = _take_names(option, word, args[position:], has_quoted_prompt)
+            joined.append(NAME_SEPARATOR.join([word, *names]))
+            position += len(names)
+        return super().parse_args(ctx, joined + args[position:])
+
+
+def _take_names(option: str, value: str, words: Sequence[str], has_quoted_prompt: Callable[[], bool]) -> list[str]:
+    """Return the leading `words` that are further files for an option."""
+    names = list(takewhile(lambda word: not word.startswith("-") and os.path.lexists(word), words))
+    if option == "--image":
+        return list(takewhile(is_image_name, names))
+    if not names or has_quoted_prompt() or {value, *names} == set(glob("*")):
+        return names
+    # In `--file a.py test this`, a folder named test is a coincidence.
+    while names and not _looks_like_path(names[-1]):
+        names.pop()
+    return names
+
+
+def _looks_like_path(word: str) -> bool:
+    return "." in word or "/" in word
+
+
+def warn_of_file_names(host: Host, arguments: Sequence[str], messages: Sequence[JsonObject], option: str) -> None:
+    """Warn if a typed prompt names files that are in none of the `messages`. A named image is attached instead."""
+    text = " ".join(arguments)
+    if "\n" in text.strip():  # Pasted code and logs are full of file names.
+        return
+    words = [word.rstrip(".") for word in re.split(r"[\s\"'`(),:;?!]+", text[:_MAX_SCANNED_CHARACTERS])]
+    names = [word for word in words if _looks_like_path(word) and word.strip("./") and os.path.exists(word)]
+    names += [word for word in arguments[:_MAX_SCANNED_CHARACTERS] if word.strip("./") and os.path.exists(word)]
+    contents = "\n".join(message["content"] for message in messages) if names else ""
+    unsent = []
+    for name in dict.fromkeys(names):
+        header = rf"^File (.*/)?{re.escape(os.path.normpath(name))}(/.*)?:$"
+        if not is_image_name(name) and not re.search(header, contents, re.MULTILINE):
+            unsent.append(name)
+    if unsent:
+        advice = f"to attach a file, use {option} {quote(unsent[0])}"
+        host.console.note(f"warning: only the name of {format_names(unsent)} is sent; {advice}")
