@@ -34,7 +34,7 @@ COMPLETION_KINDS: dict[str, CompletionKind] = {
     "FORMAT": tuple(f"{fmt}=" if fmt is Format.VALUE else fmt.value for fmt in Format),
     "DTYPE": CPU_DTYPES, "KIND": tuple(list_kinds()),
     "KEY": "setting", "TARGET": "instance", "ID": "runner",
-    "TASK": "task",
+    "TASK": "task", "CONVERSATION": "conversation",
     "WHAT": ("ready", "running", "created", "deleted"),
     "AGENT": ("claude", "codex", "opencode", "aider"),
     "NODE,NODE": "nodes", "NODE=N,...": "layers",

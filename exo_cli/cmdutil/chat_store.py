@@ -5,6 +5,7 @@ another one has continued its conversation.
 """
 
 import json
+import math
 import os
 import re
 import sqlite3
@@ -14,7 +15,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from exo_cli.api import BadDataError, FailedError, Host, NotFoundError
+from exo_cli.api import BadDataError, ConflictError, FailedError, Host, NotFoundError, UsageError
 from exo_cli.cmdutil.transcript import load_saved_chat
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -38,9 +39,12 @@ _MIGRATIONS = (
         folded_text BLOB NOT NULL,
         snapshot BLOB NOT NULL
     )""",
+    # In `conversations`, a unique name would make REPLACE delete another conversation.
+    "CREATE TABLE names (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE)",
 )
 """One SQL statement each. `PRAGMA user_version` counts those that a database has had, so only append to them."""
-_SELECT = "SELECT id, revision, updated_at, is_session, snapshot FROM conversations"
+_SELECT = "SELECT id, revision, updated_at, is_session, snapshot, name FROM conversations LEFT JOIN names USING (id)"
+_NAME = re.compile(r"[^\W\d][\w.-]{0,63}")
 
 
 class SavedChat(NamedTuple):
@@ -51,6 +55,7 @@ class SavedChat(NamedTuple):
     updated_at: float
     is_session: bool
     snapshot: JsonObject
+    name: str | None = None
 
 
 class ChatStore:
@@ -60,13 +65,14 @@ class ChatStore:
         self._database = database
         self._warn = warn
 
-    def search(self, words: Sequence[str] = ()) -> Iterator[SavedChat]:
+    def search(self, words: Sequence[str] = (), since: float = -math.inf) -> Iterator[SavedChat]:
         """Yield the conversations that contain all `words` literally, ignoring case, newest first."""
-        condition = " AND ".join(["instr(folded_text, ?)"] * len(words)) or "TRUE"
-        return self._select(f"WHERE {condition} ORDER BY revision DESC", *(_encode(word.casefold()) for word in words))
+        condition = " AND ".join(["updated_at >= ?", *["instr(folded_text, ?)"] * len(words)])
+        folded_words = [_encode(word.casefold()) for word in words]
+        return self._select(f"WHERE {condition} ORDER BY revision DESC", since, *folded_words)
 
     def find(self, chat_id: str | None) -> SavedChat:
-        """Return a conversation, by default the newest. Raises NotFoundError."""
+        """Return a conversation by its ID or name, by default the newest. Raises NotFoundError."""
         if chat_id is None:
             if saved := next(self.search(), None):
                 return saved
@@ -74,7 +80,24 @@ class ChatStore:
         match = re.fullmatch(r"(?:conversation/)?([0-9]{1,18})", chat_id)
         if match and (saved := next(self._select("WHERE id = ?", int(match[1])), None)):
             return saved
-        raise NotFoundError(f"no conversation has the ID {chat_id!a}", "exo history")
+        if _NAME.fullmatch(chat_id) and (saved := next(self._select("WHERE name = ?", chat_id), None)):
+            return saved
+        raise NotFoundError(f"no conversation has the ID or name {chat_id!a}", "exo history")
+
+    def check_name(self, name: str, saved: SavedChat | None) -> None:
+        """Raise UsageError if a name is invalid, or ConflictError if a conversation other than `saved` has it."""
+        if not _NAME.fullmatch(name):
+            hint = Hint.advice("start with a letter, and use up to 64 letters, digits, dots, dashes and underscores")
+            raise UsageError(f"invalid name for a conversation: {name!a:.80}", hint)
+        if other := next(self._select("WHERE name = ? AND id IS NOT ?", name, saved and saved.id), None):
+            hint = Hint(f"exo chat --conversation {quote(name)}", "continues it")
+            raise ConflictError(f"conversation {other.id} already has the name {name}", hint)
+
+    def rename(self, saved: SavedChat, name: str) -> SavedChat:
+        """Give a conversation a name. Raises like `check_name`."""
+        self.check_name(name, saved)
+        self._database.execute("REPLACE INTO names VALUES (?, ?)", (saved.id, name))
+        return saved._replace(name=name)
 
     def find_previous_session(self, current: SavedChat | None) -> SavedChat:
         """Return the newest session other than `current`, or else the newest conversation."""
@@ -83,8 +106,8 @@ class ChatStore:
 
     def _select(self, clauses: str, *parameters: object) -> Iterator[SavedChat]:
         rows = self._database.execute(f"{_SELECT} {clauses}", parameters)
-        for chat_id, revision, updated_at, is_session, snapshot in rows:
-            yield SavedChat(chat_id, revision, updated_at, bool(is_session), json.loads(snapshot))
+        for chat_id, revision, updated_at, is_session, snapshot, name in rows:
+            yield SavedChat(chat_id, revision, updated_at, bool(is_session), json.loads(snapshot), name)
 
     def save(
         self, snapshot: JsonObject, previous: SavedChat | None, *, is_session: bool, updated_at: float | None = None
@@ -94,12 +117,13 @@ class ChatStore:
         folded_text = _encode("\n".join(message["content"] for message in snapshot["messages"]).casefold())
         updated_at = updated_at or time.time()  # noqa: TID251 - the CLI is the shell
         revision = self._query_number("SELECT coalesce(max(revision), 0) + 1 FROM conversations")
-        reused_id = None
+        reused_id = name = None
         if previous:
             is_session = is_session or previous.is_session
             query = "SELECT count(*) FROM conversations WHERE id = ? AND revision = ?"
             if self._query_number(query, previous.id, previous.revision):
                 reused_id = previous.id
+                name = previous.name
         row = (reused_id, revision, updated_at, is_session, folded_text, content)
         self._database.execute("REPLACE INTO conversations VALUES (?, ?, ?, ?, ?, ?)", row)
         chat_id = self._query_number("SELECT last_insert_rowid()")
@@ -108,13 +132,15 @@ class ChatStore:
         size_bytes = self._query_number("PRAGMA page_count") * self._query_number("PRAGMA page_size")
         if not previous and size_bytes > LARGE_STORE_BYTES:
             self._warn(f"warning: the history takes {format_bytes(size_bytes)}; exo history rm deletes conversations")
-        return SavedChat(chat_id, revision, updated_at, is_session, snapshot)
+        return SavedChat(chat_id, revision, updated_at, is_session, snapshot, name)
 
     def delete(self, chat_id: int) -> None:
         self._database.execute("DELETE FROM conversations WHERE id = ?", (chat_id,))
+        self._database.execute("DELETE FROM names WHERE id = ?", (chat_id,))
 
     def clear(self) -> int:
         """Delete all conversations, and return their number."""
+        self._database.execute("DELETE FROM names")
         return self._database.execute("DELETE FROM conversations").rowcount
 
     def _query_number(self, query: str, *parameters: object) -> int:

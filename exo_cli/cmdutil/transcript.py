@@ -1,4 +1,4 @@
-"""Save a conversation as JSON, and load one that exo or an OpenAI-style client saved."""
+"""Save a conversation as JSON or Markdown, and load one that exo or an OpenAI-style client saved."""
 
 import json
 from collections.abc import Callable, Sequence
@@ -8,11 +8,13 @@ from pathlib import Path
 from exo_cli.api import BadDataError
 from exo_cli.config.input_files import format_unknown_keys, parse_json, read_text
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.limits import MAX_REQUEST_BYTES
 from exo_cli.engine.system.filesystem.files import open_atomic, quote_path
 
 _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}
 _MESSAGE_KEYS = ("role", "content", "images")
+_SUMMARY_FIELDS = ("id", "name", "updated_at", "model", "turns", "excerpt")
 
 
 def encode_transcript(messages: Sequence[JsonObject]) -> bytes:
@@ -20,14 +22,28 @@ def encode_transcript(messages: Sequence[JsonObject]) -> bytes:
     return f"{json.dumps(messages, ensure_ascii=False, indent=1)}\n".encode()
 
 
+def format_markdown(messages: Sequence[JsonObject]) -> str:
+    """Return a conversation for people to read. Images are only counted."""
+    sections = []
+    for message in messages:
+        attachments = f" ({format_count(len(message['images']), 'image')})" if message.get("images") else ""
+        sections.append(f"## {message['role']}{attachments}\n\n{message['content']}\n\n")
+    return "".join(sections)
+
+
+def is_markdown(path: Path) -> bool:
+    """Return whether `save_transcript` writes Markdown to a path."""
+    return path.suffix.lower() in (".md", ".markdown")
+
+
 def save_transcript(path: Path, messages: Sequence[JsonObject]) -> None:
-    """Atomically write an owner-only file. Raises ExoError."""
+    """Atomically write an owner-only file, in Markdown if its name says so. Raises ExoError."""
     with open_atomic(path, replace=True) as file:
-        file.write(encode_transcript(messages))
+        file.write(format_markdown(messages).encode() if is_markdown(path) else encode_transcript(messages))
 
 
 def load_transcript(path: Path, warn: Callable[[str], None]) -> list[JsonObject]:
-    """Load a list of messages, or a request body that has one. Raises NotFoundError or BadDataError."""
+    """Load a list of messages, a request body or the JSON of `exo history show`. Raises like `load_saved_chat`."""
     return load_saved_chat(path, warn, "/load")[1]
 
 
@@ -46,6 +62,8 @@ def load_saved_chat(
             fields = JsonObject()
         case {"messages": list(entries), **other_fields}:
             fields = {str(key): value for key, value in other_fields.items()}
+        case {"item": {"messages": list(entries), **other_fields}}:
+            fields = {str(key): value for key, value in other_fields.items() if value and key not in _SUMMARY_FIELDS}
         case _:
             raise BadDataError(f"{path} is not a saved conversation: expected a list of messages", hint)
     messages = []

@@ -1,18 +1,23 @@
 """`exo history`: list, search, print and delete the conversations that `exo chat` has saved."""
 
+import math
+import time
 from collections.abc import Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Annotated
 
 import typer
 
-from exo_cli.api import HeadersOption, Host, OutputOption, UsageError
+from exo_cli.api import HeadersOption, Host, OutputOption, UsageError, quote
 from exo_cli.cmdutil.chat_store import INPUT_HISTORY_FILE, SavedChat, open_store
+from exo_cli.cmdutil.transcript import format_markdown
 from exo_cli.config.settings import implicit_options
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.schemas.documents import Conversation
 from exo_cli.ui import confirm
+from exo_cli.ui.display_names import shorten_model_name
 from exo_cli.ui.table import Role, truncate
 from exo_cli.ui.views import Column, Kind, field_formatter
 
@@ -21,6 +26,7 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_co
 _DEFAULT_LAST = 20
 _EXCERPT_CHARACTERS = 200
 _EXCERPT_COLUMNS = 40
+_MIN_EXCERPT_COLUMNS = 16
 _CHARACTERS_BEFORE_MATCH = 12
 _MAX_FOLDED_CHARACTERS = 3  # the most that `casefold` makes of one character
 _CONVERSATION = Kind(
@@ -29,20 +35,31 @@ _CONVERSATION = Kind(
     "id",
     (
         Column("ID", field_formatter("id")),
-        Column("UPDATED", lambda item: item["updated_at"][:10]),
+        Column("NAME", field_formatter("name"), hides_if_empty=True),
+        Column("UPDATED", lambda item: item["updated_at"][:16].replace("T", " ")),
         Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
         Column("TURNS", field_formatter("turns"), wide=True),
-        Column("TEXT", lambda item: truncate(item["excerpt"], _EXCERPT_COLUMNS), elastic=True),
     ),
 )
 LastOption = Annotated[
     int, typer.Option("--last", "-n", metavar="N", min=0, max=10**9, help="List the newest N, or all for 0.")
 ]
+SinceOption = Annotated[
+    float | None, typer.Option(metavar="TIME", min=0, help="List only those updated within TIME (e.g. 2h or 7d).")
+]
+ModelOption = Annotated[
+    str | None, typer.Option("--model", "-m", metavar="MODEL", help="List only those whose model's name contains this.")
+]
 
 
 @app.callback()
 def history(
-    ctx: typer.Context, last: LastOption = _DEFAULT_LAST, output: OutputOption = None, headers: HeadersOption = True
+    ctx: typer.Context,
+    last: LastOption = _DEFAULT_LAST,
+    since: SinceOption = None,
+    model: ModelOption = None,
+    output: OutputOption = None,
+    headers: HeadersOption = True,
 ) -> None:
     """List, search, print and delete saved conversations.
 
@@ -50,17 +67,25 @@ def history(
     Only exo history rm deletes them. To save nothing, run exo config set chat.history false.
     """
     if ctx.invoked_subcommand is None:
-        search(ctx, [], last)
-    elif "last" not in implicit_options(ctx):
-        raise UsageError(f"--last cannot precede {ctx.invoked_subcommand}", f"exo history list --last {last}")
+        search(ctx, [], last, since, model)
+        return
+    for name in ("last", "since", "model"):
+        if name not in implicit_options(ctx):
+            hint = f"exo history list --{name} {quote(str(ctx.params[name]))}"
+            raise UsageError(f"--{name} cannot precede {ctx.invoked_subcommand}", hint)
 
 
 @app.command("list")
 def list_conversations(
-    ctx: typer.Context, last: LastOption = _DEFAULT_LAST, output: OutputOption = None, headers: HeadersOption = True
+    ctx: typer.Context,
+    last: LastOption = _DEFAULT_LAST,
+    since: SinceOption = None,
+    model: ModelOption = None,
+    output: OutputOption = None,
+    headers: HeadersOption = True,
 ) -> None:
     """List conversations, newest first (same as exo history)."""
-    search(ctx, [], last)
+    search(ctx, [], last, since, model)
 
 
 @app.command()
@@ -68,17 +93,44 @@ def search(
     ctx: typer.Context,
     words: Annotated[list[str], typer.Argument(metavar="TEXT", help="Literal texts that must all occur, in any case.")],
     last: LastOption = _DEFAULT_LAST,
+    since: SinceOption = None,
+    model: ModelOption = None,
     output: OutputOption = None,
     headers: HeadersOption = True,
 ) -> None:
     """List the conversations that contain some text."""
     host = Host.of(ctx)
+    start_time = -math.inf if since is None else time.time() - since  # noqa: TID251 - the CLI is the shell
     with open_store(host) as store:
-        matches = [_summarize(saved, words) for saved in islice(store.search(words), last + 1 if last else None)]
+        chats = (saved for saved in store.search(words, start_time) if not model or _has_model(saved, model))
+        matches = [_summarize(saved, words) for saved in islice(chats, last + 1 if last else None)]
     items = matches[: last or None]
-    host.show_list(_CONVERSATION, {"items": items}, "no conversation matches" if words else "no conversation is saved")
+    is_filtered = words or model or since is not None
+    kind = _add_excerpt_column(items, host.console.columns)
+    host.show_list(kind, {"items": items}, "no conversation matches" if is_filtered else "no conversation is saved")
     if len(items) < len(matches):
         host.console.info(f"these are the newest {last}; --last 0 lists all")
+
+
+def _has_model(saved: SavedChat, text: str) -> bool:
+    """Return whether a conversation's model contains `text`. A catalog model may be stored under either name."""
+    model = str(saved.snapshot.get("model") or "")
+    return text.lower() in model.lower() or shorten_model_name(text).lower() in shorten_model_name(model).lower()
+
+
+def _add_excerpt_column(items: Sequence[Conversation], terminal_columns: int | None) -> Kind:
+    """Return the list's kind, with excerpts that take what the other columns leave of a terminal."""
+    width = _EXCERPT_COLUMNS
+    if terminal_columns:
+        rows = [{**item, "model": shorten_model_name(item["model"] or "-")} for item in items]
+        width = terminal_columns
+        for column in _CONVERSATION.columns:
+            cells = {column.cell(row) for row in rows}
+            if not column.wide and not (column.hides_if_empty and cells == {"-"}):
+                width -= max(map(len, [column.header, *cells])) + len("   ")
+        width = max(width, _MIN_EXCERPT_COLUMNS)
+    excerpt = Column("TEXT", lambda item: truncate(item["excerpt"], width), elastic=True)
+    return replace(_CONVERSATION, columns=(*_CONVERSATION.columns, excerpt))
 
 
 def _find_ignoring_case(text: str, word: str) -> int:
@@ -101,20 +153,23 @@ def _summarize(saved: SavedChat, words: Sequence[str] = ()) -> Conversation:
         position = _find_ignoring_case(text, words[0])
         if position > _CHARACTERS_BEFORE_MATCH:
             text = f"…{text[position - _CHARACTERS_BEFORE_MATCH :]}"
-    return {
+    summary: Conversation = {
         "id": saved.id,
         "updated_at": datetime.fromtimestamp(saved.updated_at, UTC).astimezone().isoformat(timespec="seconds"),
         "model": saved.snapshot.get("model"),
         "turns": len(prompts),
         "excerpt": " ".join(text[:_EXCERPT_CHARACTERS].split()),
     }
+    if saved.name:
+        summary["name"] = saved.name
+    return summary
 
 
 @app.command()
 def show(
     ctx: typer.Context,
     conversation: Annotated[
-        str | None, typer.Argument(metavar="CONVERSATION", help="ID from exo history.", show_default="the newest")
+        str | None, typer.Argument(metavar="CONVERSATION", help="ID or name.", show_default="the newest")
     ] = None,
     output: OutputOption = None,
 ) -> None:
@@ -126,19 +181,28 @@ def show(
         details = {"messages": saved.snapshot["messages"], "settings": saved.snapshot.get("settings", {})}
         host.show_item(_CONVERSATION, {"item": {**_summarize(saved), **details}})
         return
-    for message in saved.snapshot["messages"]:
-        attachments = f" ({format_count(len(message['images']), 'image')})" if message.get("images") else ""
-        host.console.text(f"## {message['role']}{attachments}\n\n{message['content']}\n\n")
+    host.console.text(format_markdown(saved.snapshot["messages"]))
     if host.console.on_terminal:
         host.console.info(f"to continue it: exo chat --conversation {saved.id}")
 
 
 @app.command()
+def rename(
+    ctx: typer.Context,
+    conversation: Annotated[str, typer.Argument(metavar="CONVERSATION", help="ID or name.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="New name, which works wherever an ID does.")],
+) -> None:
+    """Give a conversation a name."""
+    host = Host.of(ctx)
+    with open_store(host, writes=True) as store:
+        saved = store.rename(store.find(conversation), name)
+    host.console.info(f"conversation {saved.id} is now named {name}")
+
+
+@app.command()
 def rm(
     ctx: typer.Context,
-    conversations: Annotated[
-        list[str] | None, typer.Argument(metavar="CONVERSATION", help="IDs from exo history.")
-    ] = None,
+    conversations: Annotated[list[str] | None, typer.Argument(metavar="CONVERSATION", help="IDs or names.")] = None,
     deletes_all: Annotated[bool, typer.Option("--all", help="Delete all conversations.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt for --all.")] = False,
 ) -> None:

@@ -203,9 +203,32 @@ def _complete_value(kind: ValueKind, current: str) -> Candidates | None:
         return _complete_resource("node", current)
     if kind == "layers":  # one item of `--layers NODE=N,...`
         return [(f"{name}=", description) for name, description in _complete_resource("node", current)]
+    if kind == "conversation":
+        return _list_conversations()
     if kind in {"", "number", "time"}:  # Free-form values.
         return []
     return _complete_resource(kind, current)
+
+
+def _list_conversations() -> Candidates:
+    """Return the IDs and names of the newest conversations, each with its beginning. The database is only read."""
+    import sqlite3
+    from contextlib import closing, suppress
+
+    from exo_cli.engine.system.home.paths import find_paths
+
+    uri = f"{(find_paths().state / 'conversations.sqlite').as_uri()}?mode=ro"
+    queries = (
+        "SELECT id, substr(folded_text, 1, 60) FROM conversations ORDER BY revision DESC LIMIT ?",
+        "SELECT name, substr(folded_text, 1, 60) FROM names JOIN conversations USING (id) ORDER BY id DESC LIMIT ?",
+    )
+    matches: Candidates = []
+    with suppress(sqlite3.Error), closing(sqlite3.connect(uri, timeout=TIMEOUT_SECONDS, uri=True)) as database:
+        for query in queries:
+            for value, text in database.execute(query, [MAX_CANDIDATES]):
+                if _SAFE_CHARS.issuperset(str(value)):
+                    matches.append((str(value), " ".join(text.decode(errors="ignore").split())))
+    return matches
 
 
 def _complete_name_or_path(kind: str, current: str) -> Candidates | None:

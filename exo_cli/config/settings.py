@@ -20,7 +20,7 @@ NO_CONFIG_ENV = "EXO_NO_CONFIG"
 UNCONFIGURABLE_OPTIONS = frozenset(
     {
         "continue", "conversation", "detach", "help", "install", "interactive", "plugins", "preview", "print", "reset",
-        "version", "watch", "why",
+        "save-as", "version", "watch", "why",
     }
 )  # fmt: skip
 # These commands must work with a broken config: they help to fix it, or run at shell startup.

@@ -76,9 +76,13 @@ class Delta(TypedDict):
 
 
 class Chat(Completion):
-    """A chat completion. `dropped_messages` counts the old messages that did not fit the context."""
+    """A chat completion. `dropped_messages` counts the old messages that did not fit the context.
+
+    `conversation_id` is present if the answer to a single prompt was saved in `exo history`.
+    """
 
     text: str
+    conversation_id: NotRequired[int]
     dropped_messages: NotRequired[int]
     reasoning: NotRequired[str]
     calls: NotRequired[list[JsonObject]]
@@ -89,6 +93,7 @@ class Conversation(TypedDict):
     """A saved chat. `excerpt` is from its first prompt or a search's match. Lists omit `messages` and `settings`."""
 
     id: int
+    name: NotRequired[str]
     updated_at: str
     model: str | None
     turns: int

@@ -125,18 +125,19 @@ class AnswerWriter:
         if self.form is AnswerFormat.TEXT:
             self._end_line()
 
-    def finish(self, item: rpc.Completion) -> None:
+    def finish(self, item: rpc.Completion, conversation_id: int | None = None) -> None:
         """Write the JSON document, or the final chunk with token usage, of a successful response."""
+        saved = {"conversation_id": conversation_id} if conversation_id else {}
         if self.form is AnswerFormat.JSON:
             logprobs = {"content": self.logprobs} if self.logprobs else None
             optional_fields = {"reasoning": self.reasoning, "calls": self.calls, "logprobs": logprobs}
             present_fields = {name: value for name, value in optional_fields.items() if value}
             content = {"text": self.text, **present_fields}
-            self.console.document(views.item_document("Chat", None, {**item, **content}))
+            self.console.document(views.item_document("Chat", None, {**item, **content, **saved}))
         elif self.form is AnswerFormat.JSONL:
             stopped_to_call_tools = self.calls and item.get("finish_reason") == "stop"
             final_item = {**item, "finish_reason": "tool_calls"} if stopped_to_call_tools else item
-            self._write_chunk({}, final_item)
+            self._write_chunk({}, {**final_item, **saved})
 
     def _write_markdown(self, piece: str) -> None:
         """Pass text to the Markdown renderer, which is started (and rich imported) on first use."""
@@ -178,10 +179,10 @@ class AnswerWriter:
         self.console.is_mid_line = self._in_reasoning  # Keep the console's wait notice from overwriting the reasoning.
 
     def _write_chunk(self, delta: JsonObject, item: views.Item, logprobs: list[rpc.Logprob] | None = None) -> None:
-        """Print an OpenAI chat completion chunk, with the finish reason, usage and seed that `item` has."""
+        """Print an OpenAI chat completion chunk, with the finish reason, usage, seed and IDs that `item` has."""
         choice: JsonObject = {"index": 0, "delta": delta, "finish_reason": item.get("finish_reason")}
         if logprobs:
             choice["logprobs"] = {"content": logprobs}
         identity: JsonObject = {"id": self.metadata.get("task_id"), "model": self.metadata.get("model")}
-        stats: JsonObject = {key: item[key] for key in ("usage", "seed") if key in item}
+        stats: JsonObject = {key: item[key] for key in ("usage", "seed", "conversation_id") if key in item}
         self.console.json_line({"object": "chat.completion.chunk", **identity, "choices": [choice], **stats})

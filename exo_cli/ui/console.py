@@ -219,6 +219,11 @@ class Console:
         return sys.stdin is not None and not sys.stdin.closed and sys.stdin.isatty()
 
     @property
+    def has_terminal(self) -> bool:
+        """Whether any standard stream is a terminal, as when a person redirects a command at a shell."""
+        return self.stdin_is_tty or self.on_terminal or self.err.isatty()
+
+    @property
     def can_ask(self) -> bool:
         """Whether a person would see a question on stderr, and can answer it."""
         return self.stdin_is_tty and self.err.isatty()

@@ -42,7 +42,7 @@ OPTION_GROUPS = {
     "chat": {
         "Model options": "--model --place --start --keep-alive --timeout",
         "Input options": "--file --image --system --system-file --stdin --interactive",
-        "History options": "--continue --conversation --history",
+        "History options": "--continue --conversation --save-as --history",
         "Response options": "--stop --top-logprobs --raw --stats",
         "Structured output options": _STRUCTURED_OUTPUT,
         "Reasoning options": "--think --reasoning-effort --hide-thinking",

@@ -8,7 +8,8 @@ import math
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -16,7 +17,7 @@ import typer
 from exo_cli.api import AnswerFormat, EndpointOption, Host, chat_options, normalize_model_name, parse_keep_alive
 from exo_cli.cmdutil.chat_store import open_store
 from exo_cli.commands.chat.file_names import NAME_SEPARATOR, FileListCommand, warn_of_file_names
-from exo_cli.commands.chat.history import build_snapshot, resume_chat, save_chat
+from exo_cli.commands.chat.history import build_snapshot, check_last_chat_is_saved, mark_unsaved, resume_chat, save_chat
 from exo_cli.commands.chat.images import find_image_paths
 from exo_cli.commands.chat.model_hint import is_model_name
 from exo_cli.commands.chat.request import (
@@ -37,7 +38,7 @@ from exo_cli.commands.chat.session import (
 from exo_cli.config.input_files import read_image
 from exo_cli.config.settings import implicit_options, is_option_set
 from exo_cli.engine.client import Client
-from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
@@ -67,7 +68,11 @@ Continue = Annotated[
 ]
 ConversationId = Annotated[
     str | None,
-    typer.Option("--conversation", metavar="CONVERSATION", help="Continue the chat with this ID in exo history."),
+    typer.Option("--conversation", metavar="CONVERSATION", help="Continue the chat with this ID or name."),
+]
+SaveAs = Annotated[
+    str | None,
+    typer.Option(metavar="NAME", help="Save the chat, and each later turn, under a name for --conversation."),
 ]
 Interactive = Annotated[bool, typer.Option("--interactive", "-i", help="Stay in a session after answering the prompt.")]
 KeepAlive = Annotated[
@@ -140,6 +145,7 @@ def chat(
     hide_thinking: HideThinking = False,
     interactive: Interactive = False,
     conversation_id: ConversationId = None,
+    save_as: SaveAs = None,
     **flags: Any,
 ) -> None:
     """Chat with a model.
@@ -151,8 +157,8 @@ def chat(
     --file also takes the existing files that follow it, as in --file *.md; put -- before a prompt that may be a file's
     name. Of several files or a folder, it skips what is hidden, ignored by Git, possibly secret or not text.
 
-    Conversations are saved, and exo history lists them. A response that goes to a pipe or file is saved only with
-    --history. When a conversation outgrows the context, the model no longer sees its oldest turns.
+    Conversations are saved, and exo history lists them. If neither stdin, stdout nor stderr is a terminal, that takes
+    --history or --save-as. When a conversation outgrows the context, the model no longer sees its oldest turns.
 
     The model is loaded first if needed, provided it fits. If no node is running on this machine, a temporary one is
     started for the duration of the chat.
@@ -178,6 +184,7 @@ def chat(
         stats=stats,
         raw=raw,
         shows_reasoning=not hide_thinking,
+        new_name=save_as,
         keep_alive_seconds=parse_keep_alive(keep_alive),
         request_options=chat_options.build_request_options(ctx, host.console.info),
     )
@@ -195,9 +202,13 @@ def chat(
     if full_prompt is None and files and not interactive:  # They are all images.
         raise UsageError(_NO_PROMPT, 'exo chat "Describe this"')
     if resume:
+        _resume(host, conversation, conversation_id, prompt or [], cli_option_names)
+    if save_as is not None:
+        if not history and "history" in cli_option_names:
+            raise UsageError("--save-as cannot be combined with --no-history", "exo chat --help")
+        history = True
         with open_store(host) as store:
-            saved = store.find(conversation_id)
-        resume_chat(host, conversation, saved, cli_option_names)
+            store.check_name(save_as, conversation.saved)
 
     if prompt:
         warn_of_file_names(host, prompt, [*conversation.messages, {"content": full_prompt}], "--file")
@@ -211,11 +222,30 @@ def chat(
             run_session(repl, full_prompt, typed_text=prompt_argument or "")
         return
     conversation.add_prompt(full_prompt)
+    conversation.on_answer = partial(_end_exchange, host, conversation, history, "history" in cli_option_names)
+    previous = conversation.saved
     try:
         _run_single_prompt(host, conversation, start, typed_text=prompt_argument or "")
-    finally:  # Ctrl-C may have left a partial answer.
-        if history:
-            _save_exchange(host, conversation, cli_option_names)
+    finally:
+        # A failure, such as a closed pipe, may have followed part of an answer.
+        if conversation.saved is previous and conversation.writer and conversation.writer.has_output:
+            mark_unsaved(host, conversation)
+
+
+def _resume(
+    host: Host, conversation: Conversation, chat_id: str | None, words: Sequence[str], cli_option_names: set[str]
+) -> None:
+    """Load the conversation with an ID or name, or else the last one. `words` are the prompt's arguments."""
+    with open_store(host) as store:
+        saved = store.find(chat_id)
+        if chat_id is None and words:
+            with suppress(NotFoundError):
+                if store.find(words[0]).id != saved.id:
+                    hint = Hint(f"exo chat --conversation {quote(words[0])}", "continues that conversation")
+                    host.console.warning(f"-c takes no ID, so {words[0]} is part of the prompt", hint)
+    if chat_id is None:
+        check_last_chat_is_saved(host, saved, cli_option_names)
+    resume_chat(host, conversation, saved, cli_option_names)
 
 
 def _warn_if_model_name(host: Host, word: str) -> None:
@@ -223,14 +253,19 @@ def _warn_if_model_name(host: Host, word: str) -> None:
         host.console.info(f"warning: sending {word!a} as the prompt; to chat with that model: exo chat -m {word}")
 
 
-def _save_exchange(host: Host, conversation: Conversation, cli_option_names: set[str]) -> None:
-    """Save a single prompt and its response, if stdout is a terminal or --history was passed."""
-    if conversation.messages[-1]["role"] != "assistant":
-        return
-    if host.console.on_terminal or "history" in cli_option_names:
+def _end_exchange(host: Host, conversation: Conversation, history: bool, is_typed: bool, answer: str) -> int | None:
+    """Add a single prompt's answer, and return the conversation's ID if that is saved.
+
+    Without a terminal, saving takes a name, or a --history that `is_typed` on the command line.
+    """
+    conversation.messages.append({"role": "assistant", "content": answer})
+    previous = conversation.saved
+    has_name = conversation.new_name or (previous and previous.name)
+    if history and (host.console.has_terminal or is_typed or has_name):
         save_chat(host, conversation, is_session=False)
-    elif conversation.saved:
-        host.console.info("this exchange was not saved: output to a pipe or file needs --history")
+    elif history and previous:
+        host.console.info("this exchange was not saved: without a terminal, that needs --history")
+    return conversation.saved.id if conversation.saved and conversation.saved is not previous else None
 
 
 def _set_top_logprobs(conversation: Conversation, count: int | None) -> None:
@@ -296,11 +331,12 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
         try:
             preload_model(host, client, conversation)
             attach_named_images(host, client, conversation, typed_text)
-            answer = stream_response(host, client, conversation)
+            stream_response(host, client, conversation)
         except KeyboardInterrupt:
-            conversation.keep_partial_answer()
+            is_unanswered = conversation.messages[-1]["role"] == "user"
+            if is_unanswered and conversation.on_answer and conversation.keep_partial_answer():
+                conversation.on_answer(conversation.messages.pop()["content"])
             raise
-        conversation.messages.append({"role": "assistant", "content": answer})
         _warn_if_keep_alive_is_cut(host, client, conversation)
 
 

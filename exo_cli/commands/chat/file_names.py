@@ -3,7 +3,7 @@
 import os
 import re
 from collections.abc import Callable, Sequence
-from glob import glob
+from glob import glob, iglob
 from itertools import takewhile
 from typing import Any
 
@@ -45,7 +45,7 @@ class FileListCommand(TyperCommand):
 
 def _take_names(option: str, value: str, words: Sequence[str], has_quoted_prompt: Callable[[], bool]) -> list[str]:
     """Return the leading `words` that are further files for an option."""
-    names = list(takewhile(lambda word: not word.startswith("-") and os.path.lexists(word), words))
+    names = list(takewhile(_names_files, words))
     if option == "--image":
         return list(takewhile(is_image_name, names))
     if not names or has_quoted_prompt() or {value, *names} == set(glob("*")):
@@ -54,6 +54,12 @@ def _take_names(option: str, value: str, words: Sequence[str], has_quoted_prompt
     while names and not _looks_like_path(names[-1]):
         names.pop()
     return names
+
+
+def _names_files(word: str) -> bool:
+    """Return whether an argument is an existing file, or a quoted pattern that has a match."""
+    is_pattern = "*" in word and " " not in word
+    return not word.startswith("-") and (os.path.lexists(word) or (is_pattern and any(iglob(word))))
 
 
 def _looks_like_path(word: str) -> bool:

@@ -3,14 +3,17 @@
 import json
 import time
 from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
-from exo_cli.api import ExoError, Host
+from exo_cli.api import BadStateError, ExoError, Hint, Host
 from exo_cli.cmdutil.chat_store import SavedChat, open_store
 from exo_cli.commands.chat.session import Conversation
 from exo_cli.config.chat_options import SAMPLING_OPTIONS, SCHEMA_OPTIONS
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.system.home.paths import ensure_dir
 from exo_cli.ui.console import sanitize, wrap_prose
 from exo_cli.ui.table import truncate
 
@@ -49,9 +52,50 @@ def save_chat(host: Host, conversation: Conversation, *, is_session: bool) -> No
     try:
         with open_store(host, writes=True) as store:
             saved = store.save(build_snapshot(conversation), conversation.saved, is_session=is_session)
-        conversation.saved = saved
+            if conversation.new_name:
+                try:
+                    saved = store.rename(saved, conversation.new_name)
+                except ExoError as error:  # Another chat has taken the name meanwhile.
+                    host.console.warning(f"{error.message}, so this one is saved only as {saved.id}")
     except ExoError as error:
         host.console.warning(f"not saved in the history: {error.message}", *error.hints)
+        mark_unsaved(host, conversation)
+        return
+    conversation.saved = saved
+    conversation.new_name = None
+    for has_terminal in (True, False):
+        with suppress(OSError):
+            _unsaved_marker_path(host, has_terminal=has_terminal).unlink()
+
+
+def _unsaved_marker_path(host: Host, *, has_terminal: bool) -> Path:
+    """Return the file that exists while the last chat is unsaved. A job's marker does not stop a person."""
+    return host.paths.state / ("unsaved-chat" if has_terminal else "unsaved-job")
+
+
+def mark_unsaved(host: Host, conversation: Conversation) -> None:
+    """Record that the last turn was not saved, with the ID of the conversation that it continued, if any."""
+    with suppress(OSError, ExoError):
+        ensure_dir(host.paths.state)
+        path = _unsaved_marker_path(host, has_terminal=host.console.has_terminal)
+        path.touch(mode=0o600)
+        path.write_text(str(conversation.saved.id) if conversation.saved else "")
+
+
+def check_last_chat_is_saved(host: Host, newest: SavedChat, typed_options: Collection[str]) -> None:
+    """Raise BadStateError if `--continue` would skip the last chat. Beside --[no-]history, that is only a warning."""
+    try:
+        continued_id = _unsaved_marker_path(host, has_terminal=host.console.has_terminal).read_text(errors="replace")
+    except OSError:
+        return
+    if continued_id == str(newest.id):
+        return
+    message = f"the last chat was not saved; the newest saved one is {newest.id}"
+    if "history" in typed_options:  # This caller chooses what to save, and may interleave unsaved chats.
+        host.console.warning(message)
+        return
+    hint = Hint(f"exo chat --conversation {newest.id}", "continues that one")
+    raise BadStateError(message, hint, Hint.advice("without a terminal, save a chat with --history or --save-as NAME"))
 
 
 def resume_chat(host: Host, conversation: Conversation, saved: SavedChat, typed_options: Collection[str]) -> None:
@@ -82,7 +126,7 @@ def resume_chat(host: Host, conversation: Conversation, saved: SavedChat, typed_
         for key in _restore_settings(conversation, settings, typed_options):
             host.console.info(f"warning: conversation {saved.id}: ignoring the setting {key!a:.40}")
     age_seconds = time.time() - saved.updated_at  # noqa: TID251 - the CLI is the shell
-    for line in _format_recap(conversation, age_seconds):
+    for line in _format_recap(conversation, saved.name or str(saved.id), age_seconds):
         host.console.info(line)
 
 
@@ -108,10 +152,10 @@ def _restore_setting(conversation: Conversation, key: str, value: Any) -> None:
         conversation.request_options[key] = value
 
 
-def _format_recap(conversation: Conversation, age_seconds: float) -> list[str]:
+def _format_recap(conversation: Conversation, label: str, age_seconds: float) -> list[str]:
     """Return the lines that describe a resumed conversation: its age, model, settings and last two messages."""
     count = format_count(len(conversation.messages), "message")
-    lines = [f"resumed a conversation of {count} from {_format_age(age_seconds)}"]
+    lines = [f"resumed conversation {label} with {count} from {_format_age(age_seconds)}"]
     if conversation.model:
         lines.append(f"  model: {conversation.model}")
     if settings := collect_settings(conversation):

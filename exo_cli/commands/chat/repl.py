@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError, normalize_model_name
 from exo_cli.cmdutil.chat_store import INPUT_HISTORY_FILE, open_store
-from exo_cli.cmdutil.transcript import encode_transcript, load_transcript, save_transcript
+from exo_cli.cmdutil.transcript import encode_transcript, is_markdown, load_transcript, save_transcript
 from exo_cli.commands.chat.file_names import warn_of_file_names
-from exo_cli.commands.chat.history import build_snapshot, collect_settings, resume_chat, save_chat
+from exo_cli.commands.chat.history import build_snapshot, collect_settings, mark_unsaved, resume_chat, save_chat
 from exo_cli.commands.chat.interrupts import InterruptGate
 from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG
 from exo_cli.commands.chat.session import Conversation, attach_named_images, require_model, stream_response
@@ -206,6 +206,8 @@ def _run_turn(repl: Repl, typed_text: str = "", *, keeps_partial: bool = True) -
     conversation.unanswered_prompt = None
     if repl.save_history:
         save_chat(host, conversation, is_session=True)
+    else:
+        mark_unsaved(host, conversation)
     return True
 
 
@@ -364,6 +366,7 @@ def _resume_conversation(repl: Repl, argument: str) -> None:
     with open_store(repl.host) as store:
         saved = store.find(argument) if argument else store.find_previous_session(repl.conversation.saved)
     resume_chat(repl.host, repl.conversation, saved, repl.typed_options)
+    repl.conversation.new_name = None
     repl.own_files.clear()
 
 
@@ -388,6 +391,8 @@ def _save_conversation(repl: Repl, argument: str) -> str:
     save_transcript(path, repl.conversation.messages)
     repl.own_files.add(path.resolve())
     count = format_count(len(repl.conversation.messages), "message")
+    if is_markdown(path):
+        return f"saved {count} to {path} as Markdown, which /load cannot read"
     return f"saved {count} to {path}\nto return to them in any session: /load {shlex.quote(str(path))}"
 
 

@@ -3,6 +3,7 @@
 import json
 import os
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -43,7 +44,8 @@ class Conversation:
     other request parameters, such as tools, reasoning and the JSON schema. `unanswered_prompt` is the last prompt if
     its response failed or never started; it stays out of the history unless retried with /again. Requests leave out the
     first `n_omitted` messages of the `dialogue`. `writer` has the current turn's response so far. `initial_snapshot`
-    has what the command line and the config have set.
+    has what the command line and the config have set. `new_name` is given at the next save. `on_answer` receives a
+    usable answer before its output ends, and returns the ID under which it is saved.
     """
 
     model: str | None
@@ -66,6 +68,8 @@ class Conversation:
     last_warning: str | None = None
     initial_snapshot: JsonObject = field(default_factory=dict[str, object])
     saved: SavedChat | None = None
+    new_name: str | None = None
+    on_answer: Callable[[str], int | None] | None = None
     n_omitted: int = 0
     writer: AnswerWriter | None = None
     _deadline: float | None = None
@@ -451,7 +455,11 @@ def _finish_response(
         _omit_messages(host, conversation, n_omitted, "the context is full")
     if conversation.n_omitted or n_dropped:
         generation["dropped_messages"] = conversation.n_omitted or n_dropped
-    writer.finish(generation)
+    is_cut = generation.get("finish_reason") == "length"
+    conversation_id = None
+    if conversation.on_answer and not (is_cut and _explain_unusable_truncation(writer, conversation)):
+        conversation_id = conversation.on_answer(writer.text)
+    writer.finish(generation, conversation_id)
     warning = generation["usage"].get("warning")
     if warning and warning != conversation.last_warning:
         conversation.last_warning = warning
@@ -459,7 +467,7 @@ def _finish_response(
     if conversation.keep_alive_seconds is not None:
         set_keep_alive(host, client, generation["instance_id"], conversation.keep_alive_seconds)
     try:
-        if generation.get("finish_reason") == "length":
+        if is_cut:
             _report_truncation(host, generation, writer, conversation)
     finally:  # Print the statistics even if the truncation raises an error.
         if conversation.stats:

@@ -76,13 +76,38 @@ def test_a_setting_after_the_last_response_is_kept_but_an_empty_session_is_not(c
 
 def test_scripts_and_no_history_leave_no_text_behind(chat, exo, home):
     chat("kept")
+    assert "exchange was not saved" in exo("chat", "-c", "secret").err
     assert exo("chat", "secret").code == 0
-    assert "was not saved" in exo("chat", "-c", "secret").err
     assert "requires a terminal" in exo("chat", "-i", "secret").err
     chat("-c", "--no-history", "secret")
     chat("-i", "--no-history", "secret", lines=["/set system secret"])
     assert not [file for file in home.rglob("*") if file.is_file() and b"secret" in file.read_bytes()]
     assert get_contents(chat("-c", "--no-history", "more")[1]) == ["kept", "Hello.", "more"]
+
+
+def test_continue_does_not_skip_an_unsaved_chat(chat, exo, monkeypatch):
+    chat("old")
+    exo("chat", "from a job")
+    refusal = exo("chat", "-c", "more")
+    assert (refusal.code, "exo chat --conversation 1" in refusal.err) == (7, True)
+    assert "warning" not in chat("-c", "a person is not stopped by a job")[0]
+    chat("--no-history", lines=["private"])
+    assert "warning: the last chat was not saved" in chat("-c", "--no-history", "more")[0]
+    monkeypatch.setattr(Console, "has_terminal", True)
+    assert [exo("chat", option, "more").code for option in ("-c", "--conversation=1", "-c")] == [7, 0, 0]
+
+
+def test_continue_does_not_switch_after_an_unsaved_turn_of_an_older_conversation(chat, exo):
+    chat("one")
+    chat("two")
+    options = ("-c", "-c", "--conversation=1", "-c")
+    assert [exo("chat", option, "unsaved").code for option in options] == [0, 0, 0, 7]
+
+
+def test_an_id_after_continue_gets_a_warning(chat):
+    chat("one")
+    chat("two")
+    assert ["exo chat --conversation" in chat("-c", word, "hello")[0] for word in "123"] == [True, False, False]
 
 
 def test_a_damaged_setting_is_ignored(chat, home):

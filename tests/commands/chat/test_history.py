@@ -1,6 +1,7 @@
 """Conversations are kept whole, can be found again, and outlive their context."""
 
 import json
+import re
 import shutil
 import signal
 import sqlite3
@@ -15,8 +16,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from exo_cli.app import create_host
 from exo_cli.cmdutil import chat_store
 from exo_cli.commands.chat import session
+from exo_cli.completion.candidates import find_candidates
+from exo_cli.engine.system.home.paths import find_paths
 from tests.commands.chat.test_continue import chat, get_contents  # noqa: F401 - a fixture
 from tests.commands.chat.test_habits import cluster  # noqa: F401 - a fixture
 from tests.commands.chat.test_session import start_session  # noqa: F401 - a fixture
@@ -43,6 +47,73 @@ def test_each_conversation_resumes_with_only_its_own_settings(chat, exo):
     assert list_ids(exo) == ["1", "2"]
     assert exo("history", "show", "2").out == "## system\n\npirate\n\n## user\n\ntwo\n\n## assistant\n\nHello.\n\n"
     assert [exo("chat", f"--conversation={text}", "hi").code for text in ("3", "", "9" * 30)] == [3, 3, 3]
+
+
+def test_a_job_holds_a_conversation_by_id_or_name(exo, cluster):
+    def ask(*args):
+        return validate_output(exo("chat", "-o", "json", *args).out)["item"].get("conversation_id")
+
+    assert [ask("unsaved"), ask("--history", "one"), ask("--save-as=letter", "two")] == [None, 1, 2]
+    assert [ask("--conversation=1", "unsaved"), ask("--conversation=letter", "more")] == [None, 2]
+    last_chunk = exo("chat", "-o", "jsonl", "--conversation=letter", "last").out.splitlines()[-1]
+    assert json.loads(last_chunk)["conversation_id"] == 2
+    assert read_contents(exo, "letter")[::2] == ["two", "more", "last"]
+
+
+def test_a_name_belongs_to_one_conversation(chat, exo, home):
+    chat("--save-as=secret", lines=["one", "/clear", "two"])
+    assert "already has the name" in exo("chat", "--save-as=secret", "hi").err
+    assert "already has the name" in exo("history", "rename", "2", "secret").err
+    assert [exo("chat", f"--save-as={name}", "hi").code for name in ("", "12", "a b", "\udc80")] == [2] * 4
+    assert exo("chat", "--save-as=new", "--no-history", "hi").code == 2
+    assert exo("history", "rename", "2", "other").code == exo("history", "rm", "secret").code == 0
+    assert (list_ids(exo), read_contents(exo, "other")) == (["2"], ["two", "Hello."])
+    assert b"secret" not in (home / "state/conversations.sqlite").read_bytes()
+
+
+def test_a_name_that_is_taken_meanwhile_loses_neither_conversation(chat, exo, cluster):
+    chat("one")
+    answer = cluster.methods["chat"]
+
+    def take_name(params):
+        with closing(sqlite3.connect(find_paths().state / "conversations.sqlite")) as database, database:
+            database.execute("INSERT INTO names VALUES (1, 'letter')")
+        return answer(params)
+
+    cluster.methods["chat"] = take_name
+    assert "saved only as 2" in chat("--save-as=letter", "two")[0]
+    assert [read_contents(exo, name)[0] for name in ("letter", "2")] == ["one", "two"]
+
+
+def test_an_export_loads_and_markdown_is_markdown(chat, exo):
+    chat("--save-as=first", "one")
+    Path("c.json").write_text(exo("history", "show", "-o", "json").out)
+    err, request = chat(lines=["/load c.json", "/save out.md", "two"])
+    assert (get_contents(request), "warning" in err) == (["one", "Hello.", "two"], False)
+    assert Path("out.md").read_text() == exo("history", "show", "first").out
+
+
+def test_the_list_has_filters_and_fits_a_terminal(chat, exo, home, monkeypatch):
+    chat("-m", "text", "old")
+    with chat_store.open_store(create_host(), writes=True) as store:
+        messages = [{"role": "user", "content": "long " * 50}]
+        snapshot = {"model": "HuggingFaceTB/SmolLM2-135M-Instruct", "messages": messages}
+        earlier = store.find("1").updated_at - 7200
+        store.rename(store.save(snapshot, None, is_session=False, updated_at=earlier), "letter")
+    assert [list_ids(exo, "--since", age) for age in ("1h", "1d")] == [["1"], ["2", "1"]]
+    assert [list_ids(exo, "list", "-m", name) for name in ("smollm2", "TEXT", "none")] == [["2"], ["1"], []]
+    monkeypatch.setattr("exo_cli.ui.console.Console.on_terminal", True)
+    monkeypatch.setattr("exo_cli.ui.console.Console.columns", 80)
+    _, row, _ = exo("history", "--color=never").out.splitlines()
+    assert re.fullmatch(r"2 +letter +[\d-]{10} \d\d:\d\d +smollm2 +long long.*", row)
+    assert len(row) <= 80
+
+
+def test_tab_completes_ids_and_names(chat, home):
+    assert find_candidates(["history", "rm"], "", list)[0] == []
+    chat("--save-as=letter", "one")
+    for words in (["history", "rm"], ["chat", "--conversation"]):
+        assert find_candidates(words, "", list)[0] == [("1", "one hello."), ("letter", "one hello.")]
 
 
 def test_searches_are_literal_and_controls_are_escaped(chat, exo, monkeypatch):
@@ -119,6 +190,15 @@ def test_an_unversioned_database_gets_a_version_and_keeps_its_rows(exo, released
     assert query(released_database, "PRAGMA user_version") == [(0,)]
     assert len(list_ids(exo)) == len(rows) > 0
     assert query(released_database, "PRAGMA user_version") == [(len(chat_store._MIGRATIONS),)]
+    assert query(released_database, "SELECT * FROM conversations") == rows
+
+
+@pytest.mark.parametrize("version", [0, 1])
+def test_an_older_database_gets_names_and_keeps_its_rows(exo, released_database, version):
+    query(released_database, f"PRAGMA user_version = {version}")
+    rows = query(released_database, "SELECT * FROM conversations")
+    assert exo("history", "rename", rows[0][0], "old").code == 0
+    assert read_contents(exo, "old") == get_contents(json.loads(rows[0][-1]))
     assert query(released_database, "SELECT * FROM conversations") == rows
 
 
