@@ -6,7 +6,7 @@ as their `description`. Their `title` tells them from a user's own, also in a sa
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -16,24 +16,29 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 
 _TITLE = "exo short schema"
 _TYPES = {"str": "string", "int": "integer", "float": "number", "bool": "boolean", "list": "array"}
-_FIELD = re.compile(r"(?P<name>[\w-]+)(\s+(?P<type>[^:]*))?(:(?P<description>.*))?")
-_FIELDS_HINT = Hint.advice("for example, --schema 'name, age int: in years, mood happy|sad'")
+_FIELD = re.compile(r"(?P<name>[\w-]+)(?P<optional>\?)?(\s+(?P<type>[^:]*))?(:(?P<description>.*))?")
+_COMMA_SEPARATED = re.compile(r'(?:[^,:]*:\s*"[^"]*")?[^,]*')
+"""A field ends at the next comma, except inside a quoted description."""
+_FIELDS_HINT = Hint.advice("for example, --schema 'name, age int?: in years, mood happy|sad'")
 
 
 def build_label_schema(text: str) -> JsonObject:
     """Expand a list such as `good,bad`. Raises UsageError."""
-    labels = _split(text, ",")
+    labels = _trim(text.split(","))
     if len(labels) < 2:
         raise UsageError("--labels needs two or more labels", Hint.advice("for example, --labels 'good,bad,not sure'"))
     instruction = f"Answer with {_format_choices(labels)}."
     return {"title": _TITLE, "description": instruction, "type": "string", "enum": labels}
 
 
-def build_field_schema(text: str) -> JsonObject:
-    """Expand fields of the form `NAME [TYPE][: DESCRIPTION]`, separated by commas or lines. Raises UsageError."""
+def build_field_schema(text: str, warn: Callable[[str], None] = lambda _: None) -> JsonObject:
+    """Expand fields of the form `NAME [TYPE][?][: DESCRIPTION]`, separated by commas or lines. Raises UsageError."""
     properties = dict[str, JsonObject]()
     lines = ["Answer with a JSON object that has these keys:"]
-    for field in _split(text, "\n" if "\n" in text.strip() else ",") or [""]:
+    has_lines = "\n" in text.strip()
+    fields = _trim(text.split("\n") if has_lines else _COMMA_SEPARATED.findall(text))
+    description = ""
+    for field in fields or [""]:
         match = _FIELD.fullmatch(field)
         if not match or field == "-":
             file_hint = Hint.advice("for a JSON schema, use --json-schema FILE")
@@ -41,9 +46,14 @@ def build_field_schema(text: str) -> JsonObject:
         name = match["name"]
         if name in properties:
             raise UsageError(f"--schema: the field {name} appears twice", _FIELDS_HINT)
-        type_name = (match["type"] or "str").strip()
+        if field == name and description and not has_lines and not description.endswith('"'):
+            advice = f'give it a type ({name} str), or quote the description: "{description}, {name}"'
+            warn(f"warning: --schema: {name} becomes a field; {advice}")
+        type_name = (match["type"] or "").strip()
+        is_optional = bool(match["optional"]) or type_name.endswith("?")
+        type_name = type_name.removesuffix("?").strip() or "str"
         type_name = _TYPES.get(type_name, type_name)
-        if len(labels := _split(type_name, "|")) > 1:
+        if len(labels := _trim(type_name.split("|"))) > 1:
             properties[name] = {"type": "string", "enum": labels}
             type_name = _format_choices(labels)
         elif type_name == "array":
@@ -52,6 +62,9 @@ def build_field_schema(text: str) -> JsonObject:
             properties[name] = {"type": type_name}
         else:
             raise UsageError(f"--schema: {type_name!r} is not a type: use {', '.join(_TYPES)} or a|b", _FIELDS_HINT)
+        if is_optional:  # The key stays required, so that every answer has the same keys.
+            properties[name] = {"anyOf": [properties[name], {"type": "null"}]}
+            type_name += ", or null if it is not stated"
         description = (match["description"] or "").strip()
         lines.append(f"- {name} ({type_name}): {description}".removesuffix(": "))
     return {
@@ -96,10 +109,10 @@ def _load_schema(params: Mapping[str, Any]) -> JsonObject:
     return {}
 
 
-def _split(text: str, separator: str) -> list[str]:
+def _trim(parts: list[str]) -> list[str]:
     """Return the distinct parts that are not blank."""
-    parts = (part.strip().removesuffix(",") for part in text.split(separator))
-    return list(dict.fromkeys(filter(None, parts)))
+    trimmed = (part.strip().removesuffix(",") for part in parts)
+    return list(dict.fromkeys(filter(None, trimmed)))
 
 
 def _format_choices(labels: list[str]) -> str:

@@ -24,6 +24,7 @@ from exo_cli.api import (
     lock_target,
     quote,
     rpc,
+    short_schemas,
     write_error,
 )
 from exo_serve.batch import workbook
@@ -74,6 +75,7 @@ class Job:
                     self._preview(rows, n_preview)
                 elif out:
                     self._write(rows, out, delimiter if out.suffix.lower() == ".csv" else None)
+                self._report_labels()
                 self._report_problems()
         except BlockingIOError:
             raise ConflictError(f"another exo batch is writing {out}", f"wc -l {quote(out)}", code="locked") from None
@@ -272,6 +274,16 @@ class Job:
                     if self._options.spread:
                         spread_replicas(self._host, client, name, cleanup)
                     self._dispatcher.run(model, journal)
+
+    def _report_labels(self) -> None:
+        """Print how many rows have each of the `--labels`, including those of earlier runs."""
+        counts = dict.fromkeys(short_schemas.list_labels(self._builder.chat_defaults), 0)
+        if not counts:
+            return
+        for _, result in self._index.iter_results():
+            if isinstance(result["output"], str) and result["output"] in counts:
+                counts[result["output"]] += 1
+        self._console.note(f"labels: {', '.join(f'{label} {count}' for label, count in counts.items())}")
 
     def _report_problems(self) -> None:
         """Warn of doubtful results. Raises BadStateError if any row failed."""

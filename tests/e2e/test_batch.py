@@ -320,3 +320,11 @@ def test_spread_uses_another_node_for_the_length_of_the_job(home, new_home, scri
     job.process.send_signal(signal.SIGINT)
     job.wait()
     wait_until(lambda: list(list_replicas()) == [instance_id], "the added replica to be unloaded")
+
+
+def test_a_labelling_job_counts_the_labels_of_all_its_runs(home, script, tmp_path):
+    instance_id = home.place("counted", script(r'token "\"good\""'))
+    for rows, tally in (("a\nb\n", "good 2, bad 0"), ("a\nb\nc\n", "good 3, bad 0")):
+        options = ("--out", tmp_path / "out.csv", "-m", "counted", "--labels", "good,bad")
+        assert f"labels: {tally}\n" in home.exo("batch", "-", *options, stdin=rows).ok().err
+    home.delete(instance_id)

@@ -47,3 +47,28 @@ def test_mistake_is_refused(exo, options, message):
     outcome = exo("chat", "hi", *options)
     assert outcome.code == 2
     assert message in outcome.err
+
+
+@pytest.mark.parametrize("field", ["price int?", "price? int", "price?", "price low|high?: a guess", "price list?"])
+def test_an_optional_field_may_be_null(exo, node, field):
+    requests = node(chat=reply_with_chat("{}")).requests
+    assert exo("chat", "hi", "--schema", f"product, {field}").code == 0
+    validator = Draft202012Validator(json.loads(requests[0]["params"]["json_schema"]))
+    answers = [{"product": "a", "price": None}, {"product": None, "price": None}, {"product": "a", "price": {}}]
+    assert list(map(validator.is_valid, answers)) == [True, False, False]
+    assert "or null" in requests[0]["params"]["messages"][0]["content"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "names", "warns"),
+    [
+        ("price float: in euros, rounded", ["price", "rounded"], True),
+        ('price float: "in euros, rounded", shop', ["price", "shop"], False),
+        ("price float: in euros, rounded\nshop", ["price", "shop"], False),
+        ("price float: in euros, shop str, city", ["price", "shop", "city"], False),
+    ],
+)
+def test_a_comma_in_a_description_adds_no_field_unnoticed(exo, node, fields, names, warns):
+    requests = node(chat=reply_with_chat("{}")).requests
+    assert ("becomes a field" in exo("chat", "hi", "--schema", fields).err) == warns
+    assert json.loads(requests[0]["params"]["json_schema"])["required"] == names
