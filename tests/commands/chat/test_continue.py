@@ -89,7 +89,7 @@ def test_continue_does_not_skip_an_unsaved_chat(chat, exo, monkeypatch):
     chat("old")
     exo("chat", "from a job")
     refusal = exo("chat", "-c", "more")
-    assert (refusal.code, "exo chat --conversation 1" in refusal.err) == (7, True)
+    assert (refusal.code, "--conversation 1" in refusal.err) == (7, True)
     assert "warning" not in chat("-c", "a person is not stopped by a job")[0]
     chat("--no-history", lines=["private"])
     assert "warning: the last chat was not saved" in chat("-c", "--no-history", "more")[0]

@@ -96,7 +96,7 @@ def test_session_switches_models_attaches_files_and_is_continued(exo, start_sess
     chat = start_session("-m", "eyes")
     chat.expect("> ")
     chat.type("/resume\n")
-    chat.expect("resumed a conversation of 6 messages")
+    chat.expect("resumed conversation 1 with 6 messages")
 
 
 def test_nothing_is_saved_without_history(start_session, cluster):  # noqa: F811
