@@ -18,4 +18,5 @@ def _read_tutorial():
     return [(name, shlex.split(line)) for name, line in re.findall(r"^(\w+)\$ exo ([^>\n]*)", text, re.MULTILINE)]
 
 
+WITHOUT_SETUP = _read_readme("## One machine")
 ONE_MACHINE, TWO_MACHINES, TUTORIAL = _read_readme("# "), _read_readme("## Two machines"), _read_tutorial()
