@@ -138,7 +138,7 @@ def read_keys(path: Path) -> tuple[str, ...]:
         raise UsageError(f"cannot read API key file {path}: {error}", f"ls -l {quote(path)}") from None
     if mode & 0o077:
         raise UsageError(f"API key file {path} is accessible to other users", f"chmod 600 {quote(path)}")
-    stripped_lines = (line.strip() for line in lines)
+    stripped_lines = (re.sub(r"\s#.*", "", line).strip() for line in lines)
     keys = tuple(line for line in stripped_lines if line and not line.startswith("#"))
     if all(map(GUEST_PREFIX.fullmatch, keys)):
         raise UsageError(f"{path} contains no API keys", f"openssl rand -hex 24 >> {quote(path)}")

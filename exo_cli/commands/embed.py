@@ -1,6 +1,7 @@
 """`exo embed`: print the embedding of each argument or input line."""
 
 import os
+import re
 import sys
 import threading
 import time
@@ -147,7 +148,8 @@ def _embed_lines(
 
     def show_progress(event: rpc.GenerationEvent) -> None:
         if event["type"] == "waiting":
-            host.console.progress(event["text"])
+            text = re.sub(r"(?<=^waiting for )i-\w+", lambda _: str(params["model"]), event["text"])
+            host.console.progress(text)
 
     def report_stall(event: rpc.GenerationEvent) -> None:
         """Print why a task waits, but only if none has finished for a while. Short queuing is normal."""

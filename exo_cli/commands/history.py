@@ -125,7 +125,7 @@ def _add_excerpt_column(items: Sequence[Conversation], terminal_columns: int | N
         rows = [{**item, "model": shorten_model_name(item["model"] or "-")} for item in items]
         width = terminal_columns
         for column in _CONVERSATION.columns:
-            cells = {column.cell(row) for row in rows}
+            cells = {str(column.cell(row)) for row in rows}
             if not column.wide and not (column.hides_if_empty and cells == {"-"}):
                 width -= max(map(len, [column.header, *cells])) + len("   ")
         width = max(width, _MIN_EXCERPT_COLUMNS)

@@ -210,7 +210,7 @@ def _report_other_instances(host: Host, client: Client, model: str, item: rpc.In
     with contextlib.suppress(ExoError):
         instance_ids = client.call(rpc.instances(model=model)).get("matches", [])
         if other_ids := " ".join(instance_id for instance_id in instance_ids if instance_id != item["instance_id"]):
-            host.console.info("this model was already placed with other options, and requests may go to any instance")
+            host.console.note("this model was already placed with other options, and requests may go to any instance")
             host.console.info(f"to use only the new one, run: exo delete {other_ids}")
 
 

@@ -393,7 +393,7 @@ class Console:
         return lines
 
     def warning(self, message: str, *hints: str | None) -> None:
-        self.info(f"warning: {message}")
+        self.note(f"warning: {message}")
         for hint in filter(None, hints):
             self.hint(hint)
 

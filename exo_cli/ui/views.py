@@ -28,7 +28,7 @@ class Column:
     """
 
     header: str
-    cell: Callable[[Any], str]
+    cell: Callable[[Any], object]
     wide: bool = False
     elastic: bool = False
     role: Role | None = None
@@ -323,7 +323,7 @@ def build_table(kind: Kind, items: Iterable[Item], *, wide: bool = False, is_pip
     columns = [column for column in kind.columns if _is_shown(column, items, wide=wide, is_piped=is_piped)]
     return Table(
         headers=tuple(column.header for column in columns),
-        rows=tuple(tuple(column.cell(item) for column in columns) for item in items),
+        rows=tuple(tuple(str(column.cell(item)) for column in columns) for item in items),
         elastic=frozenset(index for index, column in enumerate(columns) if column.elastic and not wide),
         roles={index: column.role for index, column in enumerate(columns) if column.role},
     )

@@ -134,9 +134,9 @@ def test_missing_empty_or_exposed_key_file_is_rejected(tmp_path, text, mode, mes
 
 def test_key_file_ignores_comments_and_whitespace(tmp_path):
     path = tmp_path / "keys"
-    path.write_text("# mine\n one \n\ntwo\n")
+    path.write_text("# mine\n one \n\ntwo  # laptop\nth#ree\n")
     path.chmod(0o600)
-    assert read_keys(path) == ("one", "two")
+    assert read_keys(path) == ("one", "two", "th#ree")
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:0", "[::1]:8000", "::1", "localhost:1"])

@@ -54,3 +54,8 @@ def test_columns_read_only_declared_keys():
                 column.cell(item)
         declared = schemas.get_kind_fields(f"{kind.document}List")
         assert item.keys() <= set(declared or getattr(rpc, kind.document).__annotations__), kind.document
+
+
+def test_a_cell_may_be_a_number():
+    kind = views.Kind("Count", "count", "words", (views.Column("WORDS", lambda item: item["words"]),))
+    assert views.build_table(kind, [{"words": 3}], is_piped=True).rows == (("3",),)

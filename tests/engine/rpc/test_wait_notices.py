@@ -9,6 +9,7 @@ from exo_cli.engine.core.chunks import PrefillProgress, ProgressChunk
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.health import Condition, ConditionKind
+from exo_cli.engine.core.tasks import Routing
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.server import discard_event
 from tests.engine.rpc.handlers import test_generate
@@ -87,6 +88,14 @@ async def test_notice_names_the_queue_and_only_the_conditions_that_matter(autoju
     node = FakeNode("Ready", [20], conditions)
     start_tasks(node.state, "i", 2)
     assert await list_notices(node) == ["waiting behind 2 earlier requests on a (15 s); a has a throttled CPU"]
+
+
+async def test_notice_does_not_count_the_background_requests_that_are_overtaken(autojump_clock):
+    node = FakeNode("Ready", [20])
+    start_tasks(node.state, "i", 3)
+    for task in list(node.state.tasks.values())[1:]:
+        node.state.tasks[task.task_id] = task.model_copy(update={"routing": Routing(is_background=True)})
+    assert await list_notices(node) == ["waiting behind 1 earlier request on a (15 s)"]
 
 
 async def test_unchanged_load_is_repeated(autojump_clock):

@@ -109,11 +109,18 @@ class RequestProgress:
                 return f"no further output from {hosts}"
 
     def _count_earlier_tasks(self, instance: Instance) -> int:
-        """Count the instance's active requests that were created before this one."""
+        """Count the instance's active requests that were created before this one, and that it does not overtake."""
+        overtakes_background = not _is_background(self._node.state.tasks.get(self._task_id or ""))
         earlier = takewhile(lambda task: task.task_id != self._task_id, self._node.state.tasks.values())
         return sum(
             task.instance_id == instance.instance_id
             and task.task_status in ACTIVE_TASK_STATUSES
             and type(task) in GENERATION_TYPES
+            and not (overtakes_background and _is_background(task))
             for task in earlier
         )
+
+
+def _is_background(task: object) -> bool:
+    routing = getattr(task, "routing", None)  # Only generations have one.
+    return routing is not None and routing.is_background
