@@ -181,7 +181,7 @@ def make_home(new_home, script, tmp_path, monkeypatch):
     yield make
     for home in homes:
         if home.show() is not None:
-            home.exo("node", "stop").ok()
+            home.exo("node", "stop")  # A temporary node may exit first.
 
 
 def draw_streams(seed, argv):
@@ -213,7 +213,9 @@ def test_two_machines(make_home, seed):
             argv += ["--listen", homes[machine].address]
         if argv[1] == "join":
             argv[2] = next(word for word in outputs["cluster init"].split() if "@" in word)
-        outputs[" ".join(argv[:2])] = Command(homes[machine], argv, draw_streams(seed, original)).finish()
+        command = Command(homes[machine], argv, draw_streams(seed, original))
+        command.type("n\n")  # At a terminal, exo may offer to download llama.cpp.
+        outputs[" ".join(argv[:2])] = command.finish()
     assert len(homes["laptop"].nodes()) == 2
     assert wait_until(lambda: ask_server(port), "the server") == ANSWER
     assert MODEL in outputs["replay --why"]
