@@ -1,6 +1,7 @@
 """`exo history`: list, search, print and delete the conversations that `exo chat` has saved."""
 
 import math
+import re
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -37,7 +38,7 @@ _CONVERSATION = Kind(
         Column("ID", field_formatter("id")),
         Column("NAME", field_formatter("name"), hides_if_empty=True),
         Column("UPDATED", lambda item: item["updated_at"][:16].replace("T", " ")),
-        Column("MODEL", field_formatter("model"), elastic=True, role=Role.MODEL),
+        Column("MODEL", lambda item: re.sub(r"^/.*/", "…/", item["model"] or "-"), elastic=True, role=Role.MODEL),
         Column("TURNS", field_formatter("turns"), wide=True),
     ),
 )

@@ -167,9 +167,11 @@ def chat(
     --labels, a schema or --tools.
     """
     host = Host.of(ctx)
-    prompt_argument = " ".join(prompt) if prompt else None
+    words = prompt or []
+    typed_text = " ".join(words)
+    prompt_argument = typed_text if words else None
     files = file or []
-    images = [name for value in image or [] for name in value.split(NAME_SEPARATOR)]
+    images = NAME_SEPARATOR.join(image).split(NAME_SEPARATOR) if image else []
     is_stdin_free = _is_stdin_free([prompt_argument, *chat_options.list_input_files(flags), *files, *images])
     cli_option_names = ctx.params.keys() - implicit_options(ctx).keys()  # the options on the command line
     requested_model = normalize_model_name(model) if model else model
@@ -194,24 +196,18 @@ def chat(
     conversation.initial_snapshot = build_snapshot(conversation)
 
     resume = resume or conversation_id is not None
-    if prompt and model is None and not resume:
-        _warn_if_model_name(host, prompt[0])
-    conversation.pending_images = [read_image(name, "--image") for name in images]
-    attached_texts = _read_files(host, conversation, files) if files else []
+    if model is None and not resume:
+        _warn_if_model_name(host, words)
+    attached_texts = _read_files(host, conversation, files, images)
     full_prompt = _build_prompt(host, prompt_argument, attached_texts, read_stdin and is_stdin_free)
     if full_prompt is None and files and not interactive:  # They are all images.
         raise UsageError(_NO_PROMPT, 'exo chat "Describe this"')
     if resume:
-        _resume(host, conversation, conversation_id, prompt or [], cli_option_names)
+        _resume(host, conversation, conversation_id, words, cli_option_names)
     if save_as is not None:
-        if not history and "history" in cli_option_names:
-            raise UsageError("--save-as cannot be combined with --no-history", "exo chat --help")
+        _check_name(host, conversation, save_as, history, cli_option_names)
         history = True
-        with open_store(host) as store:
-            store.check_name(save_as, conversation.saved)
-
-    if prompt:
-        warn_of_file_names(host, prompt, [*conversation.messages, {"content": full_prompt}], "--file")
+    warn_of_file_names(host, words, [*conversation.messages, {"content": full_prompt}], "--file")
 
     # Image files that `typed_text` names are attached. Text from files and stdin is untrusted, so it is left out.
     if full_prompt is None or interactive:
@@ -219,17 +215,19 @@ def chat(
 
         with _connect_session(host, conversation, start) as client:
             repl = Repl(host, client, conversation, history, cli_option_names)
-            run_session(repl, full_prompt, typed_text=prompt_argument or "")
+            run_session(repl, full_prompt, typed_text=typed_text)
         return
     conversation.add_prompt(full_prompt)
     conversation.on_answer = partial(_end_exchange, host, conversation, history, "history" in cli_option_names)
-    previous = conversation.saved
-    try:
-        _run_single_prompt(host, conversation, start, typed_text=prompt_argument or "")
-    finally:
-        # A failure, such as a closed pipe, may have followed part of an answer.
-        if conversation.saved is previous and conversation.writer and conversation.writer.has_output:
-            mark_unsaved(host, conversation)
+    _run_single_prompt(host, conversation, start, typed_text)
+
+
+def _check_name(host: Host, conversation: Conversation, name: str, history: bool, cli_option_names: set[str]) -> None:
+    """Raise ExoError unless the conversation can be saved under a name."""
+    if not history and "history" in cli_option_names:
+        raise UsageError("--save-as cannot be combined with --no-history", "exo chat --help")
+    with open_store(host) as store:
+        store.check_name(name, conversation.saved)
 
 
 def _resume(
@@ -248,8 +246,8 @@ def _resume(
     resume_chat(host, conversation, saved, cli_option_names)
 
 
-def _warn_if_model_name(host: Host, word: str) -> None:
-    if is_model_name(word, load_last_model(host)):
+def _warn_if_model_name(host: Host, words: Sequence[str]) -> None:
+    if words and is_model_name(word := words[0], load_last_model(host)):
         host.console.info(f"warning: sending {word!a} as the prompt; to chat with that model: exo chat -m {word}")
 
 
@@ -283,8 +281,11 @@ def _is_stdin_free(files: Sequence[str | None]) -> bool:
     return not count
 
 
-def _read_files(host: Host, conversation: Conversation, values: Sequence[str]) -> list[str]:
-    """Return the texts of --file, and add its images to the conversation."""
+def _read_files(host: Host, conversation: Conversation, values: Sequence[str], images: Sequence[str]) -> list[str]:
+    """Return the texts of --file, and add its images and those of --image to the conversation."""
+    conversation.pending_images = [read_image(name, "--image") for name in images]
+    if not values:
+        return []
     from exo_cli.commands.chat.attachments import Attachments
 
     attachments = Attachments(host, "--file")
@@ -324,6 +325,7 @@ def _warn_if_image_named(host: Host, piped_text: str) -> None:
 
 def _run_single_prompt(host: Host, conversation: Conversation, start: bool, typed_text: str) -> None:
     """Stream one response and add it to the conversation, starting a temporary (solo) node if needed."""
+    previous = conversation.saved
     conversation.start_turn()
     with host.connect_and_set_up("chat", start=start, timeout_seconds=conversation.timeout_seconds) as client:
         if host.is_interactive:  # An installation does not count toward --timeout.
@@ -337,6 +339,9 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
             if is_unanswered and conversation.on_answer and conversation.keep_partial_answer():
                 conversation.on_answer(conversation.messages.pop()["content"])
             raise
+        finally:  # A failure, such as a closed pipe, may have followed part of an answer.
+            if conversation.saved is previous and conversation.writer and conversation.writer.has_output:
+                mark_unsaved(host, conversation)
         _warn_if_keep_alive_is_cut(host, client, conversation)
 
 

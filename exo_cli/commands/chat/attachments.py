@@ -12,7 +12,6 @@ from exo_cli.config.file_lists import FileLister, SkipReason, format_names, is_b
 from exo_cli.config.input_files import is_image_name, read_image
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGES, MAX_REQUEST_BYTES
-from exo_cli.engine.system.filesystem.files import quote_path
 
 # ruff: noqa: PTH112, PTH113, PTH207 - pathlib raises for inaccessible paths, and has no absolute patterns
 MAX_FILES = 1000
@@ -139,8 +138,7 @@ class Attachments:
         return text
 
     def _limit_error(self, file: str, reason: str) -> UsageError:
-        folder = quote_path(os.path.dirname(file) or ".")  # noqa: PTH120
-        hint = Hint(f"exo batch {folder} --preview 3", "asks about each file in turn")
+        hint = Hint("exo batch FOLDER --preview 3", "asks about each file in turn")
         return UsageError(f"{self._option}: {file}: {reason}", Hint.advice("attach fewer files"), hint)
 
 

@@ -93,6 +93,7 @@ def test_continue_does_not_skip_an_unsaved_chat(chat, exo, monkeypatch):
     assert "warning" not in chat("-c", "a person is not stopped by a job")[0]
     chat("--no-history", lines=["private"])
     assert "warning: the last chat was not saved" in chat("-c", "--no-history", "more")[0]
+    chat("--no-history", "private")
     monkeypatch.setattr(Console, "has_terminal", True)
     assert [exo("chat", option, "more").code for option in ("-c", "--conversation=1", "-c")] == [7, 0, 0]
 
