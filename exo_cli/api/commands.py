@@ -117,7 +117,6 @@ __all__ = [
     "format_latency",
     "install_command",
     "is_loopback",
-    "list_files",
     "lock_target",
     "normalize_model_name",
     "open_atomic",
@@ -805,20 +804,6 @@ def read_lines(
         replace_long=replace_long,
         replace_invalid=replace_invalid,
     )
-
-
-def list_files(folder: str, note: Callable[[str], None]) -> list[str]:
-    """Return the files in and below a folder. Raises BadDataError if it is unreadable.
-
-    Links and what is hidden, ignored by Git or possibly secret are skipped, and reported to `note`.
-    """
-    from exo_cli.config.file_lists import FileLister
-
-    lister = FileLister()
-    files = list(lister.walk(folder))
-    for line in lister.format_skipped():
-        note(line)
-    return files
 
 
 def read_image(file: str) -> JsonObject:

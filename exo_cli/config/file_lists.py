@@ -54,7 +54,7 @@ class _IgnoreFile(NamedTuple):
 class FileLister:
     """Walks folders, and collects what it has skipped. Beyond `max_entries` in total, it raises UsageError."""
 
-    def __init__(self, max_entries: int | None = None) -> None:
+    def __init__(self, max_entries: int) -> None:
         self._max_entries = max_entries
         self._n_entries = 0
         self._skipped = defaultdict[SkipReason, list[str]](list)
@@ -104,7 +104,7 @@ class FileLister:
         with os.scandir(folder) as scanner:
             for entry in scanner:
                 self._n_entries += 1
-                if self._max_entries and self._n_entries > self._max_entries:
+                if self._n_entries > self._max_entries:
                     hint = Hint.advice("name a smaller folder")
                     raise UsageError(f"more than {self._max_entries:,} files to look through, at {folder}", hint)
                 entries.append(entry)

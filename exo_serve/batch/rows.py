@@ -12,18 +12,8 @@ from itertools import chain, dropwhile, islice, tee
 from pathlib import Path
 from typing import Literal, NamedTuple, cast
 
-from exo_cli.api import (
-    BadDataError,
-    ConflictError,
-    Hint,
-    JsonObject,
-    UsageError,
-    list_files,
-    parse_json_line,
-    quote,
-    read_lines,
-)
-from exo_serve.batch.files import PICTURE_SUFFIXES, TARGET_BY_UNREADABLE_SUFFIX, read_picture
+from exo_cli.api import BadDataError, ConflictError, Hint, JsonObject, UsageError, parse_json_line, quote, read_lines
+from exo_serve.batch.files import PICTURE_SUFFIXES, TARGET_BY_UNREADABLE_SUFFIX, list_files, read_picture
 from exo_serve.batch.formula_guard import remove_guard
 from exo_serve.batch.template import BoundTemplate, add_nested_fields, bind_template, format_value
 from exo_serve.batch.workbook import Cell, UncomputedFormula, read_sheets
@@ -166,8 +156,7 @@ class RowReader:
             if os.path.realpath(path) in own_files:
                 raise ConflictError(f"{path} is both input and output", Hint.advice("choose another --out"))
             if os.path.isdir(path):  # noqa: PTH112  Unlike Path.is_dir, this never raises.
-                files = list_files(path, self.note)
-                inputs += [(file, "files") for file in files if os.path.realpath(file) not in own_files]
+                inputs += [(file, "files") for file in list_files(path) if os.path.realpath(file) not in own_files]
             elif (len(paths) > 1 and not are_tables) or suffix in (*PICTURE_SUFFIXES, *TARGET_BY_UNREADABLE_SUFFIX):
                 inputs.append((path, "files"))
             else:

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from exo_cli.api import list_files
 from exo_cli.commands.chat import attachments
+from exo_cli.config.file_lists import FileLister
 from tests.commands.chat.test_continue import chat  # noqa: F401 - a fixture
 from tests.commands.chat.test_habits import PNG, cluster, get_last_request  # noqa: F401 - a fixture
 
@@ -134,7 +134,7 @@ def test_a_folder_has_the_files_that_git_does_not_ignore(tmp_path, monkeypatch, 
     write_files({f"{folder}/.gitignore": "\n".join(random.sample(patterns, 2)) for folder in ("r", *folders[:2])})
     subprocess.run(["git", "init", "-q", "r"], check=True)
     listed = subprocess.check_output(["git", "-C", "r", "ls-files", "--others", "--exclude-standard"], text=True)
-    assert sorted(list_files("r/top", lambda _: None)) == [f"r/{n}" for n in listed.split() if ".gitignore" not in n]
+    assert sorted(FileLister(100).walk("r/top")) == [f"r/{n}" for n in listed.split() if ".gitignore" not in n]
 
 
 def test_embed_says_when_it_gets_a_name_instead_of_a_text(exo, project):
