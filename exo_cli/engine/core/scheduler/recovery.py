@@ -132,6 +132,8 @@ def _drop_drafts(
         return None
     kind = FallbackKind.DRAFT_HEAD if instance.defaults_to_mtp else FallbackKind.DRAFTS
     fallback = Fallback(kind=kind, cause=reason[:MAX_CAUSE_CHARS])
+    if cause is None:  # It still serves, and its speed is not worth any of its context.
+        placement = copy_with(placement, {"min_context_tokens": instance.context_tokens})
     reduced = copy_with(instance, {"placement": copy_with(placement, {"dropped_drafts": fallback})})
     plan = replan(without_instances(state, [instance]), reduced, state.nodes.keys() - instance.node_ids)
     if plan is None:

@@ -7,7 +7,7 @@ from exo_cli.engine.core.protocol.instance_json import instance_item
 from exo_cli.engine.core.scheduler.instances import restore_command, select_context
 from tests.engine.core.scheduler.test_recovery import Household, make_card_pc
 from tests.support.builders import make_place_command
-from tests.support.households import make_household, make_mac
+from tests.support.households import make_household, make_mac, make_pc
 from tests.support.machines import make_mtp_card
 from tests.support.tiers import sample_first
 
@@ -90,6 +90,16 @@ def test_slow_head_and_then_slow_lookup_are_each_dropped_once_between_requests()
     home.report("Ready", [0], fallbacks=LOSS)
     home.tick()
     assert home.instance.instance_id == instance_id
+
+
+@pytest.mark.parametrize(("free_gib", "draft"), [(8, "none"), (6, "lookup")])
+def test_slow_drafts_cost_no_context_after_other_programs_took_memory(free_gib, draft):
+    home = Household(make_pc("pc", 16))
+    first = home.place("qwen3-4b", engine="llamacpp")
+    home.set_free_ram("pc", free_gib << 30)
+    home.report("Ready", [0], fallbacks=LOSS)
+    home.tick()
+    assert (home.instance.context_tokens, home.instance.effective_draft) == (first.context_tokens, draft)
 
 
 def test_requested_lookup_stays_although_it_is_slow():
