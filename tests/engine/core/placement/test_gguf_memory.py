@@ -123,5 +123,7 @@ def compare_reservations(instance, path, max_ratio=1.15, options=()):
     plan = shard.offload
     checkpoint_bytes = GgufMemory(card, 1, 1, 1, kv_bits).checkpoint_bytes(instance.context_tokens)
     saved_bytes = plan.prompt_cache_bytes + plan.n_slots * plan.n_checkpoints * checkpoint_bytes
+    if plan.defaults_to_lookup:  # Each slot saves its recurrent state before a draft.
+        saved_bytes += plan.n_slots * 4 * sum(layer.state_size for layer in card.gguf_layout.layers)
     ram_bytes = shard.memory_bytes - saved_bytes - sum(each.memory_bytes for each in shard.devices)
     assert reported["Host"] <= ram_bytes <= 1.15 * reported["Host"] + _HOST_MARGIN_BYTES
