@@ -92,21 +92,20 @@ def extend_context(plan: Plan) -> Plan:
         has_same_nodes = {*longer.node_ids} == {*agent_plan.node_ids}
         if not has_same_nodes or not _is_as_good(longer, agent_plan):
             return False
-        longer = _without_default_head(longer)
-        return not _is_llamacpp_short_of_memory(longer) and _leaves_half_free(longer)
+        return _leaves_room(longer) or _leaves_room(_without_default_drafts(longer))
 
     return _find_longest(agent_plan, max_tokens, is_acceptable)
 
 
-def _without_default_head(plan: Plan) -> Plan:
-    """Return the plan without its default MTP head, which gets only the memory that the context leaves."""
+def _without_default_drafts(plan: Plan) -> Plan:
+    """Return the plan without its default drafts, which get only the memory that the context leaves."""
     offload = plan.shards[0].offload
-    if offload is None or not offload.defaults_to_mtp:
+    if offload is None or not offload.defaults_to_lookup:
         return plan
     problem = plan.problem
-    command = problem.command.model_copy(update={"draft": "lookup" if offload.defaults_to_lookup else "none"})
-    headless = choose_plan(problem.state, command, problem.scope._replace(memo=None))
-    return headless if isinstance(headless, Plan) else plan
+    command = problem.command.model_copy(update={"draft": "none"})
+    plain = choose_plan(problem.state, command, problem.scope._replace(memo=None))
+    return plain if isinstance(plain, Plan) else plan
 
 
 def _find_longest(plan: Plan, max_tokens: int, accepts: Callable[[Plan], bool]) -> Plan:
@@ -146,16 +145,14 @@ def _summarize_layout(plan: Plan) -> tuple[bool, bool, Sequence[tuple[bool, str]
     return plan.uses_gpu, bool(plan.mapped_bytes), ranks
 
 
-def _is_llamacpp_short_of_memory(plan: Plan) -> bool:
-    """Return whether a llama.cpp plan serves only one request at a time, or spills weights from the GPUs into RAM."""
-    llamacpp_settings = plan.shards[0].offload
-    if llamacpp_settings is None:  # The plan is for another engine.
+def _leaves_room(plan: Plan) -> bool:
+    """Return whether each shard takes at most half of what is available in each memory pool, such as RAM or a GPU.
+
+    A llama.cpp plan must also serve several requests at a time, and spill no weights from the GPUs into RAM.
+    """
+    offload = plan.shards[0].offload
+    if offload is not None and (offload.n_slots == 1 or 0 < plan.gpu_fraction < 1):
         return False
-    return llamacpp_settings.n_slots == 1 or 0 < plan.gpu_fraction < 1
-
-
-def _leaves_half_free(plan: Plan) -> bool:
-    """Return whether each shard takes at most half of what is available in each memory pool, such as RAM or a GPU."""
     ledger = plan.problem.ledger
     for shard in plan.shards:
         available_by_pool = ledger.budget(shard.node_id)

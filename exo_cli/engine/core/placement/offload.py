@@ -51,10 +51,7 @@ _N_CHECKPOINTS = 3
 
 
 class MachineBudget(NamedTuple):
-    """The bytes that a new shard may use on a node: in RAM, on each GPU that llama.cpp can use, and in total.
-
-    `limits_logits` is the node's fact of that name.
-    """
+    """The bytes that a new shard may use on a node: in RAM, on each GPU that llama.cpp can use, and in total."""
 
     ram_bytes: int
     devices: Sequence[tuple[Device, int]] = ()
@@ -99,6 +96,7 @@ class Settings(NamedTuple):
     gpu_batch_tokens: int = engine_profile("llamacpp").gpu_batch_tokens
     cpu_batch_tokens: int = CPU_BATCH_TOKENS
     defaults_to_mtp: bool = False
+    allows_lookup: bool = True
 
 
 SETTINGS = (
@@ -108,6 +106,7 @@ SETTINGS = (
     Settings(1, 1),
     Settings(1, 1, has_prompt_cache=False),
     Settings(1, 1, has_prompt_cache=False, n_checkpoints=1),
+    Settings(1, 1, has_prompt_cache=False, n_checkpoints=1, allows_lookup=False),
 )
 """From the most useful to the smallest. One request may fill a context, so concurrency needs two."""
 MTP_SETTINGS = tuple(
@@ -422,7 +421,7 @@ class _Planner:
     def _count_speculation_ram(self, plan: OffloadPlan, *, on_gpu: bool) -> int:
         """Return the RAM for the buffers of speculative decoding. The layers of a draft model are counted elsewhere."""
         is_requested = self._command.draft not in (None, "none")  # None is unset, and "none" turns speculation off.
-        if not (is_requested or plan.defaults_to_lookup or plan.defaults_to_mtp):
+        if not (is_requested or plan.defaults_to_lookup):  # A default head comes with lookup.
             return 0
         memory = self._size_model(self._card, on_gpu=on_gpu)
         ram_bytes = count_verification_bytes(memory, self._draft_head)
@@ -479,7 +478,7 @@ class _Planner:
         # These layers are on GPUs, but any experts that they have stay in RAM.
         gpu_layers_without_experts = range(assignment.first_layer, assignment.first_expert_layer)
         cpu_expert_layers = tuple(filter(self._has_experts, gpu_layers_without_experts))
-        has_lookup = self._is_rank0 and defaults_to_lookup(self._command, self._layout, is_split=self._is_split)
+        may_draft = self._is_rank0 and settings.allows_lookup
         return OffloadPlan(
             cache_tokens=memory.cache_tokens,
             n_slots=memory.n_slots,
@@ -489,7 +488,7 @@ class _Planner:
             cpu_expert_layers=cpu_expert_layers,
             expert_cache_bytes=assignment.expert_cache_bytes,
             has_gpu_head=self._can_offload_output_head,  # Means that the last GPU, if there is any, holds the head.
-            defaults_to_lookup=has_lookup,
+            defaults_to_lookup=may_draft and defaults_to_lookup(self._command, self._layout, is_split=self._is_split),
             defaults_to_mtp=settings.defaults_to_mtp,
         )
 

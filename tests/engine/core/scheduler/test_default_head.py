@@ -102,6 +102,24 @@ def test_slow_drafts_cost_no_context_after_other_programs_took_memory(free_gib, 
     assert (home.instance.context_tokens, home.instance.effective_draft) == (first.context_tokens, draft)
 
 
+@pytest.mark.parametrize(
+    ("ram_gib", "name", "draft"), [(64, "qwen3.6-35b-a3b", "lookup"), (10.5, "qwen3.5-9b", "none")]
+)
+def test_default_lookup_costs_no_context(ram_gib, name, draft):
+    default, plain = (
+        Household(make_pc("pc", ram_gib)).place(name, engine="llamacpp", draft=each) for each in (None, "none")
+    )
+    assert (default.context_tokens, default.effective_draft) == (plain.context_tokens, draft)
+
+
+def test_limited_logits_do_not_trade_a_long_context_on_the_cpu_for_a_short_one_on_a_shared_gpu():
+    old, new = (
+        Household(make_mac("mac", 8, limits_logits=limits_logits)).place("gemma3-4b", engine="llamacpp")
+        for limits_logits in (False, True)
+    )
+    assert new.context_tokens >= old.context_tokens
+
+
 def test_requested_lookup_stays_although_it_is_slow():
     home = place(make_card_pc(12), draft="lookup")
     home.report("Ready", [0], fallbacks=LOSS)

@@ -167,7 +167,10 @@ class StagePlanner:
         facts = self._problem.state.nodes[node_id].facts
         pools = self._problem.pools[node_id]
         usable = tuple((device, budget[device.device_id]) for device in facts.devices if device.device_id in pools)
-        return MachineBudget(budget[RAM], usable, budget.get(NODE_LIMIT), facts.limits_logits)
+        # With less reserved, a model would just fit a GPU that shares the RAM, and lose most of its context on the CPU.
+        has_only_shared_gpus = {device.shares_ram for device, _ in usable} == {True}
+        limits_logits = facts.limits_logits and not has_only_shared_gpus
+        return MachineBudget(budget[RAM], usable, budget.get(NODE_LIMIT), limits_logits)
 
     def divide(
         self, node_ids: NodeSet, context_tokens: int, settings: Settings, *, gpus_first: bool
