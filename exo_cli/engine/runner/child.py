@@ -232,12 +232,8 @@ class RunnerLoop:
         if shard.uses_cpu:
             interleave_memory()
         self._assigned_engine = create_engine(config)
-        self._prepare_load()
-
-    def _prepare_load(self) -> None:
-        """Import the engine's libraries. Until the next command, which may await a download, compile its kernels."""
-        _preload_engine(self._engine_config.instance.engine)
-        if isinstance(self._engine, PrecompilingEngine):
+        _preload_engine(command.instance.engine)
+        if isinstance(self._engine, PrecompilingEngine):  # The next command may await a download.
             with suppress(Exception):  # The load reports any error, with its remedy.
                 self._engine.precompile(self._inbox.has_entry)
 
