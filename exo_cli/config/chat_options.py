@@ -6,7 +6,6 @@ The functions read `ctx.params` by name, so a command must then name its paramet
 
 import json
 from collections.abc import Callable, Mapping
-from functools import partial
 from itertools import combinations
 from typing import Annotated, Any, Literal, cast
 
@@ -184,7 +183,7 @@ def build_request_options(ctx: typer.Context, warn: Callable[[str], None]) -> Js
     if (file := options["json_schema"]) is not None:
         schema = load_json(file, "--json-schema", """echo '{"type": "object"}' | exo chat --json-schema - PROMPT""")
         params["json_schema"] = json.dumps(schema, ensure_ascii=False)
-    for name, build_schema in (("labels", build_label_schema), ("schema", partial(build_field_schema, warn=warn))):
+    for name, build_schema in (("labels", build_label_schema), ("schema", build_field_schema)):
         if options.get(name) is not None:  # A plugin's command may not have the option.
             params["json_schema"] = json.dumps(build_schema(replace_invalid_utf8(options[name])), ensure_ascii=False)
     return params

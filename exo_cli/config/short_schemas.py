@@ -6,7 +6,7 @@ as their `description`. Their `title` tells them from a user's own, also in a sa
 
 import json
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -31,7 +31,7 @@ def build_label_schema(text: str) -> JsonObject:
     return {"title": _TITLE, "description": instruction, "type": "string", "enum": labels}
 
 
-def build_field_schema(text: str, warn: Callable[[str], None] = lambda _: None) -> JsonObject:
+def build_field_schema(text: str) -> JsonObject:
     """Expand fields of the form `NAME [TYPE][?][: DESCRIPTION]`, separated by commas or lines. Raises UsageError."""
     properties = dict[str, JsonObject]()
     lines = ["Answer with a JSON object that has these keys:"]
@@ -39,6 +39,8 @@ def build_field_schema(text: str, warn: Callable[[str], None] = lambda _: None) 
     fields = _trim(text.split("\n") if has_lines else _COMMA_SEPARATED.findall(text))
     description = ""
     for field in fields or [""]:
+        if description and not has_lines and not description.endswith('"'):
+            _check_comma(description, field)
         match = _FIELD.fullmatch(field)
         if not match or field == "-":
             file_hint = Hint.advice("for a JSON schema, use --json-schema FILE")
@@ -46,9 +48,6 @@ def build_field_schema(text: str, warn: Callable[[str], None] = lambda _: None) 
         name = match["name"]
         if name in properties:
             raise UsageError(f"--schema: the field {name} appears twice", _FIELDS_HINT)
-        if field == name and description and not has_lines and not description.endswith('"'):
-            advice = f'give it a type ({name} str), or quote the description: "{description}, {name}"'
-            warn(f"warning: --schema: {name} becomes a field; {advice}")
         type_name = (match["type"] or "").strip()
         is_optional = bool(match["optional"]) or type_name.endswith("?")
         type_name = type_name.removesuffix("?").strip() or "str"
@@ -75,6 +74,16 @@ def build_field_schema(text: str, warn: Callable[[str], None] = lambda _: None) 
         "required": list(properties),
         "additionalProperties": False,
     }
+
+
+def _check_comma(description: str, field: str) -> None:
+    """Raise UsageError if the `field` after an unquoted description is only words, which may be more of that."""
+    name, *rest = field.split()
+    has_type = " ".join(rest) in {*_TYPES, *_TYPES.values()}
+    if not has_type and not re.search(r"[:?|]", field):
+        quoted = Hint.advice(f'to keep it in the description, quote that: "{description}, {field}"')
+        typed = Hint.advice(f"to make it a field, give it a type: {name} str")
+        raise UsageError(f"--schema: {field!r:.60} could be a field or part of a description", quoted, typed)
 
 
 def add_instruction(messages: list[JsonObject], params: Mapping[str, Any]) -> list[JsonObject]:

@@ -60,15 +60,21 @@ def test_an_optional_field_may_be_null(exo, node, field):
 
 
 @pytest.mark.parametrize(
-    ("fields", "names", "warns"),
+    ("fields", "names"),
     [
-        ("price float: in euros, rounded", ["price", "rounded"], True),
-        ('price float: "in euros, rounded", shop', ["price", "shop"], False),
-        ("price float: in euros, rounded\nshop", ["price", "shop"], False),
-        ("price float: in euros, shop str, city", ["price", "shop", "city"], False),
+        ('price float: "in euros, rounded", shop', ["price", "shop"]),
+        ("price float: in euros, rounded\nshop", ["price", "shop"]),
+        ("price float: in euros, shop str, city", ["price", "shop", "city"]),
+        ("price: in euros, shop: its name, size s|m: a guess, city?", ["price", "shop", "size", "city"]),
     ],
 )
-def test_a_comma_in_a_description_adds_no_field_unnoticed(exo, node, fields, names, warns):
+def test_a_comma_after_a_description_starts_a_clear_field(exo, node, fields, names):
     requests = node(chat=reply_with_chat("{}")).requests
-    assert ("becomes a field" in exo("chat", "hi", "--schema", fields).err) == warns
+    assert exo("chat", "hi", "--schema", fields).code == 0
     assert json.loads(requests[0]["params"]["json_schema"])["required"] == names
+
+
+@pytest.mark.parametrize("words", ["rounded", "rounded down", "e.g. 5"])
+def test_a_stray_comma_invents_no_field(exo, words):
+    outcome = exo("chat", "hi", "--schema", f"product, price float: in euros, {words}")
+    assert (outcome.code, f'"in euros, {words}"' in outcome.err) == (2, True)
