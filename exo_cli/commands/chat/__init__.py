@@ -238,12 +238,20 @@ def _resume(
         saved = store.find(chat_id)
         if chat_id is None and words:
             with suppress(NotFoundError):
-                if store.find(words[0]).id != saved.id:
-                    hint = Hint(f"exo chat --conversation {quote(words[0])}", "continues that conversation")
-                    host.console.warning(f"-c takes no ID, so {words[0]} is part of the prompt", hint)
+                _check_first_word(host, words, is_newest=store.find(words[0]).id == saved.id)
     if chat_id is None:
         check_last_chat_is_saved(host, saved, cli_option_names)
     resume_chat(host, conversation, saved, cli_option_names)
+
+
+def _check_first_word(host: Host, words: Sequence[str], *, is_newest: bool) -> None:
+    """Refuse `-c ID PROMPT`. An ID alone only gets a warning, because "2" may answer the model's question."""
+    hint = Hint(" ".join(map(quote, ["exo", "chat", "--conversation", *words])), "continues that conversation")
+    if len(words) > 1:
+        advice = Hint.advice(f"to send {words[0]} as part of the prompt, put the whole prompt in quotes")
+        raise UsageError("-c takes no ID or name", hint, advice)
+    if not is_newest:
+        host.console.warning(f"-c takes no ID or name, so {words[0]} is the prompt", hint)
 
 
 def _warn_if_model_name(host: Host, words: Sequence[str]) -> None:
@@ -334,12 +342,12 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
             preload_model(host, client, conversation)
             attach_named_images(host, client, conversation, typed_text)
             stream_response(host, client, conversation)
-        except KeyboardInterrupt:
+        except (KeyboardInterrupt, BrokenPipeError):  # The reader of a pipe may leave early, as head does.
             is_unanswered = conversation.messages[-1]["role"] == "user"
             if is_unanswered and conversation.on_answer and conversation.keep_partial_answer():
                 conversation.on_answer(conversation.messages.pop()["content"])
             raise
-        finally:  # A failure, such as a closed pipe, may have followed part of an answer.
+        finally:  # A failure may have followed part of an answer.
             if conversation.saved is previous and conversation.writer and conversation.writer.has_output:
                 mark_unsaved(host, conversation)
         _warn_if_keep_alive_is_cut(host, client, conversation)

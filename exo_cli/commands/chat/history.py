@@ -95,7 +95,7 @@ def check_last_chat_is_saved(host: Host, newest: SavedChat, typed_options: Colle
         host.console.warning(message)
         return
     hint = Hint(f"exo chat --conversation {newest.id}", "continues that one")
-    raise BadStateError(message, hint, Hint.advice("without a terminal, save a chat with --history or --save-as NAME"))
+    raise BadStateError(message, hint, Hint.advice("--history or --save-as NAME always saves a chat"))
 
 
 def resume_chat(host: Host, conversation: Conversation, saved: SavedChat, typed_options: Collection[str]) -> None:

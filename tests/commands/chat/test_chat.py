@@ -342,7 +342,7 @@ def test_ctrl_c_cancels_request_and_keeps_partial_text(start_program, node):
     fake_node.wait_for_frame({"id": 1, "cancel": True})
 
 
-def test_closed_stdout_cancels_request_and_exits_silently(start_program, node):
+def test_closed_stdout_cancels_request_and_saves_the_answer_so_far(start_program, node, exo):
     def stream_forever(_params):
         yield STARTED
         while True:
@@ -350,12 +350,13 @@ def test_closed_stdout_cancels_request_and_exits_silently(start_program, node):
             time.sleep(0.001)
 
     fake_node = node(chat=stream_forever)
-    process = start_program("chat", "hi")
+    process = start_program("chat", "--history", "hi")
     process.stdout.read(20)
     process.stdout.close()
     assert process.wait(timeout=60) == -signal.SIGPIPE
     assert process.stderr.read() == b""
     fake_node.wait_for_frame({"id": 1, "cancel": True})
+    assert "word word" in exo("history", "show").out
 
 
 def test_no_start_fails_without_a_running_node(exo, home):

@@ -105,10 +105,15 @@ def test_continue_does_not_switch_after_an_unsaved_turn_of_an_older_conversation
     assert [exo("chat", option, "unsaved").code for option in options] == [0, 0, 0, 7]
 
 
-def test_an_id_after_continue_gets_a_warning(chat):
-    chat("one")
+def test_an_id_after_continue_is_not_sent_to_another_conversation(chat, exo):
+    chat("--save-as=letter", "one")
     chat("two")
-    assert ["exo chat --conversation" in chat("-c", word, "hello")[0] for word in "123"] == [True, False, False]
+    for word in ("1", "2", "letter"):
+        refusal = exo("chat", "-c", word, "hello")
+        assert (refusal.code, f"--conversation {word}" in refusal.err) == (2, True)
+    assert "exo chat --conversation 1" in chat("-c", "1")[0]
+    chat("-c", "1 more")
+    assert get_contents(chat("-c", "3", "more")[1])[::2] == ["two", "1", "1 more", "3 more"]
 
 
 def test_a_damaged_setting_is_ignored(chat, home):
