@@ -23,32 +23,38 @@ class FileListCommand(TyperCommand):
     """A command whose --file and --image also take the files that follow their value, as from a shell's wildcard."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        def has_quoted_prompt() -> bool:
+        def list_prompt_words() -> Sequence[str]:
             values, _, _ = self.make_parser(ctx).parse_args(list(args))
-            return any(" " in word and not os.path.lexists(word) for word in values.get("prompt") or ())
+            return values.get("prompt") or ()
 
-        joined = list[str]()
-        position = 0
-        while position < len(args) and args[position] != "--":
-            word = args[position]
-            option = args[position - 1] if position else ""
-            if word.startswith(("--file=", "--image=")):
-                option = word.partition("=")[0]
-            position += 1
-            names = []
-            if option in ("--file", "--image") and word != "-":
-                names = _take_names(option, word, args[position:], has_quoted_prompt)
-            joined.append(NAME_SEPARATOR.join([word, *names]))
-            position += len(names)
-        return super().parse_args(ctx, joined + args[position:])
+        return super().parse_args(ctx, join_file_names(args, list_prompt_words))
 
 
-def _take_names(option: str, value: str, words: Sequence[str], has_quoted_prompt: Callable[[], bool]) -> list[str]:
+def join_file_names(args: Sequence[str], list_prompt_words: Callable[[], Sequence[str]]) -> list[str]:
+    """Return `args` with the files that follow --file or --image joined to that option's value."""
+    joined = list[str]()
+    position = 0
+    while position < len(args) and args[position] != "--":
+        word = args[position]
+        option = args[position - 1] if position else ""
+        if word.startswith(("--file=", "--image=")):
+            option = word.partition("=")[0]
+        position += 1
+        names = []
+        if option in ("--file", "--image") and word != "-":
+            names = _take_names(option, word, args[position:], list_prompt_words)
+        joined.append(NAME_SEPARATOR.join([word, *names]))
+        position += len(names)
+    return [*joined, *args[position:]]
+
+
+def _take_names(option: str, value: str, words: Sequence[str], list_prompt_words: Callable[[], Sequence[str]]) -> list[str]:
     """Return the leading `words` that are further files for an option."""
     names = list(takewhile(_names_files, words))
-    if option == "--image":
+    if option == "--image" or not names:
         return list(takewhile(is_image_name, names))
-    if not names or has_quoted_prompt() or {value, *names} == set(glob("*")):
+    has_quoted_prompt = any(" " in word and not os.path.lexists(word) for word in list_prompt_words())
+    if has_quoted_prompt or {value, *names} == set(glob("*")):
         return names
     # In `--file a.py test this`, a folder named test is a coincidence.
     while names and not _looks_like_path(names[-1]):

@@ -65,6 +65,13 @@ def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
         hints = ["exo ps", Hint("exo node stop", "stops the node")] if name == "stop" else [f"exo {name} --help"]
         required_usage = alias.usage.partition(" [-")[0]  # without the optional flags
         raise UsageError(f"usage: exo {name} {required_usage}", *hints)
+    if name == "run":
+        from exo_cli.commands.chat.file_names import join_file_names
+
+        model, *prompt = arguments.positional
+        start = ctx.args.index(model)  # The model may be a file too.
+        words = [*ctx.args[:start], *join_file_names(ctx.args[start:], lambda: prompt)]
+        arguments = split_arguments(name, words, alias.options)
     flags = [word.partition("=")[0] for word in arguments.options]
     if "--endpoint" in flags:  # Apply it now: a handler may query the node before the built-in command parses it.
         index = flags.index("--endpoint")

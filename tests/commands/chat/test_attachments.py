@@ -69,6 +69,11 @@ def test_the_command_line_and_a_session_attach_the_same_files(chat, project, nam
     assert chat(lines=[f"/file {typed}", "Compare these"])[1]["messages"] == request["messages"]
 
 
+def test_run_takes_several_files_too(exo, cluster, project):
+    assert exo("run", "text", "--file", "a.md", "b c.md", "test", "Compare these").code == 0
+    assert split_prompt(get_last_request(cluster)) == ("Compare these", ["a.md", "b c.md", "test/t.py"])
+
+
 def test_everything_that_is_skipped_or_empty_gets_a_word(exo, project):
     assert sorted(set(exo("chat", "--file", "src", "hi").err.splitlines()) - {"smollm2 is busy"}) == [
         "attached src/empty.py, src/main.py (1 B)",
