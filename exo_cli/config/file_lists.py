@@ -19,9 +19,10 @@ from exo_cli.engine.system.filesystem.text import find_declared_encoding
 _DEPENDENCY_FOLDERS = ("node_modules", "__pycache__")
 _GENERATED_FOLDER_MARKERS = ("pyvenv.cfg", "CACHEDIR.TAG")
 _SECRET_NAME = re.compile(
-    r".*\.(env|pem|key|p12|pfx|jks|kdbx|secret|token|tfvars|tfstate(\.backup)?)|\.env\..*|\.(netrc|npmrc|pypirc|pgpass)"
-    r"|kubeconfig|secret\.next|.*-key(\.previous)?|(keys|token)(\.txt)?"
-    r"|(.*[._-])?(secrets?|credentials?|passwords?|api[_-]?keys?)(\.(json|ya?ml|toml|ini|txt|csv))?",
+    r"(.*\.(env|pem|key|ppk|p12|pfx|jks|kdbx|secret|token|tfvars|tfstate)|\.env\..*|\.(netrc|npmrc|pypirc|pgpass)"
+    r"|kubeconfig|secret\.next|.*-key(\.previous)?|keys(\.txt)?|(.*[._-])?token(\.txt|\.json)?|env(?=\.)"
+    r"|(.*[._-])?(secrets?|credentials?|passwords?|api[_-]?keys?)(([._-].*)?\.(json|ya?ml|toml|ini|txt|csv))?)"
+    r"(~|\.(bak|backup|old|orig|enc|local|dev|development|staging|prod|production))*",
     re.IGNORECASE,
 )
 _SECRET_TEXT = re.compile(

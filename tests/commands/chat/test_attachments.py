@@ -87,6 +87,16 @@ def test_everything_that_is_skipped_or_empty_gets_a_word(exo, project):
     ]
 
 
+def test_copies_and_variants_of_secrets_are_skipped(tmp_path):
+    private = (
+        "prod.env.bak prod.env.local env.production server.key.old secrets.txt~ secrets.prod.yaml credentials.yml.enc "
+        "client_secret_12.apps.json token.json hf_token.txt me.ppk terraform.tfstate.backup"
+    )
+    public = ["env.py", "secretary.txt", "secrets.md", "secrets.py", "special_tokens_map.json", "token.py"]
+    write_files({tmp_path / "folder" / name: "text" for name in (*private.split(), *public)})
+    assert [Path(file).name for file in FileLister(100).walk(str(tmp_path / "folder"))] == public
+
+
 @pytest.mark.parametrize("name", ["src/.env", "server.pem", "src/link.py", "build", "src/.hidden", "build/*.py"])
 def test_what_is_named_alone_is_attached(chat, project, name):
     assert "\nprivate" in chat("--file", name, "hi")[1]["messages"][0]["content"]
