@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from exo_cli.api import BadDataError, ConflictError, FailedError, Host, NotFoundError, UsageError
-from exo_cli.cmdutil.transcript import load_saved_chat
+from exo_cli.cmdutil.transcript import load_transcript
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes
@@ -151,11 +151,10 @@ class ChatStore:
         with suppress(FileNotFoundError, NotFoundError), self._database:  # Another process may have just moved it.
             self._database.execute("BEGIN IMMEDIATE")
             try:
-                fields, messages = load_saved_chat(file, self._warn, "", ("model", "settings"))
+                snapshot = load_transcript(file, self._warn, "", ("model", "settings"))
             except BadDataError as error:
                 self._warn(f"warning: {error.message}; renamed it to {file.rename(file.with_suffix('.damaged')).name}")
                 return
-            snapshot = fields | {"messages": messages}
             updated_at = file.stat().st_mtime
             # A process may have been killed before it deleted the file.
             if all(saved.snapshot != snapshot for saved in self._select("WHERE updated_at = ?", updated_at)):

@@ -14,7 +14,6 @@ from exo_cli.engine.system.filesystem.files import open_atomic, quote_path
 
 _ROLES = {"system": "system", "developer": "system", "user": "user", "assistant": "assistant"}
 _MESSAGE_KEYS = ("role", "content", "images")
-_SUMMARY_FIELDS = ("id", "name", "updated_at", "model", "turns", "excerpt")
 
 
 def encode_transcript(messages: Sequence[JsonObject]) -> bytes:
@@ -42,18 +41,13 @@ def save_transcript(path: Path, messages: Sequence[JsonObject]) -> None:
         file.write(format_markdown(messages).encode() if is_markdown(path) else encode_transcript(messages))
 
 
-def load_transcript(path: Path, warn: Callable[[str], None]) -> list[JsonObject]:
-    """Load a list of messages, a request body or the JSON of `exo history show`. Raises like `load_saved_chat`."""
-    return load_saved_chat(path, warn, "/load")[1]
+def load_transcript(
+    path: Path, warn: Callable[[str], None], option: str = "/load", known_fields: Sequence[str] = ()
+) -> JsonObject:
+    """Load a JSON list of messages, an object with `messages`, or the JSON of `exo history show`.
 
-
-def load_saved_chat(
-    path: Path, warn: Callable[[str], None], option: str, known_fields: Sequence[str] = ()
-) -> tuple[JsonObject, list[JsonObject]]:
-    """Load a JSON list of messages, or an object with `messages`. Return the object's other fields and the messages.
-
-    Warn about keys that are ignored: fields not in `known_fields`, and unknown keys of messages. `option` names the
-    flag or slash command in errors. Raises NotFoundError or BadDataError.
+    Return the `messages`, with an object's `known_fields` or an export's `model` and `settings`. Warn about the keys
+    that are ignored. `option` names the flag or slash command in errors. Raises NotFoundError or BadDataError.
     """
     file = str(path.absolute())
     hint = f"head -c 500 {quote_path(path)}"
@@ -63,7 +57,8 @@ def load_saved_chat(
         case {"messages": list(entries), **other_fields}:
             fields = {str(key): value for key, value in other_fields.items()}
         case {"item": {"messages": list(entries), **other_fields}}:
-            fields = {str(key): value for key, value in other_fields.items() if value and key not in _SUMMARY_FIELDS}
+            known_fields = ("model", "settings")
+            fields = {key: other_fields.get(key) for key in known_fields}
         case _:
             raise BadDataError(f"{path} is not a saved conversation: expected a list of messages", hint)
     messages = []
@@ -79,7 +74,7 @@ def load_saved_chat(
         warn(warning)
     for warning in format_unknown_keys(str(path), message_keys, known=_MESSAGE_KEYS):
         warn(warning)
-    return fields, messages
+    return {key: fields[key] for key in known_fields if key in fields} | {"messages": messages}
 
 
 def is_transcript(file: str) -> bool:

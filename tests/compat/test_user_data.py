@@ -37,7 +37,7 @@ def test_search_finds_non_ascii_text(home, word, conversation_id):
 
 
 def test_saved_chat_keeps_its_attachments():
-    assert load_transcript(V0_7 / "chat.json", warn=pytest.fail) == CONVERSATIONS[-1]["messages"]
+    assert load_transcript(V0_7 / "chat.json", warn=pytest.fail)["messages"] == CONVERSATIONS[-1]["messages"]
 
 
 def test_store_lists_its_models_and_presets(home):

@@ -55,7 +55,7 @@ def test_every_reader_accepts_resaved_files(resave):
     assert load_tools(str(resave('[\n{"name": "é"}\n]\n')), pytest.fail) == [{"name": "é"}]
     assert read_keys(resave("one\ntwo\n")) == ("one", "two")
     messages = [{"role": "user", "content": "a\r\nb"}]
-    assert load_transcript(resave(json.dumps(messages, indent=1)), pytest.fail) == messages
+    assert load_transcript(resave(json.dumps(messages, indent=1)), pytest.fail) == {"messages": messages}
     secret = generate_secret()
     assert read_secret(resave(f"{secret.text}\n")).text == secret.text
     assert [text for _, text in iter_lines(str(resave("a\né\u2028😀\nc")), "")] == ["a", "é\u2028😀", "c"]
@@ -247,7 +247,7 @@ def test_openai_messages_load_as_text(write):
     ]
     path, warnings = write(json.dumps({"model": "m", "messages": messages})), []
     expected = [{"role": "system", "content": "a\nb"}, {"role": "assistant", "content": ""}, messages[2]]
-    assert load_transcript(path, warnings.append) == expected
+    assert load_transcript(path, warnings.append) == {"messages": expected}
     assert warnings == [f"warning: {path}: ignoring unknown key 'model'"]
 
 

@@ -99,7 +99,18 @@ def check_last_chat_is_saved(host: Host, newest: SavedChat, typed_options: Colle
 
 
 def resume_chat(host: Host, conversation: Conversation, saved: SavedChat, typed_options: Collection[str]) -> None:
-    """Load a saved conversation into `conversation`, and print a recap of it.
+    """Continue a conversation of the history. See `restore_snapshot`."""
+    age = _format_age(time.time() - saved.updated_at)  # noqa: TID251 - the CLI is the shell
+    count = format_count(len(saved.snapshot["messages"]), "message")
+    host.console.note(f"resumed conversation {saved.name or saved.id} with {count} from {age}")
+    restore_snapshot(host, conversation, saved.snapshot, typed_options)
+    conversation.saved = saved
+
+
+def restore_snapshot(
+    host: Host, conversation: Conversation, snapshot: JsonObject, typed_options: Collection[str]
+) -> None:
+    """Load messages, a model and settings into `conversation`, and print a recap of them.
 
     The saved model, system prompt and settings override the config. They do not override `typed_options`, the names of
     the options on the command line.
@@ -112,21 +123,20 @@ def resume_chat(host: Host, conversation: Conversation, saved: SavedChat, typed_
     conversation.stop = []
     _restore_settings(conversation, initial.get("settings", {}), cli_options=())
     configured_prompt = "".join(message["content"] for message in initial["messages"])
-    conversation.start_over(saved.snapshot["messages"], saved)
+    conversation.start_over(snapshot["messages"])
     # The configured system prompt applies if it was typed, or if the saved messages have none.
     is_system_typed = "system" in typed_options or "system_file" in typed_options
     if configured_prompt and (is_system_typed or not conversation.system_prompt):
         conversation.set_system_prompt(configured_prompt)
 
-    model = saved.snapshot.get("model")
+    model = snapshot.get("model")
     if isinstance(model, str) and "model" not in typed_options:
         conversation.model = conversation.requested_model = model
-    settings = saved.snapshot.get("settings")
+    settings = snapshot.get("settings")
     if isinstance(settings, dict):
         for key in _restore_settings(conversation, settings, typed_options):
-            host.console.info(f"warning: conversation {saved.id}: ignoring the setting {key!a:.40}")
-    age_seconds = time.time() - saved.updated_at  # noqa: TID251 - the CLI is the shell
-    for line in _format_recap(conversation, saved.name or str(saved.id), age_seconds):
+            host.console.warning(f"ignoring the setting {key!a:.40}")
+    for line in _format_recap(conversation):
         host.console.info(line)
 
 
@@ -152,10 +162,9 @@ def _restore_setting(conversation: Conversation, key: str, value: Any) -> None:
         conversation.request_options[key] = value
 
 
-def _format_recap(conversation: Conversation, label: str, age_seconds: float) -> list[str]:
-    """Return the lines that describe a resumed conversation: its age, model, settings and last two messages."""
-    count = format_count(len(conversation.messages), "message")
-    lines = [f"resumed conversation {label} with {count} from {_format_age(age_seconds)}"]
+def _format_recap(conversation: Conversation) -> list[str]:
+    """Return the lines that describe a conversation: its model, settings and last two messages."""
+    lines = []
     if conversation.model:
         lines.append(f"  model: {conversation.model}")
     if settings := collect_settings(conversation):

@@ -18,7 +18,7 @@ from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError,
 from exo_cli.cmdutil.chat_store import INPUT_HISTORY_FILE, open_store
 from exo_cli.cmdutil.transcript import encode_transcript, is_markdown, load_transcript, save_transcript
 from exo_cli.commands.chat.file_names import warn_of_file_names
-from exo_cli.commands.chat.history import build_snapshot, collect_settings, mark_unsaved, resume_chat, save_chat
+from exo_cli.commands.chat.history import build_snapshot, collect_settings, mark_unsaved, restore_snapshot, resume_chat, save_chat
 from exo_cli.commands.chat.interrupts import InterruptGate
 from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG
 from exo_cli.commands.chat.session import Conversation, attach_named_images, require_model, stream_response
@@ -402,22 +402,27 @@ def _confirm(repl: Repl, question: str) -> bool:
     return False
 
 
-def _load_conversation(repl: Repl, argument: str) -> str:
-    """Replace the messages with those of a saved file, or switch models if the argument does not look like a file."""
+def _load_conversation(repl: Repl, argument: str) -> str | None:
+    """Replace the conversation with a saved file's, or switch models if the argument does not look like a file."""
     path = parse_path_argument(argument, "/load chat.json")
     try:
-        messages = load_transcript(path, repl.host.console.info)
+        snapshot = load_transcript(path, repl.host.console.note)
     except NotFoundError as error:
         if path.suffix == ".json" or argument.startswith((".", "/", "~")):
             raise NotFoundError(error.message, *error.hints, Hint("/model NAME", "changes the model")) from None
         return _show_or_switch_model(repl, argument)  # Ollama's /load takes a model.
-    repl.conversation.start_over(messages)
+    messages = snapshot["messages"]
+    repl.host.console.info(f"loaded {format_count(len(messages), 'message')}")
+    if "settings" in snapshot:
+        restore_snapshot(repl.host, repl.conversation, snapshot, repl.typed_options)
+    else:
+        repl.conversation.start_over(messages)
     repl.own_files.clear()
     with suppress(OSError):
         # Let /save overwrite this file without asking only if it is in exo's own format, so that no fields are lost.
         if path.is_file() and path.read_bytes() == encode_transcript(messages):
             repl.own_files.add(path.resolve())
-    return f"loaded {format_count(len(messages), 'message')}"
+    return None
 
 
 def parse_path_argument(argument: str, hint: str) -> Path:

@@ -90,10 +90,10 @@ class Conversation:
     def system_prompt(self) -> str:
         return "\n".join(str(message["content"]) for message in self.system_messages)
 
-    def start_over(self, messages: list[JsonObject], saved: SavedChat | None = None) -> None:
+    def start_over(self, messages: list[JsonObject]) -> None:
         """Replace the messages with those of another conversation, which leaves the saved one as it is."""
         self.messages = list(messages)
-        self.saved = saved
+        self.saved = None
         self.unanswered_prompt = None
         self.n_omitted = 0
 

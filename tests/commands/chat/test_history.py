@@ -86,10 +86,12 @@ def test_a_name_that_is_taken_meanwhile_loses_neither_conversation(chat, exo, cl
 
 
 def test_an_export_loads_and_markdown_is_markdown(chat, exo):
-    chat("--save-as=first", "one")
-    Path("c.json").write_text(exo("history", "show", "-o", "json").out)
+    chat("--save-as=first", "-m", "eyes", "--temperature=0", "one")
+    chat("-m", "text", "other")
+    Path("c.json").write_text(exo("history", "show", "first", "-o", "json").out)
     err, request = chat(lines=["/load c.json", "/save out.md", "two"])
     assert (get_contents(request), "warning" in err) == (["one", "Hello.", "two"], False)
+    assert (request["model"], request["sampling"]) == ("eyes", {"temperature": 0})
     assert Path("out.md").read_text() == exo("history", "show", "first").out
 
 
