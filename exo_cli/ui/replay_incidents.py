@@ -16,6 +16,7 @@ MAX_CONSEQUENCES_LISTED = 5
 MAX_RELATED_LISTED = 3
 MAX_BRIEF_CAUSES = 3
 MAX_BRIEF_INCIDENTS = 2
+_UTC_TIME = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z")
 _REMEDY_ROWS: Final = ("effect", "advice", "remedy")
 
 
@@ -184,7 +185,8 @@ def format_causes(
         hosts = ", ".join(cause["hosts"])
         subject = " on ".join(filter(None, (cause["model"], hosts)))
         verb = "was" if cause["status"] == "deleted" else "is"
-        yield sanitize(f"{subject} ({cause['id']}) {verb} {cause['status']}: {cause['cause']}")
+        reason = _UTC_TIME.sub(lambda match: _format_position(match[0], None), cause["cause"])
+        yield sanitize(f"{subject} ({cause['id']}) {verb} {cause['status']}: {reason}")
     if statuses := Counter(cause["status"] for cause in causes if cause not in shown):
         yield f"and {statuses.total()} more: {', '.join(f'{count} {status}' for status, count in statuses.items())}"
     for model in dict.fromkeys(cause["model"] for cause in shown):

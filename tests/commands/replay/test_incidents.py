@@ -323,7 +323,9 @@ def test_terminal_shows_local_time_and_json_utc(exo, write_log, monkeypatch):
         patch.setenv("TZ", "IST-5:30")
         time.tzset()
         text, [incident] = exo("replay", log).out, read_incidents(exo, log)
+        why = exo("replay", log, "--why", "i-old").out
     time.tzset()
+    assert "+05:30, record" in why
     assert incident["at"].endswith("T00:00:01.400Z")
     assert "01-01 05:30  node lost" in text
 
