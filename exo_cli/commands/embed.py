@@ -119,7 +119,7 @@ def _read_lines(host: Host, file: str | None) -> Iterator[Line]:
         raise no_input_error
     path = "-" if file is None else file
     option = "--file" if file else ""  # Errors name --file only if it was given.
-    lines = iter_lines(path, option, _MAX_LINE_BYTES, warn=host.console.info)
+    lines = iter_lines(path, option, _MAX_LINE_BYTES, warn=host.console.note)
     first = next(lines, None)  # Read one line now, so that empty input is reported before a node starts.
     if first is None and path != "-":
         raise UsageError(f"--file: {path} has no text", f"wc {quote(path)}")

@@ -139,7 +139,7 @@ def batch(
     from exo_serve.batch.replicas import ReplicaOptions
     from exo_serve.batch.requests import RequestBuilder
 
-    chat_defaults = chat_options.build_request_options(ctx, host.console.info)
+    chat_defaults = chat_options.build_request_options(ctx, host.console.note)
     chat_defaults |= {"sampling": chat_options.build_sampling_params(chat_flags), "stop": chat_flags["stop"] or []}
     builder = RequestBuilder(
         model=model,
@@ -150,7 +150,7 @@ def batch(
         embedding_defaults={name: ctx.params[name] for name in _EMBEDDING_OPTIONS if ctx.params[name]},
     )
     host.interrupt_message = "interrupted; run the same command to continue"
-    note_once = cache(host.console.info)
+    note_once = cache(host.console.note)
     reader = RowReader(note_once, template, input_format, header, quotes, sheet, encoding, skip_bad)
     job = Job(host, builder, ReplicaOptions(start, place, spread, has_model=bool(model)), skips_bad=skip_bad)
     job.run(reader.read(files, out), out, delimiter, preview)

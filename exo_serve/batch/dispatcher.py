@@ -74,7 +74,7 @@ class Dispatcher:
         self._started_at = 0.0
         self._last_progress_at = time.monotonic()
         self._wait_reason = ""
-        self._warn_once = cache(self._console.info)
+        self._warn_once = cache(self._console.note)
 
     def run(self, model: ServedModel, journal: Journal | None) -> None:
         """Run the pending rows of a model. Raises ExoError or OSError if the job cannot go on."""

@@ -188,7 +188,7 @@ def chat(
         shows_reasoning=not hide_thinking,
         new_name=save_as,
         keep_alive_seconds=parse_keep_alive(keep_alive),
-        request_options=chat_options.build_request_options(ctx, host.console.info),
+        request_options=chat_options.build_request_options(ctx, host.console.note),
     )
     _set_top_logprobs(conversation, top_logprobs)
     if system_prompt := chat_options.read_system_prompt(ctx):
@@ -328,7 +328,7 @@ def _warn_if_image_named(host: Host, piped_text: str) -> None:
     if image_paths := find_image_paths(piped_text):
         path = image_paths[0]
         if os.path.isfile(path):  # noqa: PTH113 - Path.is_file raises for an inaccessible path
-            host.console.info(f"warning: only the name of {path} is sent; to attach it, add --image {quote(path)}")
+            host.console.warning(f"only the name of {path} is sent; to attach it, add --image {quote(path)}")
 
 
 def _run_single_prompt(host: Host, conversation: Conversation, start: bool, typed_text: str) -> None:

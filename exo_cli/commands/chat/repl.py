@@ -314,7 +314,7 @@ def _attach_image(repl: Repl, argument: str) -> str:
     return f"attached {path} to the next prompt"
 
 
-def _attach_file(repl: Repl, argument: str) -> str:
+def _attach_file(repl: Repl, argument: str) -> None:
     """Attach files, folders and patterns to the next prompt, as --file does."""
     from exo_cli.commands.chat.attachments import Attachments
 
@@ -328,7 +328,7 @@ def _attach_file(repl: Repl, argument: str) -> str:
     attachments.read([["./-" if name == "-" else name for name in names]])  # A bare `-` would read stdin.
     repl.conversation.pending_images += attachments.images
     repl.conversation.pending_files += map(replace_invalid_utf8, attachments.texts)
-    return f"{attachments.describe()} to the next prompt"
+    repl.host.console.note(f"{attachments.describe()} to the next prompt")
 
 
 def _show_or_switch_model(repl: Repl, argument: str) -> str:

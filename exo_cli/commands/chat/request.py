@@ -43,4 +43,4 @@ def _decode_prompt(host: Host, data: bytes, file: str, option: str) -> str:
         raise UsageError(
             f"{option}: {file}: {PROMPT_TOO_LONG}" if option else PROMPT_TOO_LONG, "head -c 10000 FILE | exo chat"
         )
-    return decode_input(data, file, option, MAX_PROMPT_BYTES, warn=host.console.info)
+    return decode_input(data, file, option, MAX_PROMPT_BYTES, warn=host.console.note)

@@ -219,7 +219,7 @@ def attach_named_images(host: Host, client: Client, conversation: Conversation, 
         has_vision = any("vision" in instance.get("capabilities", ()) for instance in instances)
         if not has_vision:
             model = conversation.requested_model or "the model"
-            host.console.info(f"warning: {model} cannot see images; only the name of {', '.join(new_images)} is sent")
+            host.console.warning(f"{model} cannot see images; only the name of {', '.join(new_images)} is sent")
             return
     message["images"] = [*attached_images, *new_images.values()]
     for path in new_images:
@@ -234,7 +234,7 @@ def _read_named_images(host: Host, text: str) -> dict[str, JsonObject]:
             # Error messages start with `option`, so the line that is printed below starts with "warning:".
             images_by_path[path] = read_image(path, option="warning")
         except ExoError as error:
-            host.console.info(f"{error.message}; only its name is sent")
+            host.console.note(f"{error.message}; only its name is sent")
     return images_by_path
 
 
@@ -463,7 +463,7 @@ def _finish_response(
     warning = generation["usage"].get("warning")
     if warning and warning != conversation.last_warning:
         conversation.last_warning = warning
-        host.console.info(f"warning: {warning}")
+        host.console.warning(warning)
     if conversation.keep_alive_seconds is not None:
         set_keep_alive(host, client, generation["instance_id"], conversation.keep_alive_seconds)
     try:
