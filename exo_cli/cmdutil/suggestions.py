@@ -29,7 +29,7 @@ _FOREIGN_COMMANDS = {
     "instances": ("exo ps",),
     "kill|unload|models unload|models stop": ("exo delete {MODEL}",),
     "load|models load": ("exo place {MODEL}",),
-    "logs": ("exo runners logs {MODEL}", "exo history", "exo node logs"),
+    "logs": ("exo runners logs {MODEL}", Hint("exo node logs", "for saved conversations, use exo history")),
     "push": ("exo models path {MODEL}", Hint(hf_command("upload --help"), "publishes those files on Hugging Face")),
     "rollout restart": ("exo runners restart {MODEL}",),
     "serve": (Hint("exo serve --auto-place", "each request names its model"),),

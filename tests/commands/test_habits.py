@@ -86,3 +86,8 @@ def test_completion_install_takes_the_shell_as_an_argument(exo, isolated_home):
     assert exo("completion", "install", "zsh", "--shell", "bash").code == 2
     assert exo("completion", "install", "zsh").code == 0
     assert (isolated_home / ".local/share/zsh/site-functions/_exo").is_file()
+
+
+def test_logs_names_all_three_kinds(exo):
+    hints = exo("logs").err
+    assert all(command in hints for command in ("exo runners logs", "exo node logs", "exo history"))
