@@ -249,9 +249,9 @@ def _check_first_word(host: Host, words: Sequence[str], *, is_newest: bool) -> N
     hint = Hint(" ".join(map(quote, ["exo", "chat", "--conversation", *words])), "continues that conversation")
     if len(words) > 1:
         advice = Hint.advice(f"to send {words[0]} as part of the prompt, put the whole prompt in quotes")
-        raise UsageError("-c takes no ID or name", hint, advice)
+        raise UsageError("--continue takes no ID or name", hint, advice)
     if not is_newest:
-        host.console.warning(f"-c takes no ID or name, so {words[0]} is the prompt", hint)
+        host.console.warning(f"--continue takes no ID or name, so {words[0]} is the prompt", hint)
 
 
 def _warn_if_model_name(host: Host, words: Sequence[str]) -> None:

@@ -90,7 +90,7 @@ def check_last_chat_is_saved(host: Host, newest: SavedChat, typed_options: Colle
         return
     if continued_id == str(newest.id):
         return
-    message = f"the last chat was not saved; the newest saved one is {newest.id}"
+    message = f"the last chat was not saved; the newest one for --continue is {newest.id}"
     if "history" in typed_options:  # This caller chooses what to save, and may interleave unsaved chats.
         host.console.warning(message)
         return
@@ -144,7 +144,8 @@ def _restore_settings(conversation: Conversation, settings: JsonObject, cli_opti
     """Apply the saved settings that no command-line option overrides. Return the keys of the invalid settings."""
     invalid_keys = []
     for key, value in settings.items():
-        if key not in _SETTING_TYPES or not isinstance(value, _SETTING_TYPES[key]):
+        is_valid = isinstance(value, _SETTING_TYPES.get(key, ()))
+        if not is_valid or (key == "stop" and not all(isinstance(text, str) for text in value)):
             invalid_keys.append(key)
             continue
         is_overridden = any(name in cli_options for name in (key, *_CONFLICTING_OPTIONS.get(key, ())))

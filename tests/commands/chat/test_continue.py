@@ -110,7 +110,7 @@ def test_an_id_after_continue_is_not_sent_to_another_conversation(chat, exo):
     chat("two")
     for word in ("1", "2", "letter"):
         refusal = exo("chat", "-c", word, "hello")
-        assert (refusal.code, f"--conversation {word}" in refusal.err) == (2, True)
+        assert (refusal.code, f"exo chat --conversation {word} hello\n" in refusal.err) == (2, True)
     assert "exo chat --conversation 1" in chat("-c", "1")[0]
     chat("-c", "1 more")
     assert get_contents(chat("-c", "3", "more")[1])[::2] == ["two", "1", "1 more", "3 more"]
@@ -119,9 +119,9 @@ def test_an_id_after_continue_is_not_sent_to_another_conversation(chat, exo):
 def test_a_damaged_setting_is_ignored(chat, home):
     chat("hi")
     file = home / "state/last-question.json"
-    file.write_text(json.dumps({"messages": [], "settings": {"stop": 1, "tools": [], "top_k": 2}}))
+    file.write_text(json.dumps({"messages": [], "settings": {"stop": [1], "seed": "1", "tools": [], "top_k": 2}}))
     err, request = chat("-c", "more")
-    assert (err.count("ignoring the setting"), request["sampling"], request["stop"]) == (2, {"top_k": 2}, [])
+    assert (err.count("ignoring the setting"), request["sampling"], request["stop"]) == (3, {"top_k": 2}, [])
 
 
 def test_a_saved_conversation_is_not_taken_for_a_model(chat, exo, cluster):  # noqa: F811
