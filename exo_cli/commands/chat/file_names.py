@@ -48,7 +48,9 @@ def join_file_names(args: Sequence[str], list_prompt_words: Callable[[], Sequenc
     return [*joined, *args[position:]]
 
 
-def _take_names(option: str, value: str, words: Sequence[str], list_prompt_words: Callable[[], Sequence[str]]) -> list[str]:
+def _take_names(
+    option: str, value: str, words: Sequence[str], list_prompt_words: Callable[[], Sequence[str]]
+) -> list[str]:
     """Return the leading `words` that are further files for an option."""
     names = list(takewhile(_names_files, words))
     if option == "--image" or not names:

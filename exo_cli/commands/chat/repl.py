@@ -18,7 +18,14 @@ from exo_cli.api import BadDataError, ExoError, Host, NotFoundError, UsageError,
 from exo_cli.cmdutil.chat_store import INPUT_HISTORY_FILE, open_store
 from exo_cli.cmdutil.transcript import encode_transcript, is_markdown, load_transcript, save_transcript
 from exo_cli.commands.chat.file_names import warn_of_file_names
-from exo_cli.commands.chat.history import build_snapshot, collect_settings, mark_unsaved, restore_snapshot, resume_chat, save_chat
+from exo_cli.commands.chat.history import (
+    build_snapshot,
+    collect_settings,
+    mark_unsaved,
+    restore_snapshot,
+    resume_chat,
+    save_chat,
+)
 from exo_cli.commands.chat.interrupts import InterruptGate
 from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG
 from exo_cli.commands.chat.session import Conversation, attach_named_images, require_model, stream_response

@@ -235,6 +235,13 @@ def test_stray_bytes_of_a_piped_diff_become_escapes(exo, node, args):
     assert "warning: <stdin> has bytes that are not UTF-8" in outcome.err
 
 
+def test_a_warning_wraps_between_words(exo, node, monkeypatch):
+    node(chat=reply_with_chat("x"))
+    monkeypatch.setattr("exo_cli.ui.console.Console.can_redraw", True)
+    monkeypatch.setattr("exo_cli.ui.console.Console._terminal_width", lambda _: 80)
+    assert "such as\n\\xe9" in exo("chat", stdin=b"-caf\xe9\n+caf\xc3\xa9\n").err
+
+
 @pytest.mark.parametrize(
     "data",
     ["Привет, мир".encode("cp1251"), "Zła obsługa. ".encode("cp1250") * 20, "hello".encode("utf-16-le"), b"\x7fELF\0"],

@@ -317,13 +317,14 @@ def test_new_address_is_a_move_even_if_it_is_first_reported_as_an_endpoint(exo, 
     assert ("address_changed" in kinds) != is_second_link
 
 
-def test_terminal_shows_local_time_and_json_utc(exo, write_log, monkeypatch):
+def test_terminal_shows_local_time_and_json_utc(exo, write_log, tmp_path, monkeypatch):
     log = write_log([*SERVING, *LOSS])
+    deleted = write_segments(tmp_path / "deleted", [*SERVING, events.InstanceDeleted(instance_id="i-old")], None)
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "IST-5:30")
         time.tzset()
         text, [incident] = exo("replay", log).out, read_incidents(exo, log)
-        why = exo("replay", log, "--why", "i-old").out
+        why = exo("replay", str(deleted), "--why", "i-old").out
     time.tzset()
     assert "+05:30, record" in why
     assert incident["at"].endswith("T00:00:01.400Z")
