@@ -42,20 +42,15 @@ class Attachments:
         try:
             for names in groups:
                 self._read_group(names)
-        except BadDataError:
-            self._report()
-            raise
-        self._report()
+        finally:
+            for line in self._lister.format_skipped():
+                self._host.console.note(line)
+        if self._empty_names:
+            self._host.console.warning(f"empty, so only the name is sent: {format_names(self._empty_names)}")
 
     def describe(self) -> str:
         names = list(self._names_by_path.values())
         return f"attached {format_names(names)} ({format_bytes(self._text_bytes + self._image_bytes)})"
-
-    def _report(self) -> None:
-        for line in self._lister.format_skipped():
-            self._host.console.note(line)
-        if self._empty_names:
-            self._host.console.note(f"warning: empty, so only the name is sent: {format_names(self._empty_names)}")
 
     def _read_group(self, names: Sequence[str]) -> None:
         if len(names) == 1 and not os.path.isdir(names[0]) and not _is_pattern(names[0]):

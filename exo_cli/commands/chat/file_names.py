@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from glob import glob, iglob
 from itertools import takewhile
 from typing import Any
@@ -23,14 +23,11 @@ class FileListCommand(TyperCommand):
     """A command whose --file and --image also take the files that follow their value, as from a shell's wildcard."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        def list_prompt_words() -> Sequence[str]:
-            values, _, _ = self.make_parser(ctx).parse_args(list(args))
-            return values.get("prompt") or ()
-
-        return super().parse_args(ctx, join_file_names(args, list_prompt_words))
+        values, _, _ = self.make_parser(ctx).parse_args(list(args))
+        return super().parse_args(ctx, join_file_names(args, values.get("prompt") or ()))
 
 
-def join_file_names(args: Sequence[str], list_prompt_words: Callable[[], Sequence[str]]) -> list[str]:
+def join_file_names(args: Sequence[str], prompt_words: Sequence[str]) -> list[str]:
     """Return `args` with the files that follow --file or --image joined to that option's value."""
     joined = list[str]()
     position = 0
@@ -42,20 +39,18 @@ def join_file_names(args: Sequence[str], list_prompt_words: Callable[[], Sequenc
         position += 1
         names = []
         if option in ("--file", "--image") and word != "-":
-            names = _take_names(option, word, args[position:], list_prompt_words)
+            names = _take_names(option, word, args[position:], prompt_words)
         joined.append(NAME_SEPARATOR.join([word, *names]))
         position += len(names)
     return [*joined, *args[position:]]
 
 
-def _take_names(
-    option: str, value: str, words: Sequence[str], list_prompt_words: Callable[[], Sequence[str]]
-) -> list[str]:
+def _take_names(option: str, value: str, words: Sequence[str], prompt_words: Sequence[str]) -> list[str]:
     """Return the leading `words` that are further files for an option."""
     names = list(takewhile(_names_files, words))
     if option == "--image" or not names:
         return list(takewhile(is_image_name, names))
-    has_quoted_prompt = any(" " in word and not os.path.lexists(word) for word in list_prompt_words())
+    has_quoted_prompt = any(" " in word and not os.path.lexists(word) for word in prompt_words)
     if has_quoted_prompt or {value, *names} == set(glob("*")):
         return names
     # In `--file a.py test this`, a folder named test is a coincidence.

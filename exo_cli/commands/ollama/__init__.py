@@ -70,7 +70,7 @@ def run_alias(ctx: typer.Context, run: CommandRunner) -> None:
 
         model, *prompt = arguments.positional
         start = ctx.args.index(model)  # The model may be a file too.
-        words = [*ctx.args[:start], *join_file_names(ctx.args[start:], lambda: prompt)]
+        words = [*ctx.args[:start], *join_file_names(ctx.args[start:], prompt)]
         arguments = split_arguments(name, words, alias.options)
     flags = [word.partition("=")[0] for word in arguments.options]
     if "--endpoint" in flags:  # Apply it now: a handler may query the node before the built-in command parses it.
