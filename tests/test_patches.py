@@ -159,7 +159,6 @@ def test_kernel_modules():
     expected = 2 * model(x)
     patches.replace_class(model.layers[0], Doubling)
     assert mx.array_equal(model(x), expected)
-    assert [nn.GELU(approx)._approx for approx in ("none", "precise", "fast")] == ["none", "precise", "fast"]
 
 
 @needs_mlx_vlm

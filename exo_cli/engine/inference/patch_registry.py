@@ -61,13 +61,13 @@ PATCHES = {
     ),
     "encoder_attention": Patch(
         "mlx mlx-vlm",
-        ".inference.mlx.cpu.layers.encoder_ops .inference.mlx.vision.encoder",
+        ".inference.mlx.cpu.graph.encoder_replay .inference.mlx.vision.encoder",
         "Replaces attention in encoders, where MLX would hold gigabytes of scores at once.",
     ),
     "kernel_modules": Patch(
         "mlx mlx-lm",
-        ".inference.mlx.cpu.layers.linear .inference.mlx.cpu.layers.encoder_ops",
-        "Swaps the classes of loaded modules for multithreaded kernels, and reads `GELU._approx`.",
+        ".inference.mlx.cpu.layers.linear .inference.mlx.cpu.graph.encoder_replay",
+        "Swaps the classes of loaded modules for multithreaded kernels.",
     ),
     "mtp_experts": Patch(
         "mlx-lm mlx-vlm",

@@ -77,13 +77,13 @@ def test_kernels_need_no_preload(has_wheel):
     script = f"""
 import mlx.core as mx, mlx.nn
 from exo_cli.engine.inference.mlx import blas_symbols, device
-from exo_cli.engine.inference.mlx.cpu.layers.encoder_ops import install_encoder_kernels
+from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 if not {has_wheel}:
     blas_symbols.find_wheel_library = lambda: None
 mx.random.seed(0)
-model, x = mlx.nn.Sequential(mlx.nn.Linear(64, 64)), mx.random.normal((1, 40, 64))
+model, x = mlx.nn.Sequential(mlx.nn.Linear(64, 72)), mx.random.normal((1, 40, 64))
 expected = model(x)
-install_encoder_kernels(model)
+install_matmul_kernels(model, 1)  # 72 rows do not fill whole panels, so BLAS multiplies them.
 print(device.openblas_preloaded(), device.has_cpu_kernels(), mx.allclose(model(x), expected, atol=1e-4).item())
 """
     assert run_python(script, env={CPU_KERNELS_ENV: "1"}) == "False True True"

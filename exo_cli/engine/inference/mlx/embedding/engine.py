@@ -72,24 +72,19 @@ class EmbeddingEngine:
         if cancelled():
             raise OperationCancelledError("loading")
         if device.has_cpu_kernels():
-            from exo_cli.engine.inference.mlx.cpu.layers.encoder_ops import (
-                install_encoder_attention,
-                install_encoder_kernels,
-            )
-            from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
+            from exo_cli.engine.inference.mlx.cpu.graph.encoder_replay import EncoderReplayer
 
             device.set_blas_threads(1)
-            install_encoder_attention()
-            install_encoder_kernels(network)
-            install_matmul_kernels(network, self._config.threads, precompile=False)
+            EncoderReplayer().install(network, self._config.threads)
         on_progress(self._card.n_layers, self._card.n_layers)
         device.wire_weights()
         return LoadResult(loader.model_bytes(network))
 
     def warmup(self, cancelled: Cancelled) -> None:
-        """Run one batch, which compiles the kernels and gives the vector size."""
+        """Run a batch, which compiles the kernels and gives the vector size."""
         inputs = self._tokenizer.encode(EmbeddingParams(inputs=("warm up " * 8, "warm up")))
         self._dimensions = self._model.forward(inputs).shape[1]
+        self._model.forward(inputs)  # On a CPU, a repeated shape is captured and checked.
         if cancelled():
             raise OperationCancelledError("warm-up")
         batch_tokens = ENGINES["mlx-embedding"].gpu_batch_tokens if device.on_gpu() else EMBEDDING_CPU_BATCH_TOKENS

@@ -125,8 +125,10 @@ class VisionEncoder:
         deepstack = output.deepstack_visual_embeds
         features = mx.stack([embeddings, *(() if deepstack is None else deepstack)])
         mx.eval(features)
-        if tile == layout.n_tiles - 1:  # The image is finished, so free its pixels.
+        if tile == layout.n_tiles - 1:  # The image is finished, so free its pixels and activations.
             self._preprocess.cache_clear()
+            if hasattr(model, "cpu_replayer"):
+                model.cpu_replayer.release()
             mx.clear_cache()
         return features
 
@@ -216,20 +218,15 @@ def _prepare_for_cpu(model: Any, threads: int) -> None:
     compute_in_float32(model)
     mx.eval(model.parameters())
     if device.has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu.layers.encoder_ops import install_encoder_kernels
-        from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
+        from exo_cli.engine.inference.mlx.cpu.graph.encoder_replay import EncoderReplayer
 
-        install_encoder_kernels(model)
-        install_matmul_kernels(model, threads, precompile=False)
+        model.cpu_replayer = EncoderReplayer()
+        model.cpu_replayer.install(model, threads)
 
 
 def _blocked_attention() -> AbstractContextManager[None]:
     """Return a context in which attention runs on blocks of queries. All scores of a large image take gigabytes."""
     attention: Callable[..., mx.array] = mx.fast.scaled_dot_product_attention
-    if device.has_cpu_kernels():
-        from exo_cli.engine.inference.mlx.cpu.layers import encoder_ops
-
-        attention = encoder_ops.attention
 
     def attend(queries: mx.array, keys: mx.array, values: mx.array, *, mask: Any = None, **options: Any) -> mx.array:
         batch_size, n_heads, length, head_dim = queries.shape

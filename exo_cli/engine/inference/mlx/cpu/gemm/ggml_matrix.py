@@ -81,7 +81,7 @@ class GgmlMatrix(WeightMatrix):
         experts = f"{self.experts}x" if self.experts > 1 else ""
         return f"{experts}{self.rows}x{self.columns} ({self._block_format.name}, panels, int8 input)"
 
-    def interleave(self, module: Any) -> None:
+    def interleave(self, module: Any, *, may_round: bool = True) -> None:
         """Do nothing: the weights are stored in panels."""
 
     def select_kernel(self, positions: int) -> CompiledKernel:

@@ -57,6 +57,8 @@ MAX_JIT_POSITIONS = 16
 """Up to this many positions, the row kernels are faster than those that dequantize blocks of rows."""
 _MIN_TASK_MULTIPLIES, _CONVERSION_TASK_VALUES, _INTERLEAVE_TASK_ROWS = 1 << 15, 1 << 15, 8 * PANEL_ROWS
 _TASKS_PER_EXTRA_THREAD, _MIN_TASK_POSITIONS, _MAX_TILE_POSITIONS = 8, 32, 8
+_MAX_TASK_POSITIONS = 128
+"""A task reads its positions once per panel, so they should stay in the CPU cache."""
 _MIN_PANEL_SIZE = 512
 """Matrices with fewer rows or columns gain little from rounded inputs, and include MoE routers, which are sensitive."""
 _MIN_EXPERT_PANEL_SIZE = 128
@@ -112,19 +114,18 @@ class WeightMatrix:
         layout = f"panels, {self.input_format.dtype} input" if self.is_interleaved else "rows"
         return f"{experts}{self.rows}x{self.columns} ({weights}, {layout})"
 
-    def interleave(self, module: Any) -> None:
+    def interleave(self, module: Any, *, may_round: bool = True) -> None:
         """Reorder the tensors into panels and switch to the panel kernel, if that kernel suits the matrix and the CPU.
 
-        The tensors are reordered in place, so no other module may share their memory.
+        The tensors are reordered in place, so no other module may share their memory. Without `may_round`, the kernel
+        must read float32 activations.
         """
         isa = dot_products.host_instruction_set()
-        min_size = _MIN_PANEL_SIZE if self.experts == 1 else _MIN_EXPERT_PANEL_SIZE
-        is_large = min(self.rows, self.columns) >= min_size
         # The panel kernel works on `PANEL_ROWS` rows and `RUN_COLUMNS` columns at a time, with no remainder.
         fills_whole_panels = self.rows % PANEL_ROWS == 0 and self.columns % RUN_COLUMNS == 0
-        if isa is None or not is_large or not fills_whole_panels:
+        if isa is None or not fills_whole_panels:
             return
-        if (input_format := select_input_format(self._format, isa)) is None:
+        if (input_format := self._select_input_format(isa, may_round=may_round)) is None:
             return
         weights, *scales_and_biases = self._arrays
         self._layouts = [select_interleaving(self._format, input_format, weights.itemsize)]
@@ -133,6 +134,12 @@ class WeightMatrix:
         self.input_format = input_format
         self._compile_panel_kernel = partial(compile_panel_matmul, self._format, input_format, isa)
         self._interleave_tensors(module)
+
+    def _select_input_format(self, isa: dot_products.InstructionSet, *, may_round: bool) -> InputFormat | None:
+        if not may_round:
+            return None if self._format.bits else InputFormat("float32")  # Quantized panels need int8 activations.
+        min_size = _MIN_PANEL_SIZE if self.experts == 1 else _MIN_EXPERT_PANEL_SIZE
+        return select_input_format(self._format, isa) if min(self.rows, self.columns) >= min_size else None
 
     def _interleave_tensors(self, module: Any) -> None:
         """Reorder each tensor's memory into panels as `_layouts` describes, with one task per block of rows.
@@ -293,12 +300,11 @@ def _plan_matmul_tasks(matrices: Sequence[WeightMatrix], x_addresses: list[int],
     columns = matrices[0].columns
     out_width = sum(matrix.rows for matrix in matrices)  # The matrices' results lie side by side in the output.
     position_bounds = tuple(_split_positions(matrices, positions, threads).tolist())
-    threads_per_range = math.ceil(threads / (len(position_bounds) - 1))
     tasks = []
     out_column = 0
     for matrix, x_address in zip(matrices, x_addresses, strict=True):
         n_later_rows = out_width - out_column - matrix.rows
-        row_bounds = _split_rows(matrix, positions, columns, threads_per_range, n_later_rows)
+        row_bounds = _split_rows(matrix, positions, columns, threads, n_later_rows)
         # These ranges, and the addresses below, are arrays with one element per task.
         first_rows, row_counts, first_positions, lengths = _list_task_ranges(tuple(row_bounds), position_bounds)
         weights, scales, biases = matrix.locate_rows(first_rows)
@@ -344,11 +350,13 @@ def _split_rows(matrix: WeightMatrix, positions: int, columns: int, threads: int
 
 
 def _split_positions(matrices: Sequence[WeightMatrix], positions: int, threads: int) -> Array:
-    """Divide the positions into ranges if the rows alone give too few tasks. Return the bounds of the ranges."""
+    """Divide the positions into ranges if they are many, or if the rows alone give too few tasks. Return the bounds."""
     max_tasks_per_range = sum(math.ceil(matrix.rows / PANEL_ROWS) for matrix in matrices)  # One task per panel of rows.
     wanted_tasks = _TASKS_PER_EXTRA_THREAD * (threads - 1)  # A single thread needs no load balancing.
     wanted_ranges = math.ceil(wanted_tasks / max_tasks_per_range)
     n_ranges = min(wanted_ranges, positions // _MIN_TASK_POSITIONS)
+    if all(matrix.is_interleaved for matrix in matrices):
+        n_ranges = max(n_ranges, math.ceil(positions / _MAX_TASK_POSITIONS))
     if n_ranges < 2 or any(matrix.uses_blas for matrix in matrices):  # BLAS's rounding would depend on the split.
         return np.array([0, positions])
     starts = np.arange(n_ranges) * positions // n_ranges

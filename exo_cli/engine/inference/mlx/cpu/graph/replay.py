@@ -8,7 +8,6 @@ compiler's passes.
 """
 
 import dataclasses
-import gc
 import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -31,7 +30,7 @@ from exo_cli.engine.inference.mlx.cpu.graph.dump import dump_program
 from exo_cli.engine.inference.mlx.cpu.graph.last_position import push_down_slice
 from exo_cli.engine.inference.mlx.cpu.graph.program import Arena, GraphProgram
 from exo_cli.engine.inference.mlx.cpu.graph.recurrent_state import StateBuffers, StateSpec, describe, get_states
-from exo_cli.engine.inference.mlx.cpu.graph.tracing import Forward, trace
+from exo_cli.engine.inference.mlx.cpu.graph.tracing import Forward, pause_gc, trace
 from exo_cli.engine.inference.mlx.cpu.runtime.all_reduce import SocketAllReduce, all_sum
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError, numpy_view
 from exo_cli.engine.inference.mlx.cpu.sdpa.decode_attention import MAX_DECODE_POSITIONS
@@ -260,7 +259,7 @@ class ModelReplayer:
     ) -> GraphProgram | None:
         """Trace a call and build its program. Report the reason and return None if that fails."""
         try:
-            with _pause_gc():
+            with pause_gc():
                 with self._running_model(all_reduce_fn):  # `all_reduce_fn` replaces MLX's all-reduce during the trace.
                     graph = trace(forward, arrays, caches)
                 program = GraphProgram(push_down_slice(graph), self._arena)
@@ -309,7 +308,7 @@ class ModelReplayer:
         digest = hashlib.sha256()
         for method, x in zip(methods[:2], _create_inputs(example, seed=0), strict=False):
             try:
-                with _pause_gc(), self._running_model(all_reduce_fn=self._skip_all_reduce):
+                with pause_gc(), self._running_model(all_reduce_fn=self._skip_all_reduce):
                     graph = trace(method, [x], self._create_plain_caches() if has_caches else [])
             except Exception:  # The check or a later capture reports the reason.
                 return None
@@ -389,18 +388,6 @@ class ModelReplayer:
             log_note("a forward pass runs without graph capture", reason)
         if is_fallback:
             report_fallback(FallbackKind.GRAPH_CAPTURE, reason)
-
-
-@contextmanager
-def _pause_gc() -> Iterator[None]:
-    """Disable garbage collection. A trace creates enough objects for several collections, and almost no cycles."""
-    was_collecting = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_collecting:
-            gc.enable()
 
 
 def _has_images(arrays: Sequence[Any]) -> bool:

@@ -1,7 +1,7 @@
-"""RMSNorm, RoPE and argsort along the last axis, each as one pass over a row."""
+"""RMSNorm, LayerNorm, RoPE and argsort along the last axis, each as one pass over a row."""
 
 import operator
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 
 from exo_cli.engine.inference.mlx.cpu.codegen.emitter import Emitter, Pointer, Value, Variable
@@ -55,7 +55,7 @@ def compile_rms_norm(eps: float, *, has_weight: bool) -> CompiledKernel:
         pointers = [row.start.cast("float32") for row in rows]
         x, out = pointers[0], pointers[-1]
         weight = pointers[1] if has_weight else None
-        scale = _emit_inverse_rms(emitter, x, width, eps, lanes)
+        scale = _emit_inverse_sqrt(_emit_mean(emitter, x, width, _add_squares) + eps)
 
         def normalize(index: Value, n_lanes: int) -> None:
             values = (x + index).load(n_lanes) * scale
@@ -69,20 +69,47 @@ def compile_rms_norm(eps: float, *, has_weight: bool) -> CompiledKernel:
     return compile_rows(n_arrays=n_inputs + 1, emit_row=emit_row)
 
 
-def _emit_inverse_rms(emitter: Emitter, x: Pointer, width: Value, eps: float, lanes: int) -> Value:
-    """Emit the LLVM IR for the scalar `1 / sqrt(mean(x**2) + eps)`, over the `width` float32 values at `x`."""
-    # `emit_columns` visits whole vectors and then single elements, so keep a sum of squares for each lane count.
+@cache
+def compile_layer_norm(eps: float) -> CompiledKernel:
+    """Compile a LayerNorm kernel that takes float32 arrays: x, the weight, the bias and the output."""
+    lanes = vector_lanes()
+
+    def emit_row(emitter: Emitter, rows: Sequence[Row], _depth: Value, width: Value) -> None:
+        x, weight, bias, out = (row.start.cast("float32") for row in rows)
+        mean = _emit_mean(emitter, x, width, operator.add)
+        variance = _emit_mean(emitter, x, width, lambda total, values: _add_squares(total, values - mean))
+        scale = _emit_inverse_sqrt(variance + eps)
+
+        def normalize(index: Value, n_lanes: int) -> None:
+            values = ((x + index).load(n_lanes) - mean) * scale
+            target = out + index
+            target.store(values * (weight + index).load(n_lanes) + (bias + index).load(n_lanes))
+
+        emit_columns(emitter, width, lanes, normalize)
+
+    return compile_rows(n_arrays=4, emit_row=emit_row)
+
+
+def _emit_mean(emitter: Emitter, x: Pointer, width: Value, add_terms: Callable[[Value, Value], Value]) -> Value:
+    """Emit the scalar mean of a term over the `width` float32 values at `x`. `add_terms(total, values)` sums it."""
+    lanes = vector_lanes()
+    # `emit_columns` visits whole vectors and then single elements, so keep a sum for each lane count.
     sums_by_lanes = {n_lanes: emitter.accumulator(n_lanes) for n_lanes in (lanes, 1)}
 
     def accumulate(index: Value, n_lanes: int) -> None:
-        values = (x + index).load(n_lanes)
-        sums_by_lanes[n_lanes].value = values.multiply_add(values, sums_by_lanes[n_lanes].value)
+        sums_by_lanes[n_lanes].value = add_terms(sums_by_lanes[n_lanes].value, (x + index).load(n_lanes))
 
     emit_columns(emitter, width, lanes, accumulate)
     total = sums_by_lanes[lanes].value.reduce(operator.add) + sums_by_lanes[1].value.reduce(operator.add)
-    width_as_float = width.convert("uitofp", FLOAT)
-    rms = (total / width_as_float + eps).math("sqrt")
-    return rms.like(1.0) / rms  # `like` makes a constant of the same type.
+    return total / width.convert("uitofp", FLOAT)
+
+
+def _add_squares(total: Value, values: Value) -> Value:
+    return values.multiply_add(values, total)
+
+
+def _emit_inverse_sqrt(value: Value) -> Value:
+    return value.like(1.0) / value.math("sqrt")  # `like` makes a constant of the same type.
 
 
 @cache

@@ -8,9 +8,10 @@ The model runs on *stand-ins* for its caches. A stand-in KV cache stores nothing
 append is left to a native operation such as attention. A cache `is_bound` once such an operation has been recorded.
 """
 
+import gc
 import itertools
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
@@ -88,6 +89,18 @@ def trace(forward: Forward, arrays: Sequence[mx.array | None], caches: PromptCac
 
     events = _export(run, specs, recorder)
     return _build_graph(events, recorder, state_specs)
+
+
+@contextmanager
+def pause_gc() -> Iterator[None]:
+    """Disable garbage collection. A trace creates enough objects for several collections, and almost no cycles."""
+    was_collecting = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_collecting:
+            gc.enable()
 
 
 def _export(run: Callable[..., Any], specs: Sequence[StateSpec], recorder: "_Recorder") -> list[dict[str, Any]]:

@@ -29,10 +29,10 @@ def install_matmul_kernels(
 ) -> bool:
     """Switch the model's supported modules to the CPU kernels on `cores` threads. Return whether any were switched.
 
-    `int8` has two effects:
+    Matrices are interleaved in place if a faster kernel then applies. `int8` has two effects:
 
-    - Large matrices are interleaved in place, for faster kernels that round the activations. Activations are rounded to
-      int8 for quantized weights, and to bfloat16 for bfloat16 weights if the CPU can multiply bfloat16.
+    - The kernels of large matrices round the activations: to int8 for quantized weights, and to bfloat16 for bfloat16
+      weights if the CPU can multiply bfloat16.
     - BLAS is not used. Its rounding would make a position's result depend on the number of positions in the batch.
 
     Without `awaits_huge_pages`, the weights may still be moving to huge pages until `wait_for_huge_pages` returns.
@@ -47,9 +47,9 @@ def install_matmul_kernels(
     weight_addresses = [matrix.bases[0] for matrix in matrices]  # `bases` locates the weight, scales and biases.
     n_modules_by_address = Counter(weight_addresses)
     for module, matrix, weight_address in zip(supported, matrices, weight_addresses, strict=True):
-        matrix.uses_blas = not int8
-        if int8 and n_modules_by_address[weight_address] == 1:  # Shared weights cannot be rearranged in place.
-            matrix.interleave(module)
+        if n_modules_by_address[weight_address] == 1:  # Shared weights cannot be rearranged in place.
+            matrix.interleave(module, may_round=int8)
+        matrix.uses_blas = not int8 and not matrix.is_interleaved
         module.cpu_matmul = ModuleMatmul(matrix, fuser)
         _override_methods(module)
     use_huge_pages_in_background(extent for matrix in matrices for extent in matrix.extents)

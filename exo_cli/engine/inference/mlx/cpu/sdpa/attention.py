@@ -143,6 +143,24 @@ class _MaskedAttention(AttentionOperation):
         return self.plan_attention(queries, sinks, outputs, self._visible, *kv)
 
 
+class _BiasedAttention(AttentionOperation):
+    """Attention to all keys. Its inputs are the queries, keys and values, and a bias that can change between runs."""
+
+    def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
+        queries, keys, values, score_bias = inputs
+        self._key_bounds = _bound_all_keys(keys.shape[2])
+        return self.plan_attention(queries, None, outputs, (self._key_bounds, score_bias), keys, values)
+
+
+def biased_attention(queries: mx.array, keys: mx.array, values: mx.array, *, scale: float, bias: mx.array) -> mx.array:
+    """Compute `attention` with an additive mask, in a form that a graph can capture. No masked key is skipped."""
+    _, n_kv_heads, kv_len, key_width = keys.shape
+    kind = AttentionKind(queries.shape[1] // n_kv_heads, key_width, 0, values.shape[3], "float32", scale, has_bias=True)
+    operation = _BiasedAttention(kind, n_kv_heads)
+    inputs = [array.astype(mx.float32) for array in (queries, keys, values, _expand_mask(bias, kv_len))]
+    return apply(operation, inputs, operation.output_specs(queries))[0].swapaxes(1, 2)
+
+
 def attention(
     queries: mx.array,
     keys: mx.array,
@@ -235,8 +253,7 @@ def _convert_mask(mask: mx.array, kv_len: int) -> KeyRanges:
 
     The bias is None for a boolean mask that all heads share and that has no gaps, as with padding and sliding windows.
     """
-    missing_axes = [1] * (4 - mask.ndim)
-    mask = mx.broadcast_to(mask, (*missing_axes, *mask.shape[:-1], kv_len))
+    mask = _expand_mask(mask, kv_len)
     mx.eval(mask)
     if mask.dtype != mx.bool_:  # An additive mask is already a bias.
         return _bound_all_keys(kv_len), np.ascontiguousarray(mask.astype(mx.float32))
@@ -251,6 +268,12 @@ def _convert_mask(mask: mx.array, kv_len: int) -> KeyRanges:
     ranges_suffice = n_mask_heads == 1 and np.array_equal(end - first, n_visible)
     bias = None if ranges_suffice else np.where(dense, np.float32(0), np.float32(-np.inf))
     return _stack_bounds(first, end, kv_len), bias
+
+
+def _expand_mask(mask: mx.array, kv_len: int) -> mx.array:
+    """Return a mask with four axes, of which the last has every key."""
+    missing_axes = [1] * (4 - mask.ndim)
+    return mx.broadcast_to(mask, (*missing_axes, *mask.shape[:-1], kv_len))
 
 
 def _bound_all_keys(kv_len: int) -> Array:
