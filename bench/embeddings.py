@@ -1,80 +1,114 @@
-"""Compare `/v1/embeddings` with sentence-transformers in its own process, on the same cores and texts.
+"""Compare `/v1/embeddings` and `exo embed` with ONNX Runtime behind the same interfaces, on all-MiniLM-L6-v2.
 
-Set SENTENCE_TRANSFORMERS_PYTHON to an interpreter that has that library. Without it, only exo is measured.
+Every request has new texts. `exo embed` uses a running node, and the peer's command loads its model each time.
 """
 
+import base64
 import json
-import os
 import random
 import statistics
-import sys
+import subprocess
 import tempfile
 import time
 import urllib.request
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
-from bench.measure import Measurement, median_ratio, relative_spread, spawn_worker, time_interleaved
+import numpy as np
+from huggingface_hub import snapshot_download
+
+from bench.measure import Measurement, median_ratio
+from bench.servers import EXO
 from tests.models.embedding_reference import DATA, EMBEDDER
+from tests.models.nodes import Node
+from tests.support.prerequisites import install_python_packages
 
-WORKLOADS = {"sentences": (128, 4, 24), "passages": (16, 80, 160), "one query": (1, 8, 8)}
-"""(texts per request, minimum words, maximum words)"""
-
-
-def make_texts(workload: str) -> list[str]:
-    words, rng = (DATA.parent / "perplexity.txt").read_text().split(), random.Random(0)
-    count, shortest, longest = WORKLOADS[workload]
-    starts = rng.sample(range(len(words) - longest), count)
-    return [" ".join(words[start : start + rng.randint(shortest, longest)]) for start in starts]
+ROUNDS, ONNX_MODEL, PEER = 3, "Xenova/all-MiniLM-L6-v2", "ONNX Runtime"
+_PAUSE_SECONDS = 0.3
+"""Both sides' threads spin for a while after a request."""
 
 
-def request_embeddings(url: str, workload: str) -> None:
-    body = {"model": EMBEDDER, "input": make_texts(workload), "encoding_format": "base64", "truncate": True}
+class Workload(NamedTuple):
+    n_texts: int
+    min_words: int
+    max_words: int
+    requests_per_round: int
+    target: float
+
+
+WORKLOADS = {
+    "one query": Workload(1, 4, 16, 100, 0.8),
+    "512 lines": Workload(512, 4, 24, 2, 1.5),
+    "128 passages": Workload(128, 80, 160, 1, 1.5),
+}
+Embed = Callable[[Sequence[str]], np.ndarray]
+
+
+def make_texts(workload: Workload, rng: random.Random) -> list[str]:
+    words = (DATA.parent / "perplexity.txt").read_text().split()
+    starts = rng.choices(range(len(words) - workload.max_words), k=workload.n_texts)
+    return [" ".join(words[start : start + rng.randint(workload.min_words, workload.max_words)]) for start in starts]
+
+
+def request_embeddings(url: str, texts: Sequence[str]) -> np.ndarray:
+    body = {"model": EMBEDDER, "input": texts, "encoding_format": "base64", "truncate": True}
     with urllib.request.urlopen(f"{url}/v1/embeddings", json.dumps(body).encode(), timeout=600) as response:
-        assert len(json.load(response)["data"]) == len(body["input"])
+        return np.array(
+            [np.frombuffer(base64.b64decode(row["embedding"]), "<f4") for row in json.load(response)["data"]]
+        )
 
 
-def run() -> list[Measurement]:
-    from bench.servers import EXO
-    from tests.models.nodes import Node
+def run_command(run: Callable[[str], str], texts: Sequence[str]) -> np.ndarray:
+    """Give `run` a file of texts, and parse the JSON lines that it returns."""
+    with tempfile.NamedTemporaryFile("w") as file:
+        print(*texts, sep="\n", file=file, flush=True)
+        return np.array([json.loads(line)["embedding"] for line in run(file.name).splitlines()])
 
-    rows = []
-    with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
-        sides = {}
-        if python := os.environ.get("SENTENCE_TRANSFORMERS_PYTHON"):
-            sides["baseline"] = stack.enter_context(spawn_worker("bench.embeddings", python=python))[1]
-        node = stack.enter_context(Node(EXO, Path(home), {}))
+
+@contextmanager
+def start_peer() -> Iterator[dict[str, Embed]]:
+    folder = snapshot_download(ONNX_MODEL, allow_patterns=["tokenizer.json", "onnx/model.onnx"])
+    python = install_python_packages("onnx", "onnxruntime", "tokenizers") / "python"
+    command = [python, "-P", Path(__file__).with_name("onnx_embedder.py")]
+
+    def embed_file(name: str) -> str:
+        return subprocess.check_output([*command, "embed", folder, name], text=True)
+
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+    with subprocess.Popen([*command, "serve", folder], **pipes) as server:
+        try:
+            url = f"http://127.0.0.1:{int(server.stdout.readline())}"
+            yield {"HTTP": partial(request_embeddings, url), "CLI": partial(run_command, embed_file)}
+        finally:
+            server.kill()
+
+
+def compare(label: str, sides: dict[str, Embed], workload: Workload, target: float | None) -> Iterator[Measurement]:
+    """Give both sides the same requests. The first round only warms up."""
+    rng, seconds = random.Random(label), {name: list[float]() for name in sides}
+    for _ in range(1 + ROUNDS):
+        requests, vectors = [make_texts(workload, rng) for _ in range(workload.requests_per_round)], []
+        for name, embed in sides.items():
+            time.sleep(_PAUSE_SECONDS)
+            start = time.perf_counter()
+            vectors.append([embed(texts) for texts in requests])
+            seconds[name].append((time.perf_counter() - start) / len(requests))
+        np.testing.assert_allclose(*vectors, atol=1e-5)
+    for name in sides:
+        yield Measurement(f"{label}, {name}", 1000 * statistics.median(seconds[name][1:]), unit="ms")
+    yield Measurement(f"{label}, speed / {PEER}", median_ratio(seconds[PEER][1:], seconds["exo"][1:]), target)
+
+
+def run() -> Iterator[Measurement]:
+    with tempfile.TemporaryDirectory() as home, Node(EXO, Path(home), {}) as node, start_peer() as peer:
         node.exo("place", EMBEDDER)
-        sides["exo"] = partial(request_embeddings, stack.enter_context(node.serve()))
-        assert not python or sides["baseline"]("one query"), f"{python} cannot run sentence-transformers"
-        for workload, (count, *_) in WORKLOADS.items():
-            seconds = time_interleaved(
-                {name: partial(side, workload) for name, side in sides.items()}, clock=time.perf_counter
-            )
-            rows += [
-                Measurement(f"{workload}, {name}", count / statistics.median(seconds[name]), unit="text/s")
-                for name in sides
-            ]
-            if baseline := seconds.get("baseline"):
-                ratio, threshold = median_ratio(baseline, seconds["exo"]), 0.8 if count > 1 else None
-                rows.append(
-                    Measurement(f"{workload}, exo / baseline", ratio, threshold, spread=relative_spread(baseline))
-                )
-    return rows
-
-
-def run_baseline_worker() -> None:
-    """Embed the workload that each line of stdin names."""
-    import torch
-    from sentence_transformers import SentenceTransformer
-
-    if sys.platform == "linux":
-        torch.set_num_threads(len(os.sched_getaffinity(0)))
-    model = SentenceTransformer(EMBEDDER)
-    for line in sys.stdin:
-        print(len(model.encode(make_texts(line.strip()))), flush=True)
-
-
-if __name__ == "__main__":
-    run_baseline_worker()
+        with node.serve() as url:
+            for name, workload in WORKLOADS.items():
+                sides = {"exo": partial(request_embeddings, url), PEER: peer["HTTP"]}
+                yield from compare(f"{name}, HTTP", sides, workload, workload.target)
+        for name, workload in WORKLOADS.items():
+            sides = {"exo": partial(run_command, partial(node.run, "embed", "--truncate", "--file")), PEER: peer["CLI"]}
+            yield from compare(f"{name}, CLI", sides, workload._replace(requests_per_round=1), None)

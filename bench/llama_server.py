@@ -27,14 +27,22 @@ from bench.measure import ROUNDS, Measurement
 from bench.servers import count_cpu_seconds, llama_server
 from tests.models.model_cache import ModelCache
 
-TARGET, TRIALS = 0.95, 2
-STREAMS = {"one": 1, "four": 4, "agent": 1}
+TARGET, MIXTURE_TARGET, TRIALS = 0.95, 2.0, 2
+STREAMS = {"one": 1, "four": 4, "agent": 1, "edit": 1}
 CHOICES = (
     "--flash-attn off",
     "--parallel {streams} --no-kv-unified --cache-ram 0",
     "--backend-sampling",
     "--spec-default",
     "--spec-type ngram-map-k --spec-ngram-map-k-size-n 8 --spec-ngram-map-k-size-m 16",
+    "--spec-type ngram-simple --spec-ngram-simple-size-n 8 --spec-ngram-simple-size-m 24",
+)
+IK_CHOICES = (
+    "--flash-attn off",
+    "--run-time-repack",
+    "--spec-type ngram-mod:n_max=32,n_min=8,ngram_size_n=12",
+    "--spec-type ngram-simple:n_max=24,ngram_size_n=8,ngram_size_m=24",
+    "--spec-type ngram-map-k:n_max=16,ngram_size_n=8,ngram_size_m=16",
 )
 _CHARS_PER_TOKEN = 4
 _TASKS = ("Write a long story about", "Write an essay on", "Explain to a child", "Write a Python program about")
@@ -58,7 +66,11 @@ MODELS = {
     "real": Model(96, 600, 156, 65, {"logit_bias": dict.fromkeys(range(17), -100)}, "--ctx-size 8192"),
     # One thread stands for the GPU, and leaves the other cores to whatever surrounds the engine.
     "gpu-pace": Model(200, 6000, 1250, 520, {}, "--ctx-size 32768 --threads 1", "--context 32768 --cpu-threads 1"),
+    "mixture": Model(96, 1250, 1250, 520, {"logit_bias": {0: -100}}, "--ctx-size 16384", "--context 16384"),
 }
+
+
+FILES = {"real": ("135m", "Q8_0"), "mixture": ("granite-moe", "Q4_K_M")}
 
 
 class Timing(NamedTuple):
@@ -104,13 +116,36 @@ def run_agent(side: Side, model: Model) -> Iterator[int]:
         n_new, n_answer = model.step_tokens, model.answer_tokens
 
 
+def run_edits(side: Side, model: Model) -> Iterator[int]:
+    """Like `run_agent`, but two thirds of a step's output edit its new code, and the rest is prose."""
+    source = iter("".join(read_results(100_000)))
+    messages = [{"role": "system", "content": SYSTEM}]
+    for index in count():
+        code = "".join(islice(source, model.step_tokens * _CHARS_PER_TOKEN))
+        n_tokens = model.answer_tokens if index else 24
+        edit = f"```python\n{code}\n```\nRename `self` to `this` in that code. Reply with the whole code."
+        prose = f"Now write an essay on {_TOPICS[index % len(_TOPICS)]}."
+        for prompt, n_answer in ((edit, n_tokens - n_tokens // 3), (prose, n_tokens // 3)):
+            messages.append({"role": "user", "content": prompt})
+            messages.append({"role": "assistant", "content": chat(side, model, messages, n_answer)})
+            print(
+                "COPIED",
+                side.model,
+                prompt is edit,
+                sum(len(l) for l in messages[-1]["content"].replace("this", "self").splitlines() if l.strip() in code)
+                / len(messages[-1]["content"]),
+            )
+        yield n_tokens
+
+
 def time_rounds(side: Side, model: Model, workload: str) -> Iterator[Timing]:
     """Warm up, and then run a round whenever a timing is requested."""
 
     def read_clocks() -> np.ndarray:
         return 1000 * np.array([time.perf_counter(), count_cpu_seconds([side.engine]), count_cpu_seconds(side.others)])
 
-    rounds = run_agent(side, model) if workload == "agent" else run_streams(side, model, STREAMS[workload])
+    conversation = {"agent": run_agent, "edit": run_edits}.get(workload)
+    rounds = conversation(side, model) if conversation else run_streams(side, model, STREAMS[workload])
     next(rounds)
     while True:
         start = read_clocks()
@@ -125,14 +160,14 @@ def start_baseline(program: Path, file: Path, model: Model, flags: str) -> Itera
 
 
 def search_flags(
-    label: str, program: Path, file: Path, model: Model, workload: str
+    label: str, program: Path, choices: Sequence[str], file: Path, model: Model, workload: str
 ) -> Generator[Measurement, None, str]:
     """Yield the rate of each trial, and return the fastest flags. Trials have answers of half the length."""
     model = model._replace(chat_tokens=model.chat_tokens // 2, answer_tokens=model.answer_tokens // 2)
     best_flags, best_rate = "", 0.0
-    for template in ("", *CHOICES):
+    for template in ("", *choices):
         choice = template.format(streams=STREAMS[workload])
-        flags = f"{best_flags} {choice}"
+        flags = f"{best_flags.partition('--spec-')[0]} {choice}"  # Drafts come last, and replace one another.
         try:
             with start_baseline(program, file, model, flags) as side:
                 rate = 1000 / min(timing.wall_ms for timing in islice(time_rounds(side, model, workload), TRIALS))
@@ -149,6 +184,7 @@ def search_flags(
 def compare(label: str, sides: Mapping[str, Side], model: Model, workload: str, rounds: int) -> Iterator[Measurement]:
     timers = {name: time_rounds(side, model, workload) for name, side in sides.items()}
     timings = {name: list[Timing]() for name in sides}
+    target = MIXTURE_TARGET if (model, workload) == (MODELS["mixture"], "edit") else TARGET
     for index in range(rounds):
         for name in reversed(sides) if index % 2 else sides:
             timings[name].append(next(timers[name]))
@@ -159,7 +195,7 @@ def compare(label: str, sides: Mapping[str, Side], model: Model, workload: str, 
         else:
             pairs = zip(timings[BASELINE], timings[name], strict=True)
             ratios = [theirs.wall_ms / ours.wall_ms for theirs, ours in pairs]
-            yield Measurement(f"{label}: {name} / best {BASELINE}", statistics.median(ratios), TARGET)
+            yield Measurement(f"{label}: {name} / best {BASELINE}", statistics.median(ratios), target)
             yield Measurement("  range of the rounds' ratios", max(ratios) - min(ratios))
             yield Measurement("  CPU per token, rest of exo", median.other_cpu_ms, unit="ms")
         yield Measurement("  CPU per token, engine", median.engine_cpu_ms, unit="ms")
@@ -171,11 +207,13 @@ def run(
     engines: Sequence[str] = ENGINES,
     rounds: int = ROUNDS,
     flags: str | None = None,
+    ik: Path | None = None,
 ) -> Iterator[Measurement]:
     program = build_llamacpp("llama-server")
+    peer, choices = (ik, IK_CHOICES) if ik else (program, CHOICES)
     for name in models:
         model = MODELS[name]
-        file = ModelCache().gguf("135m", "Q8_0").resolve() if name == "real" else write_model()
+        file = ModelCache().gguf(*FILES[name]).resolve() if name in FILES else write_model()
         with ExitStack() as stack:
             sides, options = {}, model.exo_options.split()
             for engine in engines:
@@ -183,8 +221,8 @@ def run(
             for workload in workloads:
                 label, best_flags = f"{name}, {workload}", flags
                 if best_flags is None:
-                    best_flags = yield from search_flags(label, program, file, model, workload)
-                with start_baseline(program, file, model, best_flags) as baseline:
+                    best_flags = yield from search_flags(label, peer, choices, file, model, workload)
+                with start_baseline(peer, file, model, best_flags) as baseline:
                     yield from compare(label, {BASELINE: baseline, **sides}, model, workload, rounds)
 
 
@@ -195,6 +233,7 @@ def main() -> None:
     parser.add_argument("--engines", nargs="+", choices=ENGINES, default=ENGINES)
     parser.add_argument("--rounds", type=int, choices=range(1, 11), default=ROUNDS, metavar="N")
     parser.add_argument("--flags", help="skip the search and give llama-server these, as in --flags='-fa off'")
+    parser.add_argument("--ik", type=Path, metavar="PROGRAM", help="compare with this server of ik_llama.cpp instead")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the nodes too, which are daemons.
     for row in run(**vars(parser.parse_args())):
         print(f"{row.value:10,.2f} {row.unit:6} {row.verdict:6} {row.what}", flush=True)

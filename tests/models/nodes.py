@@ -56,14 +56,19 @@ class Node:
 
     def exo(self, *args):
         """Run a command that must succeed and return the item or items of its JSON output."""
-        command = [str(arg) for arg in (self._program, *args, "-o", "json")]
+        document = json.loads(self.run(*args, "-o", "json"))
+        return document["item"] if "item" in document else document["items"]
+
+    def run(self, *args, checks=True):
+        """Run a command, which must succeed if `checks`, and return its stdout."""
+        command = [str(arg) for arg in (self._program, *args)]
         # Outside the checkout, so that an installed exo cannot import from it.
         result = subprocess.run(
             command, cwd=self._home, env=self._env, stdin=subprocess.DEVNULL, capture_output=True, text=True
         )
-        assert result.returncode == 0, f"{' '.join(command)} exited with {result.returncode}:\n{result.stderr[-2000:]}"
-        document = json.loads(result.stdout)
-        return document["item"] if "item" in document else document["items"]
+        failure = f"{' '.join(command)} exited with {result.returncode}:\n{result.stderr[-2000:]}"
+        assert result.returncode == 0 or not checks, failure
+        return result.stdout
 
     def spawn(self, *args):
         """Start a command whose stderr is a pipe."""

@@ -68,7 +68,9 @@ def vlms(tmp_path_factory):
 def replayed(vlms, tmp_path_factory):
     script = f"from {__name__} import report_outputs; report_outputs({str(vlms)!r})"
     environment = os.environ | blas_environment(tmp_path_factory.mktemp("blas"), 1)
-    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=300, env=environment)
+    result = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, timeout=300, env=environment
+    )
     assert result.returncode == 0, result.stderr
     print(result.stderr, file=sys.__stderr__)
     return {name: (n_runs, outputs) for name, n_runs, outputs in map(json.loads, result.stdout.splitlines())}

@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reas
 
 MATMUL_SCRIPT = """
 import copy, json
+from mlx.utils import tree_map
 import mlx.core as mx
 import mlx.nn as nn
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
@@ -63,6 +64,7 @@ for name, (dtype, quantization) in cases.items():
     outputs = [evaluate(reference, inputs)]
     for threads in (1, 2):
         optimized = copy.deepcopy(model)
+        optimized.update(tree_map(lambda array: array * 1, model.parameters()))  # The kernels reorder them in place.
         assert linear.install_matmul_kernels(optimized, threads)
         outputs.append(evaluate(optimized, inputs))
     print(json.dumps([name, outputs]))
