@@ -14,6 +14,7 @@ import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from importlib.metadata import version
 from pathlib import Path
 from typing import NamedTuple
 
@@ -71,7 +72,7 @@ def run_command(run: Callable[[str], str], texts: Sequence[str]) -> np.ndarray:
 @contextmanager
 def start_peer() -> Iterator[dict[str, Embed]]:
     folder = snapshot_download(ONNX_MODEL, allow_patterns=["tokenizer.json", "onnx/model.onnx"])
-    python = install_python_packages("onnx", "onnxruntime", "tokenizers") / "python"
+    python = install_python_packages("onnx", "onnxruntime", f"tokenizers=={version('tokenizers')}") / "python"
     command = [python, "-P", Path(__file__).with_name("onnx_embedder.py")]
 
     def embed_file(name: str) -> str:

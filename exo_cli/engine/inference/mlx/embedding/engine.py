@@ -63,8 +63,10 @@ class EmbeddingEngine:
         _configure_allocator()
         if not device.on_gpu():
             ops.install_cpu_ops()
-        self._tokenizer = InputTokenizer(model_path, self._config.instance.context_tokens, self._card.vocab_size)
-        self._model = EmbeddingModel(model_path, is_reranker=self._card.supports("rerank"))
+        max_tokens = self._config.instance.context_tokens
+        self._tokenizer = InputTokenizer(model_path, max_tokens, self._card.vocab_size)
+        is_reranker = self._card.supports("rerank")
+        self._model = EmbeddingModel(model_path, is_reranker=is_reranker, max_padded_length=max_tokens)
         network = self._model.network
         if not device.on_gpu():
             loader.compute_in_float32(network)

@@ -23,14 +23,19 @@ from exo_cli.engine.store.files import CONFIG, weight_files
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
 _SUPPORTED_MODULES = ("Transformer", "Pooling", "Dense", "Normalize")
+_LENGTHS_PER_DOUBLING = 16
 _DENSE_ACTIVATIONS = {"Identity": nn.Identity, "Tanh": nn.Tanh, "ReLU": nn.ReLU, "GELU": nn.GELU}
 
 
 class EmbeddingModel:
     """Maps inputs to vectors, which the caller normalizes if `normalize` is set. A reranker's vector is its logit."""
 
-    def __init__(self, folder: Path, *, is_reranker: bool) -> None:
-        """Load the weights lazily. Raises EngineError if the model is damaged or has an unsupported module."""
+    def __init__(self, folder: Path, *, is_reranker: bool, max_padded_length: int = 0) -> None:
+        """Load the weights lazily. Raises EngineError if the model is damaged or has an unsupported module.
+
+        Up to `max_padded_length`, batches of similar length are padded to the same, so that they share CPU programs.
+        """
+        self._max_padded_length = max_padded_length
         config = load_model_config(folder)
         self._family = str(config.get("model_type"))
         self._is_reranker = is_reranker
@@ -46,7 +51,9 @@ class EmbeddingModel:
     def forward(self, inputs: Sequence[TokenizedInput]) -> Array:
         """Return float32 [B, D] for a batch of inputs: the pooled and projected vectors, or a reranker's logits."""
         max_length = max(len(item.token_ids) for item in inputs)
-        batch = np.zeros((3, len(inputs), max_length), np.int32)  # Token IDs, type IDs and mask, right-padded.
+        length_step = 1 << (max_length // _LENGTHS_PER_DOUBLING // 2).bit_length()
+        n_extra = min(-max_length % length_step, max(0, self._max_padded_length - max_length))
+        batch = np.zeros((3, len(inputs), max_length + n_extra), np.int32)  # Token IDs, type IDs and mask, right-padded.
         for row, item in enumerate(inputs):
             length = len(item.token_ids)
             batch[:, row, :length] = item.token_ids, item.type_ids, [1] * length

@@ -24,7 +24,7 @@ from exo_cli.engine.inference.mlx.cpu.graph.row_operations import RowOperation, 
 from exo_cli.engine.inference.mlx.cpu.graph.tracing import pause_gc, trace
 from exo_cli.engine.inference.mlx.cpu.layers.linear import install_matmul_kernels
 from exo_cli.engine.inference.mlx.cpu.runtime.operation import CaptureError, apply, numpy_view
-from exo_cli.engine.inference.mlx.cpu.sdpa.attention import attention, biased_attention
+from exo_cli.engine.inference.mlx.cpu.sdpa.attention import attention, encoder_attention
 from exo_cli.engine.inference.mlx.self_checks import compare_arrays, describe_exception
 from exo_cli.engine.system.graph_options import read_graph_options
 
@@ -153,12 +153,12 @@ def _forward(method: patches.Method, arguments: Any, arrays: Sequence[Any], _cac
 
 
 def _record_attention(
-    queries: mx.array, keys: mx.array, values: mx.array, *, scale: float, mask: Any = None, sinks: None = None
+    queries: mx.array, keys: mx.array, values: mx.array, *, scale: float, mask: Any = None, sinks: Any = None
 ) -> mx.array:
-    if sinks is not None or not isinstance(mask, mx.array):
+    if sinks is not None or isinstance(mask, str):
         return attention(queries, keys, values, scale=scale, mask=mask, sinks=sinks)
-    bias = ops.to_additive_mask(mask, queries.shape[2], keys.shape[2])
-    return biased_attention(queries, keys, values, scale=scale, bias=bias)
+    bias = None if mask is None else ops.to_additive_mask(mask, queries.shape[2], keys.shape[2])
+    return encoder_attention(queries, keys, values, scale=scale, bias=bias)
 
 
 def _replay_module(self: Any, inner: patches.Method, *args: Any, **kwargs: Any) -> Any:

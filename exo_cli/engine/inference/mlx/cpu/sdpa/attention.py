@@ -143,22 +143,29 @@ class _MaskedAttention(AttentionOperation):
         return self.plan_attention(queries, sinks, outputs, self._visible, *kv)
 
 
-class _BiasedAttention(AttentionOperation):
-    """Attention to all keys. Its inputs are the queries, keys and values, and a bias that can change between runs."""
+class _EncoderAttention(AttentionOperation):
+    """Attention to all keys. Its inputs are the queries, keys and values as [B, L, H, D], and perhaps a bias."""
 
     def plan(self, inputs: Sequence[Array], outputs: Sequence[Array]) -> list[Step]:
-        queries, keys, values, score_bias = inputs
+        queries, keys, values = (array.swapaxes(1, 2) for array in inputs[:3])
+        score_bias = inputs[3] if self.kind.has_bias else None
         self._key_bounds = _bound_all_keys(keys.shape[2])
         return self.plan_attention(queries, None, outputs, (self._key_bounds, score_bias), keys, values)
 
 
-def biased_attention(queries: mx.array, keys: mx.array, values: mx.array, *, scale: float, bias: mx.array) -> mx.array:
-    """Compute `attention` with an additive mask, in a form that a graph can capture. No masked key is skipped."""
+def encoder_attention(
+    queries: mx.array, keys: mx.array, values: mx.array, *, scale: float, bias: mx.array | None
+) -> mx.array:
+    """Compute `attention` with an additive mask, which a program takes as an input. No masked key is skipped."""
     _, n_kv_heads, kv_len, key_width = keys.shape
-    kind = AttentionKind(queries.shape[1] // n_kv_heads, key_width, 0, values.shape[3], "float32", scale, has_bias=True)
-    operation = _BiasedAttention(kind, n_kv_heads)
-    inputs = [array.astype(mx.float32) for array in (queries, keys, values, _expand_mask(bias, kv_len))]
-    return apply(operation, inputs, operation.output_specs(queries))[0].swapaxes(1, 2)
+    kind = AttentionKind(queries.shape[1] // n_kv_heads, key_width, 0, values.shape[3], "float32", scale)
+    operation = _EncoderAttention(kind._replace(has_bias=bias is not None), n_kv_heads)
+    # In the layout of the projections, a program adds their biases to whole rows.
+    inputs = [array.swapaxes(1, 2) for array in (queries, keys, values)]
+    if bias is not None:
+        inputs.append(_expand_mask(bias, kv_len))
+    [out, _] = apply(operation, [array.astype(mx.float32) for array in inputs], operation.output_specs(queries))
+    return out.swapaxes(1, 2)
 
 
 def attention(
