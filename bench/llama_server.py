@@ -6,6 +6,7 @@ the same chat requests over HTTP, and whole requests are timed.
 """
 
 import argparse
+import inspect
 import json
 import signal
 import statistics
@@ -37,14 +38,7 @@ CHOICES = (
     "--spec-type ngram-map-k --spec-ngram-map-k-size-n 8 --spec-ngram-map-k-size-m 16",
     "--spec-type ngram-simple --spec-ngram-simple-size-n 8 --spec-ngram-simple-size-m 24",
 )
-IK_CHOICES = (
-    "--flash-attn off",
-    "--run-time-repack",
-    "--spec-type ngram-mod:n_max=32,n_min=8,ngram_size_n=12",
-    "--spec-type ngram-simple:n_max=24,ngram_size_n=8,ngram_size_m=24",
-    "--spec-type ngram-map-k:n_max=16,ngram_size_n=8,ngram_size_m=16",
-)
-_CHARS_PER_TOKEN = 4
+_CHARS_PER_TOKEN, _CODE_CHARS_PER_TOKEN = 4, 4.6
 _TASKS = ("Write a long story about", "Write an essay on", "Explain to a child", "Write a Python program about")
 _TOPICS = ("lighthouses", "the printing press", "volcanoes", "chess", "bees", "railways", "the tides")
 
@@ -116,25 +110,31 @@ def run_agent(side: Side, model: Model) -> Iterator[int]:
         n_new, n_answer = model.step_tokens, model.answer_tokens
 
 
+def complete(side: Side, model: Model, prompt: str, n_tokens: int, temperature: float) -> str:
+    body = {"model": side.model, "prompt": prompt, "max_tokens": n_tokens, "temperature": temperature, **model.request}
+    with post(f"{side.url}/v1/completions", body | {"top_k": 40, "top_p": 1, "min_p": 0}) as response:
+        answer = json.load(response)
+    assert answer["usage"]["completion_tokens"] == n_tokens, answer["usage"]
+    return answer["choices"][0]["text"]
+
+
 def run_edits(side: Side, model: Model) -> Iterator[int]:
-    """Like `run_agent`, but two thirds of a step's output edit its new code, and the rest is prose."""
-    source = iter("".join(read_results(100_000)))
-    messages = [{"role": "system", "content": SYSTEM}]
+    """Like `run_agent`, but two thirds of a step's output edit its new code, and the rest is prose.
+
+    The prompts are raw, and begin each answer, because a small model would not otherwise do as it is told. The high
+    temperature keeps it from copying code in the prose.
+    """
+    source = inspect.getsource(argparse.HelpFormatter) + inspect.getsource(argparse.ArgumentParser)
+    step_chars, history = round(model.step_tokens * _CODE_CHARS_PER_TOKEN), ""
     for index in count():
-        code = "".join(islice(source, model.step_tokens * _CHARS_PER_TOKEN))
+        code = source[source.index("    def ", index * step_chars) :][:step_chars]
         n_tokens = model.answer_tokens if index else 24
-        edit = f"```python\n{code}\n```\nRename `self` to `this` in that code. Reply with the whole code."
-        prose = f"Now write an essay on {_TOPICS[index % len(_TOPICS)]}."
-        for prompt, n_answer in ((edit, n_tokens - n_tokens // 3), (prose, n_tokens // 3)):
-            messages.append({"role": "user", "content": prompt})
-            messages.append({"role": "assistant", "content": chat(side, model, messages, n_answer)})
-            print(
-                "COPIED",
-                side.model,
-                prompt is edit,
-                sum(len(l) for l in messages[-1]["content"].replace("this", "self").splitlines() if l.strip() in code)
-                / len(messages[-1]["content"]),
-            )
+        edited = code.replace("self", "this")
+        history += f"\n\n```python\n{code}\n```\n\nThe same code, with `self` renamed to `this`:\n\n```python\n"
+        history += "".join(edited.splitlines(keepends=True)[:3]).rstrip()
+        edit = complete(side, model, history, n_tokens - n_tokens // 3, temperature=0)
+        history += f"{edit}\n```\n\nAn essay on {_TOPICS[index % len(_TOPICS)]}:\n\nFor centuries,"
+        history += complete(side, model, history, n_tokens // 3, temperature=2)
         yield n_tokens
 
 
@@ -160,12 +160,12 @@ def start_baseline(program: Path, file: Path, model: Model, flags: str) -> Itera
 
 
 def search_flags(
-    label: str, program: Path, choices: Sequence[str], file: Path, model: Model, workload: str
+    label: str, program: Path, file: Path, model: Model, workload: str
 ) -> Generator[Measurement, None, str]:
     """Yield the rate of each trial, and return the fastest flags. Trials have answers of half the length."""
     model = model._replace(chat_tokens=model.chat_tokens // 2, answer_tokens=model.answer_tokens // 2)
     best_flags, best_rate = "", 0.0
-    for template in ("", *choices):
+    for template in ("", *CHOICES):
         choice = template.format(streams=STREAMS[workload])
         flags = f"{best_flags.partition('--spec-')[0]} {choice}"  # Drafts come last, and replace one another.
         try:
@@ -207,10 +207,8 @@ def run(
     engines: Sequence[str] = ENGINES,
     rounds: int = ROUNDS,
     flags: str | None = None,
-    ik: Path | None = None,
 ) -> Iterator[Measurement]:
     program = build_llamacpp("llama-server")
-    peer, choices = (ik, IK_CHOICES) if ik else (program, CHOICES)
     for name in models:
         model = MODELS[name]
         file = ModelCache().gguf(*FILES[name]).resolve() if name in FILES else write_model()
@@ -221,8 +219,8 @@ def run(
             for workload in workloads:
                 label, best_flags = f"{name}, {workload}", flags
                 if best_flags is None:
-                    best_flags = yield from search_flags(label, peer, choices, file, model, workload)
-                with start_baseline(peer, file, model, best_flags) as baseline:
+                    best_flags = yield from search_flags(label, program, file, model, workload)
+                with start_baseline(program, file, model, best_flags) as baseline:
                     yield from compare(label, {BASELINE: baseline, **sides}, model, workload, rounds)
 
 
@@ -233,7 +231,6 @@ def main() -> None:
     parser.add_argument("--engines", nargs="+", choices=ENGINES, default=ENGINES)
     parser.add_argument("--rounds", type=int, choices=range(1, 11), default=ROUNDS, metavar="N")
     parser.add_argument("--flags", help="skip the search and give llama-server these, as in --flags='-fa off'")
-    parser.add_argument("--ik", type=Path, metavar="PROGRAM", help="compare with this server of ik_llama.cpp instead")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the nodes too, which are daemons.
     for row in run(**vars(parser.parse_args())):
         print(f"{row.value:10,.2f} {row.unit:6} {row.verdict:6} {row.what}", flush=True)

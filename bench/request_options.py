@@ -23,8 +23,8 @@ from tests.engine.inference.llamacpp_env import LLAMACPP_DIR
 from tests.models.model_cache import ModelCache
 from tests.models.nodes import Node
 
-ROUNDS, LENGTHS, SCHEMA_TARGET = 5, (32, 256), 0.9
-_TOPICS = ("lighthouses", "the printing press", "volcanoes", "chess", "bees", "railways")
+ROUNDS, LENGTHS, SCHEMA_TARGET = 3, (32, 256), 0.9
+_TOPICS = ("lighthouses", "the printing press", "volcanoes", "chess")
 _FIELDS = {"title": {"type": "string"}, "year": {"type": "integer"}, "summary": {"type": "string"}}
 _BOOK = {"type": "object", "properties": _FIELDS, "required": list(_FIELDS), "additionalProperties": False}
 SCHEMA = {"type": "array", "items": _BOOK, "minItems": 20}
