@@ -5,6 +5,7 @@ import importlib
 import json
 import platform
 import shutil
+import signal
 from pathlib import Path
 
 BENCH_DIR = Path(__file__).parent
@@ -20,6 +21,7 @@ def main() -> None:
         help="compare with another exo executable (serve, idle, second_machine)",
     )
     args = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the nodes too, which are daemons.
     options = {}
     if args.baseline is not None:
         if args.names not in (["serve"], ["idle"], ["second_machine"]):
