@@ -3,6 +3,7 @@
 import json
 import shutil
 
+import mlx.core as mx
 import numpy as np
 import pytest
 
@@ -54,6 +55,21 @@ def test_unusable_module_fails_the_load(kind, path, message, tmp_path):
     (folder / "modules.json").write_text(json.dumps([{"type": f"sentence_transformers.{kind}", "path": path}]))
     with pytest.raises(EngineError, match=message):
         EmbeddingModel(folder, is_reranker=False)
+
+
+@pytest.mark.parametrize("dtype", [mx.float32, mx.float16], ids=str)
+@pytest.mark.parametrize("name", TINY_MODELS)
+def test_padding_beyond_the_sliding_window_changes_no_vector(name, dtype):
+    """A GPU computes in the checkpoint's dtype."""
+    model = EmbeddingModel(DATA / name, is_reranker=name.endswith("reranker"), max_padded_length=78)
+    model.network.set_dtype(dtype)
+    short, long = (TokenizedInput([5] * length, [0] * length) for length in (3, 77))
+    mx.disable_compile()
+    try:
+        alone, padded = model.forward([short])[0], model.forward([short, long])[0]
+    finally:
+        mx.enable_compile()
+    np.testing.assert_allclose(padded, alone, atol=1e-5 if dtype == mx.float32 else 1e-2, equal_nan=False)
 
 
 def test_prompts_and_length_limit():

@@ -66,7 +66,8 @@ class EmbeddingEngine:
         max_tokens = self._config.instance.context_tokens
         self._tokenizer = InputTokenizer(model_path, max_tokens, self._card.vocab_size)
         is_reranker = self._card.supports("rerank")
-        self._model = EmbeddingModel(model_path, is_reranker=is_reranker, max_padded_length=max_tokens)
+        max_padded_length = max_tokens if device.has_cpu_kernels() else 0  # Only programs gain from shared shapes.
+        self._model = EmbeddingModel(model_path, is_reranker=is_reranker, max_padded_length=max_padded_length)
         network = self._model.network
         if not device.on_gpu():
             loader.compute_in_float32(network)

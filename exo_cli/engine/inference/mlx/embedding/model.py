@@ -53,7 +53,9 @@ class EmbeddingModel:
         max_length = max(len(item.token_ids) for item in inputs)
         length_step = 1 << (max_length // _LENGTHS_PER_DOUBLING // 2).bit_length()
         n_extra = min(-max_length % length_step, max(0, self._max_padded_length - max_length))
-        batch = np.zeros((3, len(inputs), max_length + n_extra), np.int32)  # Token IDs, type IDs and mask, right-padded.
+        batch = np.zeros(
+            (3, len(inputs), max_length + n_extra), np.int32
+        )  # Token IDs, type IDs and mask, right-padded.
         for row, item in enumerate(inputs):
             length = len(item.token_ids)
             batch[:, row, :length] = item.token_ids, item.type_ids, [1] * length
@@ -89,6 +91,9 @@ class EmbeddingModel:
         network.load_weights(list(weights.items()))
         if EMBEDDING_MODELS[self._family].has_sliding_windows:
             _apply_sliding_windows(network.model, config)
+        if hasattr(network, "local_attention"):  # ModernBERT
+            for layer in network.layers:
+                layer.attn = _FiniteMaskAttention(layer.attn)
         network.eval()
         return network
 
@@ -126,6 +131,22 @@ class _WindowedAttention(nn.Module):  # type: ignore[misc]
         positions = mx.arange(x.shape[1])
         is_near = mx.abs(positions[:, None] - positions) <= self._radius
         return self.attention(x, mx.where(is_near, mask, mx.finfo(mask.dtype).min), cache)
+
+
+class _FiniteMaskAttention(nn.Module):  # type: ignore[misc]
+    """Keeps ModernBERT's sliding mask finite in float16, where its -1e9 overflows.
+
+    A query whose window holds only padding would otherwise give NaN, which the next layer spreads to every position.
+    """
+
+    def __init__(self, attention: Any) -> None:
+        super().__init__()
+        self.attention = attention
+
+    def __call__(self, x: mx.array, global_mask: mx.array, sliding_mask: mx.array, positions: object = None) -> Any:
+        if sliding_mask.dtype == mx.float16:
+            sliding_mask = mx.maximum(sliding_mask, mx.finfo(mx.float16).min / 2)  # Leave room for negative scores.
+        return self.attention(x, global_mask, sliding_mask, positions)
 
 
 def _apply_sliding_windows(backbone: Any, config: dict[str, Any]) -> None:
