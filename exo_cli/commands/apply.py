@@ -1,5 +1,6 @@
 """`exo apply`: apply a placement file to the cluster."""
 
+import textwrap
 import time
 from typing import Annotated, cast
 
@@ -37,7 +38,7 @@ concurrent runs converge on it.
 
 The file is TOML with one table per model, such as [models.smollm2]. Its keys are replicas (default 1), unloaded (how
 many of them wait for a request) and these exo place options:
-{", ".join(FILE_OPTIONS)}.
+{textwrap.fill(", ".join(FILE_OPTIONS), 120, break_on_hyphens=False)}.
 
 A table [[adopted]] has the arguments of exo adopt: {", ".join(ADOPTED_KEY_TYPES)}.
 --export prints the cluster as such a file, without keys.

@@ -8,7 +8,7 @@ import pytest
 from exo_cli.commands import cluster, embed, image
 from exo_cli.engine.core.errors import UsageError
 
-HOST = SimpleNamespace(console=SimpleNamespace(info=pytest.fail))
+HOST = SimpleNamespace(console=SimpleNamespace(info=pytest.fail, note=pytest.fail))
 
 
 @pytest.fixture(autouse=True)

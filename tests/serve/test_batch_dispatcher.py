@@ -14,7 +14,9 @@ from exo_serve.batch.replicas import identify_model
 
 def test_time_left_follows_from_the_rows_of_this_run_alone():
     lines = []
-    host = SimpleNamespace(console=SimpleNamespace(progress=lines.append, info=print), async_client=lambda: None)
+    host = SimpleNamespace(
+        console=SimpleNamespace(progress=lines.append, info=print, note=print), async_client=lambda: None
+    )
     index = SimpleNamespace(n_rows=1000, n_done=600)
     dispatcher = Dispatcher(host, index)
     dispatcher._show_progress()
@@ -31,7 +33,7 @@ def test_time_left_follows_from_the_rows_of_this_run_alone():
 
 def test_ctrl_c_just_after_a_row_is_written_still_counts_it():
     finished = {}
-    console = SimpleNamespace(info=print, end_progress=lambda: None)
+    console = SimpleNamespace(info=print, note=print, end_progress=lambda: None)
     index = SimpleNamespace(iter_pending=lambda: [(1, "a", None), (2, "b", None)], finish_row=finished.__setitem__)
     journal = SimpleNamespace(append=lambda request, record: signal.raise_signal(signal.SIGINT))
 
