@@ -54,7 +54,7 @@ def test_guest_only_runs_models(new_home, script, tmp_path, guest):
         home.start("--serve", 0, *(["--api-key-file", keys] if "key" in guest else []), name="attic")
         home.place("m", script("echo"))
         url = wait_for_server(home)["url"]
-        stored = json.loads(curl(f"{url}/v1/responses", "POST", {"model": "m", "input": "safe 4821"}, key="full")[1])
+        stored = json.loads(curl(f"{url}/v1/responses", "POST", {"model": "m", "input": "the safe word is walrus"}, key="full")[1])
         assert curl(f"{url}/api/copy", "POST", {"source": str(private), "destination": "x"}, key="full")[0] == 400
         before = read_files(home.paths.models), home.call("instances")["items"][0]["instance_id"]
 
@@ -62,7 +62,7 @@ def test_guest_only_runs_models(new_home, script, tmp_path, guest):
         assert {route for route, (status, _) in responses.items() if status != 403} == set(GUEST_ROUTES)
         assert responses[GUEST_ROUTES[0]][0] == 200
         for route, (_, text) in responses.items():
-            assert not any(word in text for word in ("4821", "attic", str(home.path.parent))), route.path
+            assert not any(word in text for word in ("walrus", "attic", str(home.path.parent))), route.path
         continued = {"model": "m", "input": "more", "previous_response_id": stored["id"]}
         assert curl(f"{url}/v1/responses", "POST", continued, **guest)[0] == 400
         assert curl(f"{url}/v1/responses", "POST", continued, key="full")[0] == 200
