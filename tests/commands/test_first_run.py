@@ -257,5 +257,6 @@ def test_placement_without_a_measurement_warns(household, monkeypatch, command):
 
     monkeypatch.setattr("exo_cli.engine.rpc.handlers.speed.SpeedHandlers.measure_speed", refuse)
     monkeypatch.setattr(f"{__name__}.with_speed", lambda facts: facts)
-    household.follow("nvidia", [("desk", [*command.split(), "qwen3.5-4b"])])
+    household.builds["desk"] = "cuda"
+    household.follow("two-cards", [("desk", [*command.split(), "qwen3.5-4b"])])
     assert household.output.count("warning: cannot measure the speed of desk") == 1

@@ -8,7 +8,7 @@ from tests.support.tiny_architectures import write_tiny_model
 pytestmark = pytest.mark.long
 
 
-def test_auto_measures_a_peer_and_predicts_its_rate(new_home, tmp_path):
+def test_listing_all_plans_measures_a_peer_and_predicts_its_rate(new_home, tmp_path):
     model = write_tiny_model(tmp_path / "llama", "llama")
     # A measurement in the shared cache would change the placements of other tests.
     first, second = new_home(cache=None), new_home(cache=None)
@@ -20,6 +20,6 @@ def test_auto_measures_a_peer_and_predicts_its_rate(new_home, tmp_path):
     first.exo("wait", "node/b").ok()
     dry_run = ("place", model, "--nodes", "b", "--dry-run")
     assert "estimated);" in first.exo(*dry_run).ok().err
-    wait_until(lambda: "measured);" in first.exo(*dry_run, "--strategy", "auto").ok().err, "a speed", 150)
     assert "true" in first.exo(*dry_run, "--all", "-o", "value=.is_auto").ok().out
+    wait_until(lambda: "measured);" in first.exo(*dry_run).ok().err, "a speed", 150)
     assert "estimated);" in first.exo("place", model, "--nodes", first_name, "--dry-run").ok().err

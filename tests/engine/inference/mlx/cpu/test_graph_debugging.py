@@ -66,8 +66,9 @@ def test_each_program_of_a_model_is_dumped_once(monkeypatch, tmp_path):
     files = sorted((tmp_path / "graphs").iterdir())
     assert [file.name.split("-", 2)[2] for file in files] == ["forward_tokens-1x4.txt", "forward_tokens-1x1.txt"]
     listing = files[1].read_text()
-    assert "0    Lookup 256x64 (float32, rows)" in listing
-    assert listing.count("Projection 128x64 (float32, rows) + 64x64 (float32, rows) + 64x64 (float32, rows)") == LAYERS
+    layout = "(float32, panels, float32 input)"
+    assert f"0    Lookup 256x64 {layout}" in listing
+    assert listing.count(f"Projection 128x64 {layout} + 64x64 {layout} + 64x64 {layout}") == LAYERS
     assert re.findall(r"CachedAttention scale=0.176777 on cache (\d+)", listing) == list(map(str, range(LAYERS)))
 
 

@@ -7,6 +7,7 @@ from functools import cache as memoize
 import mlx.core as mx
 import numpy as np
 import pytest
+from mlx.utils import tree_map
 
 pytest.importorskip("llvmlite", reason="llvmlite is installed only with the Linux CPU backend")
 from exo_cli.engine.inference import patches
@@ -90,10 +91,15 @@ def capture(model, stage_spec=None, *, int8=False, fingerprint=None):
     return adapter
 
 
+def copy_model(model):
+    """The kernels reorder weights in place, and `deepcopy` alone shares their memory."""
+    return copy.deepcopy(model).update(tree_map(lambda array: array * 1, model.parameters()))
+
+
 def make_adapters(name, change=lambda model: None):
     reference = build_tiny_model(CONFIGS[name])
     change(reference)
-    captured = capture(copy.deepcopy(reference))
+    captured = capture(copy_model(reference))
     use_float16_caches(reference)
     return captured, GenericModel(reference, CACHE.make_prompt_cache)
 
@@ -351,7 +357,7 @@ def test_a_quantized_cache_is_captured(name):
     config = copy.deepcopy(CONFIGS[name])
     config.get("text_config", config).update(head_dim=32, hidden_size=128)
     reference = build_tiny_model(config)
-    captured = capture(copy.deepcopy(reference))
+    captured = capture(copy_model(reference))
     use_float16_caches(reference)
     results = []
     for adapter in (captured, GenericModel(reference, CACHE.make_prompt_cache)):
