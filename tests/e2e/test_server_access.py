@@ -54,7 +54,7 @@ def test_guest_only_runs_models(new_home, script, tmp_path, guest):
         home.start("--serve", 0, *(["--api-key-file", keys] if "key" in guest else []), name="attic")
         home.place("m", script("echo"))
         url = wait_for_server(home)["url"]
-        stored = json.loads(curl(f"{url}/v1/responses", "POST", {"model": "m", "input": "the safe word is walrus"}, key="full")[1])
+        stored = json.loads(curl(f"{url}/v1/responses", "POST", {"model": "m", "input": "a walrus"}, key="full")[1])
         assert curl(f"{url}/api/copy", "POST", {"source": str(private), "destination": "x"}, key="full")[0] == 400
         before = read_files(home.paths.models), home.call("instances")["items"][0]["instance_id"]
 
