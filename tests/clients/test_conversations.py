@@ -92,7 +92,7 @@ def test_conversations(setup):
     home, model, start = setup
     start(f"exo cp {shlex.quote(str(model))} plain:latest").finish()
     start("exo chat -m plain:latest --temperature 0 --max-tokens 20 'My cat is called Miso.'").finish()
-    start("exo chat -m story:v2 'A script asks.' > /dev/null").finish()
+    start("exo chat -m story:v2 'A script asks.' < /dev/null > /dev/null 2>&1").finish()
     screen = start("exo chat -c 'What is my cat called?'").finish()
     recap, answer = screen.split("  assistant: ")
     assert ("user: My cat is called Miso." in recap, "temperature=0" in recap) == (True, True)

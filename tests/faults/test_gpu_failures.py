@@ -63,7 +63,8 @@ def test_head_drafts_within_its_reservation_until_a_crash(new_home, tmp_path):
     write_projector(tmp_path / "mmproj-model.gguf")
     place(home, model)
     server = find_server(home)
-    assert {"draft-mtp", "--mmproj"} <= {*server.cmdline()}
+    assert "--mmproj" in server.cmdline()
+    assert "draft-mtp" in " ".join(server.cmdline())
     text, usage = chat(home)
     assert 0 < usage["accepted_draft_tokens"] < usage["draft_tokens"]
 
@@ -83,7 +84,7 @@ def test_head_drafts_within_its_reservation_until_a_crash(new_home, tmp_path):
     with home.client() as client:
         client.call("delete", instance_id=model.stem, unload=True)
     home.exo("chat", "-m", model.stem, "--max-tokens", 2, PROMPT, seconds=LOAD_SECONDS).ok()
-    assert "draft-mtp" not in find_server(home).cmdline()
+    assert "draft-mtp" not in " ".join(find_server(home).cmdline())
 
 
 @pytest.mark.explore
