@@ -368,7 +368,7 @@ class Worker:
         self._engine_uses_server = isinstance(engine, ServerEngine)
         self._next_report_at = 0.0
         self.prompt_tokens = self.cached_tokens = 0
-        self.idle_prefiller = IdlePrefiller(engine, inbox)
+        self.idle_prefiller = IdlePrefiller(engine if rank == 0 else None, inbox)
 
     @property
     def n_running(self) -> int:

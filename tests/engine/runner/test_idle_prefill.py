@@ -1,5 +1,7 @@
 """Which answers a runner prefills while it is idle, and when it holds the other ranks."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT
@@ -7,7 +9,7 @@ from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError, GenerationResult, TextDelta
 from exo_cli.engine.runner import idle_prefill
-from exo_cli.engine.runner.worker import Inbox
+from exo_cli.engine.runner.worker import Inbox, Worker
 from tests.engine.runner.child_harness import make_chat_params
 from tests.support.agent_traffic import add_reply, invent_text
 
@@ -81,6 +83,14 @@ def test_final_answer_is_prefilled_once(runner):
 def test_other_responses_are_not_prefilled(runner, turn):
     runner.answer(**turn)
     assert (runner.idle(), runner.engine.is_held) == (0, False)
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_only_rank_0_releases_the_ranks(runner, rank):
+    """A follower that lost its group in the middle of a task has none to release, and must stay alive."""
+    runner.engine.is_held = True
+    Worker(runner.engine, rank, runner.inbox, SimpleNamespace(send=print)).idle_prefiller.run(on_progress=print)
+    assert runner.engine.is_held == (rank == 1)
 
 
 def test_history_that_the_template_keeps_is_not_prefilled(runner):
