@@ -49,15 +49,16 @@ def _format_details(reason: rpc.Reason, runner: Mapping[str, Any], progress: str
     """Yield a runner's error or progress, what blocks it, and the commands that may help."""
     error = runner.get("error") or runner.get("last_error")
     # The planner has a rule for each step of a runner's life (download, connect, load...), and explains each in order.
-    explanations = [rule["why"] for rule in reason["rules"]]
-    is_pending = reason["status"] == "pending"  # The instance is not placed yet, and the only explanation says why.
-    blockers = explanations if is_pending else [text for text in explanations if "waits for" in text]
-    details = [error or progress, *blockers[:1]]  # Show only the earliest step that is blocked.
+    # A pending instance has the rule `reschedule` instead, and may have a `remedy`.
+    explanations = {rule["rule"]: rule["why"] for rule in reason["rules"]}
+    blocker = next((text for text in explanations.values() if "waits for" in text), "")  # The earliest blocked step.
+    details = [blocker] if error and error in blocker else [error or progress, blocker]
     if reason["stuck"]:
         details.append("deadlock: no runner of this model can make progress")
-    for detail in dict.fromkeys(details):  # Skip duplicates.
-        if detail:
-            yield f"  {_use_plain_words(str(detail))}"
+    for detail in filter(None, details):
+        yield f"  {_use_plain_words(detail)}"
+    if "remedy" in explanations:
+        yield f"  hint: {explanations['remedy']}"
     if error:
         yield f"  see its log: exo runners logs {reason['runner_id']}"
     if reason["stuck"] or runner.get("given_up"):
