@@ -18,7 +18,7 @@ from tests.support.tiers import sample
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 CONTEXT_TOKENS = 512
-MAX_REQUEST_LOG_BYTES = 2000
+MAX_REQUEST_LOG_BYTES = 2048
 # SmolLM2's format, with two habits of other templates: an option at the top, and reasoning only for the latest answer.
 TEMPLATE = """{{ mode }}{% for message in messages %}<|im_start|>{{ message.role }}
 {% if message.reasoning_content and loop.revindex <= 2 %}{{ message.reasoning_content }}{% endif %}\
@@ -156,7 +156,8 @@ def test_replay_names_every_injected_cause(backend, models, tmp_path):
 
         metrics = httpx2.get(f"{client.url}/metrics", timeout=60, trust_env=False).text
         counts = re.findall(r'^exo_prefix_cache_misses_total{cause="(\w+)"} (\d+)', metrics, re.MULTILINE)
-        assert {cause: int(number) for cause, number in counts} == Counter(miss["cause"] for miss in misses if miss)
+        reported = Counter({cause: int(number) for cause, number in counts})
+        assert reported == Counter(miss["cause"] for miss in misses if miss)
 
         log = b"".join(file.read_bytes() for file in sorted((tmp_path / lap.name).rglob("log/*.log")))
     assert b"harbor" not in log
