@@ -90,7 +90,7 @@ def test_inputs_are_independent_and_truncated_to_the_context(kind, backend, tmp_
 def test_reservation_covers_a_full_context(kind, backend, tmp_path):
     file = write_pooled_model(tmp_path / "m.gguf", kind, hidden=256, context=4096, vocab_size=60000)
     with start(file, backend, forks=False) as (runner, instance):
-        done = embed(runner, ("x" * 5000,), query="y" if "reranker" in kind else None)
+        done = embed(runner, ("x" * 5000,), truncate=True, query="y" if "reranker" in kind else None)
         process = psutil.Process(runner.pid)
         peak_bytes = sum(map(peak_rss_bytes, (process, *process.children(recursive=True))))
     assert done.usage.prompt_tokens > 4080
