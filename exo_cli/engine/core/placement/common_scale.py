@@ -5,13 +5,15 @@ therefore cannot be compared with a prediction. Whatever has not been timed is a
 has, which leaves the two in the ratio of their predictions.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from typing import NamedTuple, TypeVar
 
 from exo_cli.engine.core.placement.workloads import RequestTime
 
 MIN_SPEED_RATIO = 1.25
 """Speeds that differ by less than this are within the error of a measurement."""
+_MAX_SHARED_SLOWDOWN = 5
+"""Beyond this, a slowdown is the hardware's own, as on a GPU with a bad driver, and other kinds do not borrow it."""
 _Key = TypeVar("_Key")
 
 
@@ -30,12 +32,14 @@ class Prediction(NamedTuple):
         kind: Predictions of one kind are the most likely to have the same error.
         prior_seconds: The time by a method that applies to all that are compared.
         timed_seconds: The time as timings correct it, if `evidence` has any.
+        hardware: The kinds of processor that do the work, if they may differ among the predictions.
     """
 
     kind: object
     prior_seconds: float
     timed_seconds: float = 0.0
     evidence: Evidence = Evidence()
+    hardware: Set[object] = frozenset()
 
 
 class RequestPrediction(NamedTuple):
@@ -63,7 +67,10 @@ def _borrow_seconds(prediction: Prediction, references: Sequence[Prediction]) ->
     seconds = prediction.prior_seconds
     of_same_kind = [each for each in references if each.kind == prediction.kind]
     twins = [each for each in of_same_kind if 1 / MIN_SPEED_RATIO < seconds / each.prior_seconds < MIN_SPEED_RATIO]
-    return min(each.timed_seconds * (seconds / each.prior_seconds) for each in twins or of_same_kind or references)
+    borrowed = min(each.timed_seconds * (seconds / each.prior_seconds) for each in twins or of_same_kind or references)
+    if prediction.hardware and all(prediction.hardware.isdisjoint(each.hardware) for each in references):
+        return min(borrowed, _MAX_SHARED_SLOWDOWN * seconds)
+    return borrowed
 
 
 def extend_rates(priors: Mapping[_Key, float], known: Mapping[_Key, float]) -> dict[_Key, float]:

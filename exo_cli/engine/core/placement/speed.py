@@ -525,16 +525,22 @@ class SpeedModel:
             return devices
         return [device for device in devices if device.is_integrated and not self._beats_cpu(node_id, device)]
 
+    def find_gpu_source(self, node_id: str, device: Device) -> SpeedSource:
+        """Return the evidence behind the time of the whole model on one GPU."""
+        return self.find_source(self._place_whole_model(node_id, device))
+
+    def _place_whole_model(self, node_id: str, gpu: Device | None) -> list[_WholeModel]:
+        # The reservation only tells the speed model which GPU to use. Its sizes are ignored.
+        devices = [DeviceReservation(device_id=gpu.device_id, memory_bytes=0, n_layers=0)] if gpu else []
+        return [_WholeModel(node_id, range(self._card.n_layers), devices)]
+
     def _beats_cpu(self, node_id: str, device: Device) -> bool:
         """Return whether an integrated GPU would serve a chat request faster than the node's CPU."""
         is_usually_faster = not device.is_basic  # A "basic" GPU is of a product family that tends to lose to a CPU.
-        # The reservation only tells the speed model which GPU to use. Its sizes are ignored.
-        reservation = DeviceReservation(device_id=device.device_id, memory_bytes=0, n_layers=0)
-        on_cpu = [_WholeModel(node_id, range(self._card.n_layers))]
-        on_gpu = [_WholeModel(node_id, range(self._card.n_layers), [reservation])]
+        on_cpu, on_gpu = self._place_whole_model(node_id, None), self._place_whole_model(node_id, device)
+        if self.find_source(on_gpu) == "estimated":
+            return is_usually_faster  # The GPU has not been timed, so go by its family.
         are_both_observed = self.find_source(on_cpu) == self.find_source(on_gpu) == "observed"
-        if not are_both_observed and self.gpu_rate(node_id, device).source == "estimated":
-            return is_usually_faster  # The GPU has not been timed beside the CPU, so go by its family.
         cpu_time, gpu_time = compare_times([self.predict(ranks, CHAT) for ranks in (on_cpu, on_gpu)])
         if is_usually_faster and not are_both_observed:  # Give such a GPU the benefit of the doubt.
             return gpu_time.seconds < _MAX_CPU_OPTIMISM * cpu_time.seconds
@@ -819,12 +825,12 @@ class SpeedModel:
         A slowdown counts only if it is this model's. Other models count through the rates.
         """
         prior = self.with_basis(None).estimate_mean(ranks, workload, with_drafts=with_drafts)
-        # Without observations, no timed prediction can be of this kind.
-        processor_kinds = self._find_kinds(self._list_processors(ranks)) if self._observations else None
-        kind = self._model_class, len(ranks), self._is_tensor_parallel(ranks), processor_kinds
+        hardware = self._find_kinds(self._list_processors(ranks))
+        kind = self._model_class, len(ranks), self._is_tensor_parallel(ranks), hardware
+        create_prediction = partial(Prediction, kind, hardware=hardware)
         observed = self._find_observed(ranks)
         if observed is None or observed.basis.token_bytes != self._token_bytes:
-            return RequestPrediction(Prediction(kind, prior.prefill_seconds), Prediction(kind, prior.decode_seconds))
+            return RequestPrediction(create_prediction(prior.prefill_seconds), create_prediction(prior.decode_seconds))
         timed = self.estimate_mean(ranks, workload, with_drafts=with_drafts)
         prefill_evidence = Evidence(
             is_timed=True,
@@ -836,8 +842,8 @@ class SpeedModel:
             has_similar_depth=observed.decode.is_timed_near(workload.request.decode_depth),
         )
         return RequestPrediction(
-            Prediction(kind, prior.prefill_seconds, timed.prefill_seconds, prefill_evidence),
-            Prediction(kind, prior.decode_seconds, timed.decode_seconds, decode_evidence),
+            create_prediction(prior.prefill_seconds, timed.prefill_seconds, prefill_evidence),
+            create_prediction(prior.decode_seconds, timed.decode_seconds, decode_evidence),
         )
 
     def _prefill_seconds(self, ranks: Sequence[Rank], n_tokens: int, context_tokens: int) -> float:

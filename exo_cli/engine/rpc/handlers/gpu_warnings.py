@@ -62,7 +62,7 @@ def _explain_cpu_shard(state: State, instance: Instance, node_id: str) -> Iterat
     speed = create_speed_model(state, instance)
     slower_gpus = speed.list_unwanted_gpus(node_id)
     for device in slower_gpus:
-        message = f"{model_id} runs on the CPU: {device.device_id} is slower ({speed.gpu_rate(node_id, device).source})"
+        message = f"{model_id} runs on the CPU: {device.device_id} is slower ({speed.find_gpu_source(node_id, device)})"
         yield message, Hint(f"exo bench --tune {quote(model_id)}", "compares them")
     devices = state.nodes[node_id].facts.devices
     full_gpu_ids = [device.device_id for device in devices if device.llamacpp_name and device not in slower_gpus]

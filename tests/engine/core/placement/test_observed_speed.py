@@ -253,6 +253,19 @@ def test_tried_integrated_gpu_must_beat_the_cpu(name, decode, prefill, is_used):
     assert plan_gguf(state).uses_gpu == is_used
 
 
+@pytest.mark.parametrize("is_probed", [False, True])
+@pytest.mark.parametrize(("slowdown", "is_used"), [(1, True), (4, True), (50, False)])
+def test_integrated_gpu_that_is_far_slower_than_predicted_loses_to_the_untried_cpu(slowdown, is_used, is_probed):
+    state = make_laptop("Radeon 780M Graphics")
+    if is_probed:
+        state = make_household(with_llamacpp_speeds(state.nodes["a"].facts, cpu=(40, 0.4), igpu0=(50, 2)))
+    first = plan_gguf(state)
+    predicted = first.problem.speed.estimate(first.shards, RequestSize(512, 32))
+    rates = 32 / predicted.decode_seconds / slowdown, 512 / predicted.prefill_seconds / slowdown
+    finish(state, first.to_instance("x"), *rates, prompt_tokens=512, times=3)
+    assert (first.uses_gpu, plan_gguf(state).uses_gpu) == (True, is_used)
+
+
 @pytest.mark.parametrize(
     ("name", "rates", "is_used"), [("UHD Graphics", (50, 2), True), ("Radeon 780M", (5, 0.1), False)]
 )
