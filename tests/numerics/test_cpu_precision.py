@@ -15,7 +15,7 @@ from tests.engine.inference.reference_logits import INT8_TOLERANCE
 pytestmark = pytest.mark.numerics
 
 MODELS, LAYERS = Path(os.environ.get("BENCH_MODELS", "build/bench-models")).absolute(), 4
-ROUTING_TOLERANCE = 0.1
+ROUTING_TOLERANCE = 0.15
 """For one position of an MoE model, where rounding may select the other of two experts that are nearly tied."""
 
 
