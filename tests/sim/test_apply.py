@@ -21,6 +21,11 @@ def test_cluster_converges_on_the_winning_declaration(seed):
     RolloutScenario(seed).run().check()
 
 
+def test_pending_replica_that_fits_is_placed_before_a_bridge():
+    """The bridge would take its room, be drained for it, and be created again."""
+    RolloutScenario(527, n_rounds=5).run().check()
+
+
 @pytest.mark.explore
 @pytest.mark.parametrize("seed", range(200, 1000))
 def test_longer_histories_converge(seed):

@@ -153,10 +153,13 @@ def _place_replicas(state: State, running: Sequence[Declaration], command_id: st
     ]
     if updates:
         return updates
+    # Replicas that already fit go first, even if the rescheduler has yet to place them. A bridge would take their room.
+    if steps and (evicted := steps[0][1].evicted):
+        return _make_room(state, evicted, obsolete, steps, command_id)
     events = list[Event]()
     for need, step in steps:
         if step.evicted:
-            return events or _make_room(state, step.evicted, obsolete, steps, command_id)
+            break
         if need.placement_id not in state.pending_placements:  # The rescheduler places those.
             events += _create(state, need.declaration, need.placement_id, step.plan)
     return events
