@@ -21,9 +21,9 @@ def test_cluster_converges_on_the_winning_declaration(seed):
     RolloutScenario(seed).run().check()
 
 
-def test_pending_replica_that_fits_is_placed_before_a_bridge():
-    """The bridge would take its room, be drained for it, and be created again."""
-    RolloutScenario(527, n_rounds=5).run().check()
+@pytest.mark.parametrize("seed", [527, 621], ids=["bridge-in-a-pending-replicas-room", "failed-misplaced-replica"])
+def test_rare_histories_converge(seed):
+    RolloutScenario(seed, n_rounds=5).run().check()
 
 
 @pytest.mark.explore

@@ -97,14 +97,15 @@ def _describe_declared(
     if not spec.replicas or declaration.rollout.error_message:
         return None
     replicas = [placements[key] for key in declaration.rollout.replica_ids if key in placements]
-    n_unloaded = declaration.n_unloaded + _count_failed(state, replicas)
+    in_place = [each for each in replicas if not is_misplaced(state, each, spec)]  # The others get replaced anyway.
+    n_unloaded = declaration.n_unloaded + _count_failed(state, in_place)
     spec = copy_with(spec, {"replicas": len(replicas) + declaration.n_unloaded})
     samples = replicas or ([without_retired_nodes(state, saved)] if saved and not placements else [])
     if not spec.replicas or not all(
         matches_spec(state, each, spec) or is_misplaced(state, each, spec) for each in samples
     ):
         return None
-    may_split = not declaration.n_unloaded and not any(is_misplaced(state, each, spec) for each in replicas)
+    may_split = not declaration.n_unloaded and in_place == replicas
     if may_split and _have_different_options(state, spec, replicas):
         return None
     return _Table(_merge_options(state, spec, samples), n_unloaded)
