@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import gguf
 import pytest
 
+from exo_cli.engine.core.devices import OffloadPlan
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.llamacpp.backend import Backend
@@ -123,8 +124,9 @@ def test_llamacpp_engine_reuses_the_tokens_of_a_fresh_tokenization(file, tmp_pat
     }
     model, metadata = write_empty_model(tmp_path / "m.gguf", vocabulary), TokenizerMetadata(file)
     command = [find_program("llama-server"), "--model", model, "--device", "none", "--fit", "off", "--no-warmup"]
+    settings = SimpleNamespace(plan=OffloadPlan(cache_tokens=512, n_slots=1, batch_tokens=512))
     with (
-        closing(UnmanagedBackend(None, metadata)) as backend,
+        closing(UnmanagedBackend(settings, metadata)) as backend,
         subprocess.Popen([*command, "--threads", "1", "--host", backend.folder.socket_path]) as server,
     ):
         try:
