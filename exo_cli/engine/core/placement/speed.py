@@ -538,9 +538,10 @@ class SpeedModel:
         """Return whether an integrated GPU would serve a chat request faster than the node's CPU."""
         is_usually_faster = not device.is_basic  # A "basic" GPU is of a product family that tends to lose to a CPU.
         on_cpu, on_gpu = self._place_whole_model(node_id, None), self._place_whole_model(node_id, device)
-        if self.find_source(on_gpu) == "estimated":
+        gpu_source = self.find_source(on_gpu)
+        if gpu_source == "estimated":
             return is_usually_faster  # The GPU has not been timed, so go by its family.
-        are_both_observed = self.find_source(on_cpu) == self.find_source(on_gpu) == "observed"
+        are_both_observed = self.find_source(on_cpu) == gpu_source == "observed"
         cpu_time, gpu_time = compare_times([self.predict(ranks, CHAT) for ranks in (on_cpu, on_gpu)])
         if is_usually_faster and not are_both_observed:  # Give such a GPU the benefit of the doubt.
             return gpu_time.seconds < _MAX_CPU_OPTIMISM * cpu_time.seconds

@@ -53,9 +53,8 @@ class EmbeddingModel:
         max_length = max(len(item.token_ids) for item in inputs)
         length_step = 1 << (max_length // _LENGTHS_PER_DOUBLING // 2).bit_length()
         n_extra = min(-max_length % length_step, max(0, self._max_padded_length - max_length))
-        batch = np.zeros(
-            (3, len(inputs), max_length + n_extra), np.int32
-        )  # Token IDs, type IDs and mask, right-padded.
+        # Token IDs, type IDs and mask, right-padded.
+        batch = np.zeros((3, len(inputs), max_length + n_extra), np.int32)
         for row, item in enumerate(inputs):
             length = len(item.token_ids)
             batch[:, row, :length] = item.token_ids, item.type_ids, [1] * length
