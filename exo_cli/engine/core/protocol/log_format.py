@@ -17,7 +17,7 @@ from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.events import By, Event, Record
 from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
 
-LOG_FORMAT_VERSION = 9
+LOG_FORMAT_VERSION = 10
 MAX_LOG_LINE_BYTES = 64 << 20
 
 

@@ -326,7 +326,7 @@ def test_junk_message_raises_only_invalid_message_error(junk):
         assert caught.value.reason in {"malformed", "protocol"}
 
 
-@pytest.mark.parametrize("bomb", [b"[" * 200_000, b'{"a":' * 200_000, b'{"v":9,"a":' + b"[" * 200_000])
+@pytest.mark.parametrize("bomb", [b"[" * 200_000, b'{"a":' * 200_000, b'{"v":10,"a":' + b"[" * 200_000])
 def test_deeply_nested_json_is_rejected(bomb):
     with pytest.raises(InvalidMessageError):
         decode_envelope(bomb)
@@ -340,8 +340,8 @@ def test_deeply_nested_json_is_rejected(bomb):
 
 def test_protocol_mismatch_error_includes_version():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
-    envelope |= {"v": 10, "more": True}
-    with pytest.raises(InvalidMessageError, match=r"protocol 10.*upgrade exo on this machine") as caught:
+    envelope |= {"v": 11, "more": True}
+    with pytest.raises(InvalidMessageError, match=r"protocol 11.*upgrade exo on this machine") as caught:
         decode_envelope(json.dumps(envelope).encode())
     assert caught.value.reason == "protocol"
 
@@ -349,7 +349,7 @@ def test_protocol_mismatch_error_includes_version():
 def test_protocol_mismatch_is_rejected_despite_valid_fields():
     envelope = json.loads(encode_envelope(Envelope(source="n-1", body=MESSAGES[-1]())))
     with pytest.raises(InvalidMessageError) as caught:
-        decode_envelope(json.dumps(envelope | {"v": 10}).encode())
+        decode_envelope(json.dumps(envelope | {"v": 11}).encode())
     assert caught.value.reason == "protocol"
 
 
@@ -364,6 +364,7 @@ def test_protocol_mismatch_is_rejected_despite_valid_fields():
         (6, r" \(exo 0.5.0\)"),
         (7, r" \(exo 0.6.0\)"),
         (8, r" \(exo 0.7.0\)"),
+        (9, r" \(exo 0.8.0\)"),
     ],
 )
 def test_older_peer_is_readable_but_must_upgrade(version, release):
