@@ -21,11 +21,11 @@ from typing import NamedTuple
 
 from gguf import GGUFReader
 
-from bench.agent_scripts import AGENTS, SCALE, Exchange, invent_session
+from bench.agent_scripts import AGENTS, FIRST_DAY, SCALE, Exchange, invent_session
 from bench.measure import Measurement
-from exo_cli.engine.core.chunks import Finish, GeneratedToken
-from exo_cli.engine.core.conversations import ConversationHistory
+from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
+from exo_cli.engine.core.stable_prompts import PromptStabilizer
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, PartialResponse, TokenizerQuery
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference.llamacpp.client import ServerClient
@@ -40,7 +40,6 @@ from tests.engine.inference.smollm import gguf_file
 from tests.engine.runner.child_harness import RunnerProcess
 from tests.models.model_cache import read_llama_cpp_version, run_reference
 from tests.support.agent_traffic import invent_text
-from tests.support.builders import make_instance, make_state
 from tests.support.prerequisites import install
 
 TARGET = 1.1
@@ -107,15 +106,13 @@ def list_words() -> list[str]:
 
 
 class Replayer:
-    """Sends a session to a real runner, through the `ConversationHistory` with which a node stabilizes prompts."""
+    """Sends a session to a real runner, through a node's `PromptStabilizer`."""
 
     def __init__(self, runner: RunnerProcess, template: str) -> None:
         self._runner = runner
         self._template = template
         self._task_numbers = count()
-        self._history = ConversationHistory()
-        self._instance = make_instance("i")
-        self._state = make_state(instances=[self._instance])
+        self._stabilizer = PromptStabilizer()
 
     def _run(self, params: ChatParams) -> tuple[Done, str, Memory]:
         """Return a request's result and text, and the runner's next report of its memory."""
@@ -155,8 +152,7 @@ class Replayer:
 
         The response is forced: the runner resumes it from all tokens but the last, as after a migration.
         """
-        request = self._history.stabilize(exchange.request, self._instance.served_card.model_id, exchange.now)
-        turn = self._history.start_turn(request, self._state, self._instance)
+        request = self._stabilizer.stabilize(exchange.request, self._template, exchange.now)
         prompt = self.tokenize(request)
         *tokens, last = self.tokenize_response(exchange.response)
         checkpoint = PartialResponse(request_id="r", seed=0, prompt_tokens=len(prompt), tokens=tuple(tokens))
@@ -166,15 +162,7 @@ class Replayer:
         _check_response(done, parts, exchange.response)
         # For a resumed response, llama.cpp reports what was cached only in its progress.
         n_cached = next((part.progress.cached_tokens for part in parts if part.progress), done.usage.cached_tokens)
-        finish = Finish(
-            task_id=done.task_id,
-            sequence=0,
-            reason=done.reason,
-            usage=done.usage,
-            prompt_checksums=done.prompt_checksums,
-        )
-        calls = exchange.response.calls
-        self._history.record(turn, finish, (exchange.response.content, calls[0].id if calls else ""), calls)
+        self._stabilizer.record(request, self._template, exchange.response.content, exchange.response.calls)
         while exchange.is_read and memory.idle_prefills:
             memory = self._runner.until(lambda each: isinstance(each, Memory), TIMEOUT_SECONDS)
         return prompt, len(prompt) - min(len(prompt), n_cached), memory.idle_prefilled_tokens
@@ -209,11 +197,15 @@ def replay_session(replayer: Replayer, session: Sequence[Exchange]) -> Counts:
         counts.plain_traffic.append((plain_prompt, response[:-1]))
         prompt, n_prefilled, n_idle_tokens = replayer.replay(exchange)
 
+        rewrite = exchange.rewrite
+        if exchange.event == "next day" and not rewrite:
+            old_prompt = replayer.tokenize(exchange.request.model_copy(update={"prompt_time": FIRST_DAY}))
+            rewrite = "" if old_prompt == plain_prompt else "the date in the template"
         messages = exchange.request.messages
         unknown = [each for each in messages if each.role != "assistant" and each.content not in known_texts]
         if not prompts:
             n_new, n_rewritten = len(prompt), 0
-        elif not exchange.rewrite:
+        elif not rewrite:
             n_new, n_rewritten = sum(map(replayer.count_tokens, unknown)), 0
         elif exchange.event == "compaction":  # Nothing in it is as it was.
             n_new, n_rewritten = 0, n_prefilled
@@ -222,8 +214,8 @@ def replay_session(replayer: Replayer, session: Sequence[Exchange]) -> Counts:
         else:  # An edit near the start moves all that follows, up to the user's new message.
             n_new = replayer.count_tokens(messages[-1])
             n_rewritten = len(prompt) - n_new - max(common_prefix_length(prompt, earlier) for earlier in prompts)
-        if exchange.rewrite:
-            counts.rewritten[exchange.rewrite] += n_rewritten
+        if rewrite:
+            counts.rewritten[rewrite] += n_rewritten
         counts.prefilled[exchange.event] += n_prefilled - n_rewritten
         counts.new[exchange.event] += n_new
         known_texts.update(message.content for message in exchange.request.messages)

@@ -1,7 +1,6 @@
 """Recognize a conversation from digests of its messages, even after the client has changed some.
 
-A turn is one request of a conversation. Comparing it with the previous turn explains a prefix cache miss, and
-rendering it like that turn avoids some. The only text that is kept, in memory, is that of tools and tool calls.
+A turn is one request of a conversation. Comparing it with the previous turn explains a prefix cache miss.
 A request is a "branch" if the client replaced the end of the conversation, e.g. by regenerating an earlier answer.
 A message of the previous turn "recurs" if the new request contains it too.
 """
@@ -16,18 +15,12 @@ from typing import NamedTuple
 from exo_cli.engine.core.cache_misses import ClientChange, PreviousTurn, RunnerChange
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.chunks import Finish
-from exo_cli.engine.core.fair_share import is_background
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.lib.schema_defaults import adds_only_defaults
 from exo_cli.engine.core.prompt_checksums import PromptChecksums
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ChatParams
-from exo_cli.engine.core.tools import Tool, ToolCall
 
 MAX_CONVERSATIONS = 1024
-MAX_KEPT_CHARS = 1 << 24
-"""The limit on the tools and tool calls of all conversations together."""
 _TEMPLATE_OPTIONS = {"think", "reasoning_effort", "template_kwargs", "tool_choice", "several_calls", "json_schema"}
 
 
@@ -131,24 +124,11 @@ def _needs_checkpoints(card: ModelCard) -> bool:
     return has_recurrent_layer or any(layer.attention.window for layer in layers if layer.attention)
 
 
-class _Rendering(NamedTuple):
-    """What a turn's prompt was rendered with: the `listed_tools`, `prompt_time` and `restored_calls` of its request."""
-
-    tools: tuple[Tool, ...]
-    time: str
-    restored_calls: tuple[tuple[ToolCall, ToolCall], ...]
-
-
 class Turn(NamedTuple):
-    """A running request, and the one that it follows.
-
-    `n_opening` counts the messages of the conversation's first request, whose replies may be a greeting or examples.
-    """
+    """A running request, and the one that it follows."""
 
     conversation: Conversation
     destination: Destination
-    rendering: _Rendering
-    n_opening: int
     previous: PreviousTurn | None
 
 
@@ -160,10 +140,6 @@ class _FinishedTurn:
     destination: Destination
     prompt_tokens: int
     checksums: PromptChecksums
-    rendering: _Rendering
-    n_opening: int
-    calls: tuple[ToolCall, ...]
-    kept_chars: int
 
 
 class _Match(NamedTuple):
@@ -174,8 +150,6 @@ class _Match(NamedTuple):
         recurring_chars: The size of the earlier request's messages and reply that recur after the common prefix.
         first_new_index: The index of the first message that was added since. The earlier reply counts as added.
         is_branch: Whether the client replaced the end of the conversation, instead of extending or editing it.
-        shares_reply: Whether it has a reply that was generated in that conversation, with a message that led to it.
-            Unrelated conversations may share a question, a greeting, examples or a short answer.
     """
 
     n_common: int
@@ -183,7 +157,6 @@ class _Match(NamedTuple):
     has_same_tools: bool
     first_new_index: int
     is_branch: bool
-    shares_reply: bool
 
     @property
     def similarity(self) -> tuple[int, int, bool]:
@@ -201,34 +174,13 @@ class ConversationHistory:
     def __init__(self) -> None:
         self._turns = OrderedDict[str, _FinishedTurn]()
 
-    def stabilize(self, request: ChatParams, model_id: str, now: str) -> ChatParams:
-        """Return the request with the fields that make its prompt extend that of its previous turn.
-
-        Those are the conversation's time, the tools that it has withdrawn, and its calls as they were generated.
-        A new conversation's time is `now`, in ISO 8601.
-        """
-        request = copy_with(request, {"prompt_time": now})
-        if _must_be_repeatable(request):
-            return request
-        conversation = digest_conversation(request)
-        best = self._find_best_match(conversation, model_id)
-        if best is None or not best.match.shares_reply:
-            return request
-        earlier = best.turn.rendering
-        has_same_start = best.match.n_common > conversation.n_system  # Otherwise the earlier list would save little.
-        if has_same_start and _only_withdraws(earlier.tools, request.listed_tools):
-            request = copy_with(request, {"kept_tools": earlier.tools, "only_offered_tools": True})
-        return copy_with(request, {"prompt_time": earlier.time, "restored_calls": _restore_calls(request, best.turn)})
-
     def start_turn(self, request: ChatParams, state: State, instance: Instance) -> Turn:
         """Digest a request and link it to its previous turn. A request without an assistant message has none."""
         conversation = digest_conversation(request)
         destination = _describe_destination(state, instance)
         best = self._find_best_match(conversation, destination.model_id)
         previous = _describe_previous_turn(best, conversation, destination) if best else None
-        rendering = _Rendering(request.listed_tools, request.prompt_time, request.restored_calls)
-        n_opening = best.turn.n_opening if best and best.match.shares_reply else len(conversation.messages)
-        return Turn(conversation, destination, rendering, n_opening, previous)
+        return Turn(conversation, destination, previous)
 
     def _find_best_match(self, conversation: Conversation, model_id: str) -> _Candidate | None:
         """Return the finished turn of this account and model that best matches the conversation, if any."""
@@ -248,16 +200,12 @@ class ConversationHistory:
             return None
         return max(candidates, key=lambda candidate: candidate.match.similarity)
 
-    def record(self, turn: Turn, finish: Finish, reply: tuple[str, str], calls: Sequence[ToolCall] = ()) -> None:
+    def record(self, turn: Turn, finish: Finish, reply: tuple[str, str]) -> None:
         """Store a successful turn as its conversation's latest. `reply` is the response's text and first call ID.
 
-        `calls` are the response's tool calls. The previous turn is dropped. If the new turn is a branch, both are kept,
-        as the client may continue either.
+        The previous turn is dropped. If the new turn is a branch, both are kept, as the client may continue either.
         """
         if finish.prompt_checksums is None or finish.reason not in {"stop", "length"}:
-            return
-        kept_chars = len(repr((turn.rendering, calls)))
-        if kept_chars > MAX_KEPT_CHARS:  # It would displace every other conversation.
             return
         if turn.previous is not None:
             branches_off_previous_turn = turn.previous.is_branch
@@ -270,45 +218,9 @@ class ConversationHistory:
             turn.destination,
             finish.usage.prompt_tokens,
             finish.prompt_checksums,
-            turn.rendering,
-            turn.n_opening,
-            tuple(calls),
-            kept_chars,
         )
-        total_chars = sum(each.kept_chars for each in self._turns.values())
-        while len(self._turns) > MAX_CONVERSATIONS or total_chars > MAX_KEPT_CHARS:
-            _, oldest = self._turns.popitem(last=False)
-            total_chars -= oldest.kept_chars
-
-
-def _must_be_repeatable(request: ChatParams) -> bool:
-    """Return whether a request is seeded, greedy or part of a batch, so that no other may influence its answer."""
-    sampling = request.sampling
-    is_greedy = sampling.temperature == 0 or sampling.top_k == 1
-    return is_greedy or sampling.seed is not None or is_background(request.client_id)
-
-
-def _only_withdraws(earlier: Sequence[Tool], tools: Sequence[Tool]) -> bool:
-    """Return whether `tools` are fewer than the `earlier` ones, and all among them."""
-    earlier_by_name = {tool.name: tool for tool in earlier}
-    return len(tools) < len(earlier) and all(earlier_by_name.get(tool.name) == tool for tool in tools)
-
-
-def _restore_calls(request: ChatParams, turn: _FinishedTurn) -> tuple[tuple[ToolCall, ToolCall], ...]:
-    """Pair each call of a request to which the client has only added defaults with the call that was generated."""
-    restored_earlier = dict(turn.rendering.restored_calls)
-    generated_calls = {(call.id, call.name): call for call in turn.calls}
-    tools_by_name = {tool.name: tool for tool in (*turn.rendering.tools, *request.tools)}
-    restored = dict[ToolCall, ToolCall]()
-    for message in request.messages:
-        for call in message.calls:
-            generated = generated_calls.get((call.id, call.name))
-            tool = tools_by_name.get(call.name)
-            if call in restored_earlier:
-                restored[call] = restored_earlier[call]
-            elif generated and tool and adds_only_defaults(call.arguments, generated.arguments, tool.parameters):
-                restored[call] = generated
-    return tuple(restored.items())
+        while len(self._turns) > MAX_CONVERSATIONS:
+            self._turns.popitem(last=False)
 
 
 def _describe_previous_turn(best: _Candidate, conversation: Conversation, destination: Destination) -> PreviousTurn:
@@ -350,9 +262,7 @@ def _match_turn(
     recurring_indexes = _find_recurring(old_tail, request.messages, start=n_common)
     first_new_index = max(recurring_indexes) + 1 if recurring_indexes else n_common
     turn_reply_index = reply_index_by_digest.get(turn.reply) if turn.reply else None
-    shares_reply = any(turn.n_opening <= index < n_common for index, _ in request.replies)
     if turn_reply_index is not None and turn_reply_index >= n_common:
-        shares_reply |= not old_tail or any(index < turn_reply_index for index in recurring_indexes)
         recurring_indexes.add(turn_reply_index)
         first_new_index = max(first_new_index, turn_reply_index)
 
@@ -366,7 +276,6 @@ def _match_turn(
         has_same_tools=turn.conversation.tools == request.tools,
         first_new_index=first_new_index,
         is_branch=is_branch,
-        shares_reply=shares_reply,
     )
 
 

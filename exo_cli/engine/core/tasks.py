@@ -364,7 +364,7 @@ class ChatParams(ToolParams):
         checkpoint: Set by the node that accepted the request, for built-in engines only.
         client_id: Set by that node too. Slots, queue places and time are divided among clients.
         cache_salt: Set by that node too, and empty for the owner. Only requests with equal salts may share a cache.
-        prompt_time: Set by that node too. The template's current time, in ISO 8601: when the conversation began.
+        prompt_time: Set by that node too. The template's current time, in ISO 8601: that of the day's first turn.
         restored_calls: Set by that node too. Each pair is a call in `messages`, and the call to render in its place.
     """
 

@@ -59,6 +59,7 @@ from exo_cli.engine.core.scheduler.request_routing import instance_deleted_error
 from exo_cli.engine.core.scheduler.transfers import choose_transfer_timeout
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import (
+    ChatMessage,
     ChatParams,
     EmbeddingParams,
     GenerationParams,
@@ -217,6 +218,7 @@ class _Generation:
         self._load_seconds = 0.0
         self._last_interruption: ExoError | None = None
         self._sequence = itertools.count()
+        self._untruncated_messages: tuple[ChatMessage, ...] = ()  # Set if the prompt is stabilized.
 
     async def run(self) -> rpc.ItemResult[rpc.Generation]:
         """Route the request, truncate its conversation if the client allows that, and stream the response."""
@@ -243,12 +245,18 @@ class _Generation:
         if instance.is_adopted or engine_name(instance.engine) not in ENGINES:  # It renders its own prompts.
             return route
         now = self._node.now().at.astimezone().isoformat()
-        readable = cast("ChatParams", self._omit_unreadable_images(request, instance))  # Turns are recorded like this.
-        stable = self._router.conversations.stabilize(readable, instance.served_card.model_id, now)
-        self._request = copy_with(stable, {"messages": request.messages})
+        stable = self._router.stabilizer.stabilize(request, instance.served_card.model_id, now)
+        self._request = stable
+        self._untruncated_messages = request.messages
         if stable.kept_tools:  # They decide which replica holds the prefix.
             return await self._route()
         return route
+
+    def _record_turn(self, instance: Instance, response: ResponseTracker) -> None:
+        if isinstance(self._request, ChatParams) and self._untruncated_messages and not self._request.count_only:
+            request = copy_with(self._request, {"messages": self._untruncated_messages})
+            text, _ = response.reply
+            self._router.stabilizer.record(request, instance.served_card.model_id, text, response.calls)
 
     def _drop_kept_tools(self) -> bool:
         """Make room in the context by listing only the request's own tools. Return whether others were listed."""
@@ -333,7 +341,9 @@ class _Generation:
             try:
                 with self._router.track_request(task_id, route):
                     route = await self._transfer_prefix(route)
-                    return await self.stream_task(task_id, route, response)
+                    result = await self.stream_task(task_id, route, response)
+                self._record_turn(route.instance, response)
+                return result
             except ExoError as error:
                 ran_on_this_node = route.address is None
                 is_this_node_stopping = error.code == "node_stopping" and ran_on_this_node
@@ -531,7 +541,7 @@ class _Generation:
                 last_frame = await self._emit_chunks(frames, response)
                 finish = response.finish(last_frame, trio.current_time())
                 if turn is not None:
-                    self._router.conversations.record(turn, finish, response.reply, response.calls)
+                    self._router.conversations.record(turn, finish, response.reply)
                 return await _result_or_raise(self._node, finish, task_id, instance, started["max_tokens"])
         except BaseException as error:
             # A node that loses contact ends the task by itself. Cancelling would wrongly blame the client in the log.

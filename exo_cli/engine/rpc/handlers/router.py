@@ -34,6 +34,7 @@ from exo_cli.engine.core.scheduler.request_routing import (
 )
 from exo_cli.engine.core.scheduler.routing import prefer_capable, prefer_unimpaired
 from exo_cli.engine.core.scheduler.transfers import can_exchange
+from exo_cli.engine.core.stable_prompts import PromptStabilizer
 from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.core.tasks import (
     ChatParams,
@@ -79,6 +80,7 @@ class RequestRouter:
         self._node = node
         self._commands = InstanceHandlers(node)
         self.conversations = ConversationHistory()
+        self.stabilizer = PromptStabilizer()
         self._queued = dict[str, tuple[_Postponed, float]]()  # By model: why it waits, and when to ask again.
 
     async def route(

@@ -2,15 +2,16 @@
 
 import json
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from exo_cli.engine.core import conversations
+from exo_cli.engine.core import stable_prompts
 from exo_cli.engine.core.chunks import CallChunk, TokenChunk
 from exo_cli.engine.core.lib.schema_defaults import adds_only_defaults
 from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.tools import Tool, ToolCall
+from exo_cli.engine.rpc.handlers import generate
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.server import discard_event
 from tests.engine.rpc.handlers.test_generate import CONTEXT_OVERFLOW, SUCCESS, FakeNode
@@ -23,18 +24,17 @@ QUESTION = {"role": "user", "content": "hi"}
 
 
 class Agent(FakeNode):
-    """A node and one conversation on it. A day passes whenever the node reads its clock."""
+    """A node and one conversation on it. A millisecond passes whenever the node reads its clock."""
 
     def __init__(self):
         super().__init__("Ready")
         self.handlers = GenerationHandlers(self)
         self.messages = [{"role": "system", "content": "Be brief."}]
-        self._days = 0
+        self.time = datetime(2027, 1, 4, 23, 59).astimezone()
 
     def now(self):
-        self._days += 1
-        now = super().now()
-        return replace(now, at=now.at + timedelta(days=self._days))
+        self.time += timedelta(milliseconds=1)
+        return replace(super().now(), at=self.time.astimezone(UTC))
 
     async def send(self, tools=(EDIT, READ), *, call=None, failures=(), **options):
         """Ask a question, which gets an answer and `call`. Return the request that the runner received."""
@@ -138,11 +138,25 @@ async def test_client_cannot_set_the_rendering(agent, sampling):
     assert (request.listed_tools, request.restored_calls) == ((EDIT, READ), ())
 
 
-async def test_time_is_fixed_for_a_conversation(agent):
+async def test_time_is_fixed_until_local_midnight(agent):
     first = await agent.send()
     assert (await agent.send()).prompt_time == first.prompt_time
-    agent.messages[0] = {"role": "system", "content": "Be kind."}
-    assert (await agent.send()).prompt_time == first.prompt_time
+    agent.time += timedelta(minutes=2)
+    next_day = await agent.send(())
+    assert next_day.prompt_time.startswith("2027-01-05T00:01")
+    assert next_day.listed_tools == (EDIT, READ)
+    assert (await agent.send()).prompt_time == next_day.prompt_time
+
+
+async def test_truncated_conversation_keeps_the_rendering(agent, monkeypatch):
+    async def keep_last_message(request, *_):
+        return request.model_copy(update={"messages": request.messages[-1:]})
+
+    monkeypatch.setattr(generate, "fit_conversation", keep_last_message)
+    agent.handlers._router.next_larger_context = lambda _: None
+    first = await agent.send(truncate=True)
+    assert len(first.messages) == 1
+    assert (await agent.send(truncate=True)).prompt_time == first.prompt_time
 
 
 async def test_another_attempt_keeps_the_rendering(agent):
@@ -150,7 +164,7 @@ async def test_another_attempt_keeps_the_rendering(agent):
     crash = CONTEXT_OVERFLOW.model_copy(update={"code": "runner_failed"})
 
     async def resume_on_same_instance(policy, *_):
-        agent.handlers._router.conversations = conversations.ConversationHistory()
+        agent.handlers._router.stabilizer = stable_prompts.PromptStabilizer()
         return agent.handlers._router.route_to(policy.instance)
 
     agent.handlers._router.reroute = resume_on_same_instance
@@ -175,12 +189,16 @@ async def test_call_with_added_defaults_is_restored_in_every_later_turn(agent):
 
 
 async def test_oldest_conversation_is_forgotten_when_tools_fill_the_memory(agent, monkeypatch):
-    monkeypatch.setattr(conversations, "MAX_KEPT_CHARS", 15_000)
+    monkeypatch.setattr(stable_prompts, "MAX_KEPT_CHARS", 15_000)
     tools = (Tool(name="long", description="x" * 10_000),)
     await agent.send(tools)
     oldest, agent.messages = agent.messages, []
-    await agent.send(tools)
-    assert (await agent.send(())).listed_tools == tools
+    await agent.send(tools, call=ToolCall(id="c", name="long"))
+    agent.messages[-1]["calls"] = [{"id": "c", "name": "long"}]
+    for _ in range(3):
+        await agent.send(tools)
+    del agent.messages[2:]
+    assert (await agent.send(())).listed_tools == tools, "the turns of one conversation share their tools"
     agent.messages = oldest
     assert (await agent.send(())).listed_tools == ()
 
