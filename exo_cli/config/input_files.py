@@ -24,7 +24,6 @@ from exo_cli.engine.system.filesystem.files import editor_command, quote_path
 from exo_cli.engine.system.filesystem.syntax_errors import COMMON_MISTAKES, explain_json_error, find_mistake
 from exo_cli.engine.system.filesystem.text import (
     NOT_TEXT,
-    CodePageCheck,
     StrayByteEscaper,
     TextError,
     check_text,
@@ -104,14 +103,13 @@ def iter_lines(
     Raises NotFoundError, or BadDataError if the file is unreadable, or has a bad line for which there is no substitute.
 
     Args:
-        encoding: The encoding of a file without a byte order mark, if it is not UTF-8. UTF-8 is then refused.
+        encoding: The encoding of a file without a byte order mark, if it is not UTF-8.
         replace_long: Returns a substitute for a line that is too long, given its number.
         replace_invalid: Returns a substitute for a line that is not text, given its number, the reason, and the line
             with U+FFFD for each invalid byte.
     """
     escaper = _create_escaper(file, option, warn)
     with _open_input(file, option) as stream, open_text(stream, encoding, keeps_ends=True) as lines:
-        code_page = CodePageCheck(lines.encoding)
         number = 0
         while line := lines.readline(max_line_bytes + len("\r\n")):
             number += 1
@@ -129,8 +127,6 @@ def iter_lines(
             text = text.lstrip("\ufeff")  # Concatenated files each have a byte order mark.
             if escaper:
                 text = escaper.escape(text, lines.encoding)
-            if code_page.is_garbled(number, text):
-                raise _garbling_error(lines.encoding, file, option, number)
             try:
                 check_text(text, lines.encoding)
             except TextError as error:
@@ -139,8 +135,6 @@ def iter_lines(
                 text = replace_invalid(number, str(error), NOT_TEXT.sub("\ufffd", text))
             if keeps_blank or text.strip():
                 yield number, text + ending
-        if number := code_page.find_garbled_line():
-            raise _garbling_error(lines.encoding, file, option, number)
 
 
 def load_json(file: str, option: str, hint: str) -> object:
@@ -217,7 +211,7 @@ def format_unknown_keys(file: str, keys: Collection[str], known: Collection[str]
 
 @contextmanager
 def _open_input(file: str, option: str) -> Iterator[io.BufferedReader]:
-    """Open a file, or stdin for `-`. An OSError, also while reading, becomes NotFoundError or BadDataError."""
+    """Open a file, or stdin for `-`. A failure, also while reading, becomes NotFoundError or BadDataError."""
     prefix = f"{option}: " if option else ""
     try:
         with sys.stdin.buffer if file == "-" else Path(file).open("rb") as stream:
@@ -226,6 +220,9 @@ def _open_input(file: str, option: str) -> Iterator[io.BufferedReader]:
         raise NotFoundError(f"{prefix}no such file: {file}", f"ls {quote_path(Path(file).parent)}") from None
     except OSError as error:
         raise BadDataError(f"{prefix}cannot read {file}: {error.strerror}", f"ls -l {quote_path(file)}") from None
+    except UnicodeError as error:  # The codec refuses the whole stream, as UTF-16 does without a byte order mark.
+        hint = Hint.advice("name another --encoding, such as utf-16-le")
+        raise BadDataError(f"{prefix}cannot decode {file}: {error}", hint) from None
 
 
 def _is_piped(file: str) -> bool:
@@ -282,14 +279,6 @@ def _encoding_error(error: TextError, file: str, option: str, line: int) -> BadD
         f"{_describe(file, option)}:{line}:{error.column}: {error}",
         hint,
         details={"path": file, "line": line, "column": error.column},
-    )
-
-
-def _garbling_error(encoding: str, file: str, option: str, line: int) -> BadDataError:
-    return BadDataError(
-        f"{_describe(file, option)}:{line}: UTF-8 text, which {encoding} would garble",
-        Hint.advice("save all input as UTF-8, and leave out --encoding"),
-        details={"path": file, "line": line},
     )
 
 

@@ -1,6 +1,5 @@
 """`exo batch`: run a file of requests on all replicas of a model, with the output file as the journal."""
 
-import codecs
 import os
 from functools import cache, partial
 from pathlib import Path
@@ -132,7 +131,8 @@ def batch(
     elif template and "\\n" in template and "\n" not in template:
         hint = Hint.advice("for a line break, write $'a\\nb' in bash or zsh, or use --template-file")
         host.console.warning("\\n in the template reaches the model as a backslash and an n", hint)
-    encoding = None if encoding is None else _parse_encoding(encoding)
+    if encoding is not None:
+        _check_encoding(encoding)
     if host.console.can_redraw and "-" not in files:  # The imports and opening a large workbook take a while.
         host.console.progress("reading the input")
     from exo_serve.batch.job import Job
@@ -174,13 +174,11 @@ def _check_output(ctx: typer.Context, out: Path | None, delimiter: str | None, p
         raise UsageError("--delimiter applies only to a .csv output", HELP_HINT)
 
 
-def _parse_encoding(name: str) -> str | None:
-    """Return the codec for input without a byte order mark. Only a mark can give the byte order of plain `utf-16`."""
+def _check_encoding(name: str) -> None:
     try:
         "a".encode(name)
     except (LookupError, ValueError):
         raise UsageError(f"--encoding: unknown encoding {name!a}", HELP_HINT) from None
-    return None if codecs.lookup(name).name in ("utf-16", "utf-32") else name
 
 
 def _is_on_command_line(ctx: typer.Context, name: str) -> bool:

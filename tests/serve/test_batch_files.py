@@ -127,37 +127,18 @@ def test_byte_order_mark_overrides_the_named_encoding(tmp_path, codec, text):
     assert read(tmp_path, "a.csv", f"prompt\n{text}", codec=codec, encoding="cp1252") == [(2, text)]
 
 
-@pytest.mark.parametrize("skips_bad", [False, True])
 @pytest.mark.parametrize(
-    ("other_line", "text", "encoding"),
-    [
-        ("plain", "świetny", "cp1252"),
-        ("plain", "日本", "gbk"),
-        ("thé", "café", "cp1252"),
-        ("thé", "ok 👍", "cp1252"),
-        ("да", "нет", "cp1251"),
-    ],
+    ("text", "encoding"),
+    [("SPÓŁKA", "cp1250"), ("茅", "gbk"), ("日本", "iso2022_jp"), ("cafÃ©", "cp1252")],
 )
-def test_named_encoding_does_not_garble_utf8(tmp_path, other_line, text, encoding, skips_bad):
-    (tmp_path / "a.csv").write_bytes(f"prompt\n{other_line}\n".encode(encoding) + text.encode())
-    reader = RowReader(print, encoding=encoding, skips_bad=skips_bad)
-    with pytest.raises(BadDataError, match=f"a.csv:3: UTF-8 text, which {encoding} would garble"):
-        list(reader.read([str(tmp_path / "a.csv")]))
-    [file] = reader.read([str(tmp_path)])
-    assert (file.prompt, "leave out --encoding" in file.remedy) == (None, True)
+def test_named_encoding_holds_for_bytes_that_are_also_utf8(tmp_path, text, encoding):
+    assert read(tmp_path, "a.csv", f"prompt\n{text}", codec=encoding, encoding=encoding) == [(2, text)]
 
 
-@pytest.mark.parametrize(
-    ("texts", "encoding"),
-    [
-        (["SPÓŁKA", "żółw"], "cp1250"),
-        (["茅", "日本"], "gbk"),
-        (["日本", "東京"], "iso2022_jp"),
-    ],
-)
-def test_line_that_is_utf8_by_chance_is_read_as_named(tmp_path, texts, encoding):
-    rows = read(tmp_path, "a.csv", "\n".join(["prompt", *texts]), codec=encoding, encoding=encoding)
-    assert [prompt for _, prompt in rows] == texts
+@pytest.mark.parametrize(("codec", "encoding"), [("utf-8", "utf-16"), ("utf-16-le", "utf-16"), ("utf-8", "idna")])
+def test_file_that_the_named_codec_refuses_is_bad_data(tmp_path, codec, encoding):
+    with pytest.raises(BadDataError, match="cannot decode"):
+        read(tmp_path, "a.csv", "prompt\nab\n", codec=codec, encoding=encoding)
 
 
 def test_each_file_of_a_folder_is_a_row_except_the_output(tmp_path):

@@ -13,7 +13,6 @@ NOT_TEXT = re.compile("[\0\udc00-\udcff]")
 """An invalid byte from `open_text`, or a NUL. Binary data has NULs, as has UTF-16 without a byte order mark."""
 _MAX_STRAY_BYTES = 8
 """In a short text. A longer one may have 1% more, which is less than the accented letters of a European language."""
-_MAX_CHANCE_CHARACTERS = 2
 
 
 def _keep_invalid_bytes(error: UnicodeError) -> tuple[str, int]:
@@ -84,40 +83,6 @@ class StrayByteEscaper:
             self._on_first_escape()
         self._n_stray_bytes += n_new
         return text.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")
-
-
-class CodePageCheck:
-    """Refuses UTF-8 in a file for which a code page was named, because a code page decodes almost any bytes.
-
-    Text in a code page can be valid UTF-8 by chance, as `SPÓŁKA` is in cp1250. So one line must show more than that.
-    """
-
-    def __init__(self, encoding: str) -> None:
-        self._encoding = encoding
-        self._is_code_page = not codecs.lookup(encoding).name.startswith("utf")
-        self._has_other_lines = False
-        self._first_utf8_line = 0
-
-    def is_garbled(self, number: int, text: str) -> bool:
-        """Take the next line, and return whether it is UTF-8 beyond chance."""
-        if not self._is_code_page or text.isascii():
-            return False
-        try:
-            as_utf8 = text.encode(self._encoding, "surrogateescape").decode()
-        except UnicodeError:
-            as_utf8 = ""
-        if as_utf8.isascii():  # So is all text in an encoding such as ISO-2022-JP.
-            self._has_other_lines = True
-            return False
-        self._first_utf8_line = self._first_utf8_line or number
-        # Chance joins only a few characters, into those of a script that the code page lacks.
-        n_lost = len(text) - len(as_utf8)
-        has_own_letters = not as_utf8.encode(self._encoding, "ignore").isascii()
-        return n_lost > _MAX_CHANCE_CHARACTERS or (n_lost > 0 and has_own_letters)
-
-    def find_garbled_line(self) -> int:
-        """After the last line, return the first one that is not ASCII if the whole file is UTF-8, or else 0."""
-        return 0 if self._has_other_lines else self._first_utf8_line
 
 
 def replace_invalid_utf8(text: str) -> str:
