@@ -357,23 +357,29 @@ def test_endless_reasoning_leaves_a_quarter_of_the_room_for_an_answer(child, max
 
 
 ONLY_X = ((GGUF_VOCAB.index("x"), 100),)
+LOOP_TOOLS = (Tool(name="go"),)
+OPEN_ANSWER = (*HELLO, ChatMessage(role="assistant", content="x"))
 OPEN_REASONING = (*HELLO, ChatMessage(role="assistant", content="<think>x"))
 
 
 @every_real_engine
 def test_loop_in_reasoning_is_closed(child):
-    sampling = {"max_tokens": 350, "loop_tolerance": 0.5}
+    sampling = {"max_tokens": 350, "loop_tolerance": 200 / 16_384}
     done, texts = generate(child, OPEN_REASONING, logit_bias=ONLY_X, sampling=sampling)
-    assert "".join(text.text for text in texts if text.kind == "reasoning") == "x" * 205 + "...\n\nTime to"
+    assert "".join(text.text for text in texts if text.kind == "reasoning") == "x" * 200 + "...\n\nTime to"
     assert "".join(text.text for text in texts if text.kind == "text")
     assert done.usage.loop == "reasoning"
     assert done.usage.warning == "the reasoning was ended because it kept repeating itself"
 
 
 @every_real_engine
-@pytest.mark.parametrize(("tolerance", "n_tokens", "loop"), [(0.005, 216, "answer"), (0, 250, None)])
-def test_loop_in_an_answer_is_truncated(child, tolerance, n_tokens, loop):
-    done, texts = generate(child, logit_bias=ONLY_X, sampling={"max_tokens": 250, "loop_tolerance": tolerance})
+@pytest.mark.parametrize(
+    ("tools", "tolerance", "n_tokens", "loop"),
+    [(LOOP_TOOLS, 60 / 32_768, 60, "answer"), (LOOP_TOOLS, 0, 80, None), ((), 60 / 32_768, 80, None)],
+)
+def test_loop_in_an_answer_is_truncated_if_tools_are_offered(child, tools, tolerance, n_tokens, loop):
+    sampling = {"max_tokens": 80, "loop_tolerance": tolerance}
+    done, texts = generate(child, OPEN_ANSWER, tools=tools, logit_bias=ONLY_X, sampling=sampling)
     assert "".join(text.text for text in texts) == "x" * n_tokens
     assert (done.reason, done.usage.tokens, done.usage.loop) == ("length", n_tokens, loop)
     assert bool(done.usage.warning) == bool(loop)
@@ -381,11 +387,14 @@ def test_loop_in_an_answer_is_truncated(child, tolerance, n_tokens, loop):
 
 @pytest.mark.long
 @pytest.mark.parametrize("child", sample(REAL_ENGINES, "llamacpp", "mlx", rest=pytest.mark.numerics), indirect=True)
-@pytest.mark.parametrize("messages", [HELLO, OPEN_REASONING], ids=["answer", "reasoning"])
-def test_resumed_loop_ends_at_the_same_token(child, messages):
-    params = ChatParams(messages=messages, logit_bias=ONLY_X, sampling=Sampling(temperature=0, loop_tolerance=0.005))
-    texts, *_ = assert_resumes_anywhere(child, params, stride=23)
-    assert 131 <= len(max(texts, key=len)) <= 216
+@pytest.mark.parametrize(
+    ("messages", "n_tokens"), [(OPEN_ANSWER, 64), (OPEN_REASONING, 32)], ids=["answer", "reasoning"]
+)
+def test_resumed_loop_ends_at_the_same_token(child, messages, n_tokens):
+    sampling = Sampling(temperature=0, loop_tolerance=64 / 32_768)
+    params = ChatParams(messages=messages, tools=LOOP_TOOLS, logit_bias=ONLY_X, sampling=sampling)
+    texts, *_ = assert_resumes_anywhere(child, params, stride=17)
+    assert next(filter(None, texts)).count("x") == n_tokens
 
 
 @pytest.mark.long

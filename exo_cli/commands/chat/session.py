@@ -457,7 +457,7 @@ def _finish_response(
         generation["dropped_messages"] = conversation.n_omitted or n_dropped
     is_cut = generation.get("finish_reason") == "length"
     conversation_id = None
-    if conversation.on_answer and not (is_cut and _explain_unusable_truncation(writer, conversation)):
+    if conversation.on_answer and not (is_cut and _explain_unusable_truncation(generation, writer, conversation)):
         conversation_id = conversation.on_answer(writer.text)
     writer.finish(generation, conversation_id)
     warning = generation["usage"].get("warning")
@@ -520,16 +520,18 @@ def _report_truncation(host: Host, item: rpc.Generation, writer: AnswerWriter, c
         context_tokens = item["usage"].get("prompt_tokens", 0) + tokens
         hint = f"exo place {quote(conversation.served_model or 'MODEL')} --context {2 * context_tokens}"
     notice = f"stopped at {tokens} tokens ({cause})"
-    if problem := _explain_unusable_truncation(writer, conversation):
+    if problem := _explain_unusable_truncation(item, writer, conversation):
         hints = [hint, "exo chat --no-think"] if writer.reasoning else [hint]
         details: dict[str, object] = {"limit": limit, "tokens": tokens, "begun": True}
         raise BadStateError(f"{problem}: {notice}", *hints, code="truncated", details=details)
     host.console.info(notice)
 
 
-def _explain_unusable_truncation(writer: AnswerWriter, conversation: Conversation) -> str | None:
+def _explain_unusable_truncation(item: rpc.Generation, writer: AnswerWriter, conversation: Conversation) -> str | None:
     if not writer.text and not writer.calls:
         return "no answer"
+    if item.get("cut_by") == "loop":
+        return "incomplete answer"
     if "json_schema" in conversation.request_options:
         return "incomplete JSON"
     if "tools" in conversation.request_options:  # A call that is cut off arrives as text.

@@ -37,7 +37,7 @@ CallIssue = Literal[
 """What can be amiss with a tool call or with reasoning. A malformed, truncated or fenced (quoted) call stays text."""
 
 LoopSection = Literal["reasoning", "answer"]
-"""Where a repetition loop was ended. The answer includes tool calls, and reasoning that no grammar can close."""
+"""Where a repetition loop was ended. The answer includes reasoning that no grammar can close."""
 
 
 class Usage(FrozenModel):

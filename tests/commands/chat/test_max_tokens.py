@@ -67,11 +67,14 @@ def test_truncated_json_fails_but_is_printed(exo, node, option, document):
     assert (error["code"], error["details"]["limit"], error["details"]["tokens"]) == ("truncated", "max_tokens", 3)
 
 
-def test_loop_is_not_blamed_on_a_limit(exo, node):
+@pytest.mark.parametrize("output", [[], ["-o", "json"], ["-o", "jsonl"], ["--raw"]])
+def test_answer_cut_for_a_loop_fails_but_is_printed(exo, node, output):
     item = {**CHAT_RESULT, "finish_reason": "length", "cut_by": "loop", "usage": {"tokens": 3}}
     node(chat=reply_with_events(STARTED, *make_chunk_events("and so"), outcome={"item": item}))
-    outcome = exo("chat", "hi")
-    assert (outcome.code, outcome.err) == (0, "stopped at 3 tokens (a repetition loop)\n")
+    outcome = exo("chat", "hi", *output)
+    assert outcome.code == 7
+    assert "and so" in outcome.out
+    assert "incomplete answer: stopped at 3 tokens (a repetition loop)" in outcome.err
 
 
 def test_complete_response_prints_no_truncation_notice(exo, node):

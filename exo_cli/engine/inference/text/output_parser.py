@@ -18,7 +18,7 @@ from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError, TextDelta
 from exo_cli.engine.inference.text.call_templates import Partial
-from exo_cli.engine.inference.text.loop_detector import QUICK_RULE, STRICT_RULE, LoopDetector
+from exo_cli.engine.inference.text.loop_detector import LoopDetector
 from exo_cli.engine.inference.text.markers import MarkerFinder, QuoteTracker
 from exo_cli.engine.inference.text.structured_output import Choice, Constraint
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, get_harmony_recipient
@@ -208,6 +208,8 @@ _CONCLUSION = "...\n\nTime to give the final answer.\n"
 """Ends reasoning that is cut short. After a bare end marker, a model continues its sentence instead of answering."""
 _CONCLUSION_TOKENS = 12
 _MIN_BUDGET_TO_CONCLUDE = 24
+_LOOP_LIMIT_CHARACTERS: dict[LoopSection, int] = {"reasoning": 16_384, "answer": 32_768}
+"""A late stop costs only time. These fit a 64 by 64 zero matrix, and several hundred equal rows of a table."""
 _LOOP_WARNINGS: dict[LoopSection, str] = {
     "reasoning": "the reasoning was ended because it kept repeating itself",
     "answer": "the answer was ended because it kept repeating itself; to allow that, set loop_tolerance to 0",
@@ -271,7 +273,7 @@ class OutputParser:
         self._explain_missing_reasoning: Callable[[], str | None] = lambda: None  # This supplies `warning`.
         self.effort_warning: str | None = None  # The `warning` if the model reasons at a level other than requested.
 
-        self._loop_detectors: dict[LoopSection, list[LoopDetector]] = {}
+        self._loop_detectors: dict[LoopSection, LoopDetector] = {}
         self.loop: LoopSection | None = None  # The last section in which a loop was found.
 
         # The progress of the response.
@@ -321,12 +323,10 @@ class OutputParser:
             self.limit_reasoning(room - n_reserved, self._end_marker)
             self._is_budget_automatic = True
 
-    def end_loops(self, prompt: str, tolerance: float) -> None:
-        """Close reasoning that falls into a loop. If the answer does, set `must_truncate`."""
-        self._loop_detectors = {
-            "reasoning": [LoopDetector(rule, prompt, tolerance) for rule in (QUICK_RULE, STRICT_RULE)],
-            "answer": [LoopDetector(STRICT_RULE, prompt, tolerance)],
-        }
+    def end_loops(self, tolerance: float) -> None:
+        """Close reasoning that falls into a loop. If an answer that may be cut does, set `must_truncate`."""
+        for section, limit in _LOOP_LIMIT_CHARACTERS.items():
+            self._loop_detectors[section] = LoopDetector(limit * tolerance)
 
     @property
     def must_truncate(self) -> bool:
@@ -423,9 +423,9 @@ class OutputParser:
             if text and self._reasoning_budget is not None and not was_forced:
                 n_concluding = _CONCLUSION_TOKENS if self._unwritten_conclusion else 0
                 self._is_over_reasoning_budget = self.reasoning_tokens + n_concluding >= self._reasoning_budget
-        if text and tokens and self._loop_detectors:
-            self._check_for_loop(text)
         yield from self._parse(text)
+        if text and tokens and self._loop_detectors and not self.is_finished:
+            self._check_for_loop(text)
         if self._is_over_reasoning_budget and self._is_reasoning and self._end_of_reasoning:
             self._was_reasoning_cut = True
             if was_forced and text and not self._pending:
@@ -438,15 +438,25 @@ class OutputParser:
                 yield from self._emit_up_to_call_limit(self._call_streamer.update(open_call_text))
 
     def _check_for_loop(self, text: str) -> None:
-        """Pass a token to its section's detectors. Reasoning that cannot be closed, or not again, counts as answer."""
+        """Pass a token to its section's detector. Reasoning that cannot be closed, or not again, counts as answer."""
         can_close = self._is_reasoning and self._end_of_reasoning is not None and not self._is_over_reasoning_budget
         section: LoopSection = "reasoning" if can_close else "answer"
-        if not any(detector.feed(text) for detector in self._loop_detectors[section]):
+        detector = self._loop_detectors[section]
+        detector.feed(text)
+        may_end = self._is_reasoning or self._may_cut_answer
+        if not may_end or not detector.check():
             return
         self.loop = section
         if can_close:
             self.limit_reasoning(self.reasoning_tokens + _CONCLUSION_TOKENS, self._end_marker)
             self._is_over_reasoning_budget = True
+
+    @property
+    def _may_cut_answer(self) -> bool:
+        """Only an agent's prose may be cut: nobody may be there to stop it, and it writes its data in calls."""
+        if self._tool_parser is None or self._json_schema is not None:
+            return False
+        return self._state == "text" and not self._pending.strip()  # Pending text may be a held call.
 
     def _follow_conclusion(self, text: str) -> None:
         """Leave only the end marker to write, if the budget is spent or `text` does not continue the conclusion.

@@ -75,7 +75,7 @@ def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> t
         prompt, parser = _prepare_chat_prompt(task_id, params, formats)
     tolerance = params.sampling.loop_tolerance
     if tolerance != 0 and not params.benchmark:
-        parser.end_loops(prompt.content if isinstance(prompt.content, str) else "", tolerance or 1)
+        parser.end_loops(tolerance or 1)
     return prompt, parser
 
 

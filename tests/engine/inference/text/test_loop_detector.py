@@ -5,110 +5,91 @@ import re
 
 import pytest
 
-from bench.loop_lookalikes import make_requested, make_working
-from exo_cli.engine.core.tools import Tool
-from exo_cli.engine.inference.text.loop_detector import QUICK_RULE, STRICT_RULE, LoopDetector
+from exo_cli.engine.core.tools import Tool, ToolCall
+from exo_cli.engine.inference.text.loop_detector import LoopDetector
 from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS, HarmonyParser, OutputParser, ReasoningMarkers
-from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS
+from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT, TOOL_FORMATS
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser
+from tests.support.monotonous_traces import TRACES, make_trace
 
 DOUBT = "Wait, the user wants a short answer, so I should check the file once more before I reply to them.\n"
 CODE = "    if (count[0] > 10) {\n        total += count[0] * 2;\n    }\n"
 CHINESE = "\u7b49\u4e00\u4e0b\uff0c\u6211\u9700\u8981\u518d\u68c0\u67e5\u8fd9\u4e2a\u6587\u4ef6\u3002"
-NAMES = [first + second for first in "bcdfghjklmnpqrstvwxz" for second in ("an", "el", "im", "or", "ut")]
-SENTENCES = [
-    f"Then the {name} asked a {name}er about {name}ing and {name}s, but got no {name}ish reply." for name in NAMES
-]
+ESSAY = "".join(f"In {year}, nothing of note happened in the village.\n" for year in range(1800, 2000))
+WRITE = Tool(name="write", parameters={"type": "object", "properties": {"text": {"type": "string"}}})
+REASONING_LIMIT, ANSWER_LIMIT = 16_384, 32_768
 
 
-def split(text):
-    return re.findall(r" ?[A-Za-z]+|\s+|.", text)
+def make_reasoner(tolerance=1):
+    parser = OutputParser((), ReasoningMarkers(), initial_state="reasoning")
+    parser.limit_reasoning(None, "</think>")
+    parser.end_loops(tolerance)
+    return parser
 
 
-def find_loop(rule, text, prompt="", tolerance=1):
-    """Return the number of tokens after which the detector finds a loop, or None."""
-    detector = LoopDetector(rule, prompt, tolerance)
-    return next((n_tokens for n_tokens, token in enumerate(split(text), 1) if detector.feed(token)), None)
+def make_agent(tolerance=1, *, tool_format=TOOL_FORMATS["hermes"], is_constrained=False, **options):
+    calls = ToolCallParser("t", tool_format, (WRITE,), is_constrained=is_constrained)
+    parser = OutputParser((), tool_parser=calls, **options)
+    parser.end_loops(tolerance)
+    return parser
 
 
-def feed_until_loop(parser, text):
+def feed_until_loop(parser, text, token_pattern=r" ?[A-Za-z]+|\s+|."):
     """Return the outputs up to the token that completes a loop."""
     outputs, previous = [], parser.loop
-    for token in split(text):
+    for token in re.findall(token_pattern, text, re.DOTALL):
         outputs += parser.feed_token(token)
         if parser.loop != previous:
             break
     return outputs
 
 
+def feed_in_chunks(parser, text):
+    """Return how many characters pass before a loop is found. Chunks are quicker than tokens."""
+    return sum(len(output.text) for output in feed_until_loop(parser, text, ".{1,256}"))
+
+
+@pytest.mark.parametrize("trace", TRACES, ids=lambda trace: trace.__name__)
+def test_correct_monotonous_text_is_no_loop(trace):
+    for seed in range(30):
+        text = make_trace(trace, seed)
+        for parser in (make_reasoner(), make_agent()):
+            feed_in_chunks(parser, text)
+            assert parser.loop is None, seed
+
+
+@pytest.mark.parametrize("cycle", [DOUBT, CODE, CHINESE, "Wait, no.\n", "\n", "0, "], ids=ascii)
 @pytest.mark.parametrize(
-    "text",
-    [
-        DOUBT * 50,
-        CODE * 50,
-        CHINESE * 50,
-        "Wait, no.\n" * 200,
-        "".join(f"{number}. The dog is small.\n" for number in range(150)),
-        "".join(f"Maybe it is {name}. {DOUBT}" for name in NAMES),
-    ],
-    ids=["sentence", "code", "chinese", "word", "numbered", "varied"],
+    ("make_parser", "section", "limit"),
+    [(make_reasoner, "reasoning", REASONING_LIMIT), (make_agent, "answer", ANSWER_LIMIT)],
+    ids=["reasoning", "answer"],
 )
-def test_quick_rule_finds_a_loop_within_800_tokens(text):
-    assert 150 < find_loop(QUICK_RULE, text) <= 800
+def test_exact_cycle_ends_at_the_limit(cycle, make_parser, section, limit):
+    parser = make_parser()
+    n_characters = feed_in_chunks(parser, ESSAY + cycle * (2 * limit // len(cycle)))
+    assert parser.loop == section
+    assert 0.99 * limit < n_characters - len(ESSAY) < 1.03 * limit
 
 
-def test_strict_rule_needs_far_more_and_finds_longer_cycles():
-    assert 4096 < find_loop(STRICT_RULE, DOUBT * 300) < 4400
-    essay = " ".join(SENTENCES[:40])
-    assert find_loop(QUICK_RULE, essay * 20) is None
-    assert find_loop(STRICT_RULE, essay * 20)
+def test_long_cycle_ends_after_four_to_eight_repeats():
+    assert 4 * len(ESSAY) <= feed_in_chunks(make_reasoner(), ESSAY * 20) <= 8 * len(ESSAY)
 
 
-@pytest.mark.parametrize(
-    ("cycle", "prompt", "limit"),
-    [(DOUBT, f"Keep saying: {DOUBT.upper()}", 16_384), (" yes", "", 16_384), ("0, ", "", 32_768)],
-    ids=["copy", "word", "data"],
-)
-def test_what_may_have_been_asked_for_ends_later(cycle, prompt, limit):
-    assert limit / 100 < find_loop(STRICT_RULE, cycle * 1000, prompt, tolerance=0.01) < limit / 100 + 200
+def test_tolerance_scales_the_limit():
+    assert feed_in_chunks(make_reasoner(0.25), "x" * REASONING_LIMIT) == REASONING_LIMIT / 4
 
 
-def test_other_numbers_at_the_start_of_a_line_are_progress():
-    assert find_loop(QUICK_RULE, "".join(f"{number} is not a divisor of it.\n" for number in range(900))) is None
+def test_smallest_limit_still_needs_a_cycle():
+    detector, verdicts = LoopDetector(1e-9), []
+    for character in "abcxxxx":
+        detector.feed(character)
+        verdicts.append(detector.check())
+    assert verdicts == [False] * 6 + [True]
 
 
-@pytest.mark.parametrize(
-    ("rule", "formula"), [(QUICK_RULE, DOUBT), (STRICT_RULE, " ".join(SENTENCES[:15]))], ids=["checklist", "letters"]
-)
-def test_working_through_the_prompts_list_is_progress_until_it_starts_over(rule, formula):
-    guests = [f"{first.title()} {last.title()}" for first in NAMES[:8] for last in NAMES[-10:]]
-    text = "".join(f"Next, {guest}. {formula}\n" for guest in guests)
-    assert find_loop(rule, text)
-    assert find_loop(rule, text, "\n".join(guests)) is None
-    assert find_loop(rule, text * 2, "\n".join(guests))
-
-
-def test_endless_whitespace_is_not_data():
-    detector = LoopDetector(STRICT_RULE)
-    assert any(detector.feed("\n") for _ in range(4300))
-
-
-@pytest.mark.parametrize("case", make_working(SENTENCES), ids=lambda case: case.prompt[:24])
-def test_progress_is_no_loop(case):
-    assert find_loop(QUICK_RULE, case.text, case.prompt) is None
-    assert find_loop(STRICT_RULE, case.text, case.prompt) is None
-
-
-@pytest.mark.parametrize("case", make_requested(), ids=lambda case: case.prompt[:24])
-def test_requested_repetition_is_no_loop(case):
-    assert find_loop(STRICT_RULE, case.text, case.prompt) is None
-
-
-def test_reasoning_is_closed_and_the_answer_starts_without_evidence():
-    parser = OutputParser((), ReasoningMarkers(), initial_state="reasoning")
-    parser.limit_reasoning(None, "</think>")
+def test_reasoning_is_closed_and_an_answer_without_tools_is_never_cut():
+    parser = make_reasoner(0.02)
     parser.reserve_answer(30_000, None)
-    parser.end_loops("", 1)
     feed_until_loop(parser, DOUBT * 50)
     [conclusion] = parser.constraint.literals
     assert conclusion.endswith("final answer.\n</think>")
@@ -121,29 +102,36 @@ def test_reasoning_is_closed_and_the_answer_starts_without_evidence():
 def test_harmony_reasoning_is_closed():
     parser = HarmonyParser((), None)
     parser.limit_reasoning(None, HARMONY_MARKERS.end)
-    parser.end_loops("", 1)
+    parser.end_loops(0.02)
     feed_until_loop(parser, HARMONY_MARKERS.start + DOUBT * 50)
     [conclusion] = parser.constraint.literals
     outputs = feed_until_loop(parser, f"{conclusion}<|start|>assistant{HARMONY_MARKERS.content_start}Yes.")
     assert "".join(output.text for output in outputs if output.kind == "text") == "Yes."
 
 
-def test_reasoning_that_no_grammar_can_close_ends_like_an_answer():
+def test_reasoning_that_no_grammar_can_close_ends_the_response():
     parser = OutputParser((), ReasoningMarkers(), initial_state="reasoning")
-    parser.end_loops("", 1)
-    feed_until_loop(parser, DOUBT * 300)
+    parser.end_loops(1)
+    assert feed_in_chunks(parser, DOUBT * 400) == ANSWER_LIMIT
     assert parser.must_truncate
-    assert parser.reasoning_tokens > 4096
 
 
 @pytest.mark.parametrize("is_constrained", [False, True])
-def test_call_that_loops_is_truncated_and_not_made(is_constrained):
-    tool = Tool(name="write", parameters={"type": "object", "properties": {"text": {"type": "string"}}})
-    calls = ToolCallParser("t", TOOL_FORMATS["hermes"], (tool,), is_constrained=is_constrained)
-    parser = OutputParser((), tool_parser=calls)
-    parser.end_loops("", 0.05)
-    call = json.dumps({"name": "write", "arguments": {"text": DOUBT * 50}})
-    feed_until_loop(parser, f"<tool_call>\n{call}\n</tool_call>")
-    assert parser.must_truncate
-    list(parser.close(is_complete=False))
-    assert (calls.n_calls, parser.call_issues["truncated"]) == (0, 1)
+@pytest.mark.parametrize(
+    ("tool_format", "template"),
+    [(TOOL_FORMATS["hermes"], "<tool_call>\n{}\n</tool_call>\nDone."), (GENERIC_FORMAT, "{}")],
+    ids=["marked", "held"],
+)
+def test_call_is_never_cut(tool_format, template, is_constrained):
+    parser = make_agent(0.005, tool_format=tool_format, is_constrained=is_constrained)
+    arguments = {"text": DOUBT * 10}
+    outputs = feed_until_loop(parser, template.format(json.dumps({"name": "write", "arguments": arguments})))
+    assert parser.loop is None
+    outputs += parser.close(is_complete=True)
+    assert [json.loads(output.arguments) for output in outputs if isinstance(output, ToolCall)] == [arguments]
+
+
+def test_json_of_a_schema_is_never_cut():
+    parser, text = make_agent(0.005, json_schema='{"type": "array"}'), json.dumps(["positive"] * 700)
+    assert feed_in_chunks(parser, text) == len(text)
+    assert parser.loop is None

@@ -55,16 +55,18 @@ def render(tokenizer, shape="u", **fields):
 @pytest.mark.parametrize(
     ("fields", "loop"),
     [
-        ({}, "answer"),
-        ({"raw": True}, "answer"),
-        ({"benchmark": True}, None),
-        ({"sampling": {"loop_tolerance": 0}}, None),
+        ({"tools": (TOOL,)}, "answer"),
+        ({}, None),
+        ({"raw": True}, None),
+        ({"tools": (TOOL,), "tool_choice": "none"}, None),
+        ({"tools": (TOOL,), "benchmark": True}, None),
+        ({"tools": (TOOL,), "sampling": {"loop_tolerance": 0}}, None),
     ],
 )
-def test_loops_are_ended_by_default(load, fields, loop):
+def test_answer_is_cut_only_if_tools_are_offered(load, fields, loop):
     _, parser = prepare_prompt("t", ChatParams(messages=make_conversation("u"), **fields), load())
-    for _ in range(4300):
-        parser.feed_token("\n")
+    for _ in range(40):
+        parser.feed_token("again " * 200)
     assert parser.loop == loop
 
 
