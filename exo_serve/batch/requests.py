@@ -233,8 +233,11 @@ class RowRequest(NamedTuple):
     def format_result(self, key: str, body: Body, deltas: list[ChoiceDelta], ends: list[ChoiceResult]) -> JsonObject:
         """Build the result of a finished row: in OpenAI's batch format if it has a `custom_id`, else flat.
 
-        Raises BadStateError if a flat result's answer was truncated and is unusable.
+        Raises BadStateError if an answer was cut for a loop, or a flat result's answer was truncated and is unusable.
         """
+        if any(end.item.get("cut_by") == "loop" for end in ends):
+            hint = Hint.advice("run it again with another --seed, or with --repetition-penalty 1.1")
+            raise BadStateError("the answer fell into a repetition loop", hint, code="truncated")
         response = _build_response(key, body, deltas, ends)
         if self.custom_id is not None:
             return {"id": key, "response": {"status_code": 200, "request_id": key, "body": response}, "error": None}
@@ -249,9 +252,6 @@ class RowRequest(NamedTuple):
         # Truncated prose is still usable, unlike truncated JSON, a truncated tool call or no text at all.
         if reason == "length" and (is_structured or not message["content"]):
             item = ends[0].item
-            if item.get("cut_by") == "loop":
-                hint = Hint.advice("run it again with another --seed, or with --repetition-penalty 1.1")
-                raise BadStateError("the answer fell into a repetition loop", hint, code="truncated")
             context_tokens = item["source"]["context_tokens"] if item.get("cut_by") == "context" else None
             cause = "context" if context_tokens else "token limit"
             is_adopted = bool(context_tokens and item["source"]["adopted_model"])
