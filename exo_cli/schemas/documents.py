@@ -75,15 +75,27 @@ class Delta(TypedDict):
     object: JsonObject | None
 
 
+class SkippedFile(TypedDict):
+    """A file or subfolder that was left out of a folder.
+
+    `reason` is hidden, ignored, generated, secret, link, image, not_text or empty.
+    """
+
+    path: str
+    reason: str
+
+
 class Chat(Completion):
     """A chat completion. `dropped_messages` counts the old messages that did not fit the context.
 
-    `conversation_id` is present if the answer to a single prompt was saved in `exo history`.
+    `conversation_id` is present if the answer to a single prompt was saved in `exo history`. `skipped` has what was
+    left out of the prompt's folders.
     """
 
     text: str
     conversation_id: NotRequired[int]
     dropped_messages: NotRequired[int]
+    skipped: NotRequired[list[SkippedFile]]
     reasoning: NotRequired[str]
     calls: NotRequired[list[JsonObject]]
     logprobs: NotRequired[JsonObject]

@@ -3,6 +3,7 @@
 import json
 import os
 import time
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, cast
 
@@ -125,19 +126,21 @@ class AnswerWriter:
         if self.form is AnswerFormat.TEXT:
             self._end_line()
 
-    def finish(self, item: rpc.Completion, conversation_id: int | None = None) -> None:
+    def finish(
+        self, item: rpc.Completion, conversation_id: int | None = None, skipped: Sequence[JsonObject] = ()
+    ) -> None:
         """Write the JSON document, or the final chunk with token usage, of a successful response."""
-        saved = {"conversation_id": conversation_id} if conversation_id else {}
+        extras = {name: value for name, value in (("conversation_id", conversation_id), ("skipped", skipped)) if value}
         if self.form is AnswerFormat.JSON:
             logprobs = {"content": self.logprobs} if self.logprobs else None
             optional_fields = {"reasoning": self.reasoning, "calls": self.calls, "logprobs": logprobs}
             present_fields = {name: value for name, value in optional_fields.items() if value}
             content = {"text": self.text, **present_fields}
-            self.console.document(views.item_document("Chat", None, {**item, **content, **saved}))
+            self.console.document(views.item_document("Chat", None, {**item, **content, **extras}))
         elif self.form is AnswerFormat.JSONL:
             stopped_to_call_tools = self.calls and item.get("finish_reason") == "stop"
             final_item = {**item, "finish_reason": "tool_calls"} if stopped_to_call_tools else item
-            self._write_chunk({}, {**final_item, **saved})
+            self._write_chunk({}, {**final_item, **extras})
 
     def _write_markdown(self, piece: str) -> None:
         """Pass text to the Markdown renderer, which is started (and rich imported) on first use."""
@@ -184,5 +187,5 @@ class AnswerWriter:
         if logprobs:
             choice["logprobs"] = {"content": logprobs}
         identity: JsonObject = {"id": self.metadata.get("task_id"), "model": self.metadata.get("model")}
-        stats: JsonObject = {key: item[key] for key in ("usage", "seed", "conversation_id") if key in item}
+        stats: JsonObject = {key: item[key] for key in ("usage", "seed", "conversation_id", "skipped") if key in item}
         self.console.json_line({"object": "chat.completion.chunk", **identity, "choices": [choice], **stats})

@@ -63,6 +63,7 @@ class Conversation:
     raw: bool = False
     pending_images: list[JsonObject] = field(default_factory=list[JsonObject])
     pending_files: list[str] = field(default_factory=list[str])
+    skipped_files: list[JsonObject] = field(default_factory=list[JsonObject])
     shows_reasoning: bool = True
     keep_alive_seconds: int | None = None
     last_warning: str | None = None
@@ -459,7 +460,8 @@ def _finish_response(
     conversation_id = None
     if conversation.on_answer and not (is_cut and _explain_unusable_truncation(generation, writer, conversation)):
         conversation_id = conversation.on_answer(writer.text)
-    writer.finish(generation, conversation_id)
+    writer.finish(generation, conversation_id, conversation.skipped_files)
+    conversation.skipped_files = []
     warning = generation["usage"].get("warning")
     if warning and warning != conversation.last_warning:
         conversation.last_warning = warning
