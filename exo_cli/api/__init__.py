@@ -1,6 +1,6 @@
 """Everything that a plugin or a script imports. Each name is loaded on first use.
 
-A command's names are in `commands`, which loads the terminal UI. The names listed here load pydantic or trio instead.
+A command's names are in `commands`, which loads the terminal UI. The names listed here load other slow modules instead.
 So a short command never pays for an engine's imports, and a runner never loads the UI.
 """
 
@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 _COMMANDS_MODULE = "exo_cli.api.commands"
 _NAMES_BY_MODULE = {
+    "exo_cli.config.file_lists": ("FileLister", "SkipReason"),
     "exo_cli.engine.client.async_client": ("AsyncClient",),
     "exo_cli.engine.core.chunks": ("Embeddings", "Usage"),
     "exo_cli.engine.core.images": ("Image", "ImageProgress"),
@@ -24,6 +25,8 @@ _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() fo
 
 if TYPE_CHECKING:
     from exo_cli.api.commands import *  # noqa: F403
+    from exo_cli.config.file_lists import FileLister as FileLister
+    from exo_cli.config.file_lists import SkipReason as SkipReason
     from exo_cli.engine.client.async_client import AsyncClient as AsyncClient
     from exo_cli.engine.core.chunks import Embeddings as Embeddings
     from exo_cli.engine.core.chunks import Usage as Usage

@@ -1,23 +1,29 @@
-"""List the files that a folder or a recursive pattern stands for, without those that nobody means to send."""
+"""The reader of folders for `exo chat --file`, /file and `exo batch`. It leaves out what nobody means to send."""
 
+import math
 import os
 import re
 import subprocess
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from enum import StrEnum
+from itertools import dropwhile
 from pathlib import Path
+from stat import S_IFDIR, S_IFMT, S_IFREG
 from typing import NamedTuple
 
+from exo_cli.config.input_files import is_image_name
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.limits import MAX_FILE_BYTES, MAX_REQUEST_BYTES
 from exo_cli.engine.system.filesystem.files import quote_path
 from exo_cli.engine.system.filesystem.text import find_declared_encoding
 
-_DEPENDENCY_FOLDERS = ("node_modules", "__pycache__")
-_GENERATED_FOLDER_MARKERS = ("pyvenv.cfg", "CACHEDIR.TAG")
+# ruff: noqa: PTH112, PTH113, PTH114 - pathlib raises for inaccessible paths
+_GENERATED_FOLDERS = ("node_modules", "site-packages", "__pycache__")
+_GENERATED_FOLDER_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 _SECRET_NAME = re.compile(
     r"(.*\.(env|pem|key|ppk|p12|pfx|jks|kdbx|secret|token|tfvars|tfstate)|\.env\..*|\.(netrc|npmrc|pypirc|pgpass)"
     r"|kubeconfig|secret\.next|.*-key(\.previous)?|keys(\.txt)?|(.*[._-])?token(\.txt|\.json)?|env(?=\.)"
@@ -35,107 +41,166 @@ _MAX_LISTED_NAMES = 3
 
 
 class SkipReason(StrEnum):
-    """Why a file is left out, in the words of the report."""
+    """Why a file is left out. The report has the value, and JSON has the name in lower case."""
 
     HIDDEN = "hidden"
-    IGNORED = "ignored"
+    IGNORED = "ignored by Git"
+    GENERATED = "dependencies or caches"
     SECRET = "possibly secret"
     LINK = "links or special files"
     IMAGE = "images"
     NOT_TEXT = "not readable as text"
+    EMPTY = "empty"
 
 
-class _IgnoreFile(NamedTuple):
-    """The patterns of a `.gitignore`. `prefix` is the real path, with a final slash, that they are relative to."""
+class _IgnoreRule(NamedTuple):
+    """A line of a `.gitignore`. `prefix` is the real path, with a final slash, that it is relative to."""
 
     prefix: str
-    matches: Callable[[str], bool]
+    regex: re.Pattern[str]
+    ignores: bool
+
+    def matches(self, real_path: str, *, is_folder: bool) -> bool:
+        """Match the path itself. pathspec also matches its parents, and captures the slash after them."""
+        name = real_path.removeprefix(self.prefix)
+        if (match := self.regex.search(name)) and not match.lastgroup:
+            return True
+        return is_folder and any(each.lastgroup and each.end() > len(name) for each in self.regex.finditer(f"{name}/"))
+
+
+class _Entry(NamedTuple):
+    """A file, or a folder that is not entered."""
+
+    name: str
+    real_path: str
+    reason: SkipReason | None
 
 
 class FileLister:
-    """Walks folders, and collects what it has skipped. Beyond `max_entries` in total, it raises UsageError."""
+    """Lists the files of folders, and collects in `skipped` what it leaves out.
 
-    def __init__(self, max_entries: int) -> None:
+    Args:
+        max_entries: How many files and folders one walk may look through before it raises UsageError.
+        encoding: The encoding of files without a byte order mark.
+    """
+
+    def __init__(self, max_entries: float = math.inf, encoding: str | None = None) -> None:
+        self.skipped = dict[str, SkipReason]()
         self._max_entries = max_entries
-        self._n_entries = 0
-        self._skipped = defaultdict[SkipReason, list[str]](list)
-        self._rules_by_folder = dict[Path, list[_IgnoreFile]]()
+        self._encoding = encoding or "utf-8"
 
-    def walk(self, folder: str, pattern: str = "*") -> Iterator[str]:
-        """Yield the files in and below `folder` by name, if they match the gitignore-style `pattern`.
+    def check_names(self, names: Sequence[str], hint: str) -> list[str]:
+        """Return names that a wildcard may have matched, without dependency and cache folders.
 
-        An unreadable subfolder is yielded like a file, for the caller to report. Raises BadDataError for `folder`.
+        Raises BadDataError with `hint` if a file may be secret, because a named file is never skipped.
         """
-        real_path = Path(os.path.realpath(folder))
-        rules = _load_outer_rules(real_path)
-        wanted = _parse_ignore_lines(real_path, [pattern])
-        try:
-            yield from self._walk(Path(folder), real_path, rules, lambda path: _is_ignored(path, [wanted]))
-        except OSError as error:
-            raise BadDataError(f"cannot read {folder}: {error.strerror}", f"ls -l {quote_path(folder)}") from None
+        if secrets := [name for name in names if self._is_secret_file(name)]:
+            raise BadDataError(f"possibly secret, so nothing is sent: {', '.join(secrets)}", hint)
+        generated = dict.fromkeys(filter(_is_generated, names), SkipReason.GENERATED)
+        self.skipped |= generated
+        return [name for name in names if name not in generated]
 
-    def _walk(
-        self, folder: Path, real_folder: Path, rules: list[_IgnoreFile], is_wanted: Callable[[Path], bool]
-    ) -> Iterator[str]:
-        rules = [*rules, *_load_rules(real_folder, real_folder / ".gitignore")]
-        for entry in self._scan(folder):
-            path = folder / entry.name
-            real_path = real_folder / entry.name
-            is_folder = entry.is_dir(follow_symlinks=False)
-            if not is_folder and not is_wanted(real_path):
-                continue
-            if entry.name.startswith("."):
-                self.skip(str(path), SkipReason.HIDDEN)
-            elif not is_folder and not entry.is_file(follow_symlinks=False):
-                self.skip(str(path), SkipReason.LINK)
-            elif _is_ignored(real_path, rules) or (is_folder and _is_generated(path)):
-                self.skip(str(path), SkipReason.IGNORED)
-            elif _may_be_secret(path):
-                self.skip(str(path), SkipReason.SECRET)
-            elif is_folder:
-                try:
-                    yield from self._walk(path, real_path, rules, is_wanted)
-                except OSError:
-                    yield str(path)
+    def _is_secret_file(self, name: str) -> bool:
+        if not os.path.isfile(name):
+            return False
+        paths = (Path(name), Path(os.path.realpath(name)))
+        return any(_SECRET_NAME.fullmatch(path.name) for path in paths) or self._inspect(name) is SkipReason.SECRET
+
+    def walk(
+        self, folder: str, pattern: str = "*", *, binary_suffixes: tuple[str, ...] = (), outputs: Collection[str] = ()
+    ) -> list[str]:
+        """Return the files in and below `folder` by name. Raises BadDataError if `folder` cannot be read.
+
+        An unreadable file or subfolder is returned too, for the caller to report.
+
+        Args:
+            pattern: What the files must match, as a line of a `.gitignore`.
+            binary_suffixes: The endings of the files that the caller reads although they are not text.
+            outputs: The real paths of the caller's own files, which count as absent.
+        """
+        real_folder = Path(os.path.realpath(folder))
+        wanted = _parse_rules(real_folder, [pattern])
+        # Git's rules never empty a named folder. Those from above it give way first, and then its own.
+        for rules in (_load_outer_rules(real_folder), [], None):
+            entries = [
+                entry._replace(reason=entry.reason or self._judge_file(entry.name, binary_suffixes))
+                for entry in self._scan(Path(folder), real_folder, rules)
+                if entry.real_path not in outputs and (_is_wanted(entry, wanted) or os.path.isdir(entry.name))
+            ]
+            reasons = {entry.reason for entry in entries}
+            if None in reasons or SkipReason.IGNORED not in reasons:
+                break
+        listed = {entry.real_path for entry in entries if not entry.reason}
+        files = []
+        for name, real_path, reason in entries:
+            if not reason or (reason is SkipReason.LINK and os.path.realpath(real_path) in listed):
+                files.append(name)
             else:
-                yield str(path)
+                self.skipped[name] = reason
+        return files
 
-    def _scan(self, folder: Path) -> list[os.DirEntry[str]]:
-        entries = []
-        with os.scandir(folder) as scanner:
-            for entry in scanner:
-                self._n_entries += 1
-                if self._n_entries > self._max_entries:
-                    hint = Hint.advice("name a smaller folder")
-                    raise UsageError(f"more than {self._max_entries:,} files to look through, at {folder}", hint)
-                entries.append(entry)
-        return sorted(entries, key=lambda entry: entry.name)
+    def _scan(self, top: Path, real_top: Path, top_rules: list[_IgnoreRule] | None) -> Iterator[_Entry]:
+        """Yield the entries in the order of their paths, judged by name. Without `top_rules`, Git ignores nothing."""
+        stack = [(top, real_top, top_rules)]
+        n_entries = 0
+        while stack:
+            path, real_path, rules = stack.pop()
+            is_folder = path is top or (os.path.isdir(path) and not os.path.islink(path))
+            reason = None if path is top else _judge_name(real_path, rules or [], is_folder=is_folder)
+            if reason or not is_folder:
+                yield _Entry(str(path), str(real_path), reason)
+                continue
+            try:
+                names = sorted(os.listdir(path), reverse=True)  # noqa: PTH208 - only the names are needed
+            except OSError as error:
+                if path is top:
+                    raise BadDataError(f"cannot read {top}: {error.strerror}", f"ls -l {quote_path(top)}") from None
+                yield _Entry(str(path), str(real_path), None)
+                continue
+            n_entries += len(names)
+            if n_entries > self._max_entries:
+                hint = Hint.advice("name a smaller folder")
+                raise UsageError(f"more than {self._max_entries:,} files to look through, at {path}", hint)
+            if rules is not None:
+                rules = _add_rules(real_path, rules)
+            stack += [(path / name, real_path / name, rules) for name in names]
 
-    def accepts_match(self, name: str) -> bool:
-        """Check a name that a wildcard may have matched, as if it were found in its folder. It may be a link."""
-        path = Path(name)
-        real_folder = Path(os.path.realpath(path.parent))
-        if path.name in ("", ".."):  # No wildcard matches these.
-            return True
-        if real_folder not in self._rules_by_folder:
-            own_rules = _load_rules(real_folder, real_folder / ".gitignore")
-            self._rules_by_folder[real_folder] = [*_load_outer_rules(real_folder), *own_rules]
-        if path.name.startswith("."):
-            self.skip(name, SkipReason.HIDDEN)
-        elif _is_ignored(real_folder / path.name, self._rules_by_folder[real_folder]) or _is_generated(path):
-            self.skip(name, SkipReason.IGNORED)
-        elif _may_be_secret(path) or (os.path.islink(path) and _may_be_secret(Path(os.path.realpath(path)))):  # noqa: PTH114
-            self.skip(name, SkipReason.SECRET)
-        else:
-            return True
-        return False
+    def _judge_file(self, file: str, binary_suffixes: tuple[str, ...]) -> SkipReason | None:
+        with suppress(OSError):
+            if S_IFMT(os.lstat(file).st_mode) not in (S_IFREG, S_IFDIR):
+                return SkipReason.LINK
+        if file.lower().endswith(binary_suffixes):
+            return None
+        return SkipReason.IMAGE if is_image_name(file) else self._inspect(file)
 
-    def skip(self, name: str, reason: SkipReason) -> None:
-        self._skipped[reason].append(name)
+    def _inspect(self, file: str) -> SkipReason | None:
+        """Return whether a file is binary, is blank, or holds a private key or a well-known token."""
+        try:
+            with Path(file).open("rb") as stream:
+                head = stream.read(_HEAD_BYTES)
+                encoding = find_declared_encoding(head) or self._encoding
+                if head.startswith(b"%PDF-") or "\0" in head.decode(encoding, "replace"):
+                    return SkipReason.NOT_TEXT
+                text = (head + stream.read(MAX_REQUEST_BYTES)).decode(encoding, "replace")
+        except (OSError, UnicodeError):  # Whoever reads the file reports that.
+            return None
+        if _SECRET_TEXT.search(text):
+            return SkipReason.SECRET
+        return None if text.strip() else SkipReason.EMPTY
 
     def format_skipped(self) -> list[str]:
-        """Return one line for each reason."""
-        return [f"skipped as {reason}: {format_names(names)}" for reason, names in self._skipped.items()]
+        """Return one line for each reason. It names every possible secret, because that is a guess."""
+        names_by_reason = defaultdict[SkipReason, list[str]](list)
+        for name, reason in self.skipped.items():
+            names_by_reason[reason].append(name)
+        return [
+            f"skipped as {reason}: {', '.join(names) if reason is SkipReason.SECRET else format_names(names)}"
+            for reason, names in names_by_reason.items()
+        ]
+
+    def list_skipped(self) -> list[JsonObject]:
+        """Return a `SkippedFile` of the JSON output for each name."""
+        return [{"path": name, "reason": reason.name.lower()} for name, reason in self.skipped.items()]
 
 
 def format_names(names: Sequence[str]) -> str:
@@ -145,73 +210,70 @@ def format_names(names: Sequence[str]) -> str:
     return f"{listed} and {n_more} more" if n_more > 0 else listed
 
 
-def is_binary(file: str) -> bool:
-    """Return whether a regular file starts with binary data. Raises OSError."""
-    with Path(file).open("rb") as stream:
-        head = stream.read(_HEAD_BYTES)
-    return b"\0" in head and not find_declared_encoding(head)
+def _judge_name(real_path: Path, rules: Sequence[_IgnoreRule], *, is_folder: bool) -> SkipReason | None:
+    if real_path.name.startswith("."):
+        return SkipReason.HIDDEN
+    if is_folder and _is_generated(str(real_path)):
+        return SkipReason.GENERATED
+    if not is_folder and _SECRET_NAME.fullmatch(real_path.name):
+        return SkipReason.SECRET
+    for rule in reversed(rules):  # As in Git, the last line of the innermost file decides.
+        if rule.matches(str(real_path), is_folder=is_folder):
+            return SkipReason.IGNORED if rule.ignores else None
+    return None
 
 
-def _may_be_secret(path: Path) -> bool:
-    """Return whether a file has a typical name for credentials, or holds a private key or a well-known token."""
-    if _SECRET_NAME.fullmatch(path.name):
-        return True
-    with suppress(OSError):  # Whoever reads the file reports that.
-        if path.is_file() and not is_binary(str(path)):
-            with path.open("rb") as stream:
-                data = stream.read(MAX_REQUEST_BYTES)
-            return bool(_SECRET_TEXT.search(data.decode(find_declared_encoding(data) or "utf-8", "replace")))
-    return False
+def _is_wanted(entry: _Entry, wanted: Sequence[_IgnoreRule]) -> bool:
+    return any(rule.regex.search(entry.real_path.removeprefix(rule.prefix)) for rule in wanted)
 
 
-def _is_generated(folder: Path) -> bool:
-    has_marker = any(os.path.lexists(folder / name) for name in _GENERATED_FOLDER_MARKERS)
-    return has_marker or folder.name in _DEPENDENCY_FOLDERS
+def _is_generated(name: str) -> bool:
+    has_marker = any(os.path.lexists(Path(name, marker)) for marker in _GENERATED_FOLDER_MARKERS)
+    return has_marker or (Path(name).name in _GENERATED_FOLDERS and os.path.isdir(name))
 
 
-def _is_ignored(real_path: Path, rules: Sequence[_IgnoreFile]) -> bool:
-    """Return whether any of the files ignores a path. Unlike in Git, a `!` line acts only within its own file."""
-    name = f"{real_path}/" if os.path.isdir(real_path) else str(real_path)  # noqa: PTH112 - this never raises
-    return any(each.matches(name.removeprefix(each.prefix)) for each in rules)
+def _load_outer_rules(real_folder: Path) -> list[_IgnoreRule]:
+    """Return the rules that a Git repository applies to a folder from above it, or none outside a repository."""
+    rules = list[_IgnoreRule]()
+    for folder in dropwhile(lambda folder: not os.path.lexists(folder / ".git"), reversed(real_folder.parents)):
+        rules = _add_rules(folder, rules)
+    return rules
 
 
-def _load_outer_rules(real_path: Path) -> list[_IgnoreFile]:
-    """Return the rules that a Git repository applies to a folder from above it, or none outside a repository.
-
-    The user has named the folder, so the rules that exclude all of it are left out.
-    """
-    folders = [real_path, *real_path.parents]
-    root = next((folder for folder in folders if os.path.lexists(folder / ".git")), None)
-    if root is None:
-        return []
-    rules = [*_load_rules(root, _find_global_ignore_file()), *_load_rules(root, root / ".git/info/exclude")]
-    for folder in folders[1 : folders.index(root) + 1]:
-        rules += _load_rules(folder, folder / ".gitignore")
-    return [each for each in rules if not _is_ignored(real_path, [each])]
+def _add_rules(folder: Path, outer_rules: list[_IgnoreRule]) -> list[_IgnoreRule]:
+    """Return the rules for a folder's entries, weakest first. A repository inherits none."""
+    if os.path.lexists(folder / ".git"):
+        user_file = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "git/ignore")
+        user_file = _ask_git(folder, "config", "--path", "core.excludesFile") or user_file
+        local_file = _ask_git(folder, "rev-parse", "--git-path", "info/exclude") or folder / ".git/info/exclude"
+        outer_rules = _load_rules(folder, user_file) + _load_rules(folder, local_file)
+    return outer_rules + _load_rules(folder, folder / ".gitignore")
 
 
-def _find_global_ignore_file() -> Path:
+def _ask_git(folder: Path, *args: str) -> Path | None:
+    """Return the path that a Git command prints, or None if it fails."""
     with suppress(OSError, subprocess.SubprocessError):
-        command = ["git", "config", "--global", "--includes", "--path", "core.excludesFile"]
+        command = ["git", "-C", str(folder), *args]
         process = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=True, timeout=5)
-        return Path(os.fsdecode(process.stdout.rstrip(b"\n")))
-    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config", "git/ignore")
+        return folder / os.fsdecode(process.stdout.rstrip(b"\n"))
+    return None
 
 
-def _load_rules(folder: Path, file: Path) -> list[_IgnoreFile]:
+def _load_rules(folder: Path, file: Path) -> list[_IgnoreRule]:
     with suppress(OSError):
         if file.is_file():
             with file.open(encoding="utf-8-sig", errors="surrogateescape") as stream:
-                return [_parse_ignore_lines(folder, stream.read(MAX_FILE_BYTES).split("\n"))]
+                return _parse_rules(folder, stream.read(MAX_FILE_BYTES).split("\n"))
     return []
 
 
-def _parse_ignore_lines(folder: Path, lines: Sequence[str]) -> _IgnoreFile:
-    from pathspec import GitIgnoreSpec
+def _parse_rules(folder: Path, lines: Sequence[str]) -> list[_IgnoreRule]:
+    from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
-    valid_lines = []
+    rules = []
     for line in lines:
         with suppress(ValueError, re.error):  # Git also skips an invalid pattern.
-            GitIgnoreSpec.from_lines([line])
-            valid_lines.append(line)
-    return _IgnoreFile(f"{folder}/".replace("//", "/"), GitIgnoreSpec.from_lines(valid_lines).match_file)
+            pattern = GitIgnoreSpecPattern(line)
+            if pattern.regex:
+                rules.append(_IgnoreRule(f"{folder}/".replace("//", "/"), pattern.regex, bool(pattern.include)))
+    return rules

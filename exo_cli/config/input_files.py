@@ -31,6 +31,7 @@ from exo_cli.engine.system.filesystem.text import (
     open_text,
 )
 
+IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif")
 _IMAGE_SIGNATURE = re.compile(rb"\x89PNG\r\n|\xff\xd8\xff|GIF8|RIFF....WEBP", re.DOTALL)
 # Closing quotes are optional so that an unterminated string is scanned only once.
 _TOML_STRING_OR_COMMENT = (
@@ -50,7 +51,7 @@ def read_input_bytes(file: str, option: str, max_bytes: int) -> bytes:
 
 def is_image_name(file: str) -> bool:
     """Return whether a file name has the extension of an image that `read_image` accepts."""
-    return file.lower().endswith((".png", ".jpg", ".jpeg", ".webp", ".gif"))
+    return file.lower().endswith(IMAGE_SUFFIXES)
 
 
 def read_image(file: str, option: str) -> dict[str, Any]:

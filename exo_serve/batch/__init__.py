@@ -10,6 +10,7 @@ import typer
 from exo_cli.api import (
     ConflictError,
     EndpointOption,
+    FileLister,
     Hint,
     Host,
     UnavailableError,
@@ -114,6 +115,8 @@ def batch(
     the rows that are missing, failed or changed. A finished file is in input order, with one result or one error per
     row. The job yields to interactive requests. For OpenAI requests, the options are defaults.
 
+    In a folder, exo skips what is hidden, ignored by Git, possibly secret, empty or binary, and says so.
+
     Exit with code 12 if the input has a malformed row, and with code 7 if the file is finished but some rows failed.
     """
     host = Host.of(ctx)
@@ -151,8 +154,9 @@ def batch(
     )
     host.interrupt_message = "interrupted; run the same command to continue"
     note_once = cache(host.console.note)
-    reader = RowReader(note_once, template, input_format, header, quotes, sheet, encoding, skip_bad)
-    job = Job(host, builder, ReplicaOptions(start, place, spread, has_model=bool(model)), skips_bad=skip_bad)
+    lister = FileLister(encoding=encoding)
+    reader = RowReader(note_once, template, input_format, header, quotes, sheet, encoding, skip_bad, embed, lister)
+    job = Job(host, builder, ReplicaOptions(start, place, spread, has_model=bool(model)), lister, skips_bad=skip_bad)
     job.run(reader.read(files, out), out, delimiter, preview)
 
 

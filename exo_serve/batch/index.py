@@ -96,7 +96,12 @@ class RowIndex:
 
     def keep_first(self, n_rows: int) -> None:
         self.n_rows = min(self.n_rows, n_rows)
-        self._database.execute("DELETE FROM rows WHERE number > ?", [self.n_rows])
+        query = "DELETE FROM rows WHERE number NOT IN (SELECT number FROM rows ORDER BY number LIMIT ?)"
+        self._database.execute(query, [self.n_rows])
+
+    def remove_row(self, number: int) -> None:
+        self._database.execute("DELETE FROM rows WHERE number = ?", [number])
+        self.n_rows -= 1
 
     def list_models(self) -> list[tuple[str, str]]:
         """Return each model with the capability that its rows need. Vision is first, since it includes text."""

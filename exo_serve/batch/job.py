@@ -5,7 +5,7 @@ import os
 import signal
 import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from itertools import chain
 from pathlib import Path
 from typing import TypeVar
@@ -13,11 +13,16 @@ from typing import TypeVar
 from exo_cli.api import (
     BadDataError,
     BadStateError,
+    Client,
     ConflictError,
     ExoError,
     FailedError,
+    FileLister,
+    Format,
     Hint,
     Host,
+    Kind,
+    SkipReason,
     UsageError,
     format_count,
     format_elapsed,
@@ -40,6 +45,7 @@ from exo_serve.instances import select_matches
 
 _T = TypeVar("_T")
 _DELIMITER_BY_SUFFIX = {".csv": ",", ".tsv": "\t", ".xlsx": None}
+_SKIPPED_FILE = Kind("SkippedFile", "file", "path", ())
 _ROWS_PER_PROGRESS_UPDATE = 1000
 _MAX_PREVIEW_CHARACTERS = 2000
 
@@ -48,13 +54,21 @@ class Job:
     """One run of `exo batch`."""
 
     def __init__(
-        self, host: Host, builder: RequestBuilder, options: ReplicaOptions, *, skips_bad: bool = False
+        self,
+        host: Host,
+        builder: RequestBuilder,
+        options: ReplicaOptions,
+        lister: FileLister,
+        *,
+        skips_bad: bool = False,
     ) -> None:
         self._skips_bad = skips_bad
         self._host = host
         self._console = host.console
         self._builder = builder
         self._options = options
+        self._lister = lister
+        self._optional_pictures = dict[int, str]()
         self._index = RowIndex()
         self._dispatcher = Dispatcher(host, self._index)
 
@@ -75,6 +89,8 @@ class Job:
                     self._preview(rows, n_preview)
                 elif out:
                     self._write(rows, out, delimiter if out.suffix.lower() == ".csv" else None)
+                    if self._host.format in (Format.JSON, Format.JSONL):
+                        self._host.show_list(_SKIPPED_FILE, {"items": self._lister.list_skipped()})
                 self._report_labels()
                 self._report_problems()
         except BlockingIOError:
@@ -115,7 +131,8 @@ class Job:
             closing(Journal(journal_path, layout, self._index, self._console.info)) as journal,
         ):
             try:
-                self._run_pending(journal)
+                with self._connect() as client:
+                    self._run_pending(client, journal)
             except (KeyboardInterrupt, ExoError, OSError):
                 if suffix == ".xlsx" and self._n_answered and (journal.has_new_records or not has_content):
                     try:
@@ -145,9 +162,10 @@ class Job:
 
     def _preview(self, rows: Iterable[Row | BadDataError], n_rows: int) -> None:
         self._check_rows(rows)
-        n_total = self._index.n_rows
-        self._index.keep_first(n_rows)
-        self._run_pending(None)
+        with self._connect() as client:
+            n_total = self._index.n_rows
+            self._index.keep_first(n_rows)
+            self._run_pending(client, None)
         for request, result in self._index.iter_results():
             self._console.text(f"--- {request.row.position}\n")
             for label, value in request.describe(result):
@@ -192,7 +210,9 @@ class Job:
                 n_errors += 1
                 errors = [*errors, error][:MAX_REPORTED_ROWS]
                 continue
-            if request.row.problem and n_problems < MAX_REPORTED_ROWS:
+            if row.is_optional:
+                self._optional_pictures[self._index.n_rows] = row.file
+            elif request.row.problem and n_problems < MAX_REPORTED_ROWS:
                 n_problems += 1
                 self._console.warning(f"{row.position}: {request.row.problem}")
             if warns_of_losses and row.cells:
@@ -234,46 +254,66 @@ class Job:
             self._index.add_row(request)
         return request
 
-    def _run_pending(self, journal: Journal | None) -> None:
+    @contextmanager
+    def _connect(self) -> Iterator[Client]:
+        """Connect to a node, which settles whether the optional pictures are rows."""
+        # The first connection keeps a temporary node running.
+        with self._host.connect_or_start("batch", start=self._options.start), self._host.connect() as client:
+            for name, capability in self._index.list_models():
+                if capability == "completion" and self._optional_pictures and not self._accepts_images(client, name):
+                    self._skip_pictures(name)
+            yield client
+
+    def _place(self, client: Client, name: str, capability: str) -> rpc.Instance:
+        try:
+            return place_model(self._host, client, name, capability, self._options)
+        except ExoError:
+            if capability != "vision" or (name, "completion") not in self._index.list_models():
+                raise
+            return place_model(self._host, client, name, "completion", self._options)  # The texts can still run.
+
+    def _accepts_images(self, client: Client, name: str) -> bool:
+        instances = select_matches(client.call(rpc.instances(model=name))) or [self._place(client, name, "vision")]
+        return any("vision" in item.get("capabilities", ()) for item in instances)
+
+    def _skip_pictures(self, model: str) -> None:
+        count = format_count(len(self._optional_pictures), "picture")
+        self._console.note(f"skipped {count}, because {model} does not accept images")
+        for number, file in self._optional_pictures.items():
+            self._index.remove_row(number)
+            self._lister.skipped[file] = SkipReason.IMAGE
+
+    def _run_pending(self, client: Client, journal: Journal | None) -> None:
         """Run the rows without a result, one model at a time. Only a placed model shows which weights would answer."""
         index = self._index
         self._dispatcher.fail_bad_rows()
-        # The first connection keeps a temporary node running.
-        with self._host.connect_or_start("batch", start=self._options.start), self._host.connect() as client:
-            models = index.list_models()
-            for name, capability in models:
-                client.reconnect()  # The node may have restarted.
-                placed = None
-                if not select_matches(client.call(rpc.instances(model=name))):
-                    try:
-                        placed = place_model(self._host, client, name, capability, self._options)
-                    except ExoError:
-                        if capability != "vision" or (name, "completion") not in models:
-                            raise
-                        # A picture among text files costs only its own row.
-                        placed = place_model(self._host, client, name, "completion", self._options)
-                model = identify_model(self._host, client, name)
-                n_done_before = index.n_done
-                n_pending = sum(self._track("preparing", index.match_rows(model, capability)))
-                if index.n_done > n_done_before:
-                    self._console.info(f"{self._n_answered} of {index.n_rows} rows are already done")
-                    if not model.has_known_weights:
-                        hint = Hint.advice("if they have, choose another --out")
-                        self._console.warning(f"cannot tell whether the weights of {name} have changed", hint)
-                if index.n_other_source:
-                    count = format_count(index.n_other_source, "row")
-                    self._console.info(f"repeating {count}, because the adopted model or --kv-bits has changed")
-                if not n_pending:
-                    continue
-                instances = select_matches(client.call(rpc.instances(model=name)))
-                if not placed and all(item["status"] != "ready" for item in instances):
-                    placed = min(instances, key=lambda item: item["status"] == "failed", default=None)
-                if placed:
-                    self._host.wait_until_ready(client, placed, timeout_seconds=None)
-                with ExitStack() as cleanup:
-                    if self._options.spread:
-                        spread_replicas(self._host, client, name, cleanup)
-                    self._dispatcher.run(model, journal)
+        for name, capability in index.list_models():
+            client.reconnect()  # The node may have restarted.
+            placed = None
+            if not select_matches(client.call(rpc.instances(model=name))):
+                placed = self._place(client, name, capability)
+            model = identify_model(self._host, client, name)
+            n_done_before = index.n_done
+            n_pending = sum(self._track("preparing", index.match_rows(model, capability)))
+            if index.n_done > n_done_before:
+                self._console.info(f"{self._n_answered} of {index.n_rows} rows are already done")
+                if not model.has_known_weights:
+                    hint = Hint.advice("if they have, choose another --out")
+                    self._console.warning(f"cannot tell whether the weights of {name} have changed", hint)
+            if index.n_other_source:
+                count = format_count(index.n_other_source, "row")
+                self._console.info(f"repeating {count}, because the adopted model or --kv-bits has changed")
+            if not n_pending:
+                continue
+            instances = select_matches(client.call(rpc.instances(model=name)))
+            if not placed and all(item["status"] != "ready" for item in instances):
+                placed = min(instances, key=lambda item: item["status"] == "failed", default=None)
+            if placed:
+                self._host.wait_until_ready(client, placed, timeout_seconds=None)
+            with ExitStack() as cleanup:
+                if self._options.spread:
+                    spread_replicas(self._host, client, name, cleanup)
+                self._dispatcher.run(model, journal)
 
     def _report_labels(self) -> None:
         """Print how many rows have each of the `--labels`, including those of earlier runs."""

@@ -7,13 +7,23 @@ import re
 import tempfile
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import chain, dropwhile, islice, tee
 from pathlib import Path
 from typing import Literal, NamedTuple, cast
 
-from exo_cli.api import BadDataError, ConflictError, Hint, JsonObject, UsageError, parse_json_line, quote, read_lines
-from exo_serve.batch.files import PICTURE_SUFFIXES, TARGET_BY_UNREADABLE_SUFFIX, list_files, read_picture
+from exo_cli.api import (
+    BadDataError,
+    ConflictError,
+    FileLister,
+    Hint,
+    JsonObject,
+    UsageError,
+    parse_json_line,
+    quote,
+    read_lines,
+)
+from exo_serve.batch.files import PICTURE_SUFFIXES, TARGET_BY_UNREADABLE_SUFFIX, read_picture
 from exo_serve.batch.formula_guard import remove_guard
 from exo_serve.batch.template import BoundTemplate, add_nested_fields, bind_template, format_value
 from exo_serve.batch.workbook import Cell, UncomputedFormula, read_sheets
@@ -63,6 +73,7 @@ class Row(NamedTuple):
         cells: The `fields` as a workbook stores them.
         delimiter: Set if the row is from a delimited file, whose numbers are text.
         image_digest: Set if `file` is a picture, which goes with the prompt.
+        is_optional: Whether it is a picture from a folder, which is skipped among texts if the model cannot see it.
         former: The row as exo 0.6.0 read it, if that differs: without units, and with formula guards.
     """
 
@@ -75,6 +86,7 @@ class Row(NamedTuple):
     cells: dict[str, Cell] | None = None
     delimiter: str | None = None
     image_digest: str | None = None
+    is_optional: bool = False
     former: "Row | None" = None
 
     @property
@@ -123,6 +135,8 @@ class RowReader:
     sheet: str | None = None
     encoding: str | None = None
     skips_bad: bool = False
+    embeds: bool = False
+    lister: FileLister = field(default_factory=FileLister)
 
     def read(self, paths: Sequence[str], out: Path | None = None) -> Iterator[Row | BadDataError]:
         """Read files and folders."""
@@ -131,11 +145,17 @@ class RowReader:
         is_all_text = not any(
             file.lower().endswith((*PICTURE_SUFFIXES, *TARGET_BY_UNREADABLE_SUFFIX)) for file, _ in inputs
         )
-        if self.template is not None and "}" not in self.template and is_all_text:
+        if self.template is not None and "}" not in self.template and inputs and is_all_text:
             raise UsageError("the template has no {NAME}, so all prompts would be equal", HELP_HINT)
+        named_files = set(paths)
         for file, input_format in inputs:
             for row in self._read_file(file, self.input_format or input_format):
-                yield self._fail_if_marked(row) if self.skips_bad and isinstance(row, Row) else row
+                if isinstance(row, BadDataError):
+                    yield row
+                elif file not in named_files and file.lower().endswith(PICTURE_SUFFIXES):
+                    yield row._replace(is_optional=True)
+                else:
+                    yield self._fail_if_marked(row) if self.skips_bad else row
 
     def _fail_if_marked(self, row: Row) -> Row:
         """Give a row its problem if one of its lines was unreadable."""
@@ -150,17 +170,26 @@ class RowReader:
         endings = ("", ".jsonl", ".jsonl.old") if out and out.suffix.lower() == ".xlsx" else ("", ".old")
         own_files = {os.path.realpath(out) + ending for ending in endings if out}
         are_tables = all(Path(path).suffix.lower() in _FORMAT_BY_SUFFIX for path in paths)
+        binary_suffixes: tuple[str, ...] = ()
+        if self.input_format == "xlsx":
+            binary_suffixes = (".xlsx", ".xlsm")
+        elif self.input_format in (None, "files") and not self.embeds:
+            binary_suffixes = PICTURE_SUFFIXES
+        hint = Hint.advice("name their folder, which skips them; a file that you name alone is always sent")
         inputs = list[tuple[str, InputFormat | None]]()
-        for path in paths:
+        for path in self.lister.check_names(paths, hint) if len(paths) > 1 else paths:
             suffix = Path(path).suffix.lower()
             if os.path.realpath(path) in own_files:
                 raise ConflictError(f"{path} is both input and output", Hint.advice("choose another --out"))
             if os.path.isdir(path):  # noqa: PTH112  Unlike Path.is_dir, this never raises.
-                inputs += [(file, "files") for file in list_files(path) if os.path.realpath(file) not in own_files]
+                files = self.lister.walk(path, binary_suffixes=binary_suffixes, outputs=own_files)
+                inputs += [(file, "files") for file in files]
             elif (len(paths) > 1 and not are_tables) or suffix in (*PICTURE_SUFFIXES, *TARGET_BY_UNREADABLE_SUFFIX):
                 inputs.append((path, "files"))
             else:
                 inputs.append((path, _FORMAT_BY_SUFFIX.get(suffix)))
+        for line in self.lister.format_skipped():
+            self.note(line)
         return inputs
 
     def _read_file(self, file: str, input_format: InputFormat | None) -> Iterable[Row | BadDataError]:

@@ -65,6 +65,21 @@ def test_rows_that_were_read_as_windows_1252_survive_until_that_is_named(home, t
     assert (out.read_bytes(), take_requests()) == (finished, [])
 
 
+def test_notes_with_a_picture_succeed_and_keep_their_earlier_rows(home, take_requests, tmp_path):
+    notes, out = tmp_path / "notes", tmp_path / "out.jsonl"
+    notes.mkdir()
+    files = {"a.gif": "GIF89a", "b.png": "damaged", "c.md": "c", "d.md": "d", "empty.md": "", "prod.env": "secret"}
+    for name, text in files.items():
+        (notes / name).write_text(text)
+    home.exo("batch", notes / "c.md", notes / "empty.md", "--out", out).failed(7, "1 of 2 rows failed")
+    take_requests()
+    skipped = json.loads(home.exo("-o", "json", "batch", notes, "--out", out).ok().out)["items"]
+    assert sorted(item["reason"] for item in skipped) == ["empty", "image", "image", "secret"]
+    assert ([record["output"] for record in read_jsonl(out)], list_prompts(take_requests())) == (["c", "d"], ["d"])
+    preview = home.exo("batch", notes, "--preview", 1).ok()
+    assert ("answer: c" in preview.out, "all 2 take" in preview.err) == (True, True)
+
+
 def test_second_run_does_only_missing_and_changed_rows(home, take_requests, tmp_path):
     out = tmp_path / "out.jsonl"
     home.exo("batch", "-", "--out", out, stdin="b secret\na\nb secret\nc\n").ok()

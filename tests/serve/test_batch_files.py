@@ -116,8 +116,9 @@ def test_undeclared_encoding_must_be_named(tmp_path, text, codec, line):
     with pytest.raises(BadDataError, match=f"a.csv:{line}: not UTF-8 text") as caught:
         read(tmp_path, "a.csv", content, codec=codec)
     assert "--encoding" in caught.value.hints[0]
-    [file] = RowReader(print).read([str(tmp_path)])
-    assert (file.prompt, "--encoding" in file.remedy) == (None, True)
+    files = RowReader(print).read([str(tmp_path)])
+    is_binary = codec.startswith("utf-16")
+    assert [(file.prompt, "--encoding" in file.remedy) for file in files] == ([] if is_binary else [(None, True)])
     assert read(tmp_path, "a.csv", content, codec=codec, encoding=codec) == [(2, text)]
 
 
@@ -151,10 +152,27 @@ def test_each_file_of_a_folder_is_a_row_except_the_output(tmp_path):
         list(RowReader(print).read([str(tmp_path / "out")], tmp_path / "out"))
 
 
+def test_folder_is_read_as_for_a_chat_and_a_named_secret_stops_the_job(tmp_path):
+    files = {"a.md": "a", "b.gif": "GIF89a", "c.pdf": "%PDF-", "empty.md": " ", "prod.env": "x", "node_modules/x": "x"}
+    (tmp_path / "node_modules").mkdir()
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    assert [row.prompt or row.problem for row in RowReader(print, embeds=True).read([str(tmp_path)])] == ["a"]
+    with pytest.raises(BadDataError, match=r"possibly secret.*prod\.env"):
+        list(RowReader(print).read(sorted(map(str, tmp_path.iterdir()))))
+    assert [row.prompt for row in RowReader(print).read([str(tmp_path / "prod.env")])] == ["x"]
+
+
+def test_folder_of_workbooks_is_read_with_their_format(tmp_path):
+    write_workbook(tmp_path / "a.xlsx", [[Cell("prompt")], [Cell("a")]])
+    assert [row.prompt for row in RowReader(print, input_format="xlsx").read([str(tmp_path)])] == ["a"]
+
+
 def test_picture_is_part_of_its_request_and_other_files_are_named(tmp_path, capsys):
     for name, content in {"a.GIF": b"GIF89a1", "b.gif": b"GIF89a2", "c.pdf": b"%PDF", "d": b"\x89a\n\0"}.items():
         (tmp_path / name).write_bytes(content)
-    *pictures, pdf, binary = map(BUILDER.build, RowReader(print, "What is it?").read([str(tmp_path)]))
+    names = sorted(map(str, tmp_path.iterdir()))
+    *pictures, pdf, binary = map(BUILDER.build, RowReader(print, "What is it?").read(names))
     assert {(each.row.prompt, each.capability) for each in pictures} == {("What is it?", "vision")}
     assert len({each.identify(each.to_node_request({}), []) for each in pictures}) == 2
     assert pdf.row.problem == "cannot read PDF files; convert it to text"
@@ -463,7 +481,7 @@ def test_foreign_file_is_refused(tmp_path, columns, content, name):
 def test_link_to_a_new_file_shares_the_lock_of_that_file(tmp_path):
     (tmp_path / "link").symlink_to("out")
     with lock_target(tmp_path / "out", "a", fcntl.LOCK_EX), pytest.raises(ConflictError, match="another exo batch"):
-        Job(Host(Console()), BUILDER, None).run([Row("-", 1, {"line": "a"}, "a")], tmp_path / "link", None, None)
+        Job(Host(Console()), BUILDER, None, None).run([Row("-", 1, {"line": "a"}, "a")], tmp_path / "link", None, None)
 
 
 @pytest.mark.parametrize(

@@ -2,21 +2,21 @@
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from glob import has_magic, iglob
 from itertools import islice
 
 from exo_cli.api import BadDataError, Hint, Host, JsonObject, NotFoundError, UsageError
 from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG, read_prompt_file, read_stdin_text
-from exo_cli.config.file_lists import FileLister, SkipReason, format_names, is_binary
-from exo_cli.config.input_files import is_image_name, read_image
+from exo_cli.config.file_lists import FileLister, SkipReason, format_names
+from exo_cli.config.input_files import IMAGE_SUFFIXES, is_image_name, read_image
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGES, MAX_REQUEST_BYTES
 
-# ruff: noqa: PTH112, PTH113, PTH207 - pathlib raises for inaccessible paths, and has no absolute patterns
+# ruff: noqa: PTH112, PTH114, PTH207 - pathlib raises for inaccessible paths, and has no absolute patterns
 MAX_FILES = 1000
 MAX_ENTRIES = 20_000
-"""How many files and folders to look through, including the skipped ones."""
+"""How many files and folders to look through in one folder, including the skipped ones."""
 
 
 class Attachments:
@@ -27,6 +27,7 @@ class Attachments:
         self.images = list[JsonObject]()
         self._host = host
         self._option = option
+        self._hint = Hint.advice(f"to attach such a file, name it alone: {option} FILE")
         self._lister = FileLister(MAX_ENTRIES)
         self._names_by_path = dict[str, str]()
         self._empty_names = list[str]()
@@ -36,74 +37,68 @@ class Attachments:
     def read(self, groups: Sequence[Sequence[str]]) -> None:
         """Read each group of names, and print what was skipped or empty.
 
-        A file that is a group by itself is attached whatever it holds. The others may come from a wildcard, so what is
-        hidden, ignored, secret or binary is skipped. Raises ExoError if a group yields nothing or exceeds a limit.
+        Only files in folders are skipped. Raises ExoError if a named file cannot be attached, if one of several may be
+        secret, or if a group yields nothing or exceeds a limit.
         """
         try:
             for names in groups:
                 self._read_group(names)
         finally:
+            for name in list(self._lister.skipped):
+                if not os.path.islink(name) and os.path.realpath(name) in self._names_by_path:  # It was also named.
+                    del self._lister.skipped[name]
             for line in self._lister.format_skipped():
                 self._host.console.note(line)
         if self._empty_names:
             self._host.console.warning(f"empty, so only the name is sent: {format_names(self._empty_names)}")
+
+    def list_skipped(self) -> list[JsonObject]:
+        return self._lister.list_skipped()
 
     def describe(self) -> str:
         names = list(self._names_by_path.values())
         return f"attached {format_names(names)} ({format_bytes(self._text_bytes + self._image_bytes)})"
 
     def _read_group(self, names: Sequence[str]) -> None:
-        if len(names) == 1 and not os.path.isdir(names[0]) and not _is_pattern(names[0]):
-            self._add(names[0])
-            return
         n_attached = 0
         for name in names:
-            files = self._walk(name) if len(names) == 1 and os.path.isdir(name) else self._expand(name)
-            n_attached += sum(map(self._add_if_readable, files))
+            if _is_pattern(name) and (recursion := re.search(r"(?<![^/])\*\*(?![^/])", name)):
+                n_attached += self._add_below(name[: recursion.start()] or ".", name[recursion.start() :])
+                continue
+            for path in self._find_matches(name, is_one_of_several=len(names) > 1):
+                if os.path.isdir(path):  # Its images are skipped, because one logo should not require a vision model.
+                    n_attached += sum(map(self._add_if_readable, self._lister.walk(path)))
+                else:
+                    self._add(path)
+                    n_attached += 1
         if not n_attached:
-            hint = Hint.advice(f"to attach a skipped file, name it alone: {self._option} FILE")
-            raise BadDataError(f"{self._option}: nothing to attach in {format_names(names)}", hint)
+            raise BadDataError(f"{self._option}: nothing to attach in {format_names(names)}", self._hint)
 
-    def _expand(self, name: str) -> Iterator[str]:
-        """Yield the files of a name or pattern. `**` enters only the folders that attaching a folder would."""
-        if _is_pattern(name) and (recursion := re.search(r"(?<![^/])\*\*(?![^/])", name)):
-            folders = self._find_matches(name[: recursion.start()] or ".")
-            for folder in filter(os.path.isdir, folders):
-                if not has_magic(name[: recursion.start()]) or self._lister.accepts_match(folder):
-                    yield from self._lister.walk(folder, name[recursion.start() :])
-            return
-        for match in filter(self._lister.accepts_match, self._find_matches(name)):
-            yield from self._walk(match) if os.path.isdir(match) else [match]
+    def _add_below(self, folders: str, pattern: str) -> int:
+        """Attach what a `**` pattern matches in the folders of a name or pattern, and return the number of files."""
+        n_attached = 0
+        for folder in filter(os.path.isdir, self._find_matches(folders, is_one_of_several=False)):
+            files = self._lister.walk(folder, pattern, binary_suffixes=IMAGE_SUFFIXES)
+            n_attached += sum(map(self._add_if_readable, files))
+        return n_attached
 
-    def _find_matches(self, name: str) -> list[str]:
-        if os.path.lexists(name):
-            return [name]
+    def _find_matches(self, name: str, *, is_one_of_several: bool) -> list[str]:
+        if not _is_pattern(name):
+            return self._lister.check_names([name], self._hint) if is_one_of_several else [name]
         matches = sorted(islice(iglob(name), MAX_ENTRIES + 1))
         if not matches:
             raise NotFoundError(f"{self._option}: no such file: {name}", "ls")
         if len(matches) > MAX_ENTRIES:
             raise self._limit_error(name, f"more than {MAX_ENTRIES:,} matches")
-        return matches
-
-    def _walk(self, folder: str) -> Iterator[str]:
-        for file in self._lister.walk(folder):
-            if is_image_name(file):  # One logo should not require a vision model.
-                self._lister.skip(file, SkipReason.IMAGE)
-            else:
-                yield file
+        return self._lister.check_names(["./-" if match == "-" else match for match in matches], self._hint)
 
     def _add_if_readable(self, file: str) -> bool:
         try:
-            if not os.path.isfile(file):
-                self._lister.skip(file, SkipReason.NOT_TEXT if os.path.isdir(file) else SkipReason.LINK)
-                return False
-            if is_image_name(file) or not is_binary(file):
-                self._add("./-" if file == "-" else file)
-                return True
-        except (OSError, BadDataError, NotFoundError):
-            pass
-        self._lister.skip(file, SkipReason.NOT_TEXT)
-        return False
+            self._add("./-" if file == "-" else file)
+        except (BadDataError, NotFoundError):
+            self._lister.skipped[file] = SkipReason.NOT_TEXT
+            return False
+        return True
 
     def _add(self, file: str) -> None:
         path = file if file == "-" else os.path.realpath(file)

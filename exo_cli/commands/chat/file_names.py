@@ -17,6 +17,7 @@ from exo_cli.config.input_files import is_image_name
 NAME_SEPARATOR = "\0"
 """Joins the names that follow one option. No argument can contain it."""
 _MAX_SCANNED_CHARACTERS = 1000
+_FILE_NAME = re.compile(r"(?!-)[^\s:]+\.[A-Za-z]\w*")
 
 
 class FileListCommand(TyperCommand):
@@ -48,10 +49,12 @@ def join_file_names(args: Sequence[str], prompt_words: Sequence[str]) -> list[st
 def _take_names(option: str, value: str, words: Sequence[str], prompt_words: Sequence[str]) -> list[str]:
     """Return the leading `words` that are further files for an option."""
     names = list(takewhile(_names_files, words))
-    if option == "--image" or not names:
+    if option == "--image":
         return list(takewhile(is_image_name, names))
-    has_quoted_prompt = any(" " in word and not os.path.lexists(word) for word in prompt_words)
-    if has_quoted_prompt or {value, *names} == set(glob("*")):
+    if any(" " in word and not os.path.lexists(word) for word in prompt_words):
+        # The prompt is quoted, so a missing file is an error and not a word of it.
+        return list(takewhile(lambda word: _names_files(word) or _FILE_NAME.fullmatch(word), words))
+    if {value, *names} == set(glob("*")):
         return names
     # In `--file a.py test this`, a folder named test is a coincidence.
     while names and not _looks_like_path(names[-1]):

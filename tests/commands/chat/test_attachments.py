@@ -1,15 +1,13 @@
 """Files, folders and patterns, on the command line and in a session."""
 
+import json
 import os
 import re
-import subprocess
 from pathlib import Path
-from random import Random
 
 import pytest
 
 from exo_cli.commands.chat import attachments
-from exo_cli.config.file_lists import FileLister
 from tests.commands.chat.test_continue import chat  # noqa: F401 - a fixture
 from tests.commands.chat.test_habits import PNG, cluster, get_last_request  # noqa: F401 - a fixture
 
@@ -37,9 +35,10 @@ def project(cluster, tmp_path, monkeypatch):
     binary = {"src/lib.so": bytes(5 << 20), "src/logo.png": PNG, "src/paper.pdf": "%PDF-1.7"}
     private = (
         "src/.env src/.hidden/x.py src/run.log src/prod.env src/credentials.json src/node_modules/x.py "
-        "src/env/pyvenv.cfg src/env/x.py src/local/x.py build/x.py server.pem ../outside.py"
+        "src/env/pyvenv.cfg src/env/x.py src/local/x.py node_modules/x.py .ssh/server.pem ../outside.py"
     )
     write_files(public | binary | dict.fromkeys(private.split(), "private"))
+    write_files({"build/x.py": "3", "logs/a.log": "4", "logs/b.log": "5", ".notes": "6"})
     write_files({".git/info/exclude": "local", ".gitignore": "*.log\n!\nbuild/", "src/deploy": PRIVATE_KEY})
     write_files({"src/settings.py": f"private = 'hf_{'a' * 34}'".encode("utf-16")})
     Path("src/link.py").symlink_to("../../outside.py")
@@ -52,12 +51,15 @@ def project(cluster, tmp_path, monkeypatch):
     [
         (["a.md", "b c.md", "a.md"], ["a.md", "b c.md"]),
         (["*.md"], ["a.md", "b c.md"]),
-        (["src"], ["src/empty.py", "src/main.py"]),
-        (["**/*.py"], ["src/empty.py", "src/main.py", "test/t.py"]),
+        (["src"], ["src/main.py"]),
+        (["**/*.py"], ["src/main.py", "test/t.py"]),
         (["*/**/t.py"], ["test/t.py"]),
-        (["*"], ["Makefile", "a.md", "b c.md", "src/empty.py", "src/main.py", "test/t.py"]),
-        (["a.md", "src/run.log", "src/.env", "src/.hidden", "src/r*"], ["a.md"]),
-        (["a.md", "server.pem", "build", "src/lib.so", "src/pipe", "test"], ["a.md", "test/t.py"]),
+        (["*"], ["Makefile", "a.md", "b c.md", "build/x.py", "logs/a.log", "logs/b.log", "src/main.py", "test/t.py"]),
+        (["src/main.py", "logs/a.log", ".notes"], ["src/main.py", "logs/a.log", ".notes"]),
+        (["a.md", "src/empty.py", "node_modules"], ["a.md", "src/empty.py"]),
+        (["logs"], ["logs/a.log", "logs/b.log"]),
+        (["logs/*.log"], ["logs/a.log", "logs/b.log"]),
+        (["logs/**/*.log"], ["logs/a.log", "logs/b.log"]),
     ],
 )
 def test_the_command_line_and_a_session_attach_the_same_files(chat, project, names, expected):
@@ -76,28 +78,44 @@ def test_run_takes_several_files_too(exo, cluster, project):
 
 def test_everything_that_is_skipped_or_empty_gets_a_word(exo, project):
     assert sorted(set(exo("chat", "--file", "src", "hi").err.splitlines()) - {"smollm2 is busy"}) == [
-        "attached src/empty.py, src/main.py (1 B)",
+        "attached src/main.py (1 B)",
+        "skipped as dependencies or caches: src/env, src/node_modules",
+        "skipped as empty: src/empty.py",
         "skipped as hidden: src/.env, src/.hidden",
-        "skipped as ignored: src/env, src/local, src/node_modules and 1 more",
+        "skipped as ignored by Git: src/local, src/run.log",
         "skipped as images: src/logo.png",
         "skipped as links or special files: src/link.py, src/loop, src/pipe",
         "skipped as not readable as text: src/lib.so, src/paper.pdf",
-        "skipped as possibly secret: src/credentials.json, src/deploy, src/prod.env and 1 more",
-        "warning: empty, so only the name is sent: src/empty.py",
+        "skipped as possibly secret: src/credentials.json, src/deploy, src/prod.env, src/settings.py",
     ]
+    assert "only the name is sent: src/empty.py" in exo("chat", "--file", "src/empty.py", "hi").err
 
 
-def test_copies_and_variants_of_secrets_are_skipped(tmp_path):
-    private = (
-        "prod.env.bak prod.env.local env.production server.key.old secrets.txt~ secrets.prod.yaml credentials.yml.enc "
-        "client_secret_12.apps.json token.json hf_token.txt me.ppk terraform.tfstate.backup"
-    )
-    public = ["env.py", "secretary.txt", "secrets.md", "secrets.py", "special_tokens_map.json", "token.py"]
-    write_files({tmp_path / "folder" / name: "text" for name in (*private.split(), *public)})
-    assert [Path(file).name for file in FileLister(100).walk(str(tmp_path / "folder"))] == public
+def test_json_output_lists_what_was_skipped(exo, project):
+    write_files({"test/.a": "a", "test/b.txt": "café".encode("cp1252"), "test/c.env": "c"})
+    args = ("chat", "--file", "test", "--file", "test/c.env", "hi")
+    skipped = [{"path": "test/.a", "reason": "hidden"}, {"path": "test/b.txt", "reason": "not_text"}]
+    assert json.loads(exo(*args, "-o", "json").out)["item"]["skipped"] == skipped
+    assert json.loads(exo(*args, "-o", "jsonl").out.splitlines()[-1])["skipped"] == skipped
+    assert "skipped" not in json.loads(exo("chat", "--file", "a.md", "hi", "-o", "json").out)["item"]
 
 
-@pytest.mark.parametrize("name", ["src/.env", "server.pem", "src/link.py", "build", "src/.hidden", "build/*.py"])
+@pytest.mark.parametrize(
+    ("name", "code"),
+    [
+        *((name, 12) for name in ("src/.env", "src/deploy", "src/set*", "shortcut", "src/paper.pdf", "old.txt")),
+        ("typo.py", 3),
+    ],
+)
+def test_a_named_file_that_is_not_attached_fails_the_command(chat, exo, project, name, code):
+    write_files({"old.txt": "café".encode("cp1252")})
+    Path("shortcut").symlink_to("src/prod.env")
+    outcome = exo("chat", "--file", "a.md", name, "Makefile", "Compare these")
+    assert (outcome.code, name.rstrip("*") in outcome.err) == (code, True)
+    assert split_prompt(chat(lines=[f"/file a.md {name}", "hi"])[1]) == ("hi", [])
+
+
+@pytest.mark.parametrize("name", ["src/.env", "src/deploy", "src/link.py", "node_modules", "src/.hidden", "src/local"])
 def test_what_is_named_alone_is_attached(chat, project, name):
     assert "\nprivate" in chat("--file", name, "hi")[1]["messages"][0]["content"]
 
@@ -134,22 +152,7 @@ def test_past_a_limit_nothing_is_attached(chat, exo, project, monkeypatch, limit
 
 
 def test_names_that_yield_nothing_are_an_error(exo, project):
-    assert [exo("chat", "--file", name, "hi").code for name in ("*.rs", "**/*.rs", "*.pem")] == [3, 12, 12]
-
-
-@pytest.mark.parametrize("seed", range(5))
-def test_a_folder_has_the_files_that_git_does_not_ignore(tmp_path, monkeypatch, seed):
-    random = Random(seed)
-    monkeypatch.chdir(tmp_path)
-    write_files({"config": f"[core]\nexcludesFile = {tmp_path}/global", "global": "*.tmp"})
-    monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(tmp_path / "config"))
-    folders = ["r/top", "r/top/a", "r/top/a/b", "r/top/b", "r/top/b/a"]
-    write_files({f"{folder}/{name}": "" for folder in folders for name in ("x.c", "y.o", "z", "w.tmp")})
-    patterns = ["*.o", "/z", "b/", "a/*.c", "**/a/z", "top/b", "[xy].?", "# z", "/a", "a/**"]
-    write_files({f"{folder}/.gitignore": "\n".join(random.sample(patterns, 2)) for folder in ("r", *folders[:2])})
-    subprocess.run(["git", "init", "-q", "r"], check=True)
-    listed = subprocess.check_output(["git", "-C", "r", "ls-files", "--others", "--exclude-standard"], text=True)
-    assert sorted(FileLister(100).walk("r/top")) == [f"r/{n}" for n in listed.split() if ".gitignore" not in n]
+    assert [exo("chat", "--file", name, "hi").code for name in ("*.rs", "**/*.rs", ".ssh")] == [3, 12, 12]
 
 
 def test_embed_says_when_it_gets_a_name_instead_of_a_text(exo, project):
