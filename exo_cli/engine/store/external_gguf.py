@@ -16,6 +16,11 @@ from exo_cli.engine.core.models.hub_names import (
 )
 from exo_cli.engine.system.filesystem.files import read_json
 
+_GGUF_RUNNERS = ("llamacpp", "ggml")
+"""The first has standard GGUF files, and the second may have Ollama's own format."""
+_SHADOW_NAME = re.compile(r"ollama/llamacpp:[0-9A-F]{64}")
+"""Ollama tags each model that it converts a second time, so that its older releases do not prune the blobs."""
+
 
 def list_repository_ggufs(folder: Path, name: str) -> Iterator[tuple[str, Path]]:
     """Yield the name `org/name:TAG[@revision]` and first part of each GGUF model in a copy of the repository `name`."""
@@ -42,26 +47,52 @@ def _list_variants(folder: Path) -> dict[str, str]:
 
 def list_ollama_models(root: Path, name: str | None = None) -> Iterator[tuple[str, Path]]:
     """Yield the name and weight blob of each of Ollama's models, or only of the one called `name`."""
+    blobs = dict[str, Path]()
     for model_name, layers in read_ollama_manifests(root, name):
         if blob := find_layer(root, layers, "model"):
-            yield model_name, blob
+            blobs.setdefault(model_name, blob)
+    yield from blobs.items()
 
 
 def read_ollama_manifests(root: Path, name: str | None = None) -> Iterator[tuple[str, list[JsonObject]]]:
-    """Yield the model name and layers of each manifest at `manifests/REGISTRY/OWNER/MODEL/TAG`, or of `name`.
+    """Yield the model name and layers of each manifest, or of those of `name`. A model's preferred one comes first."""
+    for model_name, file in _index_manifests(root).items():
+        if name not in {None, model_name}:
+            continue
+        with suppress(OSError, ValueError):
+            for manifest in _expand_manifest_list(root, read_json(file)):
+                yield model_name, _select_objects(manifest.get("layers"))
+
+
+def _index_manifests(root: Path) -> dict[str, Path]:
+    """Map each model's name to its file `TREE/REGISTRY/OWNER/MODEL/TAG`. As in Ollama, the newer tree wins.
 
     exo allows a tag only after `owner/name`, so the models of Ollama's own library get the owner `ollama`.
     """
-    with suppress(OSError):
-        for manifest in sorted(root.glob("manifests/*/*/*/*")):
-            owner, model, tag = manifest.parts[-3:]
-            model_name = normalize_hub_name(f"{'ollama' if owner == 'library' else owner}/{model}:{tag}")
-            with suppress(OSError, ValueError):
-                layers = (
-                    read_json(manifest).get("layers") if name in {None, model_name} and manifest.is_file() else None
-                )
-                if isinstance(layers, list):
-                    yield model_name, [layer for layer in layers if isinstance(layer, dict)]
+    files = dict[str, Path]()
+    for tree in ("manifests-v2", "manifests"):
+        with suppress(OSError):
+            for file in sorted(root.glob(f"{tree}/*/*/*/[!.]*")):
+                owner, model, tag = file.parts[-3:]
+                name = normalize_hub_name(f"{'ollama' if owner == 'library' else owner}/{model}:{tag}")
+                if not _SHADOW_NAME.fullmatch(name) and file.is_file():
+                    files.setdefault(name, file)
+    return files
+
+
+def _expand_manifest_list(root: Path, manifest: JsonObject) -> Iterator[JsonObject]:
+    """Yield a manifest itself or, for a list with one child per runner, its GGUF children that were downloaded."""
+    if "manifests" not in manifest:
+        yield manifest
+    for runner in _GGUF_RUNNERS:
+        for child in _select_objects(manifest.get("manifests")):
+            if child.get("runner") == runner:
+                blob = _find_blob(root, child)
+                yield read_json(blob) if blob else child  # A child may also be inline.
+
+
+def _select_objects(value: object) -> list[JsonObject]:
+    return [item for item in value if isinstance(item, dict)] if isinstance(value, list) else []
 
 
 def read_ollama_layers(blob: Path, name: str) -> list[JsonObject]:
@@ -96,7 +127,11 @@ def select_layers(layers: list[JsonObject], kind: str) -> list[JsonObject]:
 def find_layer(root: Path, layers: list[JsonObject], kind: str) -> Path | None:
     """Return the blob of a manifest's one layer of a kind, such as `model`; None if it is absent or ambiguous."""
     matches = select_layers(layers, kind)
-    digest = str(matches[0].get("digest")) if len(matches) == 1 else ""
+    return _find_blob(root, matches[0]) if len(matches) == 1 else None
+
+
+def _find_blob(root: Path, descriptor: JsonObject) -> Path | None:
+    digest = str(descriptor.get("digest"))
     if not re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
         return None
     blob = root / "blobs" / digest.replace(":", "-")
