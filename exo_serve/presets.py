@@ -11,11 +11,11 @@ from typing import Any
 from pydantic import Field
 
 from exo_cli.api import (
+    BadDataError,
     Hint,
     JsonObject,
     NotFoundError,
     UsageError,
-    check_ollama_template,
     convert_ollama_parameters,
     quote,
     rpc,
@@ -50,7 +50,7 @@ class CreateRequest(RequestModel):
     adapters: dict[str, Any] | None = None
     quantize: str | None = None
     # Ignored, with a warning.
-    template: Any = None
+    template: str | None = None
     license: Any = None
     renderer: Any = None
     parser: Any = None
@@ -87,15 +87,11 @@ def _convert_request(body: CreateRequest) -> tuple[JsonObject, list[str]]:
     if not body.source:
         raise field_error("from", "the base model is required")
     try:
-        check_ollama_template(str(body.template or ""))
-    except ValueError as error:
-        raise field_error("template", str(error)) from None
-    try:
         settings, ignored_parameters = convert_ollama_parameters(body.parameters or {})
     except ValueError as error:
         raise field_error("parameters", str(error)) from None
     messages = [{"role": message.role, "content": message.content} for message in body.messages or ()]
-    settings |= drop_none(system=body.system or None, messages=messages or None)
+    settings |= drop_none(system=body.system or None, messages=messages or None, template=body.template or None)
     ignored_instructions = [name.upper() for name in _IGNORED_FIELDS if getattr(body, name)]
     return settings, ignored_parameters + ignored_instructions
 
@@ -127,7 +123,12 @@ async def _add_preset(context: ServerContext, author: str, name: str, source: st
     params: JsonObject = {**settings, "name": name, "from": context.aliases.get(source, source), "replace": True}
     if previous := await find_preset(context, name):
         _back_up(context, previous)
-    await context.node.call(rpc.add_preset(**params), deadline_seconds=120)
+    try:
+        await context.node.call(rpc.add_preset(**params), deadline_seconds=120)
+    except BadDataError as error:
+        if error.details.get("field") == "template":  # Other bad data is a fault of the server's files.
+            raise field_error("template", error.message.removeprefix("TEMPLATE: ")) from None
+        raise
     if previous:
         _LOG.warning("%s replaced %a", author, name)
 

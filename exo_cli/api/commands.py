@@ -104,7 +104,6 @@ __all__ = [
     "call_model_rpc",
     "catalog_name",
     "chat_options",
-    "check_ollama_template",
     "check_pinned_version",
     "convert_ollama_parameters",
     "decode_text_file",
@@ -760,13 +759,6 @@ def convert_ollama_parameters(parameters: JsonObject) -> tuple[JsonObject, list[
     from exo_cli.engine.store.parameters import convert_parameters
 
     return convert_parameters(parameters)
-
-
-def check_ollama_template(template: str) -> None:
-    """Raise ValueError if a preset would answer differently without this TEMPLATE, which exo cannot render."""
-    from exo_cli.engine.store.go_template import check_ignorable
-
-    check_ignorable(template)
 
 
 def describe_ollama_model(item: rpc.Model) -> JsonObject:

@@ -108,6 +108,8 @@ def add(
     # If the node rejects a value from the Modelfile, `locate_errors` adds the value's line number to the error.
     with nullcontext() if parsed_modelfile is None else parsed_modelfile.locate_errors(params):
         reply = call_model_rpc(host, rpc.add_preset(**params, replace=replace))
+    if parsed_modelfile is not None and (line := parsed_modelfile.lines.get("template")):
+        host.console.info(f"warning: {parsed_modelfile.locate(line)}: ignoring TEMPLATE; exo uses the model's own")
     host.show_field(views.MODEL, reply, "model")
 
 

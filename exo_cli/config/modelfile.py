@@ -18,7 +18,6 @@ from typing import Any
 from exo_cli.engine.core.errors import BadDataError, ExoError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS
-from exo_cli.engine.store.go_template import check_ignorable
 from exo_cli.engine.store.parameters import (
     KEYS,
     OLLAMA_NAMES,
@@ -30,15 +29,15 @@ from exo_cli.engine.store.parameters import (
 )
 from exo_cli.engine.system.filesystem.files import editor_command, quote_path
 
-_IGNORED_INSTRUCTIONS = ("TEMPLATE", "LICENSE", "REQUIRES", "RENDERER", "PARSER")
-_INSTRUCTIONS = ("FROM", "ADAPTER", "DRAFT", "SYSTEM", "PARAMETER", "MESSAGE", *_IGNORED_INSTRUCTIONS)
+_IGNORED_INSTRUCTIONS = ("LICENSE", "REQUIRES", "RENDERER", "PARSER")
+_INSTRUCTIONS = ("FROM", "ADAPTER", "DRAFT", "SYSTEM", "TEMPLATE", "PARAMETER", "MESSAGE", *_IGNORED_INSTRUCTIONS)
 
 # An instruction up to its value: PARAMETER and a name, MESSAGE and a role, or any other keyword.
 _HEAD = re.compile(r"(?i:PARAMETER|MESSAGE)[^\S\n]+\S+[^\S\n]*|\S+[^\S\n]*")
 _BLANKS_AND_COMMENTS = re.compile(r"(?:\s|#.*)*+")
 _TRIPLE_QUOTED = re.compile(r'"""((?s:.*?))"""[^\S\n]*+(?:#.*)?$', re.MULTILINE)
 # A forgotten closing quote must not swallow the instructions that follow it.
-_QUOTED = re.compile(rf'"((?:.|\n(?!(?:{"|".join(_INSTRUCTIONS)}) ))*?)"[^\S\n]*+$', re.MULTILINE)
+_QUOTE_END = re.compile(rf'(?P<quote>")[^\S\n]*+$|\n(?:{"|".join(_INSTRUCTIONS)}) ', re.MULTILINE)
 _REST_OF_LINE = re.compile(r".*")
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 _JSON_PREFIX = 'json:"'
@@ -101,8 +100,6 @@ def parse_modelfile(text: str, file: str, warn: Callable[[str], None], normalize
         key = find_parameter(name) if instruction == "PARAMETER" else instruction.lower()
         label_in_messages = name or instruction
         try:
-            if instruction == "TEMPLATE":
-                check_ignorable(value_text)
             if key is None or instruction in _IGNORED_INSTRUCTIONS:
                 warn(f"warning: {modelfile.locate(line)}: {_describe_ignored(label_in_messages)}")
             elif _names_model(key, value_text):
@@ -202,9 +199,10 @@ def _scan_value(text: str, start: int) -> tuple[str, int]:
     are_quotes_paired = rest_of_line.count('"') % 2 == 0
     if are_quotes_paired and not rest_of_line.endswith('"'):  # A bare value with a quotation, as in `"Hi" he said`.
         return rest_of_line, line_end
-    if not (match := _QUOTED.match(text, start)):
+    match = _QUOTE_END.search(text, start + 1)
+    if match is None or not match["quote"]:
         raise ValueError('unterminated "')
-    return match[1], match.end()
+    return text[start + 1 : match.start()], match.end()
 
 
 # Writing

@@ -1,6 +1,7 @@
 """Modelfiles: what `exo show` prints, `exo create` reads back."""
 
 import json
+import tracemalloc
 
 import pytest
 from hypothesis import given, settings
@@ -14,6 +15,7 @@ from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.store.presets import Preset
 from tests.engine.inference.llamacpp.random_gguf import write_model, write_projector
+from tests.engine.store.test_ollama_settings import DATED, DATED_JINJA
 from tests.support.fake_hub import write_stub_model
 from tests.support.tiers import sample_first
 
@@ -128,7 +130,7 @@ def test_values_are_read_as_ollama_means_them(lines, params):
 def test_paths_are_relative_to_the_file_and_omissions_are_reported(tmp_path):
     (tmp_path / "m.gguf").touch()
     file, warnings = f"{tmp_path}/Modelfile", []
-    text = 'from m.gguf\nTEMPLATE """[INST]<|im_start|>user\nSYSTEM {{ .System }}"""\n'
+    text = 'from m.gguf\nLICENSE """MIT\nSYSTEM is no instruction here"""\n'
     text += "PARAMETER temprature 1\nPARAMETER system_file /etc/passwd\n"
     assert parse(text, warnings.append, file) == {"from": f"{tmp_path}/m.gguf"}
     assert [warning.split(": ")[1] for warning in warnings] == [f"{file}:2", f"{file}:4", f"{file}:5"]
@@ -139,10 +141,6 @@ def test_paths_are_relative_to_the_file_and_omissions_are_reported(tmp_path):
     ("line", "problem"),
     [
         ("RUN ls", "invalid instruction 'RUN'"),
-        (
-            "TEMPLATE In French: {{ .Prompt }}",
-            "TEMPLATE: exo renders only the model's own chat template; remove this one, or move its text to SYSTEM",
-        ),
         ("FROM", "FROM: the value is missing"),
         ('SYSTEM """hi', 'unterminated """'),
         ('SYSTEM "hi\nPARAMETER stop "x"', 'unterminated "'),
@@ -185,3 +183,34 @@ def test_projector_in_another_from_does_not_replace_the_model(tmp_path, name, n_
     model, projector, warnings = write_model(tmp_path / "m.gguf"), write_projector(tmp_path / name), []
     text = "\n".join([f"FROM {model}", f"FROM {projector}"][::order])
     assert (parse(text, warnings.append), len(warnings)) == ({"from": str(model)}, n_warnings)
+
+
+def test_only_a_template_that_repeats_the_models_own_is_accepted(exo, create, home):
+    write_stub_model(home / "models/org--dated", **{"chat_template.jinja": DATED_JINJA.encode()})
+    accepted = create("mine", f'FROM org/dated\nTEMPLATE """{DATED}"""')
+    assert (accepted.code, accepted.err) == (0, "warning: <stdin>:2: ignoring TEMPLATE; exo uses the model's own\n")
+    refused = create("other", f'FROM org/tiny\nTEMPLATE """{DATED}"""')
+    assert refused.code == 12
+    assert refused.err.startswith("error: <stdin>:2: TEMPLATE: it adds words")
+    assert exo("show", "other").code != 0
+
+
+def test_unclosed_actions_are_refused_at_once(create):
+    refused = create("mine", "FROM org/absent\nTEMPLATE " + "{{" * 200_000)
+    assert (refused.code, refused.err.splitlines()[0]) == (12, "error: <stdin>:2: TEMPLATE: unclosed {{")
+
+
+def test_long_url_takes_linear_time():
+    assert parse("FROM hf.co/a/b/blob/main/" + "Q4_" * 100_000 + "!") == {"from": "a/b"}
+
+
+def test_long_quoted_value_takes_little_memory():
+    text = "a" * 200_000
+    parse("FROM a")  # This imports what the parser needs.
+    tracemalloc.start()
+    try:
+        assert parse(f'FROM a\nSYSTEM "{text}"')["system"] == text
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 20 * len(text)

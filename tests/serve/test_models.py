@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from exo_cli.api import ConflictError, NotFoundError, UsageError
+from exo_cli.api import BadDataError, ConflictError, NotFoundError, UsageError
 from exo_serve.apis.ollama_models import parse_keep_alive
 from exo_serve.auth import AccessPolicy
 from exo_serve.routes import ROUTES
@@ -169,13 +169,12 @@ async def test_create_converts_parameters_and_names_what_it_ignores(fake, api):
         "template": "<|user|>{{ .Prompt }}",
         "parameters": parameters,
     }
-    refused = await api.request("POST", "/api/create", body | {"template": "In French: {{ .Prompt }}"})
-    assert (refused.status, list_changes(fake)) == (400, [])
     lines = (await api.request("POST", "/api/create", body)).data.splitlines()
     assert [json.loads(line)["status"].partition(",")[0] for line in lines] == [
         "warning: ignoring draft", "warning: ignoring TEMPLATE", "success",
     ]  # fmt: skip
     expected = {"name": "mine", "from": "smollm2", "replace": True, "system": "Hi.", "context_tokens": 4096}
+    expected["template"] = body["template"]
     assert list_changes(fake) == [
         ("add_preset", expected | {"sampling": {"repetition_penalty": 1}, "stop": ["a", "b"]})
     ]
@@ -185,6 +184,12 @@ async def test_create_converts_parameters_and_names_what_it_ignores(fake, api):
 async def test_invalid_create_changes_nothing(fake, api, fields):
     assert (await api.request("POST", "/api/create", {"model": "mine", "from": "smollm2", **fields})).status == 400
     assert list_changes(fake) == []
+
+
+async def test_refused_template_is_the_clients_error(fake, api):
+    fake.methods["add_preset"] = fail_with(BadDataError("TEMPLATE: unclosed {{", details={"field": "template"}))
+    reply = await api.request("POST", "/api/create", {"model": "mine", "from": "smollm2", "template": "{{"})
+    assert (reply.status, json.loads(reply.data)["error"]) == (400, "template: unclosed {{")
 
 
 async def test_name_conflict_is_the_clients_error(fake, api):

@@ -409,3 +409,14 @@ def _clone(source: Path, target: Path) -> bool:
         fcntl.ioctl(writer, _FICLONE, reader.fileno())
         return True
     return False
+
+
+def read_chat_templates(folder: Path) -> str:
+    """Return the text of every readable chat template in a model directory."""
+    texts = list[str]()
+    with suppress(OSError, ValueError):
+        texts.append((folder / "chat_template.jinja").read_text("utf-8"))
+    for name in (TOKENIZER, "chat_template.json"):
+        with suppress(OSError, ValueError):
+            texts.append(str(read_json(folder / name).get("chat_template", "")))
+    return "\n".join(texts)

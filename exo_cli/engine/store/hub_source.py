@@ -1,5 +1,6 @@
 """The hub as a source of model cards and files. Requests run in a subprocess, so that a hung one can be killed."""
 
+import tempfile
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -14,7 +15,7 @@ from exo_cli.engine.core.ids import validate_model_name
 from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.models.hub_names import parse_hub_name
 from exo_cli.engine.store import inventory
-from exo_cli.engine.store.files import missing_files, missing_snapshot_files
+from exo_cli.engine.store.files import missing_files, missing_snapshot_files, read_chat_templates
 from exo_cli.engine.store.hub import client
 from exo_cli.engine.store.locations import choose_download_folder
 from exo_cli.engine.store.lookup import ModelLookup, file_selection
@@ -65,6 +66,14 @@ class HubSource:
         repository = card.model_id.partition("@")[0]
         _, headers = await self._look_up(card.model_id, f"{repository}@{card.commit}")
         return headers
+
+    async def read_chat_templates(self, card: ModelCard) -> str:
+        """Return the chat templates of a safetensors model that is not downloaded."""
+        self._require_online(card.model_id)
+        with tempfile.TemporaryDirectory(prefix="exo-") as folder:
+            reference = f"{card.model_id.partition('@')[0]}@{card.commit}"
+            await client.call_hub("skeleton", reference, self._environment, folder)
+            return await trio.to_thread.run_sync(read_chat_templates, Path(folder))
 
     async def _look_up(self, model_id: str, reference: str) -> tuple[ModelCard, list[Header]]:
         """Fetch the card and any GGUF headers of the hub repository `reference`. The card's ID will be `model_id`."""

@@ -22,6 +22,7 @@ from exo_cli.engine.core.models.gguf_header import Header
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG, format_remote_code_error
 from exo_cli.engine.store import hashing, inventory, legacy_imports
 from exo_cli.engine.store.file_faults import FileFault
+from exo_cli.engine.store.files import read_chat_templates
 from exo_cli.engine.store.hub_source import HubSource, is_truthy
 from exo_cli.engine.store.library import ModelLibrary
 from exo_cli.engine.store.locations import find_snapshot
@@ -137,6 +138,14 @@ class ModelStore(ModelLibrary):
             _, headers = await trio.to_thread.run_sync(inventory.read_gguf, file, card.model_id)
             return headers
         return await self._hub.read_gguf_headers(card)
+
+    async def read_chat_templates(self, card: ModelCard) -> str:
+        """Return the text of a model's Jinja chat templates, downloaded or not."""
+        if headers := await self.gguf_headers(card):
+            return str(headers[0].metadata.get("tokenizer.chat_template", ""))
+        if folder := await trio.to_thread.run_sync(self.find, card):
+            return await trio.to_thread.run_sync(read_chat_templates, folder)
+        return await self._hub.read_chat_templates(card) if card.commit else ""
 
     async def search(self, query: str) -> list[Mapping[str, object]]:
         return await self._hub.search(query)

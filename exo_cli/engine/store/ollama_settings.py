@@ -1,6 +1,8 @@
 """Read the settings of one of Ollama's models as a preset, or refuse a model with a layer that exo cannot apply."""
 
+import hashlib
 import json
+import os
 import re
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +15,7 @@ from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.store.external_gguf import find_layer, read_ollama_layers, read_ollama_manifests, select_layers
 from exo_cli.engine.store.gguf_reader import read_cached_header
-from exo_cli.engine.store.go_template import adds_words
+from exo_cli.engine.store.go_template import adds_phrases, list_phrases
 from exo_cli.engine.store.parameters import convert_parameters
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.filesystem.files import read_json
@@ -39,8 +41,10 @@ def read_ollama_settings(blob: Path, name: str) -> OllamaSettings:
     try:
         if select_layers(layers, "adapter"):
             raise ValueError("exo cannot apply its GGUF adapter")
-        if _has_custom_template(blob, layers):
-            raise ValueError("its TEMPLATE differs from the chat template in its weights")
+        if template := _require_layer(blob.parent.parent, layers, "template"):
+            jinja = str(read_cached_header(blob).metadata.get("tokenizer.chat_template", ""))
+            if is_custom_template(template.read_bytes().decode(), jinja, blob):
+                raise ValueError("its TEMPLATE differs from the chat template in its weights")
         return _convert_layers(blob.parent.parent, layers, name)
     except (OSError, ValueError) as error:
         reason = format_validation_error(error) if isinstance(error, ValidationError) else error
@@ -73,17 +77,27 @@ def _require_layer(root: Path, layers: list[JsonObject], kind: str) -> Path | No
     return blob
 
 
-def _has_custom_template(blob: Path, layers: list[JsonObject]) -> bool:
-    """Return whether a model's Go template writes words into a plain chat that its GGUF file's Jinja template lacks.
+def is_custom_template(template: str, jinja: str, weights: Path | None) -> bool:
+    """Return whether a Go template writes words into a plain chat that the model's Jinja template `jinja` lacks.
 
-    exo renders only the latter. A template that came with a pulled model is its publisher's port of that one.
+    exo renders only the latter. If `weights` are in Ollama's store, a template that came with a pulled model there is
+    its publisher's port of that one. Raises ValueError if the template is malformed.
     """
-    root = blob.parent.parent
-    if (template := _require_layer(root, layers, "template")) is None:
+    if not adds_phrases(list_phrases(template), jinja):
         return False
-    for _, other in read_ollama_manifests(root):
-        is_pulled = not any(layer.get("from") for layer in other)  # `ollama create` records the source of the weights.
-        if is_pulled and find_layer(root, other, "template") == template:
+    if weights is None or weights.parent.name != "blobs":
+        return True
+    digest = f"sha256:{hashlib.sha256(template.encode()).hexdigest()}"
+    for _, layers in read_ollama_manifests(weights.parent.parent):
+        if any(layer.get("digest") == digest for layer in layers) and not any(map(_has_local_source, layers)):
             return False
-    jinja = read_cached_header(blob).metadata.get("tokenizer.chat_template", "")
-    return adds_words(template.read_text("utf-8"), str(jinja))
+    return True
+
+
+def _has_local_source(layer: JsonObject) -> bool:
+    """Return whether `ollama create` made a layer on this machine, from the model or file that `from` names.
+
+    A pulled model may keep that field, with a path on its publisher's machine.
+    """
+    source = str(layer.get("from") or "")
+    return os.path.lexists(source) if source.startswith("/") else source != ""

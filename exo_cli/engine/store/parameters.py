@@ -147,9 +147,9 @@ def parse_value(key: str, name: str, text: str) -> tuple[str, object]:
         if name.lower() not in _ROLES:
             raise ValueError("expected the role system, user or assistant")
         return "messages", {"role": name.lower(), "content": text}
-    if not text and key != "system":  # Only a system prompt may be empty.
+    if not text and key not in {"system", "template"}:
         raise ValueError("the value is missing")
-    if key in {"system", "from", "adapter", "draft"}:
+    if key in {"system", "template", "from", "adapter", "draft"}:
         return key, text
     if key in SAMPLING_OPTIONS:
         return parse_sampling_parameter(key, text)

@@ -12,7 +12,7 @@ _HUB_URL = re.compile(
     r"(?:/(?:tree|blob|resolve)/(?P<revision>[^/?#]+)(?:/(?P<path>[^?#]*?))?)?/?(?:[?#].*)?"
 )
 _GGUF_SUFFIX = re.compile(r"(?:-[0-9]{5}-of-[0-9]{5})?\.gguf$")
-_QUANTIZATION = re.compile(r"(?:^|[-._])((?:UD-)?(?:[IT]?Q[0-9]|B?F16|FP16|F32|MXFP4)[A-Z0-9_]*)$")
+_QUANTIZATION = re.compile(r"(?:^|[-._])((?:UD-)?(?:[IT]?Q[0-9]|B?F16|FP16|F32|MXFP4)[A-Z0-9_]{0,32})$")
 _COMPANION_FILE = re.compile(r"MMPROJ|^IMATRIX|\.IMATRIX$")
 _DRAFT_HEAD = re.compile(r"(?:^|[-._])(?:MTP|EAGLE3|DFLASH|DSPARK)-")
 _DEFAULT_TAGS = ("Q4_K_M", "Q4_0", "Q8_0")

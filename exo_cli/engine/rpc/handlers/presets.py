@@ -11,7 +11,7 @@ import trio
 from pydantic import ValidationError
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.errors import ConflictError, ExoError, UsageError, format_validation_error
+from exo_cli.engine.core.errors import BadDataError, ConflictError, ExoError, UsageError, format_validation_error
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import DRAFT_KEYWORDS, PresetOptions, option_values
@@ -22,7 +22,9 @@ from exo_cli.engine.rpc.catalog_names import resolve_catalog_name
 from exo_cli.engine.rpc.context import ModelHost
 from exo_cli.engine.rpc.handlers.adapters import require_adapter
 from exo_cli.engine.rpc.names import find_preset, resolve_model_source, serves_model
+from exo_cli.engine.store.go_template import list_phrases
 from exo_cli.engine.store.name_suggestions import resolve_tagged_name
+from exo_cli.engine.store.ollama_settings import is_custom_template
 from exo_cli.engine.store.presets import Preset, validate_preset_name
 from exo_cli.engine.store.progress import emit_progress
 
@@ -49,6 +51,11 @@ class PresetHandlers:
         name = (params.get("name") or "").removesuffix(":latest")
         await self._check_name(name, params)
         settings = _preset_settings(params)
+        template = str(params.get("template") or "")
+        try:
+            phrases = await trio.to_thread.run_sync(list_phrases, template)
+        except ValueError as error:
+            raise _template_error(str(error)) from None
         with _blame_field("from"), emit_progress(emit):
             source = await resolve_model_source(self._node, params.get("from") or "")
             parent = await find_preset(self._node, source)
@@ -58,6 +65,8 @@ class PresetHandlers:
             requested = _merge_with_parent(requested, parent)
         with emit_progress(emit):
             preset = await self._check_options(requested, card)
+            if phrases:  # Otherwise the model's template, which may be on the hub, is not needed.
+                await self._check_template(template, card)
         await trio.to_thread.run_sync(self._node.store.presets.save, preset)
         [item] = await preset_items(self._node, name)
         return {"revision": self._node.state.index, "item": item}
@@ -106,6 +115,17 @@ class PresetHandlers:
         with _blame_field("adapter"):
             adapter = require_adapter(await store.resolve(preset.adapter))
         return preset.model_copy(update={"adapter": adapter.path or adapter.model_id})
+
+    async def _check_template(self, template: str, card: ModelCard) -> None:
+        """Raise BadDataError if the model would answer differently without a Go template, which exo cannot render."""
+        jinja = await self._node.store.read_chat_templates(card)
+        weights = await trio.to_thread.run_sync(self._node.store.find, card)
+        if await trio.to_thread.run_sync(is_custom_template, template, jinja, weights):
+            raise _template_error("it adds words to the model's chat template; remove it, or move its text to SYSTEM")
+
+
+def _template_error(problem: str) -> BadDataError:
+    return BadDataError(f"TEMPLATE: {problem}", _HELP, details={"field": "template"})
 
 
 @contextmanager
