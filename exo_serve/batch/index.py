@@ -21,7 +21,7 @@ from exo_serve.generation import ChoiceResult
 KEY_PREFIX, KEY_DIGITS = "row_", 24
 RECORD_ID = re.compile(
     rf"(?P<key>{KEY_PREFIX}[0-9a-f]{{{KEY_DIGITS}}}(_\d+)?)(_(?P<ending>min|cut)(?P<limit>\d{{1,18}}))?"
-    r"(?P<loop>_loop)?(_ctx(?P<context>\d{1,18}))?(?P<sources>(_kv\d+|_(via|tag)[0-9a-f]+)*)"
+    r"(_loop)?(_ctx(?P<context>\d{1,18}))?(?P<sources>(_kv\d+|_(via|tag)[0-9a-f]+)*)"
 )
 _SCHEMA = """
 CREATE TABLE rows (number INTEGER PRIMARY KEY, custom_id TEXT UNIQUE, model TEXT, capability TEXT, request BLOB);
@@ -39,6 +39,7 @@ _FIND_RESULT = """
 SELECT id, sources FROM results
 WHERE key = :key AND (ending = 'cut' AND tokens = :limit OR ending = 'min' AND (tokens <= :limit OR :limit = 0))
     AND (context IS NULL OR context >= :context)
+    AND id NOT GLOB '*_loop*' -- 0.8.0 kept an answer that it had cut for a loop.
 ORDER BY context IS NOT NULL, context DESC, rowid
 """
 
@@ -52,8 +53,6 @@ def build_record_id(key: str, token_limit: int, ends: Sequence[ChoiceResult], ta
         was_reasoning_cut = item["usage"].get("warning") == REASONING_CUT_WARNING
         if "cut_by" in item or was_reasoning_cut or item.get("finish_reason") == "length":  # 0.6.0 has no `cut_by`.
             parts = [key, f"cut{token_limit}"]
-    if items and all(item.get("cut_by") == "loop" for item in items):  # More room would not change the result.
-        parts = [key, f"min{min(n_tokens, token_limit or n_tokens)}", "loop"]
     if contexts := [item["source"]["context_tokens"] for item in items if item.get("cut_by") == "context"]:
         parts.append(f"ctx{min(contexts)}")
     parts += sorted({identify_source(item["source"]) for item in items if "source" in item})
@@ -116,7 +115,7 @@ class RowIndex:
             self._has_legacy_results = True
         if parts["ending"] and not parts["sources"]:
             self._has_results_without_source = True
-        is_cut = parts["ending"] == "cut" or (result.get("finish_reason") == "length" and not parts["loop"])
+        is_cut = parts["ending"] == "cut" or result.get("finish_reason") == "length"
         values = (*parts.group(0, "key", "ending", "limit", "context", "sources"), is_cut, pickle.dumps(result))
         self._database.execute("INSERT OR IGNORE INTO results VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
 

@@ -12,7 +12,16 @@ from zipfile import ZipFile
 import openpyxl
 import pytest
 
-from exo_cli.api import REASONING_CUT_WARNING, BadDataError, ConflictError, Console, Host, NotFoundError, lock_target
+from exo_cli.api import (
+    REASONING_CUT_WARNING,
+    BadDataError,
+    BadStateError,
+    ConflictError,
+    Console,
+    Host,
+    NotFoundError,
+    lock_target,
+)
 from exo_serve.batch.index import RowIndex, build_record_id
 from exo_serve.batch.job import Job
 from exo_serve.batch.journal import Journal
@@ -533,6 +542,18 @@ def test_a_row_whose_reasoning_was_cut_short_belongs_to_its_token_limit(warning,
     assert build_record_id("key", 100, [SimpleNamespace(item={"finish_reason": "stop", "usage": usage})]) == expected
 
 
-def test_a_row_that_ended_in_a_loop_fits_any_higher_limit():
+@pytest.mark.parametrize(
+    "fields", [{"prompt": "hi"}, {"custom_id": "a", "body": {"messages": [{"role": "user", "content": "hi"}]}}]
+)
+def test_a_row_that_was_cut_for_a_loop_fails(fields):
+    request = BUILDER.build(Row("in", 1, fields, fields.get("prompt")))
     item = {"finish_reason": "length", "cut_by": "loop", "usage": {"tokens": 90}}
-    assert build_record_id("key", 100, [SimpleNamespace(item=item)]) == "key_min91_loop"
+    with pytest.raises(BadStateError, match="repetition loop"):
+        request.format_result("key", request.parse(), [], [ChoiceResult(0, item)])
+
+
+def test_a_stored_answer_that_was_cut_for_a_loop_runs_again(tmp_path):
+    path = tmp_path / "out.jsonl"
+    [cut, _] = write_journal(path, None, ["cut", "whole"], finishes=True)
+    path.write_text(path.read_text().replace(cut, f"{cut}_loop"))
+    assert write_journal(path, None, ["cut", "whole"], finishes=True) == [cut]
