@@ -11,7 +11,6 @@ import typer
 from exo_cli.api import (
     EndpointOption,
     FailedError,
-    Hint,
     Host,
     UsageError,
     check_pinned_version,
@@ -75,7 +74,8 @@ def serve(
     with an error.
 
     A non-loopback address requires API keys, and either https:// or the unencrypted http://. A guest can only run
-    stored models. Guests are the keys that the file lists as guest:KEY, or without keys, this machine's other users.
+    stored models. Guests are the keys that the file lists as guest:KEY, or without keys, this machine's other users
+    and the visitors of a proxy.
 
     To keep a server running in the background, use exo node start --serve.
     """
@@ -84,7 +84,6 @@ def serve(
     require_server_packages("--serve" if supervised else "exo serve")
     from exo_serve.auth import AccessPolicy, load_or_create_secret, read_keys
     from exo_serve.context import ServerContext
-    from exo_serve.peer import can_identify_peers
     from exo_serve.server import parse_listen_address, run_server, run_supervised_server
     from exo_serve.tls import load_certificates
 
@@ -95,17 +94,13 @@ def serve(
         raise _missing_keys_error(listen, supervised=supervised)
     aliases = dict(_parse_alias(entry) for entry in alias or ())
     directory = host.paths.data / "server"
-    owner_key, hints = None, list[str]()
-    if not keys and not can_identify_peers():
-        api_key_file = directory / "owner-key"
-        owner_key = load_or_create_secret(api_key_file)
-        reason = "the server cannot tell this machine's users apart, so a client without this API key is a guest"
-        hints.append(Hint(f"cat {quote(api_key_file)}", reason))
-    policy = AccessPolicy(keys, frozenset(allow_origin or ()), owner_key, load_or_create_secret(directory / "salt"))
-    create_tls_context = None
+    owner_key_file = directory / "owner-key"
+    owner_key = None if keys else load_or_create_secret(owner_key_file)
+    salt = load_or_create_secret(directory / "salt")
+    policy = AccessPolicy(keys, frozenset(allow_origin or ()), owner_key, salt, owner_key_file)
+    create_tls_context, hints = None, list[str]()
     if address.scheme == "https":
-        create_tls_context, trust_hints = load_certificates(directory, address.host, tls_cert, tls_key)
-        hints += trust_hints
+        create_tls_context, hints = load_certificates(directory, address.host, tls_cert, tls_key)
     if start is None:  # At boot, the server may come before the node's service, whose place a temporary one would take.
         start = not host.has_node_service()
     if start and not supervised and host.selected_endpoint is None:

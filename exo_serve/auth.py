@@ -1,16 +1,14 @@
-"""Decide who sent a request, with what rights and in which account, and check browser origins.
-
-Without keys, any local program may connect, and its Unix user decides. Web pages can also reach a loopback server, so
-the `Origin` header must be on the allowlist, and the `Host` header must be a loopback name to prevent DNS rebinding.
-"""
+"""Decide who sent a request, with what rights and in which account, and check browser origins."""
 
 import hmac
+import logging
 import os
 import re
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 
 from exo_cli.api import (
@@ -28,6 +26,12 @@ from exo_serve.peer import Peer
 
 MAX_KEY_FILE_BYTES = 4 << 20
 GUEST_PREFIX = re.compile(r"^guest:\s*", re.IGNORECASE)
+MIN_TOKEN_BYTES = 20
+"""A shorter key is likely a placeholder that strangers also send, such as `ollama` or `sk-no-key-required`."""
+_PROXY_HEADERS = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip")
+_LOCAL_NAME = re.compile(r"((host|gateway)\.[\w-]+\.internal|[\w.-]+\.localhost)(:\d+)?", re.IGNORECASE)
+"""What containers call this machine. No public DNS has these names. Any neighbor can claim one under `.local`."""
+_LOG = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,27 +43,22 @@ class AccessPolicy:
         origins: The CORS origins.
         owner_key: A generated key that identifies the owner.
         salt: Keeps whoever sees a digest from testing guesses of a key or a name.
+        owner_key_file: Where the owner finds `owner_key`.
+        admits_guests: Whether a server without `keys` answers anyone but the owner.
     """
 
     keys: Sequence[str] = ()
     origins: frozenset[str] = frozenset()
     owner_key: str | None = None
     salt: str = field(default_factory=secrets.token_hex)
+    owner_key_file: Path | None = None
+    admits_guests: bool = True
 
     def digest(self, *identity: object) -> str:
         return hmac.digest(self.salt.encode(), ascii(identity).encode(), "sha256")[:8].hex()
 
     def check_origin(self, headers: Headers) -> Headers:
-        """Validate the Host and Origin headers and return the CORS response headers.
-
-        Raises:
-            AuthError: with code `foreign_page`, if either header is not allowed.
-        """
-        host = headers.get("host", "localhost")
-        if not self.keys and not is_loopback(host):
-            raise AuthError(
-                f"host {host!a} is not a loopback address", "exo serve --api-key-file FILE", code="foreign_page"
-            )
+        """Return the CORS response headers. Raises AuthError with code `foreign_page` if the origin is not allowed."""
         origin = headers.get("origin")
         if origin is None:
             return {}
@@ -72,19 +71,36 @@ class AccessPolicy:
             "vary": "origin",
         }
 
-    async def authenticate(self, headers: Headers, peer: Peer) -> Caller:
-        """Return who sent a request. Raises AuthError with code `no_key` or `wrong_key`."""
+    async def authenticate(self, headers: Headers, http_version: str, peer: Peer) -> Caller:
+        """Return who sent a request. Raises AuthError with code `no_key`, `wrong_key` or `foreign_page`."""
         client_key = read_client_key(headers)
         if self.owner_key and hmac.compare_digest(client_key, self.owner_key.encode()):
             return Caller()
         if self.keys:
             return self._check_key(client_key)
-        uid = await peer.find_uid()
+
+        host = headers.get("host", "localhost")
+        if not is_loopback(host) and not _LOCAL_NAME.fullmatch(host):  # A web page may have rebound its DNS name.
+            raise AuthError(f"host {host!a} needs an API key", "exo serve --api-key-file FILE", code="foreign_page")
+        # By default, nginx adds no header, but before 1.29.7 it speaks HTTP/1.0.
+        is_forwarded = http_version == "1.0" or any(name in headers for name in _PROXY_HEADERS)
+        uid = None if is_forwarded else await peer.find_uid()
         if uid in (os.geteuid(), 0):
             return Caller()
-        if uid is None:
-            return Caller("an unidentified user", self.digest("connection", peer.nonce), is_guest=True)
-        return Caller(f"user {uid}", self.digest("user", uid), is_guest=True)
+        if not self.admits_guests:
+            raise AuthError("only the owner may use this server", code="wrong_key" if client_key else "no_key")
+        if uid is not None:
+            return Caller(f"user {uid}", self.digest("user", uid), is_guest=True)
+
+        if self.owner_key_file:
+            _mention_owner_key(self.owner_key_file)
+        if len(client_key) >= MIN_TOKEN_BYTES:
+            account_id = self.digest("token", client_key)
+        elif is_forwarded:  # A proxy sends the requests of several visitors over one connection.
+            account_id = self.digest("request", secrets.token_hex())
+        else:
+            account_id = self.digest("connection", peer.nonce)
+        return Caller("an unidentified user", account_id, is_guest=True)
 
     def _check_key(self, client_key: bytes) -> Caller:
         if not client_key:
@@ -99,6 +115,11 @@ class AccessPolicy:
         if not matches:
             raise AuthError("invalid API key", code="wrong_key")
         return max(matches, key=lambda caller: caller.is_guest)  # A key that is listed as both has the lesser rights.
+
+
+@cache
+def _mention_owner_key(path: Path) -> None:
+    _LOG.warning("warning: an unidentified client is a guest; if it is yours, give it the API key in %s", path)
 
 
 def read_client_key(headers: Headers) -> bytes:

@@ -42,17 +42,6 @@ class Peer:
         return self._uid
 
 
-def can_identify_peers() -> bool:
-    """Return whether the lookup recognizes a connection of this process."""
-    with (
-        suppress(OSError),
-        socket.create_server(("127.0.0.1", 0)) as listener,
-        socket.create_connection(listener.getsockname()) as client,
-    ):
-        return _find_uid(client.getsockname(), client.getpeername()) == os.geteuid()
-    return False
-
-
 def _find_uid(client: _Address, server: _Address) -> int | None:
     """Return the owner of the socket that connects `client` to `server`. Raises OSError."""
     if sys.platform == "linux":
@@ -72,7 +61,7 @@ def _search_own_processes(client: _Address, server: _Address) -> int | None:
     """Return this user's ID if one of their processes has the socket. On macOS, only root may inspect the others."""
     wanted = _normalize(client), _normalize(server)
     for pid in reversed(psutil.pids()):  # The client is usually among the newest.
-        with suppress(psutil.Error):
+        with suppress(Exception):  # psutil also raises OSError and RuntimeError for a process that it cannot read.
             process = psutil.Process(pid)
             if process.uids().real != os.geteuid():
                 continue

@@ -283,7 +283,9 @@ async def _handle_request(context: ServerContext, routes: Mapping[str, Route], e
             exchange.start_response(204)
             await exchange.end()
             return
-        exchange.caller = await context.access_policy.authenticate(request.headers, request.state.peer)
+        exchange.caller = await context.access_policy.authenticate(
+            request.headers, request["http_version"], request.state.peer
+        )
         route = routes.get("GET" if request.method == "HEAD" else request.method)
         if route is None:
             raise _no_route_error(exchange, routes)

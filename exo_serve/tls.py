@@ -65,13 +65,14 @@ class GeneratedCertificates:
         self._write_bundle()
 
     def build_hints(self) -> list[str]:
-        """Return how clients trust the bundle."""
+        """Return how clients trust the bundle. Only Node's variable is exported: the others replace all authorities."""
         file = quote(self.bundle)
         return [
             Hint(
-                f"export CURL_CA_BUNDLE={file}", "to trust this server in curl and Requests; copy the file to clients"
+                f"CURL_CA_BUNDLE={file} COMMAND",
+                "trusts only this server, in curl and Requests; copy the file to clients",
             ),
-            Hint(f"export SSL_CERT_FILE={file}", "in other Python clients"),
+            Hint(f"SSL_CERT_FILE={file} COMMAND", "in other Python clients"),
             Hint(f"export NODE_EXTRA_CA_CERTS={file}", "in Node.js"),
         ]
 

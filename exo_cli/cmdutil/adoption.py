@@ -166,7 +166,9 @@ def _explain_failure(server: "RemoteServer", error: OSError) -> ExoError:
     elif server.model:  # The server has listed its models, so the address is right.
         hint = Hint.advice("the server's log may show why")
     elif isinstance(error, SSLCertVerificationError):
-        hint = Hint.advice("set SSL_CERT_FILE to the server's certificate, for this command and for the node")
+        hint = Hint.advice(
+            "add the server's certificate to a copy of your CA bundle, and name that in SSL_CERT_FILE, for the node too"
+        )
     elif url.port is None:
         ports = "Ollama's port; LM Studio has 1234, llama-server 8080, vLLM 8000 and SGLang 30000"
         hint = Hint(f"exo adopt {quote(f'http://{url.netloc}:11434')}", ports)

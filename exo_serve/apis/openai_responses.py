@@ -191,7 +191,7 @@ class _ItemLoader:
         """
         data = self._store.get_items(key)
         if data is None:
-            reason = "the server keeps only recent responses, until it restarts; resend the full history"
+            reason = "only recent responses to your API key or user are kept, until a restart; resend the full history"
             raise UsageError(f"{param}: {key[:128]!a} not found: {reason}", code=code, details={"param": param})
         self._size_bytes += weigh_json(data)
         if self._size_bytes > MAX_BODY_BYTES:

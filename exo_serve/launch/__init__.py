@@ -80,7 +80,7 @@ def launch(
     """Run a coding agent or any program with a model.
 
     Starts a node if none is running, places the model unless an instance has enough context, and serves it on a
-    loopback port with a random key until the agent exits. The agent must be installed. Variables, arguments and
+    loopback port, to you alone, until the agent exits. The agent must be installed. Variables, arguments and
     temporary files override its saved server and model; its config files do not change. Exits with its exit code.
 
     exo launch -- COMMAND runs any program with the URL, key and model variables of the OpenAI, Anthropic and Ollama
@@ -146,7 +146,7 @@ def _run_session(host: Host, request: ModelRequest) -> int:
         # The server places the model again with these options if it is evicted during the session.
         placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": get_kv_bits(instance)}
         key = secrets.token_hex()
-        policy = AccessPolicy(keys=[key], owner_key=key)
+        policy = AccessPolicy(owner_key=key, admits_guests=False)
         server_state = SessionContext(host.async_client(), policy, {alias: model}, model=alias, placement=placement)
 
         def configure(url: str, directory: Path) -> AgentSettings:

@@ -146,7 +146,7 @@ def test_only_an_address_that_is_already_in_a_config_file_may_omit_its_scheme(ex
 def test_https_server_says_how_to_trust_it(start_program):
     process = start_program("serve", "--no-start", "--listen", "https://127.0.0.1:0")
     url = process.stderr.readline().decode().removeprefix("serving ").removesuffix("v1\n")
-    variable, _, file = process.stderr.readline().decode().removeprefix("hint: export ").strip().partition("=")
+    variable, _, file = process.stderr.readline().decode().split()[1].partition("=")
     assert url.startswith("https://")
     assert subprocess.check_output(["curl", "-sS", url], env={variable: file}) == b"exo is running\n"
     process.terminate()
@@ -171,14 +171,12 @@ def test_defaults_in_a_script(exo, monkeypatch, options, has_service, starts_nod
     assert (bool(started), contexts[0].auto_place) == (starts_node, auto_place)
 
 
-def test_owner_gets_a_key_if_users_cannot_be_told_apart(exo, monkeypatch):
-    servers = []
-    monkeypatch.setattr("exo_serve.peer.can_identify_peers", lambda: False)
-    monkeypatch.setattr("exo_serve.server.run_server", lambda _host, _listen, *rest: servers.append(rest))
+def test_server_without_keys_generates_one_for_its_owner(exo, monkeypatch):
+    contexts = []
+    monkeypatch.setattr("exo_serve.server.run_server", lambda _host, _listen, context, _hints: contexts.append(context))
     assert (exo("serve", "--no-start").code, exo("serve", "--no-start").code) == (0, 0)
-    (first, [hint]), (second, _) = servers
-    assert "cannot tell this machine's users apart" in hint
-    assert Path(hint.split()[1]).read_text().strip() == first.access_policy.owner_key
+    first, second = contexts
+    assert first.access_policy.owner_key_file.read_text().strip() == first.access_policy.owner_key
     assert first.access_policy == second.access_policy, "the key and the salt outlast a restart"
 
 

@@ -6,17 +6,12 @@ import sys
 import pytest
 
 AGENT = """\
-import json, os, subprocess, sys, time, urllib.error, urllib.request
+import json, os, subprocess, sys, time, urllib.request
 assert json.load(open(sys.argv[2]))["env"]["ANTHROPIC_BASE_URL"] == os.environ["ANTHROPIC_BASE_URL"]
 if "--delete" in sys.argv:
     subprocess.run([sys.argv[-1], "delete", "coder"], check=True, capture_output=True)
 body = {"model": os.environ["ANTHROPIC_MODEL"], "messages": [{"role": "user", "content": "hi"}]}
 request = urllib.request.Request(os.environ["ANTHROPIC_BASE_URL"] + "/v1/messages", json.dumps(body).encode())
-try:
-    request.add_header("x-api-key", "exo")
-    sys.exit(f"a guessed key got status {urllib.request.urlopen(request).status}")
-except urllib.error.HTTPError as error:
-    assert error.code == 401
 request.add_header("x-api-key", os.environ["ANTHROPIC_AUTH_TOKEN"])
 assert os.stat(os.path.dirname(sys.argv[2])).st_mode & 0o077 == 0
 with urllib.request.urlopen(request) as reply:
@@ -67,6 +62,8 @@ print(openai.chat.completions.create(model=os.environ["OPENAI_MODEL"], messages=
 claude, model = anthropic.Anthropic(), os.environ["ANTHROPIC_MODEL"]
 print(claude.messages.create(model=model, messages=messages, max_tokens=9).content[0].text)
 print(ollama.chat(os.environ["OLLAMA_MODEL"], messages).message.content)
+del os.environ["OLLAMA_API_KEY"]
+assert ollama.Client().list().models
 claude.messages.count_tokens(model=model, messages=messages)
 subprocess.run([sys.argv[1], "chat", "-m", "coder", "not this launch's"], check=True, capture_output=True)
 sys.exit(42)

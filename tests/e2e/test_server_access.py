@@ -81,7 +81,7 @@ def test_guest_only_runs_models(new_home, script, tmp_path, guest):
     home.stop()
 
 
-def test_launch_answers_only_its_agent(new_home, script, tmp_path):
+def test_launch_answers_only_its_owner(new_home, script, tmp_path):
     home = new_home()
     agent = "import os, time; print(os.environ['ANTHROPIC_BASE_URL'], os.environ['ANTHROPIC_AUTH_TOKEN'], flush=True)"
     (tmp_path / "claude").write_text(f"#!{sys.executable}\n{agent}\ntime.sleep(120)\n")
@@ -90,9 +90,10 @@ def test_launch_answers_only_its_agent(new_home, script, tmp_path):
     home.place("m", script("echo"), context_tokens=65536)
     launches = [home.spawn("launch", "claude", "-m", "m", PATH=str(tmp_path)) for _ in range(2)]
     (url, key), (_, other_key) = (wait_until(lambda each=each: each.out.split(), "the agent") for each in launches)
-    for caller in ({"user": NOBODY}, {"user": NOBODY, "key": "exo"}, {"key": other_key}):
+    for caller in ({"user": NOBODY}, {"user": NOBODY, "key": "exo"}, {"user": NOBODY, "key": other_key}):
         assert {status for status, _ in try_routes(url, "m", **caller).values()} == {401}
-    assert curl(f"{url}/v1/completions", "POST", {"model": "m", "prompt": "hi"}, key=key)[0] == 200
+    for caller in ({}, {"user": NOBODY, "key": key}):
+        assert curl(f"{url}/v1/completions", "POST", {"model": "m", "prompt": "hi"}, **caller)[0] == 200
     assert key not in subprocess.check_output(["ps", "-eww", "-o", "args"], user=NOBODY, cwd="/", text=True)
     for launch in launches:
         launch.process.terminate()

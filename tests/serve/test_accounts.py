@@ -16,6 +16,7 @@ from tests.serve.client import CHAT_PATH, MESSAGES
 from tests.support.fake_rpc_server import make_chunk_events, reply_with, reply_with_chat, reply_with_events
 
 NOBODY = 65534
+TOKEN = "4f1c9be07a2d63859c0e"
 CHAT = {"model": "m", "messages": MESSAGES}
 
 
@@ -45,15 +46,66 @@ async def test_each_other_user_is_a_guest_with_an_account(fake, api):
     assert (first[1], second[1], len({None, first[0], second[0]})) == (403, 403, 3)
 
 
-async def test_unidentified_user_shares_with_nobody_unless_it_has_the_key(fake, context, api, monkeypatch):
-    lookups = []
-    monkeypatch.setattr(peer, "_find_uid", lambda *addresses: lookups.append(addresses))
-    context.access_policy = AccessPolicy(owner_key="generated")
-    first, second = await identify(fake, api, x_api_key="invented"), await identify(fake, api, x_api_key="invented")
+@pytest.fixture
+def lookups(monkeypatch):
+    """Make every lookup of a connection's user fail, as for a Windows program under WSL2, and list the attempts."""
+    attempts = []
+    monkeypatch.setattr(peer, "_find_uid", lambda *addresses: attempts.append(addresses))
+    return attempts
+
+
+@pytest.mark.parametrize("key", ["", "ollama", "sk-no-key-required"])
+async def test_unidentified_user_with_a_placeholder_shares_with_nobody(fake, api, lookups, key):
+    first, second = await identify(fake, api, x_api_key=key), await identify(fake, api, x_api_key=key)
     assert (first[1], second[1], len({None, first[0], second[0]})) == (403, 403, 3)
+    assert len(lookups) == 2, "once for each connection"
+
+
+async def test_unidentified_user_keeps_its_account_by_a_key(fake, context, api, lookups, tmp_path, caplog):
+    context.access_policy = AccessPolicy(owner_key="generated", owner_key_file=tmp_path / "owner-key")
     assert await identify(fake, api, x_api_key="generated") == (None, 200)
-    assert len(lookups) == 2, "once for each connection that needs it"
-    assert not peer.can_identify_peers()
+    assert not caplog.messages
+    first, second = await identify(fake, api, x_api_key=TOKEN), await identify(fake, api, x_api_key=TOKEN[::-1])
+    assert await identify(fake, api, authorization=f"Bearer {TOKEN}") == first
+    assert (first[1], second[1], len({None, first[0], second[0]})) == (403, 403, 3)
+    [warning] = caplog.messages
+    assert warning.endswith(f"give it the API key in {tmp_path / 'owner-key'}")
+
+
+@pytest.mark.parametrize("header", ["x_forwarded_for", "x_forwarded_proto", "x_real_ip", "forwarded", "via"])
+async def test_forwarded_request_is_a_guests_unless_it_has_a_key(fake, context, api, header):
+    context.access_policy, forwarded = AccessPolicy(owner_key="generated"), {header: "192.0.2.7"}
+    account, status = await identify(fake, api, x_api_key=TOKEN, **forwarded)
+    assert (account is not None, status) == (True, 403)
+    assert await identify(fake, api, x_api_key=TOKEN, **forwarded) == (account, 403)
+    assert await identify(fake, api, x_api_key="generated", host="llm.example", **forwarded) == (None, 200)
+    context.access_policy = AccessPolicy(("full",))
+    assert (await identify(fake, api, x_api_key="full", **forwarded))[1] == 200
+
+
+async def test_visitors_on_one_connection_of_a_proxy_share_nothing(fake, api):
+    async with api.connect() as proxy:
+        for _ in range(2):
+            await proxy.request("POST", CHAT_PATH, CHAT, x_forwarded_for="192.0.2.7", x_api_key="ollama")
+            assert (await proxy.read_response()).status == 200
+    accounts = [request["params"]["account_id"] for request in fake.requests if request.get("method") == "chat"]
+    assert len({None, *accounts}) == 3
+
+
+async def test_request_of_nginx_without_headers_is_a_guests(fake, api):
+    async with api.connect() as proxy:
+        await proxy.stream.send_all(b"GET /state HTTP/1.0\r\nHost: localhost:11434\r\nConnection: close\r\n\r\n")
+        assert b" 403 " in await proxy.stream.receive_some()
+
+
+async def test_server_of_a_launch_admits_only_the_owner(fake, context, api, monkeypatch):
+    context.access_policy = AccessPolicy(owner_key="generated", admits_guests=False)
+    assert await identify(fake, api) == await identify(fake, api, x_api_key="ollama") == (None, 200)
+    assert (await api.request("GET", "/", x_forwarded_for="192.0.2.7")).status == 401
+    for uid in (NOBODY, None):
+        monkeypatch.setattr(peer, "_find_uid", lambda *_addresses, uid=uid: uid)
+        assert (await api.request("GET", "/", x_api_key=TOKEN)).status == 401
+        assert await identify(fake, api, x_api_key="generated") == (None, 200)
 
 
 async def test_account_outlasts_the_server_and_the_order_of_keys(fake, context, api, tmp_path):
@@ -91,9 +143,24 @@ def lookup(request, monkeypatch):
 
 @pytest.mark.parametrize("hosts", [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("127.0.0.1", "::ffff:127.0.0.1")])
 async def test_lookup_finds_the_owner_of_an_open_connection(lookup, hosts):
-    assert peer.can_identify_peers()
     with connect(*hosts) as (_, accepted):
         assert await peer.Peer(accepted).find_uid() == os.geteuid()
+
+
+@pytest.mark.parametrize("error", [RuntimeError("proc_pidinfo(PROC_PIDLISTFDS) 2/2 syscall failed"), OSError()])
+async def test_lookup_of_macos_skips_an_unreadable_process(monkeypatch, error):
+    errors, list_connections = [error], peer.psutil.Process.net_connections
+
+    def fail_once(process, kind):
+        if errors:
+            raise errors.pop()
+        return list_connections(process, kind)
+
+    monkeypatch.setattr(peer.psutil, "pids", lambda: [os.getpid()] * 2)
+    monkeypatch.setattr(peer.psutil.Process, "net_connections", fail_once)
+    monkeypatch.setattr(peer, "_find_uid", peer._search_own_processes)
+    with connect("127.0.0.1", "127.0.0.1") as (_, accepted):
+        assert (await peer.Peer(accepted).find_uid(), errors) == (os.geteuid(), [])
 
 
 @pytest.mark.parametrize("resets", [False, True])

@@ -19,10 +19,13 @@ def _node(node):
     node(instances=reply_with({"items": []}))
 
 
-async def test_keyless_server_accepts_only_loopback_host_headers(api):
-    for host in ("localhost", "LOCALHOST:80", "127.0.0.1:8000", "127.8.8.8", "[::1]:8000"):
+async def test_keyless_server_accepts_only_this_machines_names(api):
+    loopback = "localhost", "LOCALHOST:80", "127.0.0.1:8000", "127.8.8.8", "[::1]:8000", "docker.for.mac.localhost"
+    containers = "host.docker.internal:11434", "gateway.docker.internal", "host.containers.internal"
+    for host in (*loopback, *containers):
         assert (await api.request("GET", "/v1/models", host=host)).status == 200, host
-    for host in ("page.example", "127.0.0.1.page.example:80", "192.168.0.7", "[::2]:80", ":80", ""):
+    names = "page.example", "127.0.0.1.page.example:80", "host.docker.internal.example", "wiki.internal", "tv.local"
+    for host in (*names, "192.168.0.7", "[::2]:80", ":80", ""):
         response = await api.request("GET", "/v1/models", host=host)
         assert (response.status, response.error["code"]) == (403, "foreign_page"), host
 

@@ -67,7 +67,7 @@ async def test_client_connects_only_with_the_printed_variable(node, api, certifi
     if not shutil.which(program):
         pytest.skip(f"not run: needs {program}")
     node(chat=reply_with_chat("exo_version"))
-    assert any(hint.startswith(f"export {variable}={certificates.bundle} ") for hint in certificates.build_hints())
+    assert any(f"{variable}={certificates.bundle} " in hint for hint in certificates.build_hints())
     trusting = {variable: str(certificates.bundle)}
     for host, environment in (("127.0.0.1", trusting), ("localhost", trusting), ("localhost", {})):
         argv = [shutil.which(program), *(word.replace("URL", f"https://{host}:{api.port}") for word in arguments)]
@@ -75,6 +75,11 @@ async def test_client_connects_only_with_the_printed_variable(node, api, certifi
             argv, env=environment, capture_stdout=True, stderr=subprocess.STDOUT, check=False
         )
         assert (b"exo_version" in result.stdout) == bool(environment), result.stdout
+
+
+def test_no_hint_exports_a_variable_that_replaces_the_authorities(certificates):
+    exported = [hint.partition("=")[0] for hint in certificates.build_hints() if hint.startswith("export")]
+    assert exported == ["export NODE_EXTRA_CA_CERTS"]
 
 
 async def test_long_response_and_early_error_arrive_over_tls(node, api, certificates):
