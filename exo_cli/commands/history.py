@@ -7,15 +7,17 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import islice
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from exo_cli.api import HeadersOption, Host, OutputOption, UsageError, quote
+from exo_cli.api import FailedError, HeadersOption, Host, OutputOption, UsageError, quote
 from exo_cli.cmdutil.chat_store import INPUT_HISTORY_FILE, SavedChat, open_store
 from exo_cli.cmdutil.transcript import format_markdown
 from exo_cli.config.settings import implicit_options
 from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.system.home.saved_prefixes import delete_saved_prefixes
 from exo_cli.schemas.documents import Conversation
 from exo_cli.ui import confirm
 from exo_cli.ui.display_names import shorten_model_name
@@ -207,7 +209,10 @@ def rm(
     deletes_all: Annotated[bool, typer.Option("--all", help="Delete all conversations.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt for --all.")] = False,
 ) -> None:
-    """Delete conversations, and the input that the Up key recalls from them."""
+    """Delete conversations, and the input that the Up key recalls from them.
+
+    This also deletes all prefixes that --save-prefixes has saved on this machine.
+    """
     from exo_cli.ui.line_editor import InputHistory
 
     host = Host.of(ctx)
@@ -230,4 +235,9 @@ def rm(
         else:
             n_deleted = store.clear()
             input_path.unlink(missing_ok=True)
+        try:  # Within the transaction, so that the command can be repeated after a failure.
+            delete_saved_prefixes(host.paths.prefixes)
+        except OSError as error:
+            message = f"cannot delete {error.filename}: {error.strerror}"
+            raise FailedError(message, f"ls -ld {quote(Path(error.filename).parent)}") from None
     host.console.info(f"deleted {format_count(n_deleted, 'conversation')}")

@@ -17,7 +17,14 @@ import typer
 from exo_cli.api import AnswerFormat, EndpointOption, Host, chat_options, normalize_model_name, parse_keep_alive
 from exo_cli.cmdutil.chat_store import open_store
 from exo_cli.commands.chat.file_names import NAME_SEPARATOR, FileListCommand, warn_of_file_names
-from exo_cli.commands.chat.history import build_snapshot, check_last_chat_is_saved, mark_unsaved, resume_chat, save_chat
+from exo_cli.commands.chat.history import (
+    build_snapshot,
+    check_last_chat_is_saved,
+    mark_unsaved,
+    resume_chat,
+    save_chat,
+    set_history_tag,
+)
 from exo_cli.commands.chat.images import find_image_paths
 from exo_cli.commands.chat.model_hint import is_model_name
 from exo_cli.commands.chat.request import (
@@ -218,7 +225,10 @@ def chat(
             run_session(repl, full_prompt, typed_text=typed_text)
         return
     conversation.add_prompt(full_prompt)
-    conversation.on_answer = partial(_end_exchange, host, conversation, history, "history" in cli_option_names)
+    has_name = bool(save_as or (conversation.saved and conversation.saved.name))
+    is_saved = history and (host.console.has_terminal or "history" in cli_option_names or has_name)
+    set_history_tag(host, conversation, is_saved=is_saved)
+    conversation.on_answer = partial(_end_exchange, host, conversation, history, is_saved)
     _run_single_prompt(host, conversation, start, typed_text)
 
 
@@ -259,15 +269,11 @@ def _warn_if_model_name(host: Host, words: Sequence[str]) -> None:
         host.console.info(f"warning: sending {word!a} as the prompt; to chat with that model: exo chat -m {word}")
 
 
-def _end_exchange(host: Host, conversation: Conversation, history: bool, is_typed: bool, answer: str) -> int | None:
-    """Add a single prompt's answer, and return the conversation's ID if that is saved.
-
-    Without a terminal, saving takes a name, or a --history that `is_typed` on the command line.
-    """
+def _end_exchange(host: Host, conversation: Conversation, history: bool, is_saved: bool, answer: str) -> int | None:
+    """Add a single prompt's answer, and return the conversation's ID if that is saved."""
     conversation.messages.append({"role": "assistant", "content": answer})
     previous = conversation.saved
-    has_name = conversation.new_name or (previous and previous.name)
-    if history and (host.console.has_terminal or is_typed or has_name):
+    if is_saved:
         save_chat(host, conversation, is_session=False)
     elif history and previous:
         host.console.info("this exchange was not saved: without a terminal, that needs --history")

@@ -14,6 +14,7 @@ from exo_cli.config.chat_options import SAMPLING_OPTIONS, SCHEMA_OPTIONS
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.system.home.paths import ensure_dir
+from exo_cli.engine.system.home.saved_prefixes import UNSAVED_TAG, ensure_history_tag
 from exo_cli.ui.console import sanitize, wrap_prose
 from exo_cli.ui.table import truncate
 
@@ -45,6 +46,11 @@ def build_snapshot(conversation: Conversation) -> JsonObject:
     if settings := collect_settings(conversation):
         snapshot["settings"] = settings
     return snapshot
+
+
+def set_history_tag(host: Host, conversation: Conversation, *, is_saved: bool) -> None:
+    """Let `--save-prefixes` write the next request to disk only if the history will hold it too."""
+    conversation.request_options["history_tag"] = ensure_history_tag(host.paths.prefixes) if is_saved else UNSAVED_TAG
 
 
 def save_chat(host: Host, conversation: Conversation, *, is_session: bool) -> None:

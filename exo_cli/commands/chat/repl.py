@@ -25,6 +25,7 @@ from exo_cli.commands.chat.history import (
     restore_snapshot,
     resume_chat,
     save_chat,
+    set_history_tag,
 )
 from exo_cli.commands.chat.interrupts import InterruptGate
 from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG
@@ -189,6 +190,7 @@ def _run_turn(repl: Repl, typed_text: str = "", *, keeps_partial: bool = True) -
     client = repl.client
     conversation = repl.conversation
     conversation.start_turn()
+    set_history_tag(host, conversation, is_saved=repl.save_history)
     default_interrupt_message = host.interrupt_message
     try:
         attach_named_images(host, client, conversation, typed_text)

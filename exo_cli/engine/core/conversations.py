@@ -78,7 +78,7 @@ def digest_conversation(request: ChatParams) -> Conversation:
         sizes=tuple(len(message.content) + sum(len(call.arguments) for call in message.calls) for message in messages),
         n_system=len(leading_system),
         replies=tuple(replies),
-        cache_salt=request.cache_salt,
+        cache_salt=f"{request.cache_salt}{request.history_tag or ''}",  # Both keep prefixes apart.
     )
 
 

@@ -361,6 +361,7 @@ class ChatParams(ToolParams):
         benchmark: Set by `exo bench`. Ignore end-of-sequence tokens, do not speculate or cache, and time the ranks.
             `speculative` allows drafts, and `cached` also the prefix cache.
         only_offered_tools: Return a call to any other tool as text, because the client may run one that it excluded.
+        history_tag: Set by `exo chat`. Its prefix is saved to disk only on a machine whose history has this tag.
         checkpoint: Set by the node that accepted the request, for built-in engines only.
         client_id: Set by that node too. Slots, queue places and time are divided among clients.
         cache_salt: Set by that node too, and empty for the owner. Only requests with equal salts may share a cache.
@@ -391,6 +392,7 @@ class ChatParams(ToolParams):
     count_only: Literal[True] | None = Field(default=None, exclude_if=is_none)
     tokenizer_query: TokenizerQuery | None = Field(default=None, exclude_if=is_none)
     benchmark: Literal[True, "speculative", "cached"] | None = Field(default=None, exclude_if=is_none)
+    history_tag: Annotated[int, Field(ge=0, lt=2**32)] = omitted_if_unset(0)
     checkpoint: PartialResponse | None = Field(default=None, exclude_if=is_none)
     client_id: ClientId = omitted_if_unset(())
     cache_salt: str = omitted_if_unset("")

@@ -22,6 +22,7 @@ from exo_cli.engine.core.hints import quote
 from exo_cli.engine.inference.fallbacks import clear_fallback, report_fallback
 from exo_cli.engine.system.filesystem.files import atomic_path
 from exo_cli.engine.system.home.paths import PREFIX_FILE_NAME
+from exo_cli.engine.system.home.saved_prefixes import read_history_tag
 
 _CHECKSUM_BYTES = 4
 _MAX_QUEUED_BYTES = 256 << 20
@@ -73,6 +74,10 @@ class CacheFiles:
             (self._directory / name).unlink()
         return None
 
+    def may_save(self, history_tag: int) -> bool:
+        """Return whether a prefix belongs to no chat, or to one in this machine's history."""
+        return not history_tag or history_tag == read_history_tag(self._directory.parent)
+
     def wait_for_room(self, deadline: float) -> bool:
         """Wait until the write queue has room, and return whether `write` may be called.
 
@@ -84,11 +89,11 @@ class CacheFiles:
             )
         return has_room and time.monotonic() >= self._retry_at
 
-    def write(self, name: str, parts: Sequence[memoryview], used_at_ns: int) -> None:
+    def write(self, name: str, parts: Sequence[memoryview], used_at_ns: int, history_tag: int) -> None:
         """Queue a file for writing. To make room for it, only files last used before `used_at_ns` are evicted."""
         with self._progress:
             self._queued_sizes[name] = sum(part.nbytes for part in parts)
-        self._jobs.put(partial(self._write_queued, name, parts, used_at_ns))
+        self._jobs.put(partial(self._write_queued, name, parts, used_at_ns, history_tag))
 
     def touch(self, names: Sequence[str]) -> list[int]:
         """Mark the files of a prefix as used now, in the background, and return their new mtimes in nanoseconds.
@@ -125,12 +130,16 @@ class CacheFiles:
         while True:
             self._jobs.get()()
 
-    def _write_queued(self, name: str, parts: Sequence[memoryview], used_at_ns: int) -> None:
+    def _write_queued(self, name: str, parts: Sequence[memoryview], used_at_ns: int, history_tag: int) -> None:
         """Write one queued file. After an error, report it in the status and drop all writes for `_RETRY_SECONDS`."""
         try:
-            if time.monotonic() >= self._retry_at:
+            if time.monotonic() >= self._retry_at and self.may_save(history_tag):
                 self._write_file(name, [memoryview(_checksum(name, parts)), *parts], used_at_ns)
+                if not self.may_save(history_tag):  # The history was deleted during the write.
+                    (self._directory / name).unlink()
                 clear_fallback(FallbackKind.SAVED_PREFIXES)
+        except FileNotFoundError:  # The saved prefixes were deleted during the write.
+            pass
         except OSError as error:
             self._retry_at = time.monotonic() + _RETRY_SECONDS
             folder = self._directory.parent

@@ -13,6 +13,7 @@ from typing import Any, TypeVar, cast
 
 _Function = TypeVar("_Function", bound=Callable[..., object])
 _current_salt = ContextVar("cache_salt", default="")
+_TOKEN_ID_LIMIT = 2**31
 
 
 @contextmanager
@@ -47,12 +48,21 @@ def salted_lru_cache(max_size: int) -> Callable[[_Function], _Function]:
     return decorate
 
 
-def salt_tokens(tokens: list[int], salt: str) -> list[int]:
-    """Return a prompt's key in the prefix caches, which shares no prefix with any key that has another salt.
+def salt_tokens(tokens: list[int], salt: str, history_tag: int) -> list[int]:
+    """Return a prompt's key in the prefix caches, which shares no prefix with a key that has another salt or tag.
 
-    The key is a copy whose first token is replaced with a negative hash of that token and any salt.
+    The key is a copy whose first token is replaced with a negative hash of that token and any salt. Any tag goes into
+    that token's high bits, and so follows the sequence through every cache and transfer.
     """
-    if not salt or not tokens:
-        return tokens.copy()
-    digest = hashlib.sha256(f"{salt}\n{tokens[0]}".encode()).digest()
-    return [-1 - int.from_bytes(digest[:7]), *tokens[1:]]
+    key = tokens.copy()
+    if key and salt:
+        digest = hashlib.sha256(f"{salt}\n{key[0]}".encode()).digest()
+        key[0] = -1 - int.from_bytes(digest[:7])
+    if key and history_tag:
+        key[0] = history_tag * _TOKEN_ID_LIMIT + key[0] % _TOKEN_ID_LIMIT
+    return key
+
+
+def get_history_tag(key: list[int]) -> int:
+    """Return the tag of a key from `salt_tokens`, or 0."""
+    return max(key[0], 0) // _TOKEN_ID_LIMIT if key else 0

@@ -38,9 +38,10 @@ from exo_cli.engine.net.addresses import (
 from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.runner.launch import RUNNER_ARGV
-from exo_cli.engine.system.filesystem.files import atomic_write, remove_files
+from exo_cli.engine.system.filesystem.files import atomic_write
 from exo_cli.engine.system.home.known_peers import read_peer_addresses
-from exo_cli.engine.system.home.paths import PREFIX_FILE_NAME, Paths
+from exo_cli.engine.system.home.paths import Paths
+from exo_cli.engine.system.home.saved_prefixes import delete_saved_prefixes
 from exo_cli.engine.system.node_options import NodeOptions
 
 SOLO_ADDRESS = "127.0.0.1:1"
@@ -288,5 +289,5 @@ def runner_command(options: NodeOptions, paths: Paths) -> tuple[str, ...]:
     """
     if not options.prefix_cache_bytes and not options.solo:
         with suppress(OSError):
-            remove_files(paths.prefixes, lambda file: PREFIX_FILE_NAME.fullmatch(file.name))
+            delete_saved_prefixes(paths.prefixes)
     return (*RUNNER_ARGV, *options.runner_argv(paths.prefixes))

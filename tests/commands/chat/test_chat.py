@@ -46,6 +46,7 @@ def test_chat_writes_only_the_response_to_stdout(exo, node):
         "client": PRODUCT,
         "user_id": f"session {os.getsid(0)}",
         "report_progress": None,
+        "history_tag": 1,
     }
 
 

@@ -328,7 +328,7 @@ class World:
     def evict_caches(self):
         prefixes = CacheFiles(self.paths.prefixes / ("c" * 32), limit_bytes=10)
         name = f"block-1-{'d' * 32}.1"
-        prefixes.write(name, [memoryview(b"123456")], *prefixes.touch([name]))
+        prefixes.write(name, [memoryview(b"123456")], *prefixes.touch([name]), history_tag=0)
         prefixes.flush(60)
         with closing(TensorCache(self.paths.cache / "rpc-tensors", "model", max_bytes=1)) as tensors:
             tensors.store(digest_block(b"12"), b"12")

@@ -77,7 +77,13 @@ class Completion:
         self._penalties = [payload[name] for name in local_penalties if name in payload]
         self._drafts_may_lack_logprobs = "n_probs" in payload and backend.settings.speculates
         self._local_grammar = self._create_local_grammar(payload)
-        fields_handled_here = {*local_penalties, "penalized_prompt_tokens", "prompt_tokens", "cache_salt"}
+        fields_handled_here = {
+            *local_penalties,
+            "penalized_prompt_tokens",
+            "prompt_tokens",
+            "cache_salt",
+            "history_tag",
+        }
         if self._local_grammar is not None:
             fields_handled_here |= {"grammar", "grammar_prefix"}
         self._request_template = {name: value for name, value in payload.items() if name not in fields_handled_here}
@@ -85,7 +91,7 @@ class Completion:
         # `_tokens` starts as the salted prompt, and the output is appended to it. The lease sees the same list.
         prompt = payload.get("prompt_tokens") or backend.tokenize(payload)
         self._first_token = prompt[:1]  # The salt replaces it in `_tokens`.
-        self._tokens = salt_tokens(prompt, payload.get("cache_salt", ""))
+        self._tokens = salt_tokens(prompt, payload.get("cache_salt", ""), payload.get("history_tag", 0))
         self._prompt_length = len(self._tokens)
         self._free_context_tokens = backend.settings.context_tokens - self._prompt_length
         self._max_tokens = self._free_context_tokens

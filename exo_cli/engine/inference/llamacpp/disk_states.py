@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from exo_cli.engine.inference.cache_files import CacheFiles
+from exo_cli.engine.inference.cache_salt import get_history_tag
 from exo_cli.engine.inference.llamacpp.slot_table import SavedState, StateKind, find_best_entry, match_prompt
 from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS, RESTORE_SPEEDUP, PrefixEntry, common_prefix_length
 from exo_cli.engine.system.filesystem.file_identity import identify_file
@@ -64,6 +65,8 @@ class DiskStates:
         """
         if kind is StateKind.INTERVAL:  # The periodic copies within a system prompt are kept only in RAM.
             return False
+        if not self._files.may_save(get_history_tag(tokens)):
+            return False
         self._entries = {
             name: entry for name, entry in self._entries.items() if self._files.contains(_state_file_name(name))
         }
@@ -106,8 +109,9 @@ class DiskStates:
         # `touch` assigns ever older mtimes along this list, so that the new files are evicted before their anchors.
         files = [*anchor_files, token_file, state_file]
         mtimes_ns = dict(zip(files, self._files.touch(files), strict=True))
-        self._files.write(token_file, [memoryview(packed_tokens)], mtimes_ns[token_file])
-        self._files.write(state_file, [memoryview(state.data)], mtimes_ns[state_file])
+        history_tag = get_history_tag(tokens)
+        self._files.write(token_file, [memoryview(packed_tokens)], mtimes_ns[token_file], history_tag)
+        self._files.write(state_file, [memoryview(state.data)], mtimes_ns[state_file], history_tag)
         self._entries[token_file] = state.entry
 
     def discard(self, state: SavedState) -> None:

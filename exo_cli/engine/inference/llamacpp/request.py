@@ -303,7 +303,7 @@ class Request:
             # A raw prompt has no turns. Its end is the most likely part to change, so save the cache one batch earlier.
             save_positions.insert(0, last_batch_start)
         uses_cache = params.benchmark in {None, "cached"}
-        key = salt_tokens(tokens, self.cache_salt)
+        key = salt_tokens(tokens, self.cache_salt, params.history_tag)
         return SlotClaim(key, self.reserved_tokens, save_positions, ends_with_user_message, uses_cache)
 
     @convert_panics()
@@ -338,6 +338,7 @@ class Request:
             "return_progress": True,
             "timings_per_token": True,
             "cache_salt": self.cache_salt,
+            "history_tag": self._params.history_tag,
         }
         is_original_prompt = prompt == self._prompt  # No output has been appended.
         if is_original_prompt and self._prompt_token_ids:

@@ -33,9 +33,9 @@ def small_blocks(monkeypatch):
         monkeypatch.setattr(module, "BLOCK_TOKENS", 16)
 
 
-def save(files, *names, size=1000):
+def save(files, *names, size=1000, history_tag=0):
     for name, used_at_ns in zip(names, files.touch(names), strict=True):
-        files.write(name, [memoryview(bytes(size))], used_at_ns)
+        files.write(name, [memoryview(bytes(size))], used_at_ns, history_tag)
     files.flush(10)
 
 

@@ -429,6 +429,7 @@ class PresetParams(items.BaseModelName, total=False):
     """A preset of the model or preset `from`. `context` is another name for `context_tokens`.
 
     A null in `sampling` unsets an inherited value. An error that one parameter caused names it in `details.field`.
+    A Go `template` is not stored, and is refused if it adds words to the model's own chat template.
     """
 
     name: str
@@ -437,6 +438,7 @@ class PresetParams(items.BaseModelName, total=False):
     system: Any
     stop: Any
     messages: Any
+    template: str | None
     context: Any
     context_tokens: Any
     kv_bits: Any
@@ -539,6 +541,7 @@ class ChatRequest(RoutingParams, total=False):
     several_calls: bool | None
     stream_calls: bool | None
     only_offered_tools: bool | None
+    history_tag: int
 
 
 class ImageRequest(RoutingParams, total=False):

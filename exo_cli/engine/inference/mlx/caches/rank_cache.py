@@ -148,12 +148,12 @@ class RankCache:
 
     # Disk tier
 
-    def save(self, cache_id: int, keys: Sequence[str], n_saved: int) -> None:
+    def save(self, cache_id: int, keys: Sequence[str], n_saved: int, history_tag: int) -> None:
         """Start saving a detached cache; see `save_layers`."""
         assert self.files is not None, "the disk tier is enabled on all ranks or none"
         check_kv_range()
         with _report_errors("saving"):
-            save_layers(self.files, self._select_layers(self._store.get(cache_id)), keys, n_saved)
+            save_layers(self.files, self._select_layers(self._store.get(cache_id)), keys, n_saved, history_tag)
 
     def find(self, keys: Sequence[str] | None = None) -> list[str]:
         """Return those of `keys` (default: all) that this rank can load."""

@@ -1,5 +1,6 @@
 """Rank 0's side of the disk tier: when all ranks save, and which prefix all of them can restore."""
 
+from exo_cli.engine.inference.cache_salt import get_history_tag
 from exo_cli.engine.inference.mlx.disk_cache.keys import BLOCK_TOKENS, PrefixKeys, key_positions
 from exo_cli.engine.inference.mlx.model_runner import ModelRunner
 from exo_cli.engine.inference.prefixes import MIN_PREFIX_TOKENS
@@ -34,7 +35,7 @@ class DiskCoordinator:
             whole_blocks_end = end - end % BLOCK_TOKENS
             keys = self._keys(tokens[:end]).blocks(whole_blocks_end)
             n_saved_blocks = start // BLOCK_TOKENS
-            self._model_runner.broadcast("save", cache_id, keys, n_saved_blocks)
+            self._model_runner.broadcast("save", cache_id, keys, n_saved_blocks, get_history_tag(tokens))
 
     def save(self, cache_id: int, tokens: list[int], prompt_length: int = 0) -> None:
         """Make all ranks save the blocks and any state of a cache that holds `tokens`, unless the cache is too short.
@@ -49,7 +50,9 @@ class DiskCoordinator:
         n_keys_to_skip = 0  # Each rank checks every key, and writes the files that are missing.
         for length in lengths:
             if length >= MIN_PREFIX_TOKENS:
-                self._model_runner.broadcast("save", cache_id, keys.prefix(length), n_keys_to_skip)
+                self._model_runner.broadcast(
+                    "save", cache_id, keys.prefix(length), n_keys_to_skip, get_history_tag(tokens)
+                )
 
     def find_longest(self, tokens: list[int], min_length: int) -> int:
         """Return the length of the longest prefix of at least `min_length` tokens that all ranks have on disk, or 0."""

@@ -26,12 +26,14 @@ Layers = Mapping[int, Any]
 _MAX_WAIT_SECONDS = 2.0  # How long inference waits for a slow disk. What is skipped is saved with a later turn.
 
 
-def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved: int) -> None:
+def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved: int, history_tag: int) -> None:
     """Write the missing files of a prefix in the background. The first `n_saved` keys are known to be saved.
 
     A state file gets the layers as they are now, so the layers must be at the end of the prefix.
     The remaining files are skipped after writing `files.limit_bytes` bytes, or if the disk is slow or failing.
     """
+    if not files.may_save(history_tag):
+        return
     names = [f"{key}.{_layer_mask(layers):x}" for key in keys]
     deadline = time.monotonic() + _MAX_WAIT_SECONDS
     remaining_bytes = files.limit_bytes
@@ -46,7 +48,7 @@ def save_layers(files: CacheFiles, layers: Layers, keys: Sequence[str], n_saved:
         tree = _select_block(layers, key_positions(key)) if is_block(key) else _select_states(layers)
         byte_chunks = encode_tree(tree)
         remaining_bytes -= sum(chunk.nbytes for chunk in byte_chunks)
-        files.write(name, byte_chunks, used_at_ns)
+        files.write(name, byte_chunks, used_at_ns, history_tag)
 
 
 def find_files(files: CacheFiles, layers: Layers) -> dict[str, list[str]]:

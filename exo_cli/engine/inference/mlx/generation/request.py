@@ -61,6 +61,7 @@ class Request:
         self.task_id = task_id
         self.client_id = params.client_id
         self.cache_salt = params.cache_salt
+        self._history_tag = params.history_tag
         self.cancelled = cancelled
         self.images = images
         self._reports_prompt_usage = params.report_prompt
@@ -94,7 +95,7 @@ class Request:
         # The prefix cache must tell images apart. Besides recording where the images are, `locate` returns a copy of
         # the prompt in which each image token is replaced with the hash of its image.
         self._input_prompt = self.prompt if self.images is None else self.images.locate(self.prompt_text, self.prompt)
-        self._prefix_cache_key = salt_tokens(self._input_prompt, self.cache_salt)
+        self._prefix_cache_key = salt_tokens(self._input_prompt, self.cache_salt, self._history_tag)
         if tokenizer.vocab_size is not None:
             check_tokens("the prompt", self.prompt, tokenizer.vocab_size)
 
