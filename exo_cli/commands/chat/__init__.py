@@ -162,7 +162,8 @@ def chat(
     a typed message names is attached, if the model accepts images.
 
     --file also takes the existing files that follow it, as in --file *.md; put -- before a prompt that may be a file's
-    name. Of several files or a folder, it skips what is hidden, ignored by Git, possibly secret or not text.
+    name. In a folder, it skips what is hidden, ignored by Git, possibly secret or not text. A named file is never
+    skipped, but a possible secret among several names is an error.
 
     Conversations are saved, and exo history lists them. If neither stdin, stdout nor stderr is a terminal, that takes
     --history or --save-as. When a conversation outgrows the context, the model no longer sees its oldest turns.
@@ -307,6 +308,7 @@ def _read_files(host: Host, conversation: Conversation, values: Sequence[str], i
     if any(value != "-" and not os.path.isfile(value) for value in values):  # noqa: PTH113 - this never raises
         host.console.note(attachments.describe())
     conversation.pending_images += attachments.images
+    conversation.skipped_files += attachments.list_skipped()
     return attachments.texts
 
 

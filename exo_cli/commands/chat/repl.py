@@ -313,6 +313,7 @@ def _clear_history(repl: Repl, _argument: str) -> str:
     conversation.start_over(conversation.system_messages)
     conversation.pending_images = []
     conversation.pending_files = []
+    conversation.skipped_files = []
     repl.own_files.clear()
     return f"history cleared{kept}"
 
@@ -336,6 +337,7 @@ def _attach_file(repl: Repl, argument: str) -> None:
     attachments = Attachments(repl.host, "/file")
     attachments.read([["./-" if name == "-" else name for name in names]])  # A bare `-` would read stdin.
     repl.conversation.pending_images += attachments.images
+    repl.conversation.skipped_files += attachments.list_skipped()
     repl.conversation.pending_files += map(replace_invalid_utf8, attachments.texts)
     repl.host.console.note(f"{attachments.describe()} to the next prompt")
 
