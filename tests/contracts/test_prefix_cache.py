@@ -14,6 +14,7 @@ from exo_cli.engine.inference.llamacpp.settings import default_plan
 from exo_cli.engine.inference.prefixes import MIN_IDLE_PREFILL_TOKENS
 from exo_cli.engine.runner.protocol import Generate, LimitCache, Memory, PauseIdlePrefill, Step
 from exo_cli.engine.store.inventory import read_gguf
+from exo_cli.engine.system.home.saved_prefixes import UNSAVED_TAG, delete_saved_prefixes, ensure_history_tag
 from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp.random_gguf import CACHE_KINDS, write_cache_model, write_model
 from tests.engine.inference.llamacpp_env import BACKEND_ENVS
@@ -243,6 +244,35 @@ def test_saved_prefix_serves_only_its_account(start, tmp_path):
     with start(*options) as runner:
         assert [count_cached(runner, send_as(account, request)) for account in ("", "other guest")] == [[0], [0]]
         assert count_cached(runner, send_as("guest", request)) > [600]
+
+
+def test_chat_is_saved_only_while_its_history_exists(start, tmp_path):
+    prefixes = tmp_path / "prefixes"
+    tag = ensure_history_tag(prefixes)
+    saved, deleted, unsaved = (
+        [each.model_copy(update={"history_tag": history_tag}) for each in invent_conversation(name, name * 600, (1,))]
+        for name, history_tag in (("S", tag), ("D", tag), ("U", UNSAVED_TAG))
+    )
+    [agent] = invent_conversation("A", invent_text("agent", 100), (0,), step_characters=40)
+    options = "--prefixes", str(prefixes), str(1 << 30)
+
+    def wait_for_files(n_tokens):
+        """Files are written in order, so no earlier request's are still queued after this."""
+        wait_until(lambda: any(int(file.name.split("-")[1]) > n_tokens for file in prefixes.glob("*/[!.]*")), "a file")
+        wait_until(lambda: not list(prefixes.glob("*/.*")), "the last file")
+
+    with start(*options) as runner:
+        count_cached(runner, saved[0])
+        wait_for_files(600)
+    with start(*options) as runner:
+        assert count_cached(runner, saved[0]) > [600]
+        count_cached(runner, deleted[0])
+        delete_saved_prefixes(prefixes)
+        assert [count_cached(runner, request) > [600] for request in unsaved] == [False, True]
+        assert count_cached(runner, deleted[1]) > [600], "it is still in memory"
+        count_cached(runner, agent)
+        wait_for_files(100)
+    assert max(int(file.name.split("-")[1]) for file in prefixes.glob("*/[!.]*")) < 600
 
 
 def test_reused_state_is_the_conversations_own(runner):

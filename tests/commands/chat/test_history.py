@@ -21,8 +21,9 @@ from exo_cli.cmdutil import chat_store
 from exo_cli.commands.chat import session
 from exo_cli.completion.candidates import find_candidates
 from exo_cli.engine.system.home.paths import find_paths
+from exo_cli.engine.system.home.saved_prefixes import UNSAVED_TAG, read_history_tag
 from tests.commands.chat.test_continue import chat, get_contents  # noqa: F401 - a fixture
-from tests.commands.chat.test_habits import cluster  # noqa: F401 - a fixture
+from tests.commands.chat.test_habits import cluster, get_last_request  # noqa: F401 - a fixture
 from tests.commands.chat.test_session import start_session  # noqa: F401 - a fixture
 from tests.compat.fixtures import V0_7
 from tests.support.fake_rpc_server import CHAT_RESULT, STARTED, make_chunk_events, reply_with_events
@@ -38,6 +39,41 @@ def list_ids(exo, *args):
 
 def read_contents(exo, *chat_id):
     return get_contents(validate_output(exo("history", "show", *chat_id, "-o", "json").out)["item"])
+
+
+def test_only_a_saved_turn_may_save_its_prefix(chat, exo, cluster):
+    def run_job(*args):
+        assert exo("chat", *args).code == 0
+        return get_last_request(cluster)
+
+    saved = [chat("hi")[1], chat(lines=["hi"])[1], run_job("--history", "hi"), run_job("--save-as=job", "hi")]
+    saved += [run_job("--conversation=job", "hi"), chat("--no-history", lines=["/set history", "hi"])[1]]
+    unsaved = [chat("--no-history", "hi")[1], chat("--no-history", lines=["hi"])[1], run_job("hi")]
+    unsaved += [run_job("--conversation=1", "hi"), chat(lines=["hi", "/set nohistory", "more"])[1]]
+    assert {request["history_tag"] for request in saved} == {read_history_tag(find_paths().prefixes)}
+    assert {request["history_tag"] for request in unsaved} == {UNSAVED_TAG}
+
+
+@pytest.mark.parametrize("arguments", [["1"], ["--all", "--yes"]])
+def test_rm_deletes_saved_prefixes_and_revokes_their_tag(chat, exo, arguments):
+    old_tag = chat("hi")[1]["history_tag"]
+    folder = find_paths().prefixes / ("a" * 32)
+    folder.mkdir(parents=True)
+    for name in (f"block-256-{'b' * 32}.3", f"step-9-{'b' * 32}", ".123.tmp", "notes.txt"):
+        (folder / name).touch()
+    assert exo("history", "rm", "7").code == 3
+    assert len(list(folder.iterdir())) == 4
+    assert exo("history", "rm", *arguments).code == 0
+    assert [file.name for file in folder.iterdir()] == ["notes.txt"]
+    assert chat("hi")[1]["history_tag"] not in {old_tag, UNSAVED_TAG}
+
+
+def test_rm_keeps_a_conversation_whose_prefixes_it_cannot_delete(chat, exo):
+    find_paths().prefixes.with_suffix(".tag").mkdir(parents=True)
+    assert chat("hi")[1]["history_tag"] == UNSAVED_TAG
+    outcome = exo("history", "rm", "1")
+    assert (outcome.code, "cannot delete" in outcome.err) == (1, True)
+    assert list_ids(exo) == ["1"]
 
 
 def test_each_conversation_resumes_with_only_its_own_settings(chat, exo):

@@ -9,11 +9,13 @@ import pytest
 
 from exo_cli.engine.inference import prefixes
 from exo_cli.engine.inference.cache_files import CacheFiles
+from exo_cli.engine.inference.cache_salt import salt_tokens
 from exo_cli.engine.inference.llamacpp import slots
 from exo_cli.engine.inference.llamacpp.disk_states import DiskStates
 from exo_cli.engine.inference.llamacpp.slot_files import SlotFiles
 from exo_cli.engine.inference.llamacpp.slot_table import CacheShape, SlotClaim, SlotTable
 from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
+from exo_cli.engine.system.home.saved_prefixes import UNSAVED_TAG, delete_saved_prefixes, ensure_history_tag
 from tests.engine.inference.llamacpp.fake_server import FakeSlots
 from tests.support.tiers import sample
 
@@ -102,6 +104,25 @@ def test_no_request_continues_from_another_conversations_state(tmp_path, seed):
         request.close()
     harness.pool.close()
     assert not harness.table.running
+
+
+@pytest.mark.parametrize("case", ["saved", "unsaved", "deleted"])
+def test_chat_reaches_the_disk_only_beside_its_history(tmp_path, case):
+    """Its slot is copied when it is exported, and another machine's replica receives the copy."""
+    (tmp_path / "other").mkdir()
+    local, remote = (Harness(folder, is_trimmable=True, has_disk=True) for folder in (tmp_path, tmp_path / "other"))
+    tag = ensure_history_tag(tmp_path / "disk")
+    ensure_history_tag(tmp_path / "other/disk")
+    list(local.serve(salt_tokens([1] * 100, "", UNSAVED_TAG if case == "unsaved" else tag), [99], [2] * 50))
+    if case == "deleted":
+        delete_saved_prefixes(tmp_path / "disk")
+    offer, parts = next(local.pool.export_prefixes(None))
+    remote.pool.end_import(offer, [memoryview(part) for part in parts])
+    assert remote.pool.holds_prefix(offer)
+    for harness in (local, remote):
+        harness.pool.close()
+    assert any(tmp_path.glob("disk/m/*")) == (case == "saved")
+    assert not any(tmp_path.glob("other/disk/m/*"))
 
 
 def test_evicted_state_counts_until_it_is_sent(tmp_path):

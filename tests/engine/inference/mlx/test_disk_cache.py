@@ -18,6 +18,7 @@ from exo_cli.engine.inference.mlx.loading.shard_loader import ShardLoader
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.runner.protocol import LimitCache, Memory, Step
 from exo_cli.engine.store.inventory import card_from_folder
+from exo_cli.engine.system.home.saved_prefixes import delete_saved_prefixes, ensure_history_tag
 from tests.engine.inference import prefix_worker
 from tests.engine.inference.mlx.test_checkpoints import FIRST, SECOND_TURN, Server, chat, write_model
 from tests.engine.inference.rank_groups import ENCRYPTED, RunnerGroup, compute_sharded_logits
@@ -50,6 +51,26 @@ def test_arrays_keep_their_bits_shapes_and_types():
 def test_files_are_private(tmp_path):
     save(CacheFiles(tmp_path / "p" / "model", 1 << 20), "a")
     assert [path.stat().st_mode & 0o777 for path in sorted(tmp_path.rglob("*"))] == [0o700, 0o700, 0o600]
+
+
+@pytest.mark.parametrize("step", ["_write_file", "_make_room"])
+def test_write_that_the_deletion_of_the_history_overtakes_leaves_nothing(tmp_path, monkeypatch, step):
+    files = CacheFiles(tmp_path / "p" / "model", 1 << 20)
+    original = getattr(files, step)
+
+    def delete_first(*args):
+        delete_saved_prefixes(tmp_path / "p")
+        ensure_history_tag(tmp_path / "p")  # Another chat begins.
+        return original(*args)
+
+    tag = ensure_history_tag(tmp_path / "p")
+    save(files, "a" * 32, history_tag=tag)
+    assert files.list_names() == ["a" * 32]
+    files._write_budget_bytes = 0
+    monkeypatch.setattr(files, step, delete_first)
+    save(files, "b" * 32, "c" * 32, history_tag=tag)
+    assert list(tmp_path.glob("p/*/*")) == []
+    assert files.wait_for_room(0), "it is no disk error"
 
 
 def test_limit_covers_all_models_and_keeps_the_start_of_a_prefix(tmp_path):
@@ -183,6 +204,13 @@ class Cluster:
 
 
 LONG, LONG_NEXT = chat("a cat " * 50), chat("a cat " * 50, "A pet.", "Why?")
+
+
+@pytest.mark.long
+def test_rank_on_another_machine_saves_no_chat(tmp_path):
+    params = LONG.model_copy(update={"history_tag": ensure_history_tag(tmp_path / "a")})
+    Cluster(tmp_path, "llama").run_once("ab", params, borders=(0, 1, 6))
+    assert [any(tmp_path.glob(f"{disk}/*/*")) for disk in "ab"] == [True, False]
 
 
 def check_split_restore(tmp_path, name, kv_bits=None, **instance):
