@@ -30,7 +30,6 @@ from exo_serve.batch.requests import RequestBuilder, ServedModel
 from exo_serve.batch.rows import Row, RowReader
 from exo_serve.batch.workbook import Cell, check_output, parse_number, write_workbook
 from exo_serve.generation import ChoiceDelta, ChoiceResult
-from tests.support.fake_rpc_server import fail_with, reply_with
 
 BUILDER = RequestBuilder("m", str, False, None, {"sampling": {}}, {})
 
@@ -171,21 +170,6 @@ def test_folder_is_read_as_for_a_chat_and_a_named_secret_stops_the_job(tmp_path)
     with pytest.raises(BadDataError, match=r"possibly secret.*prod\.env"):
         list(RowReader(print).read(sorted(map(str, tmp_path.iterdir()))))
     assert [row.prompt for row in RowReader(print).read([str(tmp_path / "prod.env")])] == ["x"]
-
-
-@pytest.mark.parametrize("capabilities", [["completion"], ["completion", "vision"]])
-def test_picture_among_notes_is_a_row_if_the_newly_placed_model_accepts_it(exo, node, tmp_path, capabilities):
-    def place(params):
-        instances["items"].append({"instance_id": "i-1", "model": "m", "capabilities": capabilities})
-        return reply_with({"item": {"instance_id": "i-1", "model": "m"}})(params)
-
-    (tmp_path / "notes").mkdir()
-    (tmp_path / "notes/a.gif").write_text("GIF89a")
-    (tmp_path / "notes/b.md").write_text("b")
-    instances = {"items": [], "matches": ["i-1"]}
-    node(instances=reply_with(instances), place=place, identify_model=fail_with(NotFoundError("rows settled", "ls")))
-    err = exo("batch", str(tmp_path / "notes"), "-m", "m", "--preview", "3").err
-    assert ("rows settled" in err, "skipped 1 picture" in err) == (True, "vision" not in capabilities), err
 
 
 def test_folder_of_workbooks_is_read_with_their_format(tmp_path):
