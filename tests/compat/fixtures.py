@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import zstandard
 
 from tests.support import fork_server
 
@@ -15,13 +16,15 @@ RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7 = [
     Path(__file__).parents[1] / "data" / "compat" / commit
     for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d", "b0655c3a")
 ]
+V0_8 = V0_1.with_name("590ee9dd")
 RELEASE = V0_1
 PLUGIN_ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).with_name("plugin"))}
 EXO = Path(sys.executable).with_name("exo")
 
 
 def read_fixture(name, release=V0_1):
-    return json.loads((release / name).read_text("utf-8"))
+    data = (release / name).read_bytes()
+    return json.loads(zstandard.decompress(data) if name.endswith(".zst") else data)
 
 
 def assert_superset(name, entries, releases=RELEASES):

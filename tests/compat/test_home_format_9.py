@@ -1,0 +1,138 @@
+"""Two nodes start from the homes of a 0.8.0 cluster that has every form of placement, and each placement returns.
+
+The master's newest segment has them in its snapshot. Its peer's log was never rotated, so it has them as records.
+"""
+
+import json
+import os
+import shutil
+import tomllib
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+from operator import itemgetter
+
+import pytest
+
+from tests.compat.fixtures import V0_3, V0_8, assert_same_logprobs, read_fixture, top_logprobs
+from tests.e2e.cluster import Home, wait_until
+from tests.support.fake_chat_server import serve_chat
+
+pytestmark = pytest.mark.long
+RELEASED = read_fixture("moments.json.zst", V0_8)["home"]["final"]
+ENTER_SCRIPTS_FOLDER = "import os\nos.chdir(os.path.dirname(__file__))\n"
+"""The log names the engine's scripts by relative paths, so each runner must start in their folder."""
+
+
+def update_json(file, **values):
+    file.write_text(json.dumps(json.loads(file.read_text()) | values))
+
+
+def restore_home(name, root):
+    path = shutil.copytree(V0_8 / name, root / name)
+    home = Home(path, root / f"{name}-scratch", forks=True)
+    home.environment |= {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
+    update_json(path / "data" / "options.json", listen=home.address)
+    return home
+
+
+def describe_placements(items):
+    """Leave out the instance IDs and nodes, because a replica may move while the nodes are starting."""
+    describe = itemgetter("model", "placement_id", "engine", "context_tokens", "reschedule")
+    return {(*describe(item), item.get("pin", False), item["status"] == "pending") for item in items}
+
+
+def read_tables(text):
+    """Return a placement file's tables, without the adopted server's URL, which `cluster` changes."""
+    document = tomllib.loads(text)
+    document["models"]["failed"].pop("unloaded", None)  # A node that starts tries to load it again.
+    return document["models"], [table | {"url": None} for table in document["adopted"]]
+
+
+@pytest.fixture(scope="module")
+def adopted_server():
+    with serve_chat() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory, adopted_server):
+    root, ids = tmp_path_factory.mktemp("compat"), read_fixture("home.json", V0_8)
+    with ExitStack() as stack:
+        alpha, beta = (stack.enter_context(closing(restore_home(name, root))) for name in ("home", "peer-home"))
+        for name in ("org--wide", "preset-base"):
+            shutil.copytree(V0_3 / "home" / "models" / "org--wide", alpha.path / "models" / name)
+        (alpha.path / "models" / "preset-base" / ".exo-files.json").unlink()
+        key_file = shutil.copyfile(V0_8 / "keys", root / "keys")
+        for file in (key_file, alpha.path / "data" / "server" / "salt"):
+            file.chmod(0o600)  # Git does not store this mode.
+        update_json(alpha.path / "data" / "options.json", api_key_file=str(key_file))
+        [server_file] = (alpha.path / "data" / "servers").iterdir()
+        update_json(server_file, url=adopted_server.url)
+        update_json(alpha.path / "data" / "peers", addresses={ids["peer_id"]: beta.address})
+        update_json(beta.path / "data" / "peers", addresses={ids["node_id"]: alpha.address})
+        scripts = shutil.copytree(V0_8 / "scripts", root / "scripts")
+        (scripts / "sitecustomize.py").write_text(ENTER_SCRIPTS_FOLDER)
+        for home in (alpha, beta):
+            python_path = os.pathsep.join(filter(None, (str(scripts), home.environment.get("PYTHONPATH"))))
+            home.node = home.spawn("node", "start", PYTHONPATH=python_path)
+        wait_until(lambda: all((home.show() or {}).get("master_address") for home in (alpha, beta)), "a master")
+        for item in RELEASED["ps"]["items"]:
+            if item["status"] == "ready":
+                alpha.wait_for(item["placement_id"], "ready")
+        yield alpha, beta
+
+
+@pytest.fixture
+def alpha(cluster):
+    return cluster[0]
+
+
+def test_every_placement_returns(cluster):
+    expected = describe_placements(RELEASED["ps"]["items"])
+    for home in cluster:
+        assert describe_placements(home.exo("ps", "-o", "json").ok().items) == expected
+
+
+def test_export_keeps_its_tables(cluster):
+    for home in cluster:
+        assert read_tables(home.exo("apply", "--export").ok().out) == read_tables(RELEASED["export"])
+
+
+def test_rollouts_stay_stopped_or_in_progress(alpha):
+    faults = alpha.exo("status", "-o", "json").ok().item["faults"]
+    rollouts = {fault["id"]: fault["fatal"] for fault in faults if fault.get("kind") == "rollout"}
+    assert rollouts == {"stopped": True, "rolling": False}
+
+
+@pytest.mark.parametrize(
+    ("model", "context_tokens", "keep_alive_seconds"),
+    [("saved", 384, 2), ("unloaded", 640, None), ("http-unloaded", 768, None), ("one-second", 8192, 3600)],
+)
+def test_unloaded_model_keeps_its_options(alpha, model, context_tokens, keep_alive_seconds):
+    plan = alpha.call("place", model=model, again=True, dry_run=True)["item"]
+    assert (plan["context_tokens"], plan["keep_alive_seconds"]) == (context_tokens, keep_alive_seconds)
+
+
+@pytest.mark.parametrize("model", ["pair", "fixed", "stopped", "rolling", "resized", "brief"])
+def test_model_answers(alpha, model):
+    assert alpha.exo("chat", "-m", model, "--no-place", "Hi").ok().out == "released\n"
+
+
+@pytest.mark.cpu_path
+def test_real_model_keeps_its_answer(alpha):
+    [(model, logprobs)] = read_fixture("logprobs.json", V0_8).items()
+    assert_same_logprobs(top_logprobs(alpha, model, "hello")[0], logprobs)
+
+
+def test_adopted_server_gets_its_stored_key(alpha, adopted_server):
+    assert alpha.exo("chat", "-m", "pc/adopted", "Hi").ok().out == "from afar\n"
+    assert adopted_server.keys["/v1/chat/completions"] == "Bearer not-a-secret-server"
+
+
+def test_owner_and_guest_keep_their_rights(alpha):
+    url = wait_until(lambda: alpha.show()["server"].get("url"), "the HTTP server")
+    for key, statuses in read_fixture("key-statuses.json", V0_8).items():
+        for path, status in statuses.items():
+            with closing(HTTPConnection(url.removeprefix("http://"), timeout=60)) as connection:
+                connection.request("GET", path, headers={"x-api-key": key})
+                assert connection.getresponse().status == status, (key, path)

@@ -1,0 +1,57 @@
+"""The logs of every release give the records, incidents, findings and instances that 0.8.0 read from them.
+
+Nothing here depends on a state hash or on the wording of a message.
+"""
+
+import pytest
+
+from tests.compat.fixtures import V0_8, read_fixture, run_exo_json
+
+REPLAYS = read_fixture("replays.json.zst", V0_8)
+MOMENTS = [
+    pytest.param(log, moment, id=f"{log}-{name}")
+    for log, moments in read_fixture("moments.json.zst", V0_8).items()
+    for name, moment in moments.items()
+]
+PROSE_KEYS = {"cause", "consequences", "effect", "pattern", "why", "next", "look", "remedy", "advice"}
+
+
+def assert_same_entries(actual, released):
+    """Compare two lists of incidents, findings or downtimes, allowing new keys and other wording."""
+    expected = [{key: value for key, value in entry.items() if key not in PROSE_KEYS} for entry in released]
+    assert len(actual) == len(expected), actual
+    assert [{key: entry.get(key) for key in keys} for entry, keys in zip(actual, expected, strict=True)] == expected
+
+
+def describe_instances(state):
+    return {
+        instance_id: (
+            instance["model_card"]["model_id"],
+            instance["engine"],
+            instance["context_tokens"],
+            [(shard["node_id"], shard["start_layer"], shard["end_layer"]) for shard in instance["shards"]],
+        )
+        for instance_id, instance in state["instances"].items()
+    }
+
+
+@pytest.mark.parametrize("log", REPLAYS)
+def test_log_keeps_its_records_incidents_and_findings(log):
+    released, check = REPLAYS[log]["replay"], REPLAYS[log]["check"]
+    item = run_exo_json("replay", V0_8.parent / log, "--check", "--strict", exit_code=check["exit_code"])["item"]
+    for key in ("events", "first_index", "last_index", "hosts"):
+        assert item[key] == released[key]
+    assert_same_entries(item["incidents"], released["incidents"])
+    assert_same_entries(item["downtime"], released["downtime"])
+    assert_same_entries(item["findings"], check["findings"])
+    assert describe_instances(item["state"]) == describe_instances(released["state"])
+
+
+@pytest.mark.parametrize(("log", "moment"), MOMENTS)
+def test_records_and_snapshot_give_the_released_instances(log, moment):
+    """Each moment is the end of one segment, and the snapshot in the header of the next."""
+    index = moment["index"]
+    [segment] = (V0_8 / log).rglob(f"{index + 1:020}.log*")
+    for source in (V0_8 / log, segment):
+        state = run_exo_json("replay", source, "--at", str(index))["item"]["state"]
+        assert describe_instances(state) == describe_instances(moment["state"]), source
