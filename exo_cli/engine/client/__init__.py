@@ -24,7 +24,6 @@ from exo_cli.engine.client.endpoint import (
     default_deadline,
     encode_frame,
     find_node_pid,
-    is_suspended,
     parse_hello,
     unavailable_error,
 )
@@ -35,6 +34,7 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.keywords import build_request
 from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT
+from exo_cli.engine.system.process_status import is_suspended
 from exo_cli.engine.system.waits import waiting_for
 
 

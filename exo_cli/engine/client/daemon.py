@@ -17,10 +17,8 @@ from exo_cli.engine.client.endpoint import (
     CONNECT_TIMEOUT_SECONDS,
     RESPONSE_TIMEOUT_SECONDS,
     Endpoint,
-    is_suspended,
     kill_hint,
     local_endpoint,
-    process_state,
 )
 from exo_cli.engine.client.solo import NO_FINGERPRINT, claim_node
 from exo_cli.engine.core.errors import ConflictError, ExitCode, FailedError, UnavailableError, WaitTimeoutError
@@ -28,6 +26,7 @@ from exo_cli.engine.core.hints import Hint, format_hint, quote
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.home.paths import Paths, ensure_dir, path_error
 from exo_cli.engine.system.node_environment import FINGERPRINT_ENV, STARTER_ENV
+from exo_cli.engine.system.process_status import is_alive, is_suspended
 from exo_cli.engine.system.waits import waiting_for
 
 # -P stops an exo_cli directory in the working directory from shadowing the package.
@@ -64,6 +63,7 @@ class NodeProcess:
                 env=environment,
             )
         self.pid = self._process.pid
+        threading.Thread(target=self._process.wait, daemon=True).start()  # This command may outlive the node.
 
     @waiting_for("the node to start")
     def wait_until_ready(self, endpoint: Endpoint, timeout_seconds: float, *, match_pid: bool) -> Client:
@@ -172,7 +172,7 @@ def stop_solo_node() -> None:
 def wait_for_solo_exit(client: Client) -> None:
     """Wait for the process of a stopping solo node, whose socket another may take. Raises WaitTimeoutError."""
     pid = client.hello["pid"]
-    _wait_for_stop(client, pid, SOLO_EXIT_SECONDS, has_stopped=lambda: not _is_process_alive(pid))
+    _wait_for_stop(client, pid, SOLO_EXIT_SECONDS, has_stopped=lambda: not is_alive(pid))
 
 
 def check_no_node_running() -> None:
@@ -374,7 +374,7 @@ def wait_for_restart(
             if kind and kind not in reported_kinds and elapsed_seconds >= RESTART_NOTICE_SECONDS:
                 reported_kinds.add(kind)
                 warn(f"waiting: {fault['what']}")
-        if is_local and not _is_process_alive(old["pid"]):
+        if is_local and not is_alive(old["pid"]):
             raise FailedError("the node exited instead of restarting", "exo node logs", "exo node start --detach")
         time.sleep(0.2)
     if mismatch:
@@ -410,21 +410,5 @@ def _has_node_stopped(client: Client, pid: object) -> bool:
         is_closed = False
     is_local = client.endpoint.socket_path is not None
     if is_closed and is_local and isinstance(pid, int):
-        return not _is_process_alive(pid)
+        return not is_alive(pid)
     return is_closed
-
-
-def _is_process_alive(pid: int) -> bool:
-    """Whether a local process is running, according to /proc, or to signal 0 on systems without it."""
-    if state := process_state(pid):
-        # A zombie counts as exited.
-        return state not in {"Z", "X"}
-    if sys.platform == "linux":
-        return False  # It has no entry in /proc.
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        return True
-    return True

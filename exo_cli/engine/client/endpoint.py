@@ -4,7 +4,6 @@ import json
 from collections.abc import Generator
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import cast
 
 from exo_cli.engine.core.errors import (
@@ -17,6 +16,7 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.system.process_status import is_suspended
 from exo_cli.engine.system.software.installation import resolve_install_hint
 
 CONNECT_TIMEOUT_SECONDS = 2.0
@@ -164,26 +164,6 @@ def parse_hello(endpoint: Endpoint, frame: JsonObject) -> rpc.Hello:
 def kill_hint(pid: int) -> str:
     """Return the command that resumes or kills an unresponsive local process, which would not handle SIGTERM."""
     return f"kill -CONT {pid}" if is_suspended(pid) else f"kill -9 {pid}"
-
-
-def is_suspended(pid: int) -> bool:
-    """Return whether a process is stopped (Ctrl-Z, SIGSTOP)."""
-    import psutil
-
-    try:
-        return psutil.Process(pid).status() in {psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP}
-    except (psutil.Error, OverflowError):
-        return False
-
-
-def process_state(pid: int) -> str | None:
-    """Return a process's state letter from /proc, or None if the process or /proc does not exist."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-        fields_after_name = stat.rpartition(")")[2].split()  # The name may contain spaces and parentheses.
-        return fields_after_name[0]
-    except (OSError, IndexError):
-        return None
 
 
 def find_node_pid(endpoint: Endpoint) -> int | None:

@@ -216,7 +216,7 @@ def port_holder(port: int) -> str | None:
     """Return the process listening on a local TCP port as `pid 123 (name)`, or None if unknown."""
     import psutil  # 20 ms, only needed when startup fails
 
-    with contextlib.suppress(psutil.Error, OSError):
+    with contextlib.suppress(psutil.Error, OSError, RuntimeError):  # macOS may fail to list a process's sockets.
         for connection in psutil.net_connections(kind="tcp"):
             address = connection.laddr
             if connection.status == psutil.CONN_LISTEN and address and address.port == port and connection.pid:

@@ -222,13 +222,9 @@ def print_redacted_traceback(error: BaseException) -> None:
 
 def resident_bytes(pid: int | None = None) -> int:
     """Return the resident set size of a process, by default this one, or 0 if it has exited."""
-    try:
-        resident_pages = Path(f"/proc/{pid or 'self'}/statm").read_text().split()[1]
-        return int(resident_pages) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        import psutil  # Imported lazily to save 15 ms of startup where /proc exists.
+    import psutil  # Imported lazily to save 15 ms of startup.
 
-        try:
-            return int(psutil.Process(pid).memory_info().rss)
-        except psutil.NoSuchProcess:
-            return 0
+    try:
+        return int(psutil.Process(pid).memory_info().rss)
+    except psutil.NoSuchProcess:
+        return 0

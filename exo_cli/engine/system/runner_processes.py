@@ -14,6 +14,7 @@ import psutil
 
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.system.home.paths import Paths
+from exo_cli.engine.system.process_status import is_alive
 
 HOME_ID_ENV, RUNNER_ID_ENV = "EXO_RUNNER_HOME_ID", "EXO_RUNNER_ID"
 
@@ -87,11 +88,5 @@ def kill_processes(marked: Iterable[MarkedProcess], wait_seconds: float = 0.0) -
         with suppress(psutil.Error):
             process.kill()
     deadline = time.monotonic() + wait_seconds
-    while time.monotonic() < deadline and any(map(_is_running, processes)):
+    while time.monotonic() < deadline and any(is_alive(process.pid) for process in processes):
         time.sleep(0.02)
-
-
-def _is_running(process: psutil.Process) -> bool:
-    with suppress(psutil.Error):
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    return False

@@ -12,6 +12,7 @@ import pytest
 from exo_cli.engine.client import daemon
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.home.paths import find_paths
+from tests.e2e.cluster import wait_until
 
 
 @pytest.fixture
@@ -58,9 +59,7 @@ def list_live_children():
     return children
 
 
-# Killed children are not reaped, because the command exits too.
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_interrupt_at_any_line_leaves_no_orphan(program, tmp_path):
     old_handler = signal.getsignal(signal.SIGINT)
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -76,8 +75,7 @@ def test_interrupt_at_any_line_leaves_no_orphan(program, tmp_path):
         assert interrupt_at > 20, "too few lines were interrupted"
         [process] = list_live_children()
         process.kill()
-        for child in psutil.Process().children():
-            child.wait(60)
+        wait_until(lambda: not psutil.Process().children(), "every child to be reaped")
     finally:
         signal.signal(signal.SIGINT, old_handler)
 

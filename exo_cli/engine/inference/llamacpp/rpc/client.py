@@ -201,7 +201,7 @@ def _is_own_connection(connection: socket.socket) -> bool:
     runner = psutil.Process()
     own_ends = set[tuple[object, object]]()
     for process in (runner, *runner.children(recursive=True)):
-        with suppress(psutil.Error):  # It has exited.
+        with suppress(psutil.Error, OSError, RuntimeError):  # It has exited. On macOS, psutil may not wrap that error.
             established = (end for end in process.net_connections("tcp4") if end.status == psutil.CONN_ESTABLISHED)
             own_ends.update((end.laddr, end.raddr) for end in established)
     # Ask for the peer last. That fails after a reset, which would have freed a stranger's address for llama-server.
