@@ -159,6 +159,7 @@ def no_earlier_fallbacks():
 def isolated_home(homes_root, monkeypatch):
     """Point HOME and EXO_HOME at a per-test directory, without creating it."""
     home = homes_root / str(next(_HOME_IDS))
+    monkeypatch.chdir(".")  # Afterwards, return to this directory, which `exo node start` leaves.
     for name in [name for name in os.environ if name.startswith(("EXO_", "XDG_"))]:
         if not name.startswith("EXO_TEST_") and name not in {
             EMULATE_GPU_ENV,

@@ -1,6 +1,8 @@
 """Remembered node options, and how the commands that start or restart a node use them."""
 
 import inspect
+import os
+from pathlib import Path
 
 import pytest
 
@@ -64,6 +66,18 @@ def test_solo_node_takes_memory_options_but_neither_a_server_nor_trust(exo, path
     write_options(paths, {"max_memory": "3GiB", "serve": "8000", "trust_remote_code": True, "client": True})
     assert exo("node", "start", "--solo").code == 0
     assert started == [NodeOptions(solo=True, max_memory_bytes=3 << 30, prefix_cache_bytes=1 << 30)]
+
+
+def test_relative_paths_keep_their_meaning_when_the_node_leaves_the_directory(exo, tmp_path, monkeypatch):
+    started = []
+    monkeypatch.setattr("exo_cli.engine.node.node.run_node", lambda options, *_: started.append(options))
+    (tmp_path / "here").mkdir()
+    monkeypatch.chdir(tmp_path / "here")
+    monkeypatch.setenv("EXO_NODE_START_RECORD", "../recording")
+    assert exo("node", "start", "--api-key-file", "keys").code == 0
+    assert (started[0].record, started[0].api_key_file) == (tmp_path / "recording", str(tmp_path / "here/keys"))
+    assert Path.cwd() == Path("/")
+    assert os.environ["EXO_NODE_START_RECORD"] == str(tmp_path / "recording"), "a restart reads it again"
 
 
 def test_new_cluster_keeps_all_but_the_loopback_address(spawn_arguments):

@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_by_argument, find_home_processes, wait_until
+from tests.e2e.http_server import start_server
 from tests.models.embedding_reference import DATA
 from tests.support.ports import free_port
 from tests.support.terminal import Terminal
@@ -75,6 +76,38 @@ def test_later_commands_share_the_loaded_model_until_node_stop(warm_home):
     home.exo("place", "org/other").failed(5, "only a temporary node", "hint: exo node start --detach")
     home.exo("node", "stop").ok()
     wait_for_cleanup(home)
+
+
+def test_node_stop_ends_a_node_whose_starter_still_runs(home):
+    chat = home.spawn("chat", "hello", *UNLIMITED_TOKENS)
+    chat.wait_for_output("w1 ")
+    [node] = filter_by_argument(find_home_processes(home), "--solo")
+    chat.process.send_signal(signal.SIGSTOP)  # It cannot reap the node, which stays a zombie.
+    home.exo("node", "stop").ok()
+    assert node.status() == psutil.STATUS_ZOMBIE
+
+
+def test_server_answers_its_owner_and_reaps_its_node(home):
+    url = start_server(home)
+    [node] = filter_by_argument(find_home_processes(home), "--solo")
+    with closing(http.client.HTTPConnection(url.removeprefix("http://"), timeout=60)) as api:
+        api.request("GET", "/state")
+        assert api.getresponse().status == 200
+    home.exo("node", "stop").ok()
+    wait_until(lambda: not node.is_running(), "the server to reap its node")
+
+
+def test_node_leaves_the_first_directory_but_keeps_its_relative_paths(warm_home, tmp_path, monkeypatch):
+    (worktree := tmp_path / "worktree").mkdir()
+    monkeypatch.chdir(worktree)
+    _, first_pid = chat_briefly(warm_home, "-m", "org/mine", HF_HOME="../hub")
+    [runner] = filter_by_argument(find_home_processes(warm_home), "exo_cli.engine.runner.child")
+    assert psutil.Process(first_pid).cwd() == runner.cwd() == "/"
+    assert runner.environ()["HF_HOME"] == str(tmp_path / "hub")
+    monkeypatch.chdir(tmp_path)
+    worktree.rmdir()
+    assert chat_briefly(warm_home, "-m", "org/other", HF_HOME="hub")[1] == first_pid
+    assert chat_briefly(warm_home, "-m", "org/other", HF_HOME="../hub")[1] != first_pid
 
 
 def test_leftover_model_is_no_default(warm_home, tmp_path):

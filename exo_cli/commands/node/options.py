@@ -37,6 +37,7 @@ from exo_cli.engine.system.node_options import (
     parse_device_option,
 )
 from exo_cli.engine.system.serve_address import migrate_serve_address, parse_serve_address
+from exo_cli.engine.system.working_directory import make_absolute
 from exo_cli.ui.console import sanitize
 
 MAX_NAME_LENGTH = 128
@@ -196,7 +197,7 @@ def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
         engine=params["engine"],
         keep_alive_seconds=parse_keep_alive(params["keep_alive"]),
         fsync=params["fsync"],
-        record=params["record"],
+        record=params["record"] and Path(make_absolute(params["record"])),
         share=params["share"],
         trust_remote_code=params["trust_remote_code"],
         trust_local_users=params.get("trust_local_users", False),
@@ -235,7 +236,7 @@ def collect_typed_options(ctx: Any) -> JsonObject:
         if name in ctx.params and ctx.get_parameter_source(name).name == "COMMANDLINE":
             typed[name] = ctx.params[name]
     if "record" in typed:
-        typed["record"] = str(Path(ctx.params["record"]).absolute())
+        typed["record"] = make_absolute(ctx.params["record"])
     if "api_key_file" in typed:
         typed["api_key_file"] = _resolve_key_file(ctx.params["api_key_file"])
     if "llama_server" in typed:
@@ -298,14 +299,14 @@ def _resolve_llama_server(setting: str | None) -> str | None:
         return None
     if setting in (AUTO, WHEEL):
         return setting
-    return str(locate_program(setting))
+    return make_absolute(str(locate_program(setting)))
 
 
 def _resolve_key_file(file: str | None) -> str | None:
     """Return --api-key-file as an absolute path. Reject "": an unset variable must not turn authentication off."""
     if file == "":
         raise UsageError("--api-key-file is empty", "exo node start --api-key-file FILE")
-    return file and str(Path(file).absolute())
+    return file and make_absolute(file)
 
 
 def parse_prefix_cache_size(text: str | None) -> int:

@@ -65,8 +65,6 @@ def _install_service(ctx: typer.Context, show: PrintOption = False, system: Syst
     cli_options = collect_typed_options(ctx)  # the options that the user gave on the command line
     reset = ctx.params["reset"]  # `ctx.params` also holds the options of `exo node start`, such as --reset.
     options = parse_node_options(ctx.params | recall_options(host, cli_options, reset=reset))
-    if options.record is not None:  # the service has another working directory
-        options = replace(options, record=options.record.absolute())
     check_devices(options)
 
     # The service has exactly these options, whatever a manual start makes the node remember later.

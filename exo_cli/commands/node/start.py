@@ -72,6 +72,7 @@ from exo_cli.engine.system.home.remembered_options import (
 )
 from exo_cli.engine.system.imports import pause_gc_for_imports
 from exo_cli.engine.system.node_options import IDLE_TIMEOUT_SECONDS, NodeOptions
+from exo_cli.engine.system.working_directory import leave_working_directory
 from exo_cli.ui import views
 
 _STARTUP_FIELDS = ("node_id", "name", "pid", "listen", "output")
@@ -154,6 +155,7 @@ def start(
             return
         if not solo and not check:
             stop_solo_node()
+        leave_working_directory()
         with pause_gc_for_imports():
             from exo_cli.engine.runner.launch import start_standby_runner
 

@@ -23,6 +23,7 @@ from exo_cli.engine.core.errors import ExitCode, FailedError, UsageError, WaitTi
 from exo_cli.engine.system.home.paths import Paths, ensure_dir, path_error
 from exo_cli.engine.system.node_environment import select_service_variables
 from exo_cli.engine.system.waits import waiting_for
+from exo_cli.engine.system.working_directory import make_paths_absolute
 
 COMMAND_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 20
@@ -50,7 +51,8 @@ def build_service_spec(paths: Paths, options: Sequence[str], environment: Mappin
     from exo_cli.engine.core.ids import derive_id
 
     name = "exo" if paths.home is None else derive_id("exo", str(paths.home))
-    return ServiceSpec(name, (*NODE_ARGV, *options), select_service_variables(environment), paths.output())
+    variables = make_paths_absolute(select_service_variables(environment))
+    return ServiceSpec(name, (*NODE_ARGV, *options), variables, paths.output())
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.home.paths import Paths
 from exo_cli.engine.system.home.remembered_options import read_options
 from exo_cli.engine.system.node_environment import select_solo_variables
+from exo_cli.engine.system.working_directory import make_paths_absolute
 
 SOLO_OPTIONS = (
     *("name", "engine", "llama_server", "device", "threads", "cpu_dtype", "max_memory"),
@@ -34,7 +35,7 @@ def compute_fingerprint(paths: Paths, find_setting: Callable[[str], object]) -> 
     package = Path(exo_cli.__file__)
     installation = (exo_cli.__version__, sys.prefix, package, package.stat().st_mtime_ns)
     settings = [find_setting(f"node.start.{name.replace('_', '-')}") for name in SOLO_OPTIONS]
-    variables = sorted(select_solo_variables(os.environ).items())
+    variables = sorted(make_paths_absolute(select_solo_variables(os.environ)).items())
     return hashlib.sha256(ascii((installation, read_solo_options(paths), settings, variables)).encode()).hexdigest()
 
 
