@@ -79,14 +79,13 @@ def check_peer_gpus(state: State, local_ids: Collection[str]) -> Iterator[CheckR
 
 def check_engines(facts: NodeFacts, fault: str | None, build: LlamaBuild | None) -> Iterator[CheckResult]:
     """Report the available engines and backends. `fault` is the backend probe's error; `build` is llama.cpp's."""
-    if fault:
+    if fault and not facts.engines:
         yield CheckResult("engine", FAILED, fault, backend_install_command())
     else:
         names = _list_working_engines(facts, build)
         yield CheckResult("engine", OK, f"{', '.join(names)} on {', '.join(facts.backends)}")
-        if "mlx" not in facts.engines:
-            detail = "mlx is unavailable, so only GGUF models run"
-            yield CheckResult("engine", WARNING, detail, backend_install_command())
+        if fault:
+            yield CheckResult("engine", WARNING, f"only GGUF models run, because {fault}", backend_install_command())
     if build and build.fault:
         yield CheckResult("engine", WARNING, build.fault, llamacpp_install_hint())
     elif build and build.program:

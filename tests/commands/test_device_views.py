@@ -157,6 +157,13 @@ def test_doctor_warns_only_about_accidents():
     assert check(usable, [idle]) == [("warning", "exo node stop && exo node start --detach")]
 
 
+def test_doctor_says_why_mlx_fails_although_llamacpp_works():
+    facts = make_pc().model_copy(update={"engines": ("llamacpp",)})
+    engines, mlx = hardware_checks.check_engines(facts, "libcuda.so.1 is missing", None)
+    assert (engines.status, mlx.status) == ("ok", "warning")
+    assert mlx.detail == "only GGUF models run, because libcuda.so.1 is missing"
+
+
 def test_doctor_does_not_count_a_wheel_that_cannot_load():
     build = LlamaBuild(None, fault="libcudart.so.12: cannot open shared object file")
     engines, fault = hardware_checks.check_engines(make_pc(), None, build)

@@ -18,17 +18,19 @@ def probe_capabilities() -> dict[str, object]:
     """Return the backends, engines and memory figures that `--probe` prints.
 
     Raises:
-        EngineError: No backend works. The message says what to install.
+        EngineError: No backend works. The message says why.
     """
     engines = available_engines()
+    mlx_fault = None
     try:
         backend_names = detect_backends()
-    except EngineError:
+    except EngineError as error:
         if "llamacpp" not in engines:
             raise
         from exo_cli.engine.core.placement.engines import engine_profile
 
         # MLX is unusable, so keep only the engines that need none of its backends.
+        mlx_fault = str(error)
         backend_names = []
         engines = [name for name in engines if not engine_profile(name).backends]
     total, available = memory_bytes()
@@ -39,7 +41,7 @@ def probe_capabilities() -> dict[str, object]:
             backend_names.append(JACCL_BACKEND)
     if backend_names:
         memory["bytes_per_second"] = measure_memory_bandwidth()
-    result: dict[str, object] = {"backends": backend_names, "engines": engines, "memory": memory}
+    result: dict[str, object] = {"backends": backend_names, "engines": engines, "memory": memory, "fault": mlx_fault}
     uses_linux_cpu = sys.platform == "linux" and backend_names[:1] == ["mlx_cpu"]
     if uses_linux_cpu and (fault := find_kernel_fault()):
         result["kernel_fault"] = fault

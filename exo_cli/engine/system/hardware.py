@@ -72,8 +72,8 @@ class Backends:
     """The result of a backend probe. Field names are stored in the probe cache.
 
     `names` lists MLX's backends, the default first. `working_set_bytes` is Metal's memory limit, `bytes_per_second` the
-    measured memory bandwidth, and `fault` the error message of a failed probe. `kernel_fault` says why MLX, running on
-    a Linux CPU, lacks the CPU kernels.
+    measured memory bandwidth, and `fault` says why the probe failed, or why it found no backend of MLX. `kernel_fault`
+    says why MLX, running on a Linux CPU, lacks the CPU kernels.
     """
 
     names: tuple[str, ...] = ()
@@ -281,7 +281,7 @@ def _probe_backends_cached(cache: Path | None, fingerprint: str) -> Backends:
     return result
 
 
-_PROBE_VERSION = "probe=5"
+_PROBE_VERSION = "probe=6"
 """Changes with the method of a measurement."""
 
 
@@ -352,8 +352,9 @@ def _run_probe_process() -> Backends:
         return Backends(fault=f"mlx probe failed ({error})")
     match report:
         case {"backends": list(names), "engines": list(engines), "memory": dict(memory)}:
-            kernel_fault = cast("dict[str, str]", report).get("kernel_fault")
-            return replace(_parse_backends(names, engines, memory), kernel_fault=kernel_fault)
+            faults = cast("dict[str, str]", report)
+            backends = _parse_backends(names, engines, memory)
+            return replace(backends, fault=faults.get("fault"), kernel_fault=faults.get("kernel_fault"))
         case _:  # The probe failed, so report the last line of its output.
             lines = (process.stdout or process.stderr).strip().splitlines()
             fault = lines[-1][:500] if lines else f"mlx probe exited with code {process.returncode}"

@@ -103,6 +103,7 @@ def test_corrupt_probe_cache_is_ignored(monkeypatch, tmp_path, text):
     ("code", "message"),
     [
         ("print('mlx needs glibc 2.35'); raise SystemExit(1)", "mlx needs glibc 2.35"),
+        (f"print({json.dumps(PROBE_OUTPUT | {'backends': [], 'fault': 'no libcuda'})!r})", "no libcuda"),
         ("print('no json')", "mlx probe failed"),
         ("print('[]')", "[]"),
         ("raise SystemExit(3)", "mlx probe exited with code 3"),

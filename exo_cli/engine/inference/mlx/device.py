@@ -16,7 +16,6 @@ from exo_cli.engine.inference.mlx.blas_symbols import find_blas_function
 from exo_cli.engine.system.machine.macos_memory import keeps_weights_wired
 from exo_cli.engine.system.machine.resources import memory_bytes
 from exo_cli.engine.system.node_options import CPU_KERNELS_ENV, CPU_ONLY_ENV, MAX_MEMORY_ENV, emulates_gpu
-from exo_cli.engine.system.software.installation import backend_install_command
 
 _MIN_GLIBC = (2, 35)
 _BANDWIDTH_TRIALS, _GPU_READS_PER_EVAL = 5, 8
@@ -24,6 +23,9 @@ _BANDWIDTH_BYTES = 128 << 20
 """Larger than last-level caches."""
 _WIRED_MARGIN_BYTES = 16 << 20
 """MLX charges the limit for its heap and for Metal's padding of small buffers, which its active memory omits."""
+_MIN_WIRED_BUFFER_BYTES = 256
+"""Smaller buffers come from MLX's heap."""
+_wired_padding: list[object] = []
 
 
 def apply_device_selection() -> None:
@@ -123,7 +125,8 @@ def available_bytes() -> int:
 def wire_weights() -> None:
     """Wire the Metal buffers that exist after a load, so that macOS does not page them out, and no later ones.
 
-    MLX's users report kernel panics while caches and temporary buffers enter and leave the wired set.
+    MLX's users report kernel panics while caches and temporary buffers enter and leave the wired set. MLX wires any new
+    buffer that fits under the limit, so buffers that are never freed fill what is left of the margin.
     """
     import mlx.core as mx
 
@@ -131,6 +134,12 @@ def wire_weights() -> None:
         mx.synchronize()
         mx.clear_cache()  # Freed buffers would compete with the weights for the limit.
         mx.set_wired_limit(min(mx.get_active_memory() + _WIRED_MARGIN_BYTES, working_set_bytes()))
+        size_bytes = _WIRED_MARGIN_BYTES // 2
+        while size_bytes >= _MIN_WIRED_BUFFER_BYTES:  # The remainder is unknown, but halving sizes fill any.
+            padding = mx.zeros(size_bytes, mx.uint8)
+            mx.eval(padding)
+            _wired_padding.append(padding)
+            size_bytes //= 2
 
 
 def openblas_preloaded() -> bool:
@@ -185,7 +194,6 @@ def _explain_backend_error(error: Exception) -> str:
         has_recent_glibc = library == "glibc" and tuple(map(int, version.split(".")[:2])) >= _MIN_GLIBC
         if not has_recent_glibc:
             return f"mlx needs glibc 2.35 or newer (this system has {library or 'another libc'} {version})".rstrip()
-        return f"no mlx backend is available ({type(error).__name__}: {error}): {backend_install_command()}"
     return f"mlx is unavailable ({type(error).__name__}: {error})"
 
 

@@ -25,11 +25,14 @@ def install_command(extra: str) -> str:
 
 
 def backend_install_command() -> str:
-    """Return the command that installs the MLX backend for this machine."""
-    from exo_cli.engine.system.gpu.nvidia import has_nvidia_driver
+    """Return the command that installs the MLX backend for this machine, or checks the driver that it needs."""
+    from exo_cli.engine.system.gpu.nvidia import has_nvidia_driver, list_nvidia_cards
 
     if sys.platform != "linux":
         return reinstall_command()
+    has_cuda_build = any(_read_package_metadata(name, "METADATA") for name in ("mlx-cuda-12", "mlx-cuda-13"))
+    if has_cuda_build and not list_nvidia_cards():  # The cpu extra would overwrite that build.
+        return Hint("nvidia-smi", "must list the card: install NVIDIA's driver, or reboot after its update")
     return install_command("cuda" if has_nvidia_driver() else "cpu")
 
 

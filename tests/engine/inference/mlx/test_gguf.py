@@ -62,7 +62,7 @@ def test_probe_reports_backends_engines_and_memory():
     result = subprocess.run(build_runner_argv("--probe"), capture_output=True, text=True, timeout=60, check=True)
     capabilities = json.loads(result.stdout)
     assert result.stdout.count("\n") == 1
-    assert set(capabilities) == {"backends", "engines", "memory"}
+    assert set(capabilities) == {"backends", "engines", "memory", "fault"}
     assert set(capabilities["backends"]) & {"mlx_cpu", "mlx_metal", "mlx_cuda"}
     assert {"mlx-embedding", "mlx", "scripted"} <= set(capabilities["engines"])
     assert "llamacpp" not in capabilities["engines"], "llamacpp must be listed only when installed"
@@ -92,6 +92,7 @@ def test_probe_finds_llamacpp_without_mlx(tmp_path):
     )
     assert sorted(capabilities["engines"]) == ["adopted", "llamacpp", "scripted"]
     assert capabilities["backends"] == [], "the node adds that of llama.cpp, from the devices that it selects"
+    assert "ImportError: no mlx" in capabilities["fault"]
 
 
 @pytest.mark.long

@@ -48,6 +48,21 @@ def test_only_the_loaded_weights_are_wired(folder, monkeypatch, setting):
         assert limit_bytes == active_bytes + device._WIRED_MARGIN_BYTES
 
 
+def test_padding_leaves_no_room_for_a_later_buffer_in_the_wired_set(monkeypatch):
+    monkeypatch.setattr("platform.mac_ver", lambda: ("26.1", "", ""))
+    monkeypatch.setattr(mx, "set_wired_limit", lambda _limit: None)
+    monkeypatch.setattr(device, "_wired_padding", padding := [])
+    gc.collect()
+    earlier_bytes = mx.get_active_memory()
+    device.wire_weights()
+    assert mx.get_active_memory() - earlier_bytes >= sum(buffer.nbytes for buffer in padding)
+    for free_bytes in range(0, device._WIRED_MARGIN_BYTES, 99_991):
+        for buffer in padding:
+            if buffer.nbytes <= free_bytes:  # MLX's rule for a new buffer
+                free_bytes -= buffer.nbytes
+        assert free_bytes < 256
+
+
 @pytest.fixture(scope="module")
 def mlx_lm_counts(folder):
     model, _ = load_with_mlx_lm(open_model_directory(folder, folder))

@@ -6,7 +6,8 @@ import sys
 import pytest
 
 from exo_cli.engine.client.endpoint import decode_error
-from exo_cli.engine.system.software.installation import install_command, reinstall_command
+from exo_cli.engine.system.gpu import nvidia
+from exo_cli.engine.system.software.installation import backend_install_command, install_command, reinstall_command
 
 GIT = {"url": "https://example.org/x.git", "vcs_info": {"vcs": "git", "requested_revision": "v1"}}
 
@@ -70,3 +71,23 @@ def test_cuda_replaces_only_the_backend_of_the_extra_all(install, tmp_path):
     install("uv", {"url": tmp_path.as_uri()})
     (tmp_path / "uv-receipt.toml").write_text('[tool]\nrequirements = [{name = "exo-cli", extras = ["all"]}]')
     assert install_command("cuda") == f"uv tool install '{tmp_path}[cuda,llamacpp,multimodal,serve]'"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a choice of backends")
+@pytest.mark.parametrize(
+    ("build", "is_loaded", "cards", "expected"),
+    [
+        ("mlx_cuda_13", False, [], "nvidia-smi"),
+        ("mlx_cuda_12", True, [], "nvidia-smi"),
+        ("mlx_cuda_12", True, ["card"], "[cuda]"),
+        ("mlx_cpu", False, [], "[cpu]"),
+    ],
+)
+def test_cuda_build_without_a_working_driver_is_kept(install, tmp_path, monkeypatch, build, is_loaded, cards, expected):
+    (info := tmp_path / f"{build}-1.dist-info").mkdir()
+    (info / "METADATA").write_text(f"Name: {build}\nVersion: 1\n")
+    install("pip", None)
+    monkeypatch.setattr(sys, "path", [str(tmp_path)])
+    monkeypatch.setattr(nvidia, "has_nvidia_driver", lambda: is_loaded)
+    monkeypatch.setattr(nvidia, "list_nvidia_cards", lambda: cards)
+    assert expected in backend_install_command()
