@@ -42,8 +42,8 @@ USER_KEY = generate_secret()
 
 def give_user_key(user_home: Path) -> None:
     """Make the nodes and commands that run with this HOME belong to the same user as all others of this process."""
-    data = "Library/Application Support" if sys.platform == "darwin" else ".local/share"
-    write_secret(user_home / data / "exo-cli/user-key", USER_KEY)
+    for data in ("Library/Application Support", ".local/share"):  # On Linux too, exo may run as on macOS.
+        write_secret(user_home / data / "exo-cli/user-key", USER_KEY)
 
 
 def shared_kernel_cache() -> dict[str, str]:
