@@ -12,11 +12,10 @@ import zstandard
 
 from tests.support import fork_server
 
-RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7 = [
+RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8 = [
     Path(__file__).parents[1] / "data" / "compat" / commit
-    for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d", "b0655c3a")
+    for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d", "b0655c3a", "590ee9dd")
 ]
-V0_8 = V0_1.with_name("590ee9dd")
 RELEASE = V0_1
 PLUGIN_ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).with_name("plugin"))}
 EXO = Path(sys.executable).with_name("exo")

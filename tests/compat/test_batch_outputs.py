@@ -5,14 +5,14 @@ from contextlib import closing
 
 import pytest
 
-from tests.compat.fixtures import V0_5, V0_6, V0_7, read_fixture
+from tests.compat.fixtures import V0_5, V0_6, V0_7, V0_8, read_fixture
 from tests.e2e.cluster import Home
 from tests.support.tables import read_table
 
 pytestmark = pytest.mark.long
 JOBS = [
     pytest.param(release / "batch", name, arguments, id=f"{release.name}-{name}")
-    for release in (V0_5, V0_6, V0_7)
+    for release in (V0_5, V0_6, V0_7, V0_8)
     for name, arguments in read_fixture("batch/jobs.json", release).items()
 ]
 
@@ -34,11 +34,12 @@ def read_cells(path):
 
 @pytest.mark.parametrize(("jobs_dir", "name", "arguments"), JOBS)
 @pytest.mark.parametrize(("folder", "n_missing"), [("finished", 0), ("killed", 2)])
-def test_only_missing_rows_run(home, tmp_path, jobs_dir, name, arguments, folder, n_missing):
+def test_only_missing_rows_run(home, tmp_path, monkeypatch, jobs_dir, name, arguments, folder, n_missing):
     out = shutil.copytree(jobs_dir / folder, tmp_path / folder) / name
     journal = out.with_name(f"{name}.jsonl") if out.suffix == ".xlsx" else out
-    released, (source, *options) = journal.read_bytes().splitlines(), arguments
-    home.exo("batch", jobs_dir / source, *options, "-m", "org/tiny", "--out", out).ok()
+    released = journal.read_bytes().splitlines()
+    monkeypatch.chdir(jobs_dir)  # The rows of a folder contain its name as it was typed.
+    home.exo("batch", *arguments, "-m", "org/tiny", "--out", out).ok()
     assert set(released) <= set(journal.read_bytes().splitlines())
     assert journal.read_bytes().count(b'"current"') == n_missing
     if out.suffix != ".jsonl":

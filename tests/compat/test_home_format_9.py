@@ -124,6 +124,15 @@ def test_real_model_keeps_its_answer(alpha):
     assert_same_logprobs(top_logprobs(alpha, model, "hello")[0], logprobs)
 
 
+def test_batch_recognizes_the_weights_of_its_results(alpha, tmp_path):
+    released = V0_8 / "batch" / "weights.jsonl"
+    out = shutil.copyfile(released, tmp_path / released.name)
+    options = "-m", "org/wide", "--max-tokens", 2, "--temperature", 0
+    result = alpha.exo("batch", V0_8 / "batch" / "questions.txt", *options, "--out", out).ok()
+    assert "4 of 4 rows are already done" in result.err
+    assert out.read_bytes() == released.read_bytes()
+
+
 def test_adopted_server_gets_its_stored_key(alpha, adopted_server):
     assert alpha.exo("chat", "-m", "pc/adopted", "Hi").ok().out == "from afar\n"
     assert adopted_server.keys["/v1/chat/completions"] == "Bearer not-a-secret-server"

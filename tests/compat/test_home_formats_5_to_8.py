@@ -16,6 +16,7 @@ from tests.compat.fixtures import (
     V0_5,
     V0_6,
     V0_7,
+    V0_8,
     assert_same_logprobs,
     read_fixture,
     run_chat_session,
@@ -116,6 +117,8 @@ def test_log_ends_with_speeds_and_a_memory_limit():
             {"--listen=0.0.0.0:11074", "--serve=http://0.0.0.0:8000", "--api-key-file=/tmp/exo-070/keys"},
         ),
         (V0_7 / "solo-home", {"--serve=http://0.0.0.0:11434", "--api-key-file=/tmp/exo-070/keys", "--keep-alive=10m"}),
+        (V0_8 / "home", {"--engine=scripted:ok", "--max-memory=2GB", "--serve=0", "--api-key-file=/tmp/exo-080/keys"}),
+        (V0_8 / "solo-home", {"--keep-alive=10m", "--save-prefixes=1MB", "--threads=1", "--no-beacon"}),
     ],
 )
 def test_remembered_options(released_home, expected):

@@ -4,6 +4,7 @@ Nothing here depends on a state hash or on the wording of a message.
 """
 
 import pytest
+import zstandard
 
 from tests.compat.fixtures import V0_8, read_fixture, run_exo_json
 
@@ -55,3 +56,13 @@ def test_records_and_snapshot_give_the_released_instances(log, moment):
     for source in (V0_8 / log, segment):
         state = run_exo_json("replay", source, "--at", str(index))["item"]["state"]
         assert describe_instances(state) == describe_instances(moment["state"]), source
+
+
+def test_bug_report_keeps_its_incidents(tmp_path):
+    file = tmp_path / "report.json"
+    file.write_bytes(zstandard.decompress((V0_8 / "report.json.zst").read_bytes()))
+    item = run_exo_json("replay", file, "--strict")["item"]
+    released = read_fixture("report-replay.json.zst", V0_8)
+    assert item["events"] == released["events"]
+    assert_same_entries(item["incidents"], released["incidents"])
+    assert describe_instances(item["state"]) == describe_instances(released["state"])

@@ -1,34 +1,52 @@
-"""The conversations, models, presets and config of 0.7.0 keep their content. No test here starts a node."""
+"""The conversations, models, presets and config of 0.7.0 and 0.8.0 keep their content. No test here starts a node."""
 
+import os
 import shutil
 
 import pytest
 
 from exo_cli.cmdutil.transcript import load_transcript
-from tests.compat.fixtures import V0_7, read_fixture, run_exo, run_exo_json
+from tests.compat.fixtures import V0_7, V0_8, read_fixture, run_exo, run_exo_json
 
-CONVERSATIONS = read_fixture("conversations.json", V0_7)
+ONLY_0_8 = pytest.mark.parametrize("release", [V0_8], ids=lambda path: path.name, indirect=True)
+
+
+@pytest.fixture(params=[V0_7, V0_8], ids=lambda path: path.name)
+def release(request):
+    return request.param
 
 
 @pytest.fixture
-def home(tmp_path, monkeypatch):
-    path = shutil.copytree(V0_7 / "solo-home", tmp_path / "home")
+def conversations(release):
+    return read_fixture("conversations.json", release)
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch, release):
+    path = shutil.copytree(release / "solo-home", tmp_path / "home")
     monkeypatch.setenv("EXO_HOME", str(path))
     monkeypatch.setenv("EXO_OFFLINE", "1")
     monkeypatch.setenv("EXO_MODELS_READ_ONLY_DIRS", "")
     return path
 
 
-def test_history_keeps_its_order(home):
+def test_history_keeps_its_order(home, conversations):
     items = run_exo_json("history", "list")["items"]
-    assert [item["id"] for item in items] == [released["id"] for released in CONVERSATIONS]
+    assert [item["id"] for item in items] == [released["id"] for released in conversations]
 
 
-@pytest.mark.parametrize("released", CONVERSATIONS, ids=lambda released: released["id"])
-def test_conversation_keeps_its_messages_and_settings(home, released):
-    item = run_exo_json("history", "show", str(released["id"]))["item"]
-    for key in ("model", "updated_at", "messages", "settings"):
-        assert item[key] == released[key]
+def test_conversations_keep_their_messages_and_settings(home, conversations):
+    for released in conversations:
+        item = run_exo_json("history", "show", str(released["id"]))["item"]
+        for key in ("model", "updated_at", "messages", "settings"):
+            assert item[key] == released[key]
+
+
+@ONLY_0_8
+@pytest.mark.parametrize(("name", "conversation_id"), [("café", 1), ("sums", 2)])
+def test_conversation_keeps_its_name(home, name, conversation_id):
+    item = run_exo_json("history", "show", name)["item"]
+    assert (item["id"], item["name"]) == (conversation_id, name)
 
 
 @pytest.mark.parametrize(("word", "conversation_id"), [("CRÈME", 1), ("咖啡", 1), ("zürich", 3)])
@@ -36,8 +54,8 @@ def test_search_finds_non_ascii_text(home, word, conversation_id):
     assert [item["id"] for item in run_exo_json("history", "search", word)["items"]] == [conversation_id]
 
 
-def test_saved_chat_keeps_its_attachments():
-    assert load_transcript(V0_7 / "chat.json", warn=pytest.fail)["messages"] == CONVERSATIONS[-1]["messages"]
+def test_saved_chat_keeps_its_attachments(release, conversations):
+    assert load_transcript(release / "chat.json", warn=pytest.fail)["messages"] == conversations[-1]["messages"]
 
 
 def test_store_lists_its_models_and_presets(home):
@@ -61,15 +79,27 @@ def test_download_matches_its_manifest(home):
     run_exo("models", "verify", "org/tiny")
 
 
+@ONLY_0_8
+@pytest.mark.parametrize("model", ["org/tiny", "imported-folder", "imported-gguf", "converted"])
+def test_recorded_files_are_deleted_without_a_question(home, model):
+    folder = home / "models" / model.replace("/", "--")
+    for record in folder.glob(".*.sha256"):  # Git does not store modification times.
+        _inode, _size, mtime_ns, _rest = record.read_text().split(":")
+        os.utime(folder / record.stem.removeprefix("."), ns=(int(mtime_ns), int(mtime_ns)))
+    shutil.rmtree(home / "models" / ".presets")  # They would keep their models.
+    run_exo("models", "rm", model)
+    assert not folder.exists()
+
+
 @pytest.mark.parametrize("name", ["brief", "mine:v2"])
-def test_preset_keeps_its_settings(home, name):
+def test_preset_keeps_its_settings(home, release, name):
     item = run_exo_json("models", "show", name)["item"]
-    released = read_fixture(f"solo-home/models/.presets/{name.replace(':', '--')}.json", V0_7)
+    released = read_fixture(f"solo-home/models/.presets/{name.replace(':', '--')}.json", release)
     assert (item["model"], item["from"]) == (released.pop("name"), released.pop("model"))
     assert {key: item[key] for key in released} == released
 
 
-def test_config_keeps_its_values(home, monkeypatch):
+def test_config_keeps_its_values(home, monkeypatch, release):
     monkeypatch.delenv("EXO_NODE_START_IDLE_TIMEOUT")
     settings = {item["key"]: item["value"] for item in run_exo_json("config", "explain")["items"]}
     assert settings == {
@@ -77,5 +107,5 @@ def test_config_keeps_its_values(home, monkeypatch):
         "chat.max-tokens": 77,
         "place.timeout": "5m",
         "node.start.beacon": False,
-        "serve.listen": "0.0.0.0:8080",
+        "serve.listen": "0.0.0.0:8080" if release == V0_7 else "127.0.0.1:8080",
     }
