@@ -224,7 +224,7 @@ class SimExecutor:
         total = len(process.instance.shards[process.rank].layers)
         self.load_attempts += not process.has_weights
         self.report_status(process, "Loading", layers_loaded=0, total_layers=total)
-        delay = self.world.rng.uniform(0.1, 1.5)
+        delay = self.world.rng.uniform(0.1, 1.5) + self.world.extra_load_seconds
         if failure := self._find_load_failure(process):
             self._report_status_after(delay, process, "Failed", phase="Loading", **failure)
             return
@@ -234,7 +234,8 @@ class SimExecutor:
     def _find_load_failure(self, process: SimRunner) -> dict[str, object] | None:
         world, name = self.world, self.node.name
         card = process.instance.model_card
-        if "bad-load" in card.model_id or (card.digest or "").startswith("bad"):
+        has_bad_option = world.unloadable_kv_bits and process.instance.kv_bits == world.unloadable_kv_bits
+        if "bad-load" in card.model_id or (card.digest or "").startswith("bad") or has_bad_option:
             cause = "engine_error" if world.has_failure_causes else None
             return {
                 "error_message": "no such tensor",
@@ -326,7 +327,9 @@ class SimExecutor:
             return
         process.tasks[task.task_id] = task
         self.report_status(process, "Running")
-        if process.rank == 0 and process.is_stale:
+        if self.world.crashing_draft and process.instance.draft == self.world.crashing_draft:
+            self.world.call_later(0.01, lambda: self.crash(process))
+        elif process.rank == 0 and process.is_stale:
             self.world.call_later(0.01, lambda: self._advance_task(process, task, 0.0, 0.0))
         elif process.rank == 0:
             self._advance_task(process, task, self.world.rng.choice([0.1, 0.5, 1.5, 4.0]), 0.0)

@@ -82,6 +82,11 @@ class World:
         """What a default MTP head does wrong: "crash" or "loss". With "any loss", prompt lookup is slow too."""
         self.overflows_float16 = False
         """Whether every model fails unless its plan dictates a precision."""
+        self.unloadable_kv_bits: int | None = None
+        """An instance with this option fails every load."""
+        self.crashing_draft: str | None = None
+        """An instance with this option loads, and then crashes in every request."""
+        self.extra_load_seconds = 0.0
         self.recording_dir: Path | None = None
         self.recorders: list[Recorder] = []
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
