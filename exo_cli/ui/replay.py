@@ -374,17 +374,11 @@ def format_rerun(item: reports.Rerun) -> Iterator[str]:
         yield f"{format_count(item['inputs'], 'input')}, no difference"
     else:
         yield from _format_input_difference(item["difference"], item["version"])
-    if item["placements"] == "recorded":
-        yield "checked the records, the reducer and the safety invariants"
-        yield "decisions were taken as recorded, because an older release made them"
 
 
 def _format_input_difference(difference: reports.InputDifference, version: str) -> Iterator[str]:
     """Describe the input at which a rerun departs from its recording, with the recorded and actual effects."""
     location = f"input {difference['input']} (line {difference['line']}) at {difference['at']}"
-    if difference["violation"]:
-        yield f"{location} fails a check: {difference['violation']}"
-        return
     yield f"{location} differs from the recording made by version {version}: {difference['type']}"
     yield from (f"  {name}: {_format_truncated(value)}" for name, value in difference["fields"].items())
     for value in difference["changes"]:

@@ -3,6 +3,7 @@
 import json
 import os
 import pty
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -17,6 +18,7 @@ RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8 = [
     for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d", "b0655c3a", "590ee9dd")
 ]
 RELEASE = V0_1
+DROPPED_FIELD = re.compile(r"\.(defaults_to_tls|llama_rpc\.has_secret|endings(\.[^.]+)?\.(since|path))\b")
 PLUGIN_ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).with_name("plugin"))}
 EXO = Path(sys.executable).with_name("exo")
 
@@ -50,6 +52,19 @@ def json_entries(value, path=""):
     """Return the path of each scalar, and `path=value` unless the value is prose (contains a space)."""
     leaves = list(json_leaves(value, path))
     return {key for key, _ in leaves} | {f"{key}={leaf}" for key, leaf in leaves if " " not in str(leaf)}
+
+
+def assert_keeps_values(actual, released, path=""):
+    """Assert that upgraded JSON has every value of the released JSON, except in the fields that an upgrade drops."""
+    if isinstance(released, dict):
+        for key, value in released.items():
+            if not DROPPED_FIELD.search(f"{path}.{key}"):
+                assert_keeps_values(actual.get(key), value, f"{path}.{key}")
+    elif isinstance(released, list):
+        for position, (item, released_item) in enumerate(zip(actual, released, strict=True)):
+            assert_keeps_values(item, released_item, f"{path}[{position}]")
+    else:
+        assert actual == released, path
 
 
 def run_exo(*args, exit_code=0, **variables):

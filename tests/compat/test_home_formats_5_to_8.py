@@ -17,6 +17,7 @@ from tests.compat.fixtures import (
     V0_6,
     V0_7,
     V0_8,
+    assert_keeps_values,
     assert_same_logprobs,
     read_fixture,
     run_chat_session,
@@ -90,7 +91,7 @@ def test_log_ends_with_devices_and_a_condition():
     devices = state["nodes"][ids["peer_id"]]["facts"]["devices"]
     assert [device["max_memory_bytes"] for device in devices] == [6_000_000, 5_000_000]
     [shard], [released] = state["instances"][ids["gpu_id"]]["shards"], released_shards(V0_4, ids["gpu_id"])
-    assert (shard["devices"], shard["offload"]) == (released["devices"], released["offload"])
+    assert_keeps_values(shard, released)
     [condition] = state["conditions"]
     assert (condition["kind"], condition["subject"]) == ("runner_stalled", f"{ids['gpu_id']}-0")
 

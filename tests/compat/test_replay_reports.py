@@ -1,12 +1,12 @@
 """The logs of every release give the records, incidents, findings and instances that 0.8.0 read from them.
 
-Nothing here depends on a state hash or on the wording of a message.
+Nothing here depends on a released state hash or on the wording of a message.
 """
 
 import pytest
 import zstandard
 
-from tests.compat.fixtures import V0_8, read_fixture, run_exo_json
+from tests.compat.fixtures import V0_8, assert_keeps_values, read_fixture, run_exo_json
 
 REPLAYS = read_fixture("replays.json.zst", V0_8)
 MOMENTS = [
@@ -46,6 +46,7 @@ def test_log_keeps_its_records_incidents_and_findings(log):
     assert_same_entries(item["downtime"], released["downtime"])
     assert_same_entries(item["findings"], check["findings"])
     assert describe_instances(item["state"]) == describe_instances(released["state"])
+    assert_keeps_values(item["state"], released["state"])
 
 
 @pytest.mark.parametrize(("log", "moment"), MOMENTS)
@@ -53,9 +54,10 @@ def test_records_and_snapshot_give_the_released_instances(log, moment):
     """Each moment is the end of one segment, and the snapshot in the header of the next."""
     index = moment["index"]
     [segment] = (V0_8 / log).rglob(f"{index + 1:020}.log*")
-    for source in (V0_8 / log, segment):
-        state = run_exo_json("replay", source, "--at", str(index))["item"]["state"]
-        assert describe_instances(state) == describe_instances(moment["state"]), source
+    folded, snapshot = (run_exo_json("replay", each, "--at", str(index))["item"] for each in (V0_8 / log, segment))
+    assert folded["state_hash"] == snapshot["state_hash"]  # Or else nodes that rotated elsewhere would diverge.
+    assert describe_instances(snapshot["state"]) == describe_instances(moment["state"])
+    assert_keeps_values(snapshot["state"], moment["state"])
 
 
 def test_bug_report_keeps_its_incidents(tmp_path):

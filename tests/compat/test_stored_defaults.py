@@ -1,6 +1,6 @@
-"""The defaults of stored types, and which of them are written, stay as they were released.
+"""A field that a release left out of its stored data keeps its default, which is what that data means by it.
 
-State hashes and recordings depend on both, but a sample covers only the types and fields that it happens to use.
+A sample covers only the types and fields that it happens to use.
 """
 
 import dataclasses
@@ -11,12 +11,12 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from exo_cli.engine.core.events import Event
-from exo_cli.engine.core.protocol.commands import Command
 from exo_cli.engine.core.state import State
 from exo_cli.engine.store.presets import Preset
-from tests.compat.fixtures import assert_superset
+from tests.compat.fixtures import DROPPED_FIELD, V0_7, read_fixture
 
-STORED_TYPES = {"state": State, "event": Event, "command": Command, "preset": Preset}
+STORED_TYPES = {"state": State, "event": Event, "preset": Preset}
+UPGRADED_DEFAULTS = ["state.instances.placement omits null", "event[NodeJoined].roster omits null"]
 
 
 def describe_defaults(annotation, path):
@@ -30,19 +30,20 @@ def describe_defaults(annotation, path):
         for name, hint in get_type_hints(annotation).items():
             yield from describe_defaults(hint, f"{path}.{name}")
     elif isinstance(annotation, type) and issubclass(annotation, BaseModel):
-        written = annotation.model_construct().model_dump(mode="json", warnings=False)
-        if "type" in written:
-            path = f"{path}[{written['type']}]"
-        yield f"{path} writes {json.dumps(written)}"
+        if "type" in annotation.model_fields:
+            path = f"{path}[{annotation.model_fields['type'].default}]"
         for name, field in annotation.model_fields.items():
             key = field.serialization_alias or name
-            if not field.is_required() and key not in written:
+            if not field.is_required() and not field.default_factory_takes_validated_data:
                 default = to_jsonable_python(field.get_default(call_default_factory=True))
                 yield f"{path}.{key} omits {json.dumps(default)}"
             yield from describe_defaults(field.annotation, f"{path}.{key}")
 
 
 def test_stored_types_keep_their_defaults():
-    """If this fails for a new field, declare it with `omitted_if_unset`."""
-    entries = [entry for name, stored in STORED_TYPES.items() for entry in describe_defaults(stored, name)]
-    assert_superset("defaults", entries)
+    """To change one, write the old default into older data in `core/protocol/upgrade.py`."""
+    entries = {entry for name, stored in STORED_TYPES.items() for entry in describe_defaults(stored, name)}
+    released = read_fixture("surface/defaults.json", V0_7)
+    omitted = [entry for entry in released if " omits " in entry and entry.startswith(tuple(STORED_TYPES))]
+    changed = [entry for entry in omitted if entry not in entries and not DROPPED_FIELD.search(entry)]
+    assert changed == UPGRADED_DEFAULTS

@@ -1,4 +1,4 @@
-"""The messages that logs, recordings and a node's files contain decode, and encode to the same JSON."""
+"""The events of released logs, and a node's own files, keep their values."""
 
 import json
 
@@ -8,16 +8,14 @@ from pydantic import TypeAdapter
 from exo_cli.engine.core.events import Event
 from exo_cli.engine.core.ids import derive_id
 from exo_cli.engine.core.protocol.beacon import derive_beacon_key, encode_beacon
-from exo_cli.engine.core.protocol.commands import Command
-from exo_cli.engine.core.protocol.messages import Vote, decode_envelope, encode_envelope
+from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.protocol.secret import parse_secret
+from exo_cli.engine.core.protocol.upgrade import upgrade
 from exo_cli.engine.net.pake import SessionKey
 from exo_cli.engine.system.home.known_peers import KnownPeers
-from tests.compat.fixtures import RELEASES, assert_superset
+from tests.compat.fixtures import RELEASES, assert_keeps_values, assert_superset
 
 MESSAGE_TYPES = {
-    "commands": Command,
-    "events": Event,
     "vote-file": Vote,
     "peers-file": KnownPeers,
 }
@@ -39,11 +37,13 @@ def test_round_trip(name):
         assert json.loads(adapter.dump_json(adapter.validate_json(sample), exclude_none=True)) == json.loads(sample)
 
 
-def test_peer_messages():
-    for sample in read_samples("peer"):
-        expected, *expected_payload = sample.split(b"\0")
-        actual, *payload = encode_envelope(decode_envelope(sample)).split(b"\0")
-        assert (json.loads(actual), payload) == (json.loads(expected), expected_payload)
+def test_events_keep_their_values_through_any_number_of_upgrades():
+    adapter = TypeAdapter(Event)
+    for sample in read_samples("events"):
+        event = adapter.validate_python(upgrade(json.loads(sample), 1))
+        upgraded = adapter.dump_python(event, mode="json", exclude_none=True)
+        assert_keeps_values(upgraded, json.loads(sample))
+        assert adapter.validate_python(upgrade(upgraded, 1)) == event
 
 
 def test_derived_keys_and_names():

@@ -87,7 +87,7 @@ EVENTS = st.one_of(
     st.builds(TaskDeleted, task_id=st.sampled_from(TASKS)),
     st.builds(NodeDownloadProgress, download_progress=PROGRESS),
     st.builds(
-        NodeJoined, node_id=NODE, facts=FACTS, incarnation=st.integers(0, 3), roster=st.sampled_from([None, {"a": 7}])
+        NodeJoined, node_id=NODE, facts=FACTS, incarnation=st.integers(0, 3), roster=st.sampled_from([{}, {"a": 7}])
     ),
     st.builds(NodeGatheredInfo, node_id=NODE, facts=FACTS),
     st.builds(NodeTimedOut, node_id=NODE),

@@ -6,7 +6,7 @@ from typing import Literal
 from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.sampling import DEFAULT_SAMPLING
 from exo_cli.engine.core.tasks import ChatParams
 
@@ -22,7 +22,7 @@ class ServerProfile(FrozenModel):
     """A server's API, and the features that it lacks for one model."""
 
     kind: ServerKind
-    lacks: tuple[Feature, ...] = omitted_if_unset(())
+    lacks: tuple[Feature, ...] = ()
 
 
 class AdoptedServer(ServerProfile):

@@ -12,7 +12,7 @@ from typing import Literal
 from pydantic import Field
 
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, SparseModel
 from exo_cli.engine.core.prompt_checksums import PromptChecksums
 
 ClientChange = Literal["tools_changed", "message_changed", "options_changed"]
@@ -24,7 +24,7 @@ MIN_LOST_TOKENS, MIN_LOST_FRACTION = 64, 0.01
 _NOT_APPLICABLE = 0
 
 
-class CacheMiss(FrozenModel):
+class CacheMiss(SparseModel):
     """The prompt tokens that a request prefilled although an earlier one of its conversation had done so.
 
     Attributes:
@@ -36,8 +36,8 @@ class CacheMiss(FrozenModel):
     cause: MissCause
     lost_tokens: int = Field(ge=0)
     previous_task_id: Identifier
-    message: int = omitted_if_unset(0)
-    changed_at_token: int = omitted_if_unset(0)
+    message: int = 0
+    changed_at_token: int = 0
 
 
 class PreviousTurn(FrozenModel):

@@ -12,7 +12,7 @@ from pydantic import Field, model_validator
 
 from exo_cli.engine.core.adoption import AdoptedServer
 from exo_cli.engine.core.ids import Identifier, ModelName
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.models.capabilities import (
     EMBEDDING_MODELS,
     MAX_EMBEDDING_CONTEXT,
@@ -82,40 +82,40 @@ class ModelCard(FrozenModel):
     path: str | None = None
     commit: Identifier | None = None
     own_code: bool | None = None
-    digest: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}$", exclude_if=is_none)
-    origin: Identifier | None = Field(default=None, exclude_if=is_none)
-    stamp: FileStamp | None = Field(default=None, exclude_if=is_none)
-    preset: str | None = Field(default=None, max_length=MAX_PRESET_CHARS, exclude_if=is_none)
+    digest: str | None = Field(default=None, pattern=r"^[0-9a-f]{64}$")
+    origin: Identifier | None = None
+    stamp: FileStamp | None = None
+    preset: str | None = Field(default=None, max_length=MAX_PRESET_CHARS)
     """The JSON of the settings that are part of an Ollama model. Any node applies them to the model's requests."""
-    splittable: bool | None = Field(default=None, exclude_if=is_none)
+    splittable: bool | None = None
     """Whether the MLX engine can split the model. GGUF cards and those of 0.1.0 lack this and `tensor_sizes`."""
-    split_refusal: str | None = Field(default=None, max_length=1000, exclude_if=is_none)
+    split_refusal: str | None = Field(default=None, max_length=1000)
     """Why the split check found that it cannot."""
-    cuts: tuple[int, ...] | None = Field(default=None, max_length=10_000, exclude_if=is_none)
+    cuts: tuple[int, ...] | None = Field(default=None, max_length=10_000)
     """The layers with which a pipeline stage after the first can start, unless any layer can."""
-    tensor_sizes: tuple[int, ...] | None = Field(default=None, max_length=MAX_TENSOR_RANKS, exclude_if=is_none)
+    tensor_sizes: tuple[int, ...] | None = Field(default=None, max_length=MAX_TENSOR_RANKS)
     """The node counts that tensor parallelism can use, if the architecture supports it."""
-    tensor_units: TensorUnits | None = Field(default=None, exclude_if=is_none)
+    tensor_units: TensorUnits | None = None
     """How finely tensor parallelism can divide the layers. Without it, all ranks get equal shares."""
-    layout: ModelLayout | None = Field(default=None, exclude_if=is_none)
+    layout: ModelLayout | None = None
     """Each layer's weights and cache in the MLX engine. Without it, all layers are equal and have full attention."""
-    gguf_layout: GgufLayout | None = Field(default=None, exclude_if=is_none)
+    gguf_layout: GgufLayout | None = None
     """The same for the llamacpp engine. Only a card that is placed on that engine has it."""
-    native_bytes: tuple[Annotated[int, Field(ge=0, lt=1 << 60)], ...] | None = Field(default=None, exclude_if=is_none)
+    native_bytes: tuple[Annotated[int, Field(ge=0, lt=1 << 60)], ...] | None = None
     """The size of a GGUF model's weights on a node with `gguf_kernels`: each layer's, and then all others'."""
-    capabilities: tuple[Capability, ...] | None = Field(default=None, max_length=16, exclude_if=is_none)
+    capabilities: tuple[Capability, ...] | None = Field(default=None, max_length=16)
     """The kinds of request that the model serves. Absent for a plain language model."""
-    loaded_bytes: int | None = Field(default=None, ge=0, lt=1 << 62, exclude_if=is_none)
+    loaded_bytes: int | None = Field(default=None, ge=0, lt=1 << 62)
     """The size after the MLX engine has converted another library's quantization, or as the split check measured it."""
-    is_tied: bool | None = Field(default=None, exclude_if=is_none)
+    is_tied: bool | None = None
     """Whether the embedding is also the output head. Absent before format 7, and for a GGUF file as it is stored."""
-    lora: LoraInfo | None = Field(default=None, exclude_if=is_none)
+    lora: LoraInfo | None = None
     """Present if this is a LoRA adapter, whose card has only its size and origin."""
-    has_unused_adapter: bool = Field(default=False, exclude_if=lambda value: not value)
+    has_unused_adapter: bool = False
     """Whether an adapter lies beside the weights, into which it may or may not have been merged."""
-    projector_bytes: int | None = Field(default=None, ge=0, lt=1 << 60, exclude_if=is_none)
+    projector_bytes: int | None = Field(default=None, ge=0, lt=1 << 60)
     """The size of a GGUF model's image encoder, its `mmproj` file, which `storage_bytes` does not include."""
-    server: AdoptedServer | None = Field(default=None, exclude_if=is_none)
+    server: AdoptedServer | None = None
     """Present if another program serves the model. Of the card's dimensions, only `context_length` is then real."""
 
     @model_validator(mode="after")

@@ -10,7 +10,7 @@ from pydantic import Field
 from exo_cli.engine.core.cache_misses import CacheMiss
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import Image, ImageProgress
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none
 from exo_cli.engine.core.prompt_checksums import PromptChecksums
 from exo_cli.engine.core.tools import ToolCall
 
@@ -61,7 +61,7 @@ class Usage(FrozenModel):
     accepted_draft_tokens: int = Field(default=0, exclude_if=lambda value: not value)
     call_issues: dict[CallIssue, int] = Field(default_factory=dict, exclude_if=lambda value: not value)
     warning: str | None = Field(default=None, exclude_if=is_none)
-    loop: LoopSection | None = omitted_if_unset(None)
+    loop: LoopSection | None = Field(default=None, exclude_if=is_none)
     # Only for benchmark requests to a split model. None stands for a rank that cannot time its waits.
     ranks: tuple[RankTime | None, ...] = Field(default=(), exclude_if=lambda value: not value)
 
@@ -195,8 +195,8 @@ class Finish(FrozenModel):
     seed: int | None = None
     stopped_by: str | None = None
     embeddings: Embeddings | None = Field(default=None, exclude_if=is_none)
-    prompt_checksums: PromptChecksums | None = omitted_if_unset(None)
-    cache_miss: CacheMiss | None = omitted_if_unset(None)
+    prompt_checksums: PromptChecksums | None = None
+    cache_miss: CacheMiss | None = None
 
 
 Chunk = TokenChunk | CallChunk | ImageChunk | ProgressChunk | PromptChunk

@@ -12,7 +12,7 @@ from pydantic import Field
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance, RequestedStrategy, ResolvedOptions
-from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 
 MAX_ANCESTORS = 16
@@ -34,8 +34,8 @@ class ModelSpec(ResolvedOptions, PlacementOptions):
 
     model_card: ModelCard
     replicas: int = Field(default=1, ge=0)
-    stated: tuple[OptionKey, ...] = omitted_if_unset(())
-    node_names: tuple[str, ...] = omitted_if_unset(())
+    stated: tuple[OptionKey, ...] = ()
+    node_names: tuple[str, ...] = ()
     strategy: RequestedStrategy | None = None
     engine: str = Field(default="mlx", max_length=4096)
     nodes: tuple[Identifier, ...] = ()
@@ -65,13 +65,13 @@ class Rollout(FrozenModel):
         error_message: Why the rollout has stopped.
     """
 
-    replica_ids: tuple[Identifier, ...] = omitted_if_unset(())
-    unplaced_ids: tuple[Identifier, ...] = omitted_if_unset(())
-    obsolete_ids: tuple[Identifier, ...] = omitted_if_unset(())
-    bridge_id: Identifier | None = omitted_if_unset(None)
-    displaced: tuple[Instance, ...] = omitted_if_unset(())
-    obstacle: str | None = Field(default=None, exclude_if=is_none)
-    error_message: str | None = Field(default=None, exclude_if=is_none)
+    replica_ids: tuple[Identifier, ...] = ()
+    unplaced_ids: tuple[Identifier, ...] = ()
+    obsolete_ids: tuple[Identifier, ...] = ()
+    bridge_id: Identifier | None = None
+    displaced: tuple[Instance, ...] = ()
+    obstacle: str | None = None
+    error_message: str | None = None
 
     @property
     def wanted_ids(self) -> tuple[str, ...]:
@@ -114,11 +114,11 @@ class Declaration(FrozenModel):
     declaration_id: Identifier
     spec: ModelSpec
     rollout: Rollout = Rollout()
-    ancestor_ids: tuple[Identifier, ...] = omitted_if_unset(())
+    ancestor_ids: tuple[Identifier, ...] = ()
     since: datetime | None = None
     term: int = Field(default=0, ge=0)
-    is_exclusive: bool = omitted_if_unset(False)
-    overruled: ModelSpec | None = omitted_if_unset(None)
+    is_exclusive: bool = False
+    overruled: ModelSpec | None = None
 
     @property
     def model_id(self) -> str:

@@ -38,7 +38,7 @@ def placement_id_of(state: State, instance_id: str) -> str:
     if (instance := state.instances.get(instance_id)) is not None:
         return instance.placement_id
     if (tombstone := state.endings.get(instance_id)) is not None:
-        return tombstone.placement_id or instance_id
+        return tombstone.placement_id
     for placement_id, pending in state.pending_placements.items():
         if pending.instance.instance_id == instance_id:
             return placement_id
@@ -121,7 +121,7 @@ def describe_pending(state: State, pending: PendingPlacement) -> str:
 def _describe_needed_context(pending: PendingPlacement) -> str:
     """Return the clause that says which context length a lack of memory refers to, or "" if none applies."""
     placement = pending.instance.placement
-    if pending.reason is not PendingReason.INSUFFICIENT_MEMORY or placement is None:
+    if pending.reason is not PendingReason.INSUFFICIENT_MEMORY:
         return ""
     has_user_chosen_context = not placement.default_context_tokens  # The field is set only if exo chose the length.
     if has_user_chosen_context:

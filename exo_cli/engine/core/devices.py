@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel
 
 MAX_DEVICES = 32
 CPU_ID = "cpu"
@@ -35,8 +35,8 @@ class Host(FrozenModel):
     host_id: str = Field(max_length=64)
     free_bytes: Bytes
     runner_bytes: Bytes = 0
-    boot_id: Annotated[str, Field(max_length=64)] = omitted_if_unset("")
-    overcommit_limit_bytes: Bytes = omitted_if_unset(0)
+    boot_id: Annotated[str, Field(max_length=64)] = ""
+    overcommit_limit_bytes: Bytes = 0
 
 
 class Device(FrozenModel):
@@ -100,7 +100,7 @@ class DeviceReservation(FrozenModel):
     device_id: DeviceId
     memory_bytes: Bytes
     n_layers: int = Field(ge=0, le=10_001)
-    llamacpp_name: DeviceId | None = omitted_if_unset(None)
+    llamacpp_name: DeviceId | None = None
 
 
 class OffloadPlan(FrozenModel):
@@ -126,8 +126,8 @@ class OffloadPlan(FrozenModel):
     prompt_cache_bytes: Bytes = 0
     n_checkpoints: int = Field(default=0, ge=0, le=256)
     cpu_expert_layers: tuple[int, ...] = Field(default=(), max_length=10_000)
-    expert_cache_bytes: Bytes = omitted_if_unset(0)
+    expert_cache_bytes: Bytes = 0
     mapped_bytes: Bytes = 0
-    has_gpu_head: bool = Field(default=True, exclude_if=bool)
-    defaults_to_lookup: bool = omitted_if_unset(False)
-    defaults_to_mtp: bool = omitted_if_unset(False)
+    has_gpu_head: bool = True
+    defaults_to_lookup: bool = False
+    defaults_to_mtp: bool = False

@@ -12,7 +12,7 @@ from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Instance, Placement, Tuning
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset, stored_as
+from exo_cli.engine.core.lib.frozen import FrozenModel, SparseModel, stored_as
 from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.models.weight_files import LayerRanges, is_covered_by
 from exo_cli.engine.core.runners import RunnerStatus
@@ -43,7 +43,7 @@ class InstanceCreated(FrozenModel):
 
     type: Literal["InstanceCreated"] = "InstanceCreated"
     instance: Instance
-    declaration: Declaration | None = omitted_if_unset(None)
+    declaration: Declaration | None = None
 
 
 class ModelsDeclared(FrozenModel):
@@ -51,7 +51,7 @@ class ModelsDeclared(FrozenModel):
 
     type: Literal["ModelsDeclared"] = "ModelsDeclared"
     declarations: tuple[Declaration, ...]
-    saved: tuple[Instance, ...] = omitted_if_unset(())
+    saved: tuple[Instance, ...] = ()
 
 
 class RolloutUpdated(FrozenModel):
@@ -71,7 +71,7 @@ class InstanceDeleted(FrozenModel):
     type: Literal["InstanceDeleted"] = "InstanceDeleted"
     instance_id: Identifier
     reason: DeleteReason = DeleteReason.REQUESTED
-    is_paused: bool = omitted_if_unset(False)
+    is_paused: bool = False
 
 
 class InstanceTerminating(FrozenModel):
@@ -93,7 +93,7 @@ class PendingReason(StrEnum):
 
 
 class PlacementAdopted(FrozenModel):
-    """An instance got a placement: its first, in a format 1 log, or one that a later `place` has amended."""
+    """An instance's placement was amended, as by a later `place`."""
 
     type: Literal["PlacementAdopted"] = "PlacementAdopted"
     instance_id: Identifier
@@ -107,7 +107,7 @@ class PlacementBlocked(FrozenModel):
     placement_id: Identifier
     reason: PendingReason
     missing_bytes: int = Field(default=0, ge=0)
-    ends_pause: bool = omitted_if_unset(False)
+    ends_pause: bool = False
 
 
 class PlacementRestored(FrozenModel):
@@ -118,7 +118,7 @@ class PlacementRestored(FrozenModel):
 
     type: Literal["PlacementRestored"] = "PlacementRestored"
     instance: Instance
-    incarnations: tuple[int, ...] = omitted_if_unset(())
+    incarnations: tuple[int, ...] = ()
 
 
 class PlacementDeleted(FrozenModel):
@@ -148,8 +148,8 @@ class RecoveryDecided(FrozenModel):
     node_id: Identifier
     cause: FailureCause | None = None
     action: RecoveryAction
-    limits: tuple[MemoryLimit, ...] = omitted_if_unset(())
-    dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = omitted_if_unset(None)
+    limits: tuple[MemoryLimit, ...] = ()
+    dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = None
 
 
 class KeepAliveChanged(FrozenModel):
@@ -194,7 +194,7 @@ class TaskCreated(FrozenModel):
     task: Task
 
 
-class TaskStatusUpdated(FrozenModel):
+class TaskStatusUpdated(SparseModel):
     """A task's status changed. The optional fields are set when the task finishes.
 
     `is_runner_fault` marks a failure that was the runner's and not the request's, so the runner must stop serving.
@@ -208,8 +208,8 @@ class TaskStatusUpdated(FrozenModel):
     seconds: float | None = None
     finish_reason: str | None = None
     error_message: str | None = None
-    timing: RequestTiming | None = omitted_if_unset(None)
-    is_runner_fault: bool = omitted_if_unset(False)
+    timing: RequestTiming | None = None
+    is_runner_fault: bool = False
 
 
 class TaskDeleted(FrozenModel):
@@ -245,10 +245,10 @@ class DownloadProgress(FrozenModel):
     error_message: str | None = None
     permanent: bool = False
     layers: LayerRanges | None = None
-    missing_disk_bytes: int = omitted_if_unset(0)
-    damaged_files: tuple[str, ...] = omitted_if_unset(())
-    cause: FailureCause | None = omitted_if_unset(None)
-    path: str | None = Field(default=None, exclude_if=is_none)
+    missing_disk_bytes: int = 0
+    damaged_files: tuple[str, ...] = ()
+    cause: FailureCause | None = None
+    path: str | None = None
 
     def has_layers(self, layers: range | None) -> bool:
         """Return whether the node has the files for `layers`, or for the whole model if `layers` is None."""
@@ -276,7 +276,7 @@ class NodeJoined(FrozenModel):
     node_id: Identifier
     facts: NodeFacts
     incarnation: int = Field(ge=0)
-    roster: dict[Identifier, int] | None = Field(default=None, exclude_if=is_none)
+    roster: dict[Identifier, int] = Field(default_factory=dict[str, int])
 
 
 class NodeGatheredInfo(FrozenModel):
@@ -318,7 +318,7 @@ class NodeCordoned(FrozenModel):
     type: Literal["NodeCordoned"] = "NodeCordoned"
     node_id: Identifier
     ends_after_seconds: float | None = Field(default=None, ge=0, allow_inf_nan=False)
-    generation: int = omitted_if_unset(0)
+    generation: int = 0
 
 
 class NodeUncordoned(FrozenModel):
@@ -326,8 +326,8 @@ class NodeUncordoned(FrozenModel):
 
     type: Literal["NodeUncordoned"] = "NodeUncordoned"
     node_id: Identifier
-    resets_limits: bool = omitted_if_unset(False)
-    generation: int = omitted_if_unset(0)
+    resets_limits: bool = False
+    generation: int = 0
 
 
 class ConditionRaised(FrozenModel):
@@ -375,7 +375,7 @@ class TermStarted(FrozenModel):
     type: Literal["TermStarted"] = "TermStarted"
     master: Identifier
     cluster_id: Identifier
-    is_takeover: bool = omitted_if_unset(False)
+    is_takeover: bool = False
 
 
 class VotersChanged(FrozenModel):

@@ -46,7 +46,7 @@ class Fallback(FrozenModel):
 
     kind: FallbackKind
     cause: str = Field(max_length=MAX_CAUSE_CHARS)
-    remedy: str = Field(default="", max_length=MAX_REMEDY_CHARS, exclude_if=lambda value: not value)
+    remedy: str = Field(default="", max_length=MAX_REMEDY_CHARS)
 
     @property
     def dropped_source(self) -> str:

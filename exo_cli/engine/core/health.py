@@ -16,7 +16,7 @@ from exo_cli.engine.core.diagnostics import DATA_MISSING, LINK_SEVERED, RESTART_
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel
 
 MAX_CONDITIONS = 16
 """The most conditions that one node reports."""
@@ -71,12 +71,12 @@ class Condition(FrozenModel):
     node_id: Identifier
     observer_id: Identifier
     peer_id: Identifier | None = None
-    subject: str = Field(default="", max_length=256, exclude_if=lambda value: not value)
-    detail: str = Field(default="", max_length=MAX_DETAIL_CHARS, exclude_if=lambda value: not value)
-    host: str = Field(default="", max_length=128, exclude_if=lambda value: not value)
-    peer_host: str = Field(default="", max_length=128, exclude_if=lambda value: not value)
-    since: datetime | None = omitted_if_unset(None)
-    is_mutual: bool = omitted_if_unset(False)
+    subject: str = Field(default="", max_length=256)
+    detail: str = Field(default="", max_length=MAX_DETAIL_CHARS)
+    host: str = Field(default="", max_length=128)
+    peer_host: str = Field(default="", max_length=128)
+    since: datetime | None = None
+    is_mutual: bool = False
 
     @property
     def key(self) -> tuple[str, ...]:

@@ -5,8 +5,6 @@ every layer with tensor parallelism. Layer ranges are half-open: [start_layer, e
 """
 
 from collections.abc import Sequence
-from functools import partial
-from operator import eq, not_
 from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, Field
@@ -16,7 +14,7 @@ from exo_cli.engine.core.devices import MAX_DEVICES, DeviceReservation, OffloadP
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName, NodeId, RunnerId
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset, stored_as
+from exo_cli.engine.core.lib.frozen import FrozenModel, stored_as
 from exo_cli.engine.core.models.tensor_split import MAX_SHARE, WHOLE, TensorSlice
 from exo_cli.engine.core.options_model import OptionsModel
 from exo_cli.engine.core.placement_options import InstanceOptions, ProcessorKind, Transport, option_values, options_of
@@ -43,7 +41,7 @@ class ResolvedOptions(InstanceOptions, OptionsModel, FrozenModel):
     """The options of a command or instance, in which each model's name has become its card."""
 
     draft: Draft | None = None  # type: ignore[assignment]  # narrows a name to what it resolves to
-    adapter: ModelCard | None = Field(default=None, exclude_if=is_none)  # type: ignore[assignment]
+    adapter: ModelCard | None = None  # type: ignore[assignment]
 
 
 def display_value(value: object) -> object:
@@ -54,12 +52,12 @@ def display_value(value: object) -> object:
 class TunableOptions(FrozenModel):
     """The options whose best values depend on the hardware. None stands for the default."""
 
-    processor: ProcessorKind | None = omitted_if_unset(None)
-    threads: Annotated[int, Field(ge=1, le=1024)] | None = omitted_if_unset(None)
-    batch_tokens: Annotated[int, Field(ge=32, le=8192)] | None = omitted_if_unset(None)
-    expert_cache: bool | None = Field(default=None, exclude_if=is_none)
-    expert_cpu_percent: Annotated[int, Field(ge=1, le=100)] | None = omitted_if_unset(None)
-    draft: Draft | None = omitted_if_unset(None)
+    processor: ProcessorKind | None = None
+    threads: Annotated[int, Field(ge=1, le=1024)] | None = None
+    batch_tokens: Annotated[int, Field(ge=32, le=8192)] | None = None
+    expert_cache: bool | None = None
+    expert_cpu_percent: Annotated[int, Field(ge=1, le=100)] | None = None
+    draft: Draft | None = None
 
     @classmethod
     def of(cls, options: ResolvedOptions) -> Self:
@@ -107,9 +105,9 @@ class Shard(FrozenModel):
     n_layers: int = Field(ge=1)
     memory_bytes: int | None = Field(default=None, ge=0)
     precision: Precision | None = None
-    share: int = Field(default=1, ge=1, le=MAX_SHARE, exclude_if=partial(eq, 1))
-    devices: tuple[DeviceReservation, ...] = Field(default=(), max_length=MAX_DEVICES, exclude_if=not_)
-    offload: OffloadPlan | None = omitted_if_unset(None)
+    share: int = Field(default=1, ge=1, le=MAX_SHARE)
+    devices: tuple[DeviceReservation, ...] = Field(default=(), max_length=MAX_DEVICES)
+    offload: OffloadPlan | None = None
 
     @property
     def layers(self) -> range:
@@ -184,22 +182,27 @@ class Placement(FrozenModel):
     layers: tuple[int, ...] | None = None
     force: bool = False
     reschedule: bool = True
-    is_auto: bool = Field(default=False, exclude_if=lambda value: not value)
+    is_auto: bool = False
     original_shards: tuple[Shard, ...] | None = None
-    node_names: tuple[str, ...] = omitted_if_unset(())
-    default_context_tokens: int | None = Field(default=None, ge=1, exclude_if=is_none)
-    min_context_tokens: int = omitted_if_unset(0)
-    failed_plans: tuple[FailedPlan, ...] = omitted_if_unset(())
-    is_trial: bool = omitted_if_unset(False)
-    is_saved: bool = omitted_if_unset(False)
-    pin: bool = omitted_if_unset(False)
-    dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = omitted_if_unset(None)
-    is_terminating: bool = omitted_if_unset(False)
-    has_float32_cache: bool = omitted_if_unset(False)
+    node_names: tuple[str, ...] = ()
+    default_context_tokens: int | None = Field(default=None, ge=1)
+    min_context_tokens: int = 0
+    failed_plans: tuple[FailedPlan, ...] = ()
+    is_trial: bool = False
+    is_saved: bool = False
+    pin: bool = False
+    dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = None
+    is_terminating: bool = False
+    has_float32_cache: bool = False
 
 
-class _InstanceFields(FrozenModel):
-    """The keys that precede the options in a log line. Recordings compare those lines byte by byte."""
+class Instance(ResolvedOptions):
+    """A placed model: its card, its sharding strategy and its shards in rank order.
+
+    `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
+    delete once this one is ready. `is_resumed` marks an instance that was created again after a pause, so its runners
+    may be older than it is. `overcommits` records `--overcommit`, which no replacement inherits.
+    """
 
     instance_id: Identifier
     model_card: ModelCard
@@ -209,30 +212,19 @@ class _InstanceFields(FrozenModel):
     shards: tuple[Shard, ...] = Field(min_length=1)
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     replaces: Identifier | None = None
-    placement: Placement | None = Field(default=None, exclude_if=is_none)
-    is_resumed: bool = omitted_if_unset(False)
-    defaults_to_tls: bool = omitted_if_unset(False)
-    overcommits: bool = omitted_if_unset(False)
-
-
-class Instance(ResolvedOptions, _InstanceFields):
-    """A placed model: its card, its sharding strategy and its shards in rank order.
-
-    `keep_alive_seconds` is the idle timeout; null disables it. During a migration, `replaces` names the instance to
-    delete once this one is ready. `placement` is null in format 1 logs. `is_resumed` marks an instance that was created
-    again after a pause, so its runners may be older than it is. `defaults_to_tls` is unused, but part of the
-    state hashes of earlier logs. `overcommits` records `--overcommit`, which no replacement inherits.
-    """
+    placement: Placement = Field(default_factory=lambda fields: Placement(placement_id=fields["instance_id"]))
+    is_resumed: bool = False
+    overcommits: bool = False
 
     @property
     def shortened_from_tokens(self) -> int | None:
         """The default context of the placement, if this instance has a shorter one."""
-        original = self.placement.default_context_tokens if self.placement else None
+        original = self.placement.default_context_tokens
         return original if original and original > self.context_tokens else None
 
     @property
     def failed_plans(self) -> tuple[FailedPlan, ...]:
-        return self.placement.failed_plans if self.placement else ()
+        return self.placement.failed_plans
 
     @property
     def defaults_to_mtp(self) -> bool:
@@ -243,11 +235,11 @@ class Instance(ResolvedOptions, _InstanceFields):
     @property
     def dropped_drafts(self) -> Fallback | None:
         """Why it lacks default drafts, unless `--draft` has overridden the default since."""
-        return self.placement.dropped_drafts if self.placement and self.draft is None else None
+        return self.placement.dropped_drafts if self.draft is None else None
 
     @property
     def has_float32_cache(self) -> bool:
-        return self.placement is not None and self.placement.has_float32_cache
+        return self.placement.has_float32_cache
 
     @property
     def is_adopted(self) -> bool:
@@ -256,11 +248,11 @@ class Instance(ResolvedOptions, _InstanceFields):
 
     @property
     def is_pinned(self) -> bool:
-        return self.placement is not None and self.placement.pin
+        return self.placement.pin
 
     @property
     def is_terminating(self) -> bool:
-        return self.placement is not None and self.placement.is_terminating
+        return self.placement.is_terminating
 
     @property
     def is_evictable(self) -> bool:
@@ -295,7 +287,7 @@ class Instance(ResolvedOptions, _InstanceFields):
     @property
     def has_default_context(self) -> bool:
         """Whether exo chose the context length, and not the user."""
-        return bool(self.placement and self.placement.default_context_tokens)
+        return bool(self.placement.default_context_tokens)
 
     @property
     def effective_draft(self) -> Draft:
@@ -315,7 +307,7 @@ class Instance(ResolvedOptions, _InstanceFields):
     @property
     def placement_id(self) -> str:
         """The ID that this instance shares with its predecessors and replacements."""
-        return self.placement.placement_id if self.placement else self.instance_id
+        return self.placement.placement_id
 
     @property
     def served_card(self) -> ModelCard:

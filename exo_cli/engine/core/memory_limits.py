@@ -4,7 +4,7 @@ from datetime import datetime, timedelta
 
 from exo_cli.engine.core.devices import Bytes, DeviceId
 from exo_cli.engine.core.ids import Identifier, ModelName
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.lib.units import format_bytes
 
 MAX_MEMORY_LIMITS = 256
@@ -28,7 +28,7 @@ class MemoryLimit(FrozenModel):
     model_id: ModelName | None = None
     limit_bytes: Bytes
     size_bytes: Bytes
-    since: datetime | None = omitted_if_unset(None)
+    since: datetime | None = None
 
     @property
     def key(self) -> tuple[str | None, ...]:

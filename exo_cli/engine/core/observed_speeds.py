@@ -16,7 +16,7 @@ from pydantic import Field, model_validator
 
 from exo_cli.engine.core.devices import Backend, Bytes, DeviceId, Throughput
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, SparseModel
 
 MAX_AGE = timedelta(days=14)
 MAX_ENTRIES = 64
@@ -33,12 +33,12 @@ class Processor(FrozenModel):
     """A node's GPU with its backend, or else its CPU with the number of threads."""
 
     node_id: Identifier
-    device_id: DeviceId | None = omitted_if_unset(None)
-    backend: Backend | None = omitted_if_unset(None)
-    threads: int | None = Field(default=None, exclude_if=is_none)
+    device_id: DeviceId | None = None
+    backend: Backend | None = None
+    threads: int | None = None
 
 
-class ModelClass(FrozenModel):
+class ModelClass(SparseModel):
     """What models must share for the speed of one to predict that of another.
 
     Attributes:
@@ -48,15 +48,15 @@ class ModelClass(FrozenModel):
     """
 
     engine: str
-    bits: int | None = Field(default=None, exclude_if=is_none)
-    has_experts: bool = omitted_if_unset(False)
-    is_small: bool = omitted_if_unset(False)
-    batch_tokens: int | None = Field(default=None, exclude_if=is_none)
-    has_expert_cache: bool = omitted_if_unset(False)
-    drafts_new_text: bool = omitted_if_unset(False)
+    bits: int | None = None
+    has_experts: bool = False
+    is_small: bool = False
+    batch_tokens: int | None = None
+    has_expert_cache: bool = False
+    drafts_new_text: bool = False
 
 
-class SpeedBasis(FrozenModel):
+class SpeedBasis(SparseModel):
     """What ran where, and the rates that the prediction assumed. Those for prefill are absent before format 7.
 
     Attributes:
@@ -64,11 +64,11 @@ class SpeedBasis(FrozenModel):
     """
 
     model_class: ModelClass
-    token_bytes: Bytes = omitted_if_unset(0)
+    token_bytes: Bytes = 0
     processors: tuple[Processor, ...] = Field(min_length=1)
-    is_tensor_parallel: bool = omitted_if_unset(False)
+    is_tensor_parallel: bool = False
     bytes_per_second: tuple[Throughput, ...]
-    prefill_weights_per_second: tuple[Throughput, ...] = omitted_if_unset(())
+    prefill_weights_per_second: tuple[Throughput, ...] = ()
 
     @model_validator(mode="after")
     def _check_rates(self) -> Self:
@@ -87,14 +87,14 @@ class SpeedBasis(FrozenModel):
         )
 
 
-class SpeedSample(FrozenModel):
+class SpeedSample(SparseModel):
     """The slowdown of each phase of one request that was long enough to time, and from format 8 its depth."""
 
     basis: SpeedBasis
-    prefill: Slowdown | None = omitted_if_unset(None)
-    decode: Slowdown | None = omitted_if_unset(None)
-    prefill_depth: Depth = omitted_if_unset(0)
-    decode_depth: Depth = omitted_if_unset(0)
+    prefill: Slowdown | None = None
+    decode: Slowdown | None = None
+    prefill_depth: Depth = 0
+    decode_depth: Depth = 0
 
 
 class SlowdownEstimate(FrozenModel):
@@ -102,7 +102,7 @@ class SlowdownEstimate(FrozenModel):
 
     value: Slowdown | None = None
     samples: tuple[Slowdown, ...] = ()
-    depths: tuple[Depth, ...] = omitted_if_unset(())
+    depths: tuple[Depth, ...] = ()
 
     def add(self, sample: float | None, depth: int = 0) -> Self:
         """Return the estimate with one more sample, or unchanged for None.
@@ -135,7 +135,7 @@ class SlowdownEstimate(FrozenModel):
 class PhaseSlowdown(SlowdownEstimate):
     """The estimate for shallow requests, with another for deep ones."""
 
-    deep: SlowdownEstimate | None = omitted_if_unset(None)
+    deep: SlowdownEstimate | None = None
 
     def add(self, sample: float | None, depth: int = 0) -> Self:
         if sample is None or depth < MIN_DEEP_TOKENS:

@@ -19,7 +19,7 @@ class Option:
         metavar: The value's placeholder, which also selects its syntax: `MODEL`, `TIME`, `NODE,NODE`, `NODE=N,...`.
         keywords: Values of a `MODEL` option that do not name a model.
         in_files: Whether placement files accept the option.
-        always_stored: Whether logs have the option even at its default. A new option must not, or state hashes change.
+        always_stored: Whether JSON has the option even at its default.
     """
 
     flag: str

@@ -245,7 +245,7 @@ class PlacementOptions(InstanceOptions, PresetOptions):
     ]
 
 
-# Recordings contain suggested commands, so these keep their order. Other options follow them.
+# The options that say the most about a placement come first in suggested commands.
 _HINT_ORDER = (
     "layers", "nodes", "min_nodes", "strategy", "engine", "context_tokens", "transport", "kv_bits", "draft",
     "keep_alive_seconds", "new", "evict",

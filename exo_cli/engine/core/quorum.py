@@ -9,7 +9,7 @@ from exo_cli.engine.core.state import State
 
 def diagnose_no_quorum(state: State, missing: Mapping[str, str]) -> Diagnostic:
     """Explain a lost quorum, given the unreachable voters' names by ID. One that has left cannot be started again."""
-    departed_ids = missing.keys() - state.roster.keys() if state.roster else set[str]()  # An old log has no roster.
+    departed_ids = missing.keys() - state.roster.keys()
     hosts = [name for node_id, name in missing.items() if node_id not in departed_ids]
     remedy = NO_QUORUM.fill(hosts=", ".join(hosts)).remedy
     if departed_ids:

@@ -140,8 +140,7 @@ def record_runner_failure(
         return
 
     count, network_count = _count_failures(status, previous, sibling_failures, at)
-    # Only an instance from the oldest log format has no placement. Its failures are never held.
-    is_held = status.cause is not None and instance.placement is not None
+    is_held = status.cause is not None
     is_out_of_retries = count - network_count >= FAILURES_MAX
     state.failures[instance_id] = Failures(
         count=count,
@@ -218,7 +217,7 @@ def _supersedes_sibling_failure(status: RunnerFailed, previous: Failures | None)
 
 def _reset_placement_retries(state: State, instance: Instance) -> None:
     """Clear a placement's failed plans, so that it may use their nodes again and regains all its retries."""
-    if instance.placement is not None and instance.failed_plans:
+    if instance.failed_plans:
         placement = copy_with(instance.placement, {"failed_plans": ()})
         _update_instance(state, instance.instance_id, {"placement": placement})
 
@@ -450,7 +449,7 @@ def _remove_from_declaration(state: State, placement_id: str, reason: DeleteReas
 
 def _save_placement(state: State, instance: Instance, *, is_new_choice: bool = False) -> None:
     """Save an owner's placement or a change to it. Only a new choice displaces another placement of the model."""
-    if instance.placement is None or not instance.placement.is_saved or instance.placement.is_trial:
+    if not instance.placement.is_saved or instance.placement.is_trial:
         return
     model_id = instance.served_card.model_id
     saved = state.saved_placements.get(model_id, instance)
@@ -465,7 +464,7 @@ def _save_placement(state: State, instance: Instance, *, is_new_choice: bool = F
 
 def _on_instance_terminating(state: State, event: InstanceTerminating, index: int, at: datetime | None) -> None:
     instance = state.instances.get(event.instance_id)
-    if instance is not None and instance.placement is not None:
+    if instance is not None:
         placement = copy_with(instance.placement, {"is_terminating": True})
         _update_instance(state, event.instance_id, {"placement": placement})
 
@@ -509,7 +508,7 @@ def _update_instance(state: State, instance_id: str, updates: Mapping[str, objec
 
 def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
     if (instance := state.instances.pop(event.instance_id, None)) is not None:
-        _record_tombstone(state, instance, event.reason, at)
+        _record_tombstone(state, instance, event.reason)
         _update_placement_of_deleted(state, instance, event, at)
     state.failures.pop(event.instance_id, None)
     state.used_at.pop(event.instance_id, None)
@@ -519,7 +518,7 @@ def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: d
 
 def _update_placement_of_deleted(state: State, instance: Instance, event: InstanceDeleted, at: datetime | None) -> None:
     """Pause, reschedule or end the placement of a deleted instance, unless that placement has another instance."""
-    if instance.placement is None or placement_instances(state, instance.placement_id):
+    if placement_instances(state, instance.placement_id):
         return
     if instance.is_terminating and not event.reason.is_requested:  # An eviction or a lost node came first.
         _end_placement(state, instance.placement_id, DeleteReason.DRAINED, instance)
@@ -536,15 +535,13 @@ def _evict_oldest(entries: dict[str, Any], max_entries: int) -> None:
         del entries[next(iter(entries))]
 
 
-def _record_tombstone(state: State, instance: Instance, reason: DeleteReason, at: datetime | None) -> None:
+def _record_tombstone(state: State, instance: Instance, reason: DeleteReason) -> None:
     state.endings[instance.instance_id] = Ending(
         reason=reason,
         model_id=instance.served_card.model_id,
         keep_alive_seconds=instance.keep_alive_seconds,
         node_ids=instance.node_ids,
-        placement_id=instance.placement_id if instance.placement else None,
-        since=at if instance.is_terminating else None,
-        path=instance.served_card.path if instance.is_terminating else None,
+        placement_id=instance.placement_id,
     )
     _evict_oldest(state.endings, MAX_TOMBSTONES)
 
@@ -603,7 +600,7 @@ def _on_placement_blocked(state: State, event: PlacementBlocked, index: int, at:
 
 
 def _on_placement_restored(state: State, event: PlacementRestored, index: int, at: datetime | None) -> None:
-    _record_tombstone(state, event.instance, DeleteReason.NODE_LOST, at)
+    _record_tombstone(state, event.instance, DeleteReason.NODE_LOST)
     state.ended_placements.pop(event.instance.placement_id, None)
     reason = PendingReason.REJOINING if event.incarnations else PendingReason.RESCHEDULING
     _mark_pending(state, event.instance, at, event.incarnations, reason)
@@ -644,15 +641,13 @@ def _clear_failures_after_request(state: State, instance: Instance, migration: M
     """Reset an instance's retries and failures if a completed request shows that the instance works again."""
     failures = state.failures.get(instance.instance_id)
     was_resumed_after_failure = migration is not None and migration.cause == "runner_failed"
-    # A network error is recorded without a diagnosed cause. (In old logs, so is every other failure.)
+    # A network error is recorded without a diagnosed cause.
     was_network_error = failures is not None and failures.cause is None
     if was_resumed_after_failure and not was_network_error:
         return  # Even a runner that keeps crashing completes requests, because they are resumed after each crash.
     _reset_placement_retries(state, instance)
     if failures is None or failures.terminal:
         return
-    if instance.placement is None:
-        return  # Only the oldest log format has no placements. In such a log, requests never clear failures.
     if is_serving(state, instance):  # Otherwise the instance has failed again since it completed the request.
         del state.failures[instance.instance_id]
 
@@ -669,7 +664,7 @@ def _on_node_download_progress(state: State, event: NodeDownloadProgress, index:
 
 def _on_node_joined(state: State, event: NodeJoined, index: int, at: datetime | None) -> None:
     state.nodes[event.node_id] = Node(facts=event.facts, incarnation=event.incarnation, since_index=index)
-    state.roster.update(event.roster or {})
+    state.roster.update(event.roster)
     _expire_memory_limits(state, at)
 
 

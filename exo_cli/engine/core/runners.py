@@ -6,7 +6,6 @@ valid. `RunnerShutdown` removes the runner from the state.
 """
 
 from enum import StrEnum
-from operator import not_
 from typing import Annotated, Literal
 
 from pydantic import Field
@@ -15,7 +14,7 @@ from exo_cli.engine.core.adoption import ServerStatus
 from exo_cli.engine.core.devices import MAX_DEVICES, Bytes
 from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.fallbacks import Fallback, FallbackKind
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, SparseModel
 
 OUTPUT_HEADING_PREFIX = "--- exo: "
 
@@ -59,7 +58,7 @@ class RunnerLoaded(FrozenModel):
     """All weights of the shard are in memory. `device_bytes` has the buffers that the engine reports on each GPU."""
 
     type: Literal["RunnerLoaded"] = "RunnerLoaded"
-    device_bytes: tuple[Bytes, ...] = Field(default=(), max_length=MAX_DEVICES, exclude_if=not_)
+    device_bytes: tuple[Bytes, ...] = Field(default=(), max_length=MAX_DEVICES)
 
 
 class RunnerWarmingUp(FrozenModel):
@@ -68,25 +67,25 @@ class RunnerWarmingUp(FrozenModel):
     type: Literal["RunnerWarmingUp"] = "RunnerWarmingUp"
 
 
-class RunnerReady(FrozenModel):
+class RunnerReady(SparseModel):
     """The runner is ready to serve requests. Runners with the same `cache_format`, a digest, can exchange prefixes."""
 
     type: Literal["RunnerReady"] = "RunnerReady"
-    fallbacks: tuple[Fallback, ...] = Field(default=(), max_length=len(FallbackKind), exclude_if=not_)
-    server: ServerStatus | None = Field(default=None, exclude_if=is_none)
-    cache_format: str = omitted_if_unset("")
+    fallbacks: Annotated[tuple[Fallback, ...], Field(max_length=len(FallbackKind))] = ()
+    server: ServerStatus | None = None
+    cache_format: str = ""
 
 
-class RunnerRunning(FrozenModel):
+class RunnerRunning(SparseModel):
     """The runner is serving at least one request. Reported after one second of activity.
 
-    Since format 5, only rank 0 logs it, so that a request's cost in the log does not grow with the number of ranks.
+    Only rank 0 logs it, so that a request's cost in the log does not grow with the number of ranks.
     """
 
     type: Literal["RunnerRunning"] = "RunnerRunning"
-    fallbacks: tuple[Fallback, ...] = Field(default=(), max_length=len(FallbackKind), exclude_if=not_)
-    server: ServerStatus | None = Field(default=None, exclude_if=is_none)
-    cache_format: str = omitted_if_unset("")
+    fallbacks: Annotated[tuple[Fallback, ...], Field(max_length=len(FallbackKind))] = ()
+    server: ServerStatus | None = None
+    cache_format: str = ""
 
 
 class RunnerShuttingDown(FrozenModel):
@@ -113,11 +112,11 @@ class RunnerFailed(FrozenModel):
     phase: str | None = None
     signal: int | None = None
     exit_code: int | None = None
-    is_network_error: bool | None = Field(default=None, exclude_if=is_none)
-    is_permanent: bool | None = Field(default=None, exclude_if=is_none)
-    cause: FailureCause | None = omitted_if_unset(None)
-    path: str | None = Field(default=None, exclude_if=is_none)
-    defect: Defect | None = omitted_if_unset(None)
+    is_network_error: bool | None = None
+    is_permanent: bool | None = None
+    cause: FailureCause | None = None
+    path: str | None = None
+    defect: Defect | None = None
 
 
 RunnerStatus = Annotated[

@@ -19,7 +19,7 @@ from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
 from exo_cli.engine.core.instance import Instance, Shard, Tuning
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.observed_speeds import ObservedSpeed
 from exo_cli.engine.core.runners import SERVING, RunnerStatus
@@ -94,10 +94,10 @@ class Failures(FrozenModel):
     serving_since: datetime | None = None
     terminal: bool = False
     network_count: int | None = None
-    cause: FailureCause | None = omitted_if_unset(None)
-    path: str | None = Field(default=None, exclude_if=is_none)
-    is_held: bool = omitted_if_unset(False)
-    defect: Defect | None = omitted_if_unset(None)
+    cause: FailureCause | None = None
+    path: str | None = None
+    is_held: bool = False
+    defect: Defect | None = None
 
     @property
     def n_own(self) -> int:
@@ -124,18 +124,13 @@ class Outcome(FrozenModel):
 
 
 class Ending(FrozenModel):
-    """The tombstone of a deleted instance: the reason, the settings to place it again, and its nodes in rank order.
-
-    Only a drained instance has `since` and `path`, which nothing reads but stored snapshots contain.
-    """
+    """The tombstone of a deleted instance: the reason, the settings to place it again, and its nodes in rank order."""
 
     reason: DeleteReason
     model_id: ModelName
     keep_alive_seconds: int | None = None
     node_ids: tuple[str, ...] = ()
-    placement_id: Identifier | None = None
-    since: datetime | None = omitted_if_unset(None)
-    path: str | None = omitted_if_unset(None)
+    placement_id: Identifier
 
 
 class PendingPlacement(FrozenModel):
@@ -149,7 +144,7 @@ class PendingPlacement(FrozenModel):
     since: datetime | None = None
     reason: PendingReason = PendingReason.RESCHEDULING
     missing_bytes: int = 0
-    incarnations: tuple[int, ...] = omitted_if_unset(())
+    incarnations: tuple[int, ...] = ()
 
     @property
     def is_paused(self) -> bool:
@@ -167,7 +162,7 @@ class State:
     """The cluster state after applying all records up to `index`.
 
     `used_at` is when each instance was placed or last started or finished a request. `endings` holds the tombstones of
-    recently deleted instances. Both are excluded from the hash, so that older logs keep their hashes.
+    recently deleted instances. Both are excluded from the hash.
 
     `declarations` has what the operator wants of each model, by its ID.
 
@@ -233,11 +228,6 @@ class State:
         clone.downloads = {node: dict(models) for node, models in self.downloads.items()}  # the only nested dicts
         return clone
 
-    @property
-    def protocol(self) -> int:
-        """The newest peer protocol among the members."""
-        return max((node.facts.protocol or 1 for node in self.nodes.values()), default=1)
-
     def all_nodes(self) -> dict[str, Node]:
         """Return the nodes whose runners may hold memory."""
         return self.nodes
@@ -259,31 +249,25 @@ class State:
         return node_id in self.nodes or node_id in self.roster or node_id in self.voters
 
     def is_retired(self, node_id: str) -> bool:
-        """Return whether a former member has left permanently. An older log, which has no roster, cannot tell."""
+        """Return whether a former member has left permanently. A log without a roster cannot tell."""
         return bool(self.roster) and node_id not in self.roster and node_id not in self.nodes
 
     def cordon_generation(self, node_id: str) -> int:
-        """Return a node's entry in `cordon_generations`. An older log has none, even for a cordoned node."""
-        return self.cordon_generations.get(node_id, int(node_id in self.cordons))
+        return self.cordon_generations.get(node_id, 0)
 
     def is_majority(self, node_ids: Iterable[str]) -> bool:
         """Return whether these nodes include more than half of the voters."""
         return 2 * len(set(self.voters).intersection(node_ids)) > len(self.voters)
 
-    def roster_with(self, node_id: str) -> dict[str, int]:
-        """Return the roster with a node added. For a log that predates the roster, add its members and voters too.
-
-        A tag that is too large for a term, as logged before format 9, is replaced.
-        """
-        roster = {member: tag for member, tag in self.roster.items() if tag < N_EPOCH_TAGS}
-        node_ids = {node_id} if self.roster else {node_id, *self.nodes, *self.voters}
-        for newcomer in (*sorted(self.roster.keys() - roster.keys()), *sorted(node_ids - self.roster.keys())):
-            # Counting from 0 would give the same tag to nodes that join on opposite sides of a partition.
-            tag = int.from_bytes(hashlib.sha256(newcomer.encode()).digest()[:2]) % N_EPOCH_TAGS
-            while tag in roster.values() and len(roster) < N_EPOCH_TAGS:
-                tag = (tag + 1) % N_EPOCH_TAGS
-            roster[newcomer] = tag
-        return roster
+    def epoch_tag(self, node_id: str) -> int:
+        """Return a node's tag in the roster, or the one that it would get by joining."""
+        if node_id in self.roster:
+            return self.roster[node_id]
+        # Counting from 0 would give the same tag to nodes that join on opposite sides of a partition.
+        tag = int.from_bytes(hashlib.sha256(node_id.encode()).digest()[:2]) % N_EPOCH_TAGS
+        while tag in self.roster.values() and len(self.roster) < N_EPOCH_TAGS:
+            tag = (tag + 1) % N_EPOCH_TAGS
+        return tag
 
     def instance_of_runner(self, runner_id: str) -> Instance | None:
         """Return a runner's instance, or None if it has none."""
@@ -344,8 +328,7 @@ class State:
 
     def dump(self) -> dict[str, object]:
         """Serialize the state to JSON-compatible values, as used by snapshots and `exo replay`."""
-        dumped = cast("dict[str, object]", ADAPTER.dump_python(self, mode="json", exclude_none=True))
-        return {name: value for name, value in dumped.items() if value or name not in _DUMPED_IF_SET}
+        return cast("dict[str, object]", ADAPTER.dump_python(self, mode="json", exclude_none=True))
 
     def hash(self) -> str:
         """Return the SHA-256 of the state's canonical JSON (sorted keys, no whitespace, no timestamps)."""
@@ -375,24 +358,6 @@ def with_reachable_nodes(state: State, is_reachable: Callable[[str], bool]) -> S
 ADAPTER: TypeAdapter[State] = TypeAdapter(State)
 _DICT_FIELDS = tuple(entry.name for entry in fields(State) if entry.default_factory is not MISSING)
 _NOT_HASHED = frozenset({"since", "last_at", "serving_since", "used_at", "endings"})
-# Excluded from the hash while empty, so that older logs keep their hashes.
-_HASHED_IF_SET = frozenset({"cordons", "successor", "is_strict"})
-# Omitted while empty, so that format 1 snapshots are reproduced exactly.
-_DUMPED_IF_SET = frozenset(
-    {
-        "pending_placements",
-        "ended_placements",
-        "saved_placements",
-        "yielding",
-        "conditions",
-        "speeds",
-        "tunings",
-        "memory_limits",
-        "roster",
-        "cordon_generations",
-        "declarations",
-    }
-)
 
 
 def is_serving(state: State, instance: Instance, *, ignoring: str = "") -> bool:
@@ -424,14 +389,8 @@ def load(dumped: object) -> State:
 def strip_unhashed_fields(value: object) -> object:
     """Recursively remove the fields that the state's hash ignores, such as timestamps, from a dumped value."""
     if isinstance(value, dict):
-        stripped = dict[str, object]()
-        for key, child in cast("dict[str, object]", value).items():
-            if key in _NOT_HASHED:
-                continue
-            if key in _HASHED_IF_SET and not child:
-                continue  # Older versions lack this field. Leaving it out while it is empty keeps their hashes valid.
-            stripped[key] = strip_unhashed_fields(child)
-        return stripped
+        children = cast("dict[str, object]", value)
+        return {key: strip_unhashed_fields(child) for key, child in children.items() if key not in _NOT_HASHED}
     if isinstance(value, list):
         return [strip_unhashed_fields(child) for child in cast("list[object]", value)]
     return value

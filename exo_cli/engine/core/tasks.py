@@ -15,7 +15,7 @@ from exo_cli.engine.core.chunks import GeneratedToken, LoopSection
 from exo_cli.engine.core.fair_share import ClientId
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.images import ImageData, ImageSize, InputImage
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, SparseModel, is_none
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.models.capabilities import Capability
 from exo_cli.engine.core.observed_speeds import SpeedSample
@@ -57,7 +57,7 @@ class Migration(FrozenModel):
     attempt: int = Field(ge=1)
 
 
-class RequestTiming(FrozenModel):
+class RequestTiming(SparseModel):
     """Where a finished task's time went, in order, and the size of its prompt. Zeros are not stored.
 
     Attributes:
@@ -71,15 +71,15 @@ class RequestTiming(FrozenModel):
         loop: The section in which a repetition loop was ended.
     """
 
-    load_seconds: float = omitted_if_unset(0.0)
-    queue_seconds: float = omitted_if_unset(0.0)
-    prefill_seconds: float = omitted_if_unset(0.0)
-    decode_seconds: float = omitted_if_unset(0.0)
-    prompt_tokens: int = omitted_if_unset(0)
-    cached_tokens: int = omitted_if_unset(0)
-    cache_miss: CacheMiss | None = omitted_if_unset(None)
-    speed: SpeedSample | None = omitted_if_unset(None)
-    loop: LoopSection | None = omitted_if_unset(None)
+    load_seconds: float = 0.0
+    queue_seconds: float = 0.0
+    prefill_seconds: float = 0.0
+    decode_seconds: float = 0.0
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
+    cache_miss: CacheMiss | None = None
+    speed: SpeedSample | None = None
+    loop: LoopSection | None = None
 
 
 MAX_PREDICTED_SECONDS = 1e6
@@ -89,15 +89,15 @@ _PredictedSeconds = Annotated[float, Field(ge=0, le=MAX_PREDICTED_SECONDS)]
 MAX_TRANSFER_ERROR_CHARS = 500
 
 
-class TransferResult(FrozenModel):
+class TransferResult(SparseModel):
     """The cached tokens that one replica has copied to another, and what stopped it, if anything."""
 
-    tokens: int = omitted_if_unset(0)
-    size_bytes: int = omitted_if_unset(0)
-    error_message: str | None = Field(default=None, max_length=MAX_TRANSFER_ERROR_CHARS, exclude_if=is_none)
+    tokens: int = 0
+    size_bytes: int = 0
+    error_message: str | None = Field(default=None, max_length=MAX_TRANSFER_ERROR_CHARS)
 
 
-class PrefixTransfer(FrozenModel):
+class PrefixTransfer(SparseModel):
     """The copy of a prefix from the instance `source_id`, before a task is admitted. Its times are predicted or real.
 
     Attributes:
@@ -108,17 +108,17 @@ class PrefixTransfer(FrozenModel):
     """
 
     source_id: Identifier
-    remote_prefill_seconds: _PredictedSeconds = omitted_if_unset(0.0)
+    remote_prefill_seconds: _PredictedSeconds = 0.0
     seconds: _PredictedSeconds
     spared_seconds: _PredictedSeconds
-    result: TransferResult | None = omitted_if_unset(None)
+    result: TransferResult | None = None
 
     @property
     def total_seconds(self) -> float:
         return self.remote_prefill_seconds + self.seconds
 
 
-class ReplicaPrediction(FrozenModel):
+class ReplicaPrediction(SparseModel):
     """How long a request would take on a replica. Zeros are not stored.
 
     Attributes:
@@ -128,13 +128,13 @@ class ReplicaPrediction(FrozenModel):
     """
 
     instance_id: Identifier
-    n_requests: int = omitted_if_unset(0)
-    cached_tokens: int = omitted_if_unset(0)
-    queue_seconds: _PredictedSeconds = omitted_if_unset(0.0)
-    prefill_seconds: _PredictedSeconds = omitted_if_unset(0.0)
-    decode_seconds: _PredictedSeconds = omitted_if_unset(0.0)
-    is_observed: bool = omitted_if_unset(False)
-    transfer: PrefixTransfer | None = omitted_if_unset(None)
+    n_requests: int = 0
+    cached_tokens: int = 0
+    queue_seconds: _PredictedSeconds = 0.0
+    prefill_seconds: _PredictedSeconds = 0.0
+    decode_seconds: _PredictedSeconds = 0.0
+    is_observed: bool = False
+    transfer: PrefixTransfer | None = None
 
     @property
     def transfer_seconds(self) -> float:
@@ -145,7 +145,7 @@ class ReplicaPrediction(FrozenModel):
         return self.transfer_seconds + self.queue_seconds + self.prefill_seconds + self.decode_seconds
 
 
-class Routing(FrozenModel):
+class Routing(SparseModel):
     """Why a task went to its instance, and what that instance has cached since.
 
     Attributes:
@@ -156,14 +156,14 @@ class Routing(FrozenModel):
         transfer: How the transfer in the first prediction went.
     """
 
-    prefixes: tuple[str, ...] = omitted_if_unset(())
-    predictions: tuple[ReplicaPrediction, ...] = omitted_if_unset(())
-    n_excluded: int = omitted_if_unset(0)
-    is_background: bool = omitted_if_unset(False)
-    transfer: PrefixTransfer | None = omitted_if_unset(None)
+    prefixes: tuple[str, ...] = ()
+    predictions: tuple[ReplicaPrediction, ...] = ()
+    n_excluded: int = 0
+    is_background: bool = False
+    transfer: PrefixTransfer | None = None
 
 
-class _GenerationBase(FrozenModel):
+class _GenerationBase(SparseModel):
     task_id: Identifier
     instance_id: Identifier
     task_status: TaskStatus = TaskStatus.PENDING
@@ -175,10 +175,10 @@ class _GenerationBase(FrozenModel):
     client: str | None = None
     sampling: Sampling | None = None
     error_message: str | None = None
-    migration: Migration | None = Field(default=None, exclude_if=is_none)
-    timing: RequestTiming | None = omitted_if_unset(None)
-    routing: Routing | None = omitted_if_unset(None)
-    is_runner_fault: bool = omitted_if_unset(False)
+    migration: Migration | None = None
+    timing: RequestTiming | None = None
+    routing: Routing | None = None
+    is_runner_fault: bool = False
 
     @property
     def transfer(self) -> PrefixTransfer | None:
@@ -392,12 +392,12 @@ class ChatParams(ToolParams):
     count_only: Literal[True] | None = Field(default=None, exclude_if=is_none)
     tokenizer_query: TokenizerQuery | None = Field(default=None, exclude_if=is_none)
     benchmark: Literal[True, "speculative", "cached"] | None = Field(default=None, exclude_if=is_none)
-    history_tag: Annotated[int, Field(ge=0, lt=2**32)] = omitted_if_unset(0)
+    history_tag: Annotated[int, Field(ge=0, lt=2**32)] = 0
     checkpoint: PartialResponse | None = Field(default=None, exclude_if=is_none)
-    client_id: ClientId = omitted_if_unset(())
-    cache_salt: str = omitted_if_unset("")
-    prompt_time: str = omitted_if_unset("")
-    restored_calls: tuple[tuple[ToolCall, ToolCall], ...] = omitted_if_unset(())
+    client_id: ClientId = ()
+    cache_salt: str = ""
+    prompt_time: str = ""
+    restored_calls: tuple[tuple[ToolCall, ToolCall], ...] = ()
 
     @property
     def kind(self) -> GenerationKind:
@@ -426,8 +426,8 @@ class ImageParams(FrozenModel):
     steps: int | None = Field(default=None, ge=1, le=200, exclude_if=is_none)
     guidance: float | None = Field(default=None, ge=0, le=30, allow_inf_nan=False, exclude_if=is_none)
     report_progress: Literal[True] | None = Field(default=None, exclude_if=is_none)
-    client_id: ClientId = omitted_if_unset(())
-    cache_salt: str = omitted_if_unset("")
+    client_id: ClientId = ()
+    cache_salt: str = ""
     sampling: ClassVar[None] = None  # image requests have no sampling parameters to log
 
     @property
@@ -472,8 +472,8 @@ class EmbeddingParams(FrozenModel):
     max_input_tokens: int | None = Field(default=None, ge=1, exclude_if=is_none)
     dimensions: int | None = Field(default=None, ge=1)
     prompt_name: str | None = Field(default=None, max_length=256)
-    client_id: ClientId = omitted_if_unset(())
-    cache_salt: str = omitted_if_unset("")
+    client_id: ClientId = ()
+    cache_salt: str = ""
     sampling: ClassVar[None] = None
 
     @property

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from exo_cli.engine.core.lib.frozen import FrozenModel, is_none, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none
 
 ToolName = Annotated[str, Field(min_length=1, max_length=256)]
 
@@ -44,7 +44,7 @@ class ToolParams(FrozenModel):
     tools: tuple[Tool, ...] = Field(default=(), max_length=512)
     tool_choice: str = "auto"
     several_calls: bool = True
-    kept_tools: tuple[Tool, ...] = omitted_if_unset(())
+    kept_tools: tuple[Tool, ...] = ()
 
     @property
     def must_call(self) -> bool:

@@ -10,7 +10,7 @@ from pydantic import Field
 
 from exo_cli.engine.core.devices import MAX_DEVICES, Device, DeviceSpeed, Host, Throughput
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
 
 MAX_ENDPOINTS = 16
 UNKNOWN_BUILD = "unknown"
@@ -39,7 +39,7 @@ class Endpoint(FrozenModel):
 
     address: str = Field(max_length=256)
     interface: str | None = Field(default=None, max_length=64)
-    is_preferred: bool = Field(default=False, exclude_if=lambda value: not value)
+    is_preferred: bool = False
 
     @property
     def host(self) -> str:
@@ -52,7 +52,7 @@ class NodeSpeed(FrozenModel):
     float16: Throughput
     int8: Throughput
     int4: Throughput
-    prefill: Throughput | None = omitted_if_unset(None)
+    prefill: Throughput | None = None
 
 
 class RdmaPort(FrozenModel):
@@ -76,13 +76,11 @@ class LlamaRpcFacts(FrozenModel):
 
     Attributes:
         commit: The commit of a numbered build. A build without a number has it as its `build`. Absent before format 6.
-        has_secret: Unused since format 9, but part of the state hashes of earlier logs.
         is_exposed: Whether other users of the machine could reach the RPC port, and the node has not allowed that.
     """
 
     build: str = Field(pattern=r"^\w{1,32}$")
-    commit: Annotated[str, Field(pattern=r"^\w{1,32}$")] | None = omitted_if_unset(None)
-    has_secret: bool = True
+    commit: Annotated[str, Field(pattern=r"^\w{1,32}$")] | None = None
     is_exposed: bool = False
 
 
@@ -127,40 +125,40 @@ class NodeFacts(FrozenModel):
     memory_bytes: int = Field(ge=0)
     memory_available_bytes: int = Field(ge=0)
     model_memory_bytes: int | None = Field(default=None, ge=0)
-    gpu_limit_bytes: int | None = Field(default=None, ge=0, exclude_if=is_none)
+    gpu_limit_bytes: int | None = Field(default=None, ge=0)
     backends: tuple[str, ...] = ()
     cores: int = Field(ge=1)
     bytes_per_second: float | None = Field(default=None, gt=0, allow_inf_nan=False)
     link_megabits: int | None = Field(default=None, ge=1)
     platform: str = Field(default="", max_length=64)
     engines: tuple[str, ...] = ()
-    plugin_capabilities: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
+    plugin_capabilities: tuple[str, ...] = ()
     log_dir: str | None = None
     trusts_code: bool | None = None
     votes: bool | None = None
     founds_strict: bool | None = None
-    fast_kernels: bool | None = Field(default=None, exclude_if=is_none)
-    gguf_kernels: bool = omitted_if_unset(False)
+    fast_kernels: bool | None = None
+    gguf_kernels: bool = False
     widens: bool | None = None
     protocol: int | None = None
-    speed: NodeSpeed | None = Field(default=None, exclude_if=is_none)
-    llamacpp_speeds: tuple[DeviceSpeed, ...] = omitted_if_unset(())
-    max_memory_bytes: int | None = Field(default=None, ge=0, exclude_if=is_none)
-    free_disk_bytes: int | None = Field(default=None, ge=0, exclude_if=is_none)
-    is_stopping: bool = omitted_if_unset(False)
-    is_restarting: bool = omitted_if_unset(False)
-    had_clean_stop: bool = omitted_if_unset(False)
-    started_at_ms: int = omitted_if_unset(0)
-    saves_prefixes: bool = omitted_if_unset(False)
-    rdma: RdmaFacts | None = Field(default=None, exclude_if=is_none)
-    endpoints: tuple[Endpoint, ...] = Field(default=(), exclude_if=lambda value: not value)
-    host: Host | None = omitted_if_unset(None)
-    devices: tuple[Device, ...] = Field(default=(), max_length=MAX_DEVICES, exclude_if=lambda value: not value)
-    build: str | None = Field(default=None, max_length=64, exclude_if=is_none)
-    is_client: bool = omitted_if_unset(False)
-    llama_rpc: LlamaRpcFacts | None = omitted_if_unset(None)
-    limits_logits: bool = omitted_if_unset(False)
-    threads: int | None = Field(default=None, ge=1, exclude_if=is_none)
+    speed: NodeSpeed | None = None
+    llamacpp_speeds: tuple[DeviceSpeed, ...] = ()
+    max_memory_bytes: int | None = Field(default=None, ge=0)
+    free_disk_bytes: int | None = Field(default=None, ge=0)
+    is_stopping: bool = False
+    is_restarting: bool = False
+    had_clean_stop: bool = False
+    started_at_ms: int = 0
+    saves_prefixes: bool = False
+    rdma: RdmaFacts | None = None
+    endpoints: tuple[Endpoint, ...] = ()
+    host: Host | None = None
+    devices: tuple[Device, ...] = Field(default=(), max_length=MAX_DEVICES)
+    build: str | None = Field(default=None, max_length=64)
+    is_client: bool = False
+    llama_rpc: LlamaRpcFacts | None = None
+    limits_logits: bool = False
+    threads: int | None = Field(default=None, ge=1)
 
     @property
     def all_addresses(self) -> tuple[str, ...]:
@@ -184,13 +182,13 @@ class Edge(FrozenModel):
     source: Identifier
     sink: Identifier
     address: str = Field(max_length=256)
-    interface: str | None = Field(default=None, max_length=64, exclude_if=is_none)
-    rtt_seconds: float | None = Field(default=None, ge=0, allow_inf_nan=False, exclude_if=is_none)
-    bytes_per_second: int | None = Field(default=None, ge=1, lt=1 << 60, exclude_if=is_none)
-    is_broken: bool = Field(default=False, exclude_if=lambda value: not value)
-    is_preferred: bool = Field(default=False, exclude_if=lambda value: not value)
-    blocked_port: int | None = Field(default=None, ge=1, le=65535, exclude_if=is_none)
-    impairment: Impairment | None = omitted_if_unset(None)
+    interface: str | None = Field(default=None, max_length=64)
+    rtt_seconds: float | None = Field(default=None, ge=0, allow_inf_nan=False)
+    bytes_per_second: int | None = Field(default=None, ge=1, lt=1 << 60)
+    is_broken: bool = False
+    is_preferred: bool = False
+    blocked_port: int | None = Field(default=None, ge=1, le=65535)
+    impairment: Impairment | None = None
 
     @property
     def carries_ring(self) -> bool:

@@ -17,6 +17,7 @@ from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.log_format import (
     MAX_LOG_LINE_BYTES,
+    OLDEST_LOG_FORMAT,
     BadLineError,
     NewerFormatError,
     SegmentFooter,
@@ -80,12 +81,16 @@ ScanItem = ScannedLine | SkippedLine | TornTail
 
 
 class ScanPosition(NamedTuple):
-    """The position at which a scan resumes, with the line number and record index of the preceding line."""
+    """The position at which a scan resumes, with the line number and record index of the preceding line.
+
+    `log_format` is that of the preceding header. The oldest one is safe, because an upgrade keeps newer data as it is.
+    """
 
     path: str
     offset: int
     number: int
     record: int
+    log_format: int = OLDEST_LOG_FORMAT
 
 
 def list_segments(directory: Path) -> list[Path]:
@@ -211,6 +216,7 @@ class _SegmentScanner:
         self.line_number = 0
         self.offset = 0
         self.expects_header = True
+        self.log_format = OLDEST_LOG_FORMAT
         self.last_valid_line: SegmentLine | None = None
         self.resume_position: ScanPosition | None = None
 
@@ -225,6 +231,7 @@ class _SegmentScanner:
         self.offset = start.offset
         self.line_number = start.number  # The number of the line before `start`.
         self.expects_header = False
+        self.log_format = start.log_format
         self.resume_position = start  # Error messages count records from here.
 
     def scan(self) -> Iterator[ScanItem]:
@@ -244,14 +251,15 @@ class _SegmentScanner:
         lacks_only_newline = False
         while batch:
             batch_last_line_number = self.line_number + len(batch)
-            lines_or_errors = decode_lines(batch)
+            lines_or_errors = decode_lines(batch, self.log_format)
             for raw, line_or_error in zip(batch, lines_or_errors, strict=True):
                 self.line_number += 1
                 size = len(raw)
                 if isinstance(line_or_error, BadLineError):
                     is_last = self.line_number == batch_last_line_number and not self._peek_batch()
                     yield from handle_error(raw, line_or_error, is_last=is_last)
-                elif self.expects_header:  # `is_last` serves to detect a torn line, and this line is intact.
+                elif self.expects_header or type(line_or_error) is SegmentHeader:
+                    # `is_last` serves to detect a torn line, and this line is intact.
                     yield from self._accept_line(raw, line_or_error, is_last=False)
                 else:
                     self.last_valid_line = line_or_error
@@ -303,7 +311,7 @@ class _SegmentScanner:
         if not content.startswith(_LINE_PREFIXES):  # This is not a log line, so decoding it again cannot help.
             yield from self._handle_bad_line(raw, error, is_last=is_last)
             return
-        [line] = decode_lines([content + b"\n"])
+        [line] = decode_lines([content + b"\n"], self.log_format)
         if isinstance(line, BadLineError):
             yield from self._handle_bad_line(raw, line, is_last=is_last)
         else:
@@ -318,6 +326,8 @@ class _SegmentScanner:
             return
         self.expects_header = False
         self.last_valid_line = line
+        if isinstance(line, SegmentHeader):
+            self.log_format = line.format
         yield ScannedLine(line, self.line_number, self.offset, self.path, len(raw))
 
     def _handle_bad_line(self, raw: bytes, error: BadLineError, *, is_last: bool) -> Iterator[ScanItem]:
@@ -376,7 +386,7 @@ class _SegmentScanner:
         the line is incomplete, or if it is the segment's first line but not a header.
         """
         try:
-            line = decode_line(unpadded)
+            line = decode_line(unpadded, self.log_format)
         except BadLineError:
             return None
         lacks_header = self.expects_header and not isinstance(line, SegmentHeader)
@@ -429,6 +439,7 @@ def tail_log(path: Path, directory: Path | None, wait: Callable[[], None]) -> It
         OSError: the log cannot be read.
     """
     is_export = directory is None
+    log_format = OLDEST_LOG_FORMAT
     current: Path | None = path
     while current is not None:
         is_compressed = current.suffix == ZSTD_SUFFIX
@@ -438,12 +449,15 @@ def tail_log(path: Path, directory: Path | None, wait: Callable[[], None]) -> It
             if not content:
                 continue
             try:
-                yield decode_line(content), len(raw)
+                line = decode_line(content, log_format)
             except BadLineError as error:
                 location = f"{current}: line {number}"
                 raise BadDataError(
                     f"{location} is corrupt: {error}", f"exo replay --skip-bad {quote_path(current)}"
                 ) from None
+            if isinstance(line, SegmentHeader):
+                log_format = line.format
+            yield line, len(raw)
         current = None if directory is None else _next_segment(current, directory, wait)
 
 

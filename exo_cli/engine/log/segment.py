@@ -9,13 +9,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from functools import cached_property
 from pathlib import Path
 
 import zstandard
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.events import Record
-from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentHeader, decode_line
+from exo_cli.engine.core.protocol.log_format import OLDEST_LOG_FORMAT, BadLineError, SegmentHeader, decode_line
 from exo_cli.engine.log.reader import list_segments
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
 from exo_cli.engine.log.times import Stamp, StampSample, read_stamps
@@ -86,6 +87,11 @@ class Segment:
                 return line
         return None
 
+    @cached_property
+    def _log_format(self) -> int:
+        header = self.read_header()
+        return header.format if header else OLDEST_LOG_FORMAT
+
     def read_prefix(self, last_index: int) -> bytes:
         """Return the file's bytes up to the record after `last_index`."""
         data = self.path.read_bytes()
@@ -108,7 +114,7 @@ class Segment:
     def _decode_record(self, raw: bytes, index: int, offset: int) -> Record:
         """Decode the line at byte `offset`. Raises BadDataError unless it is the record with `index`."""
         try:
-            line = decode_line(raw)
+            line = decode_line(raw, self._log_format)
             if isinstance(line, Record) and line.index == index:
                 return line
             reason = "unexpected record index"

@@ -8,8 +8,8 @@ import errno
 import io
 import json
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import BinaryIO, Literal, cast
 
@@ -17,6 +17,7 @@ import zstandard
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.hints import Hint
+from exo_cli.engine.log.recordings import extract_log
 from exo_cli.engine.system.filesystem.files import quote_path
 from exo_cli.engine.system.filesystem.text import find_declared_encoding
 
@@ -30,6 +31,7 @@ _PEEK_BYTES = 64
 _MSGPACK_FIXMAPS = (0x81, 0x82)  # Maps with one or two keys.
 _UNMARKED_UTF16 = re.compile(rb'\0?[\s{\[]\0[\s"{]\0')
 _BUG_REPORT = re.compile(rb'\s*\{\s*"kind":\s*"Report"')
+_RECORDING_PREFIX = b'{"kind":"exo-record"'
 
 
 @contextmanager
@@ -135,7 +137,17 @@ class RecodedStream(_PrefetchedStream):
 
 
 def open_source(path: Path) -> io.BufferedReader:
-    """Open a log file, decompressing or transcoding it. Raises NotFoundError or BadDataError."""
+    """Open a log file, or the log within a bug report or recording. Raises NotFoundError or BadDataError."""
+    return _extract_log(open_file(path), str(path))
+
+
+def open_stream_source(stream: BinaryIO, name: str) -> io.BufferedReader:
+    """Like `open_source`, for an open stream that the caller still owns. Raises BadDataError."""
+    return _extract_log(open_stream(stream, name), name)
+
+
+def open_file(path: Path) -> io.BufferedReader:
+    """Open a file, decompressing or transcoding it. Raises NotFoundError or BadDataError."""
     try:
         return _decode_stream(path.open("rb"), str(path))
     except FileNotFoundError:
@@ -144,14 +156,14 @@ def open_source(path: Path) -> io.BufferedReader:
         raise log_read_error(str(path), error) from None
 
 
-def open_stream_source(stream: BinaryIO, name: str) -> io.BufferedReader:
+def open_stream(stream: BinaryIO, name: str) -> io.BufferedReader:
     """Wrap an open stream, decompressing or transcoding it. The caller still owns `stream`. Raises BadDataError."""
     with translate_read_errors(name):
         return _decode_stream(io.BufferedReader(_PrefetchedStream(stream), 1 << 16), name)
 
 
 def _decode_stream(stream: io.BufferedReader, name: str) -> io.BufferedReader:
-    """Decompress a stream, transcode it to UTF-8 or extract a bug report's log, as its first bytes call for."""
+    """Decompress a stream or transcode it to UTF-8, as its first bytes call for."""
     try:
         head = peek_head(stream)
     except OSError:
@@ -163,15 +175,31 @@ def _decode_stream(stream: io.BufferedReader, name: str) -> io.BufferedReader:
         stream.close()
         raise BadDataError(f"{name}:1: not UTF-8 text: NUL character", Hint.advice("save it as UTF-8"))
     if encoding := find_declared_encoding(head):
-        stream = io.BufferedReader(RecodedStream(stream, encoding), 1 << 16)
-    if not _BUG_REPORT.match(peek_head(stream)):
-        return stream
-    try:
-        with stream:
-            log = "".join(f"{line}\n" for line in json.load(stream).get("events", ())).encode()
-    except (ValueError, TypeError, RecursionError) as error:
-        raise BadDataError(f"{name} is a damaged bug report: {error}", "exo doctor --report FILE") from None
-    return io.BufferedReader(io.BytesIO(log))
+        return io.BufferedReader(RecodedStream(stream, encoding), 1 << 16)
+    return stream
+
+
+def _extract_log(stream: io.BufferedReader, name: str) -> io.BufferedReader:
+    """Return the log within a bug report or a recording, and close that stream. Return any other stream as it is."""
+    with ExitStack() as cleanup, translate_read_errors(name):
+        cleanup.enter_context(stream)
+        head = peek_head(stream)
+        read_log: Callable[[BinaryIO], Iterator[bytes]]
+        if _BUG_REPORT.match(head):
+            kind, hint, read_log = "bug report", "exo doctor --report FILE", _read_report_log
+        elif head.startswith(_RECORDING_PREFIX):
+            kind, hint, read_log = "recording", "exo node start --record FILE", extract_log
+        else:
+            cleanup.pop_all()
+            return stream
+        try:
+            return io.BufferedReader(io.BytesIO(b"".join(read_log(stream))))
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+            raise BadDataError(f"{name} is a damaged {kind}: {error}", hint) from None
+
+
+def _read_report_log(report: BinaryIO) -> Iterator[bytes]:
+    return (f"{line}\n".encode() for line in json.load(report).get("events", ()))
 
 
 def peek_head(stream: io.BufferedReader) -> bytes:

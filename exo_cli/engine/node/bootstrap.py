@@ -21,6 +21,7 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.log_format import LOG_FORMAT_VERSION, SegmentFooter, SegmentHeader, SegmentLine
 from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.protocol.upgrade import complete_state
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.topology import NodeFacts
@@ -128,7 +129,7 @@ def open_solo_log(directory: Path, node_id: str) -> tuple[MemoryLog, State]:
         is_local = saved.node_ids == (node_id,) and all(
             card.origin in {None, node_id} for card in saved.cards_on_node(node_id)
         )
-        if is_local and saved.placement and not saved.is_adopted:
+        if is_local and not saved.is_adopted:
             # A pin would keep the memory from the next command.
             placement = copy_with(saved.placement, {"pin": False})
             state.saved_placements[model_id] = copy_with(saved, {"placement": placement})
@@ -137,6 +138,7 @@ def open_solo_log(directory: Path, node_id: str) -> tuple[MemoryLog, State]:
 
 def _upgrade_log(log: DiskLog, state: State) -> None:
     """Start a segment in the current format, so that no older segment gains records that its version cannot read."""
+    complete_state(state, log.header.format)
     header = SegmentHeader(
         version=__version__,
         cluster_id=state.cluster_id or log.header.cluster_id,

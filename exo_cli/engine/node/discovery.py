@@ -282,7 +282,7 @@ class KnownPeerTracker:
 
 
 def _exclude_departed(peers: KnownPeers, state: State) -> KnownPeers:
-    """Retire the peers that have left the roster. An older log has none until a master has joined."""
+    """Retire the peers that have left the roster. A new log has none until a master has joined."""
     return exclude_peers(peers, set(peers.rostered) - state.roster.keys()) if state.roster else peers
 
 

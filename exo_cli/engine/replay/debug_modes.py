@@ -14,18 +14,23 @@ from typing import Any, BinaryIO, NamedTuple, cast
 
 from pydantic import TypeAdapter, ValidationError
 
-from exo_cli import __version__
 from exo_cli.engine.core.errors import BadDataError, ExitCode, FailedError, NotFoundError, UsageError
 from exo_cli.engine.core.events import Event
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.invariants.findings import Finding
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
-from exo_cli.engine.core.protocol.log_format import MAX_LOG_LINE_BYTES, BadLineError, NewerFormatError
+from exo_cli.engine.core.protocol.log_format import (
+    LOG_FORMAT_VERSION,
+    MAX_LOG_LINE_BYTES,
+    BadLineError,
+    NewerFormatError,
+)
 from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.log_editing import InMemoryLog, evaluate_edit, find_first_index, minimize_events
 from exo_cli.engine.core.replay.recording import (
     MAX_RECORDING_LINE_BYTES,
+    OlderRecordingError,
     RecordingReplayer,
     StepDifference,
     decode_recording_header,
@@ -35,7 +40,7 @@ from exo_cli.engine.core.replay.reducer_diff import Reducer, ReducerDiff
 from exo_cli.engine.core.replay.reports import EditCheck, InputDifference, ReducerComparison, Rerun, Result
 from exo_cli.engine.core.replay.upstream import UpstreamTranslator
 from exo_cli.engine.core.state import State
-from exo_cli.engine.log.sources import open_source, open_stream_source
+from exo_cli.engine.log.sources import open_file, open_stream
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.replay.source import STANDARD_INPUT, LogSource, SkipPolicy, create_fold, fold_source
 from exo_cli.engine.system.filesystem.files import quote_path
@@ -122,14 +127,12 @@ class _Line(NamedTuple):
 def rerun_recording(path: str) -> Result[Rerun]:
     """Replay a recording, and return the input count, first difference and exit code (10 if effects differ).
 
-    If an older release made the recording, its decisions are taken as recorded, and only its log is checked.
-
     Raises:
         NotFoundError: The file does not exist.
-        BadDataError: The file is not a recording, has a newer format, or is corrupt before its last line.
+        BadDataError: The file is not a recording, has another format, or is corrupt before its last line.
     """
     name = "<stdin>" if path == STANDARD_INPUT else path
-    file = open_stream_source(sys.stdin.buffer, name) if path == STANDARD_INPUT else open_source(Path(path))
+    file = open_stream(sys.stdin.buffer, name) if path == STANDARD_INPUT else open_file(Path(path))
     with closing(file):
         lines = _read_lines(file, name)
         header_line = next(lines, None)
@@ -137,10 +140,11 @@ def rerun_recording(path: str) -> Result[Rerun]:
             raise BadDataError(f"{name} is empty: expected a recording", "exo node start --record FILE")
         try:
             header, state = decode_recording_header(header_line.bytes)
+        except OlderRecordingError as error:
+            raise BadDataError(f"cannot rerun {name}: {error}", f"exo replay {quote(path)} --check") from None
         except BadLineError as error:
             raise _bad_line_error(name, 1, error) from None
-        is_from_older_release = header.predates(__version__)
-        replayer = RecordingReplayer(header, state, checks_placements=not is_from_older_release)
+        replayer = RecordingReplayer(header, state)
         difference, torn_tail = _replay_steps(replayer, lines, name)
     item: Rerun = {
         "path": name,
@@ -148,13 +152,9 @@ def rerun_recording(path: str) -> Result[Rerun]:
         "version": header.version,
         "node_id": header.node_id,
         "inputs": replayer.steps,
-        "placements": "recorded" if is_from_older_release else "checked",
-        "checked": ["records", "reducer", "invariants"],
         "difference": None if difference is None else _serialize_difference(difference),
         "torn_tail": torn_tail,
     }
-    if not is_from_older_release:
-        item["checked"].append("decisions")
     return {"revision": None, "item": item, "exit_code": ExitCode.OK if difference is None else ExitCode.DIFFERS}
 
 
@@ -213,7 +213,6 @@ def _serialize_difference(difference: StepDifference) -> InputDifference:
         "at": format_rfc3339(difference.step.at),
         "changes": [{"path": path, "recorded": recorded, "actual": actual} for path, recorded, actual in changes],
         "more_changes": len(difference.changes) - len(changes),
-        "violation": difference.violation,
     }
 
 
@@ -231,11 +230,13 @@ from datetime import datetime
 from pydantic import TypeAdapter
 
 from exo_cli.engine.core.events import Event
+from exo_cli.engine.core.protocol.upgrade import upgrade
 from exo_cli.engine.core.replay.log_editing import InMemoryLog
 from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.state import load
 
-BASE = json.loads({base!r})
+LOG_FORMAT = {log_format}
+BASE = upgrade(json.loads({base!r}), LOG_FORMAT)
 EVENTS = [
 {events}
 ]
@@ -243,10 +244,10 @@ EVENTS = [
 
 def test_no_{name}():
     adapter = TypeAdapter(Event)
-    events = [
-        IndexedEvent(index, adapter.validate_json(event), datetime.fromisoformat(at) if at else None)
-        for index, (at, event) in enumerate(EVENTS, BASE["index"] + 1)
-    ]
+    events = []
+    for index, (at, text) in enumerate(EVENTS, BASE["index"] + 1):
+        event = adapter.validate_python(upgrade(json.loads(text), LOG_FORMAT))
+        events.append(IndexedEvent(index, event, datetime.fromisoformat(at) if at else None))
     log = InMemoryLog(timed={timed}, is_window={is_window}, base=load(BASE))
     findings = log.check_invariants(events).sorted_by_index()
     assert [(finding.kind, finding.id, finding.why) for finding in findings] == []
@@ -375,6 +376,7 @@ def _render_test(finding: Finding, log: InMemoryLog, indexed_events: Sequence[In
         event_json = EVENT_ADAPTER.dump_json(entry.event, exclude_none=True).decode()
         lines.append(f"    ({timestamp!r}, {event_json!r}),")
     return _TEST_TEMPLATE.format(
+        log_format=LOG_FORMAT_VERSION,
         kind=finding.kind,
         id=finding.id,
         name=finding.kind,

@@ -103,7 +103,7 @@ class Sidecar:
         [(line_number, data)] = database.execute("SELECT line, fold FROM checkpoint WHERE digest = ?", (latest.digest,))
         metadata, state, incidents = zstandard.decompress(data).split(b"\n")
         fold.resume(load(json.loads(state)), json.loads(metadata), IncidentTracker.load(incidents))
-        self._start = ScanPosition(latest.path, latest.offset, line_number, fold.state.index)
+        self._start = ScanPosition(latest.path, latest.offset, line_number, fold.state.index, fold.log_format)
 
     def iter_lines(self, fold: LogFold) -> Iterator[ScanItem]:
         """Yield the lines that `fold` has yet to see. Save it whenever it has consumed the line before a boundary."""

@@ -147,7 +147,6 @@ _LOG_SUBDIRS = ("", "log", "data/log")
 _MAX_SUGGESTED_HOMES = 16
 _TAIL_BYTES = 1 << 17
 _PROGRESS_INTERVAL_LINES = 4096
-_RECORDING_PREFIX = b'{"kind":"exo-record"'
 # Printed records have a space after the colon; stored ones do not.
 _EVENT_LISTING = re.compile(rb'\s*\{\s*"index": ')
 
@@ -189,16 +188,13 @@ class LogSource:
         try:
             if self.stream is not None:
                 self.format = detect_format(self.stream)
-                self._reject_other_formats(peek_head(self.stream))
+                self._reject_event_listing(peek_head(self.stream))
         except BadDataError:
             self.close()
             raise
 
-    def _reject_other_formats(self, head: bytes) -> None:
-        """Raise BadDataError if `head`, the file's first bytes, shows a node recording or printed events, not a log."""
-        if head.startswith(_RECORDING_PREFIX):
-            hint = f"exo replay {quote(self.path)} --rerun"
-            raise BadDataError(f"{self.name} is a node recording (--record), not an event log", hint)
+    def _reject_event_listing(self, head: bytes) -> None:
+        """Raise BadDataError if `head`, the file's first bytes, shows printed events, not a log."""
         if _EVENT_LISTING.match(head):
             raise BadDataError(
                 f"{self.name} is a listing of events, not an event log: it has no header or checksums",
@@ -212,7 +208,7 @@ class LogSource:
 
     @property
     def is_encoded(self) -> bool:
-        """Whether the log is a compressed or transcoded file or a bug report, whose offsets are not those on disk."""
+        """Whether the log is compressed, transcoded or part of another file, whose offsets are not those on disk."""
         return isinstance(getattr(self.stream, "raw", None), ZstdReader | RecodedStream | BytesIO)
 
     @property

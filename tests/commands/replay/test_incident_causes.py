@@ -374,7 +374,7 @@ def test_model_that_computes_nan_is_to_be_verified_or_restored(commit, remedy):
     instance = place().instance
     card = instance.model_card.model_copy(update={"commit": commit})
     placed = events.InstanceCreated(instance=instance.model_copy(update={"model_card": card}))
-    failure = report("i-old-1", "Failed", error_message=NON_FINITE_LOGITS, cause="engine_error")
+    failure = report("i-old-1", "Failed", error_message=NON_FINITE_LOGITS, cause="engine_error", defect="nan_logits")
     [incident] = replay(*(placed if step == place() else step for step in SERVING), failure)
     assert incident["remedy"].startswith(remedy)
     assert "the memory or the GPU of laptop.local" in incident["advice"]

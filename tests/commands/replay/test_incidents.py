@@ -39,8 +39,8 @@ def join(node_id, incarnation=1, address="10.0.0.1:7000"):
     return events.NodeJoined(node_id=node_id, facts=facts, incarnation=incarnation)
 
 
-def place(instance_id="i-old", nodes=("n-a", "n-b"), placement_id="i-old"):
-    placement = placement_id and Placement(placement_id=placement_id, nodes=tuple(HOSTS))
+def place(instance_id="i-old", nodes=("n-a", "n-b"), placement_id="i-old", reschedule=True):
+    placement = Placement(placement_id=placement_id, nodes=tuple(HOSTS), reschedule=reschedule)
     return events.InstanceCreated(instance=make_instance(instance_id, nodes, make_card(MODEL), placement=placement))
 
 
@@ -87,11 +87,11 @@ FAILOVER = [
     *ready("i-new"),
     RESUME,
 ]
-FORMAT_1_LOSS = [
+UNRESCHEDULED_LOSS = [
     *CLUSTER,
-    place(placement_id=None),
+    place(reschedule=False),
     *ready(),
-    report("i-old-0", "Failed", error_message="rank 0 has lost rank 1: reset"),
+    report("i-old-0", "Failed", error_message="rank 0 has lost rank 1: reset", is_network_error=True),
     *LOSS,
 ]
 SCENARIOS = {
@@ -112,9 +112,9 @@ SCENARIOS = {
         "placement pending: qwen3-4b  [ongoing]",
         "partition",
     ),
-    "format 1": (FORMAT_1_LOSS, "[ongoing]", "remedy: exo place qwen3-4b"),
+    "not rescheduled": (UNRESCHEDULED_LOSS, "[ongoing]", "remedy: exo place "),
     "placed by hand": (
-        [*FORMAT_1_LOSS, place("i-2", ("n-a", "n-c"), None), *ready("i-2")],
+        [*UNRESCHEDULED_LOSS, place("i-2", ("n-a", "n-c"), "i-2", reschedule=False), *ready("i-2")],
         "[recovered after 1.4 s]",
         "on studio, mini",
     ),
@@ -171,7 +171,7 @@ SCENARIOS = {
         "then:   node lost: laptop.local",
     ),
     "reset names hosts": (
-        [*SERVING, report("i-old-0", "Failed", error_message="rank 0 has lost rank 1: reset")],
+        [*SERVING, report("i-old-0", "Failed", error_message="rank 0 has lost rank 1: reset", is_network_error=True)],
         "connection lost: studio and laptop.local (qwen3-4b)  [ongoing]",
         "studio has lost laptop.local",
     ),
@@ -362,7 +362,7 @@ def test_incidents_do_not_fail_the_check(exo, write_log):
     [
         ("failover", "qwen3-4b", "qwen3-4b on studio, mini (i-new) is ready"),
         ("failover", "i-old", "replaced by i-new on studio, mini"),
-        ("format 1", "laptop.local", "was deleted: node laptop.local was lost"),
+        ("not rescheduled", "laptop.local", "was deleted: node laptop.local was lost"),
         ("pending", "qwen3-4b", "is pending: lost laptop.local; needs 1.0 GiB more memory"),
         ("crash loop", "studio", "is not ready: its runner on laptop.local failed 5 times: out of memory"),
         ("download", MODEL, "is not ready: the download on laptop.local failed: disk full"),

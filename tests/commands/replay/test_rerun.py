@@ -35,7 +35,7 @@ def write_recording(tmp_path):
 
 
 def replace_fields(line, **changes):
-    return json.dumps({**json.loads(line), **changes}).encode() + b"\n"
+    return json.dumps({**json.loads(line), **changes}, separators=(",", ":")).encode() + b"\n"
 
 
 def test_matching_rerun_prints_one_line(exo, write_recording, lines):
@@ -57,27 +57,26 @@ def test_rerun_json_has_expected_fields(exo, write_recording, lines):
             "version": "1",
             "node_id": "a",
             "inputs": len(lines) - 1,
-            "placements": "checked",
-            "checked": ["records", "reducer", "invariants", "decisions"],
             "difference": None,
             "torn_tail": None,
         },
     }
 
 
-def test_rerun_of_an_older_release_says_what_was_checked(exo, write_recording, lines, monkeypatch):
-    monkeypatch.setattr("exo_cli.engine.replay.debug_modes.__version__", "2")
-    notice = "checked the records, the reducer and the safety invariants\n"
-    notice += "decisions were taken as recorded, because an older release made them\n"
-    path = write_recording(*lines)
-    outcome = exo("replay", path, "--rerun")
-    assert (outcome.code, outcome.out, outcome.err) == (0, f"{len(lines) - 1} inputs, no difference\n{notice}", "")
-    assert json.loads(exo("replay", path, "--rerun", "-o", "json").out)["item"]["placements"] == "recorded"
+def test_recording_replays_as_the_log_that_its_node_committed(exo, write_recording, lines):
+    appended = [record for line in lines[1:] for record in json.loads(line)["effects"].get("append", ())]
+    outcome = exo("replay", write_recording(*lines), "--events", "-o", "jsonl")
+    types = [json.loads(line)["type"] for line in outcome.out.splitlines()]
+    assert types == [record["event"]["type"] for record in appended] != []
 
-    outcome = exo("replay", write_recording(lines[0], replace_fields(lines[1], effects={}), *lines[2:]), "--rerun")
-    assert outcome.code == 10
-    assert "fails a check: record 0 became durable, but was never appended" in outcome.out
-    assert outcome.out.endswith(notice)
+
+def test_recording_of_an_older_protocol_is_not_rerun(exo, write_recording, lines):
+    facts = json.loads(lines[0])["facts"] | {"protocol": 9}
+    path = write_recording(replace_fields(lines[0], facts=facts), *lines[1:])
+    outcome = exo("replay", path, "--rerun")
+    assert (outcome.code, outcome.out) == (12, "")
+    assert f"exo replay {path} --check" in outcome.err
+    assert exo("replay", path, "--check").code == 0
 
 
 def test_changed_planner_rule_reports_the_diverging_input(exo, write_recording, lines, monkeypatch):
@@ -149,14 +148,6 @@ def test_rerun_rejects_invalid_recording(exo, write_recording, lines, tmp_path):
         assert "hint: exo node start --record FILE" in outcome.err
     assert exo("replay", str(tmp_path / "nothing"), "--rerun").code == 3
     assert exo("replay", str(tmp_path), "--rerun").code == 12
-
-
-def test_replaying_a_recording_suggests_rerun(exo, write_recording, lines):
-    path = write_recording(*lines)
-    for args in ((), ("--check",), ("--explain", "a")):
-        outcome = exo("replay", path, *args)
-        assert (outcome.code, outcome.out) == (12, "")
-        assert f"hint: exo replay {path} --rerun" in outcome.err
 
 
 def test_newer_recording_format_suggests_upgrade(exo, write_recording, lines):

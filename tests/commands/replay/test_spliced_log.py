@@ -15,7 +15,7 @@ def write_log(directory, **footer):
     """Record 1 is of the replaced history, so the runner of records 2 to 4 has no instance until the snapshot."""
     replaced = make_record(InstanceCreated(instance=make_instance("replaced")), 1)
     spliced = [RECORDS[0], replaced, *RECORDS[2:5]]
-    snapshot = make_header(state_at(4), format=8, adopted_from={"index": 4, "term": 1})
+    snapshot = make_header(state_at(4), adopted_from={"index": 4, "term": 1})
     directory.mkdir()
     (directory / f"{0:020}.log").write_bytes(
         b"".join([encode_header(make_header(format=8)), *map(encode_record, spliced)])

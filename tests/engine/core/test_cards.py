@@ -96,7 +96,7 @@ def test_fp8_model_reserves_its_16_bit_size_and_a_layer_for_decoding():
     plain_cost, fp8_cost = (estimate_memory(card, "mlx", 512) for card in (plain, fp8))
     assert (fp8.weight_bytes, fp8_cost.layer_bytes) == (plain.storage_bytes, plain_cost.layer_bytes)
     assert fp8_cost.runner_bytes > layer_bytes > plain_cost.runner_bytes
-    assert "loaded_bytes" not in plain.model_dump()
+    assert plain.loaded_bytes is None
 
 
 @pytest.mark.parametrize("overrides", [{}, {"model.embed_tokens": {"bits": 8}}, {"lm_head": {"bits": 2}}])

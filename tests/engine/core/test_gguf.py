@@ -71,7 +71,7 @@ def make_gguf(metadata=None, tensors=None, version=3, weights=224 + 2 * 2560):
 
 def test_card_has_all_placement_fields():
     card = card_from_gguf("tiny", make_gguf(), len(make_gguf()), path="/m/tiny.gguf")
-    assert card.model_dump() == {
+    assert card.model_dump(exclude_defaults=True) == {
         "model_id": "tiny",
         "n_layers": 2,
         "hidden_size": 64,
@@ -85,11 +85,8 @@ def test_card_has_all_placement_fields():
         "family": "llama",
         "bits": 4,
         "group_size": 32,
-        "inner_size": None,
         "source": "gguf",
         "path": "/m/tiny.gguf",
-        "commit": None,
-        "own_code": None,
     }
 
 

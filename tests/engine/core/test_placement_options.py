@@ -10,7 +10,7 @@ import pytest
 import exo_cli
 from exo_cli.engine.core.placement.command_line import format_place_command, place_params
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
-from tests.support.builders import make_card, make_instance, make_place_command
+from tests.support.builders import make_card, make_place_command
 from tests.support.fake_rpc_server import reply_with
 
 ROOT = Path(exo_cli.__file__).parents[1]
@@ -23,11 +23,6 @@ def test_a_new_option_needs_only_its_declaration():
         [sys.executable, "-m", "tests.support.added_option"], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert (result.returncode, result.stdout) == (0, "checked\n"), result.stderr
-
-
-def test_logged_options_keep_their_released_position():
-    instance = make_instance(transport="tcp", draft="none", kv_bits=8)
-    assert instance.model_dump_json().endswith('"replaces":null,"kv_bits":8,"draft":"none","transport":"tcp"}')
 
 
 def test_an_option_is_named_in_few_files():

@@ -1,6 +1,5 @@
 """Export preserves state and findings for native and upstream logs, including ranges and redaction."""
 
-import json
 import stat
 from pathlib import Path
 
@@ -10,10 +9,8 @@ from bench.synthetic_logs import generate_events, write_segments
 from exo_cli.engine.core.errors import BadDataError, FailedError, UsageError
 from exo_cli.engine.core.protocol.log_format import (
     SegmentFooter,
-    SegmentHeader,
     decode_line,
     encode_footer,
-    encode_header,
 )
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import replay
@@ -139,13 +136,3 @@ def test_failed_export_leaves_no_files(tmp_path, native_log):
     with pytest.raises(FailedError, match="cannot write"):
         run_export(native_log, tmp_path / "none" / "out.log")
     assert list(tmp_path.iterdir()) == []
-
-
-def test_header_omits_timed_flag_when_true(tmp_path):
-    """Older versions do not know the flag and must still be able to read timed logs."""
-    state = replay(str(LOGS[0]))["item"]["state"]
-    header = SegmentHeader(
-        version="1", cluster_id="c", node_id="a", base_index=-1, base_term=0, state_hash="", state=state, timed=True
-    )
-    assert "timed" not in json.loads(encode_header(header))
-    assert json.loads(encode_header(header.model_copy(update={"timed": False})))["timed"] is False

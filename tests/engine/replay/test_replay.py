@@ -42,7 +42,7 @@ def state_at(index, records=RECORDS):
     return state
 
 
-def make_header(state=None):
+def make_header(state=None, **fields):
     state = state or State()
     return encode_header(
         SegmentHeader(
@@ -53,6 +53,7 @@ def make_header(state=None):
             base_term=state.term,
             state_hash=state.hash(),
             state=state.dump(),
+            **fields,
         )
     )
 

@@ -78,7 +78,7 @@ class ReplicaContext:
 
     @property
     def epoch_tag(self) -> int:
-        return self.state.roster_with(self.node_id)[self.node_id]
+        return self.state.epoch_tag(self.node_id)
 
     @property
     def can_bootstrap(self) -> bool:

@@ -314,7 +314,7 @@ def _describe_rolled_back(local: State, snapshot: State) -> list[str]:
     lost_instances = local.instances.keys() - snapshot.instances.keys() - snapshot.past_instances.keys()
     changes += [("created", instance_id) for instance_id in sorted(lost_instances)]
     # A change is not lost if the snapshot has its placement, or a user deleted that placement.
-    known_placements = {instance.placement_id for instance in desired_instances(snapshot) if instance.placement}
+    known_placements = {instance.placement_id for instance in desired_instances(snapshot)}
     known_placements |= {key for key, reason in snapshot.ended_placements.items() if reason.is_requested}
     return [
         f"{change} {subject}"

@@ -347,8 +347,6 @@ class MasterRole:
         if (heir := self._progress.choose_successor(now.seconds)) is not None:
             command_id = f"heir-{heir}-{context.state.index}"
             self._decide_internal_command(PromoteNode(node_id=heir), command_id, now, effects)
-        # Old releases logged instances without a placement, and reconciling gives each such instance a placement.
-        # That must happen before nodes are removed, or the instances of a removed node would not be rescheduled.
         self._reconcile_placements(now, effects)
         self._remove_timed_out_nodes(now, effects)
         self._log_conditions(now, effects)

@@ -147,7 +147,7 @@ class ProgressTracker:
         """
         state = self._context.state
         is_change_pending = self._context.log.unstable or self._config_change_index > self.replicated_index(now)
-        if is_change_pending or not self._context.is_member:  # The master's join completes an older log's roster.
+        if is_change_pending or not self._context.is_member:
             return None
         desired = self._desired_voters(state, now)
         missing = [voter for voter in desired if voter not in state.voters]

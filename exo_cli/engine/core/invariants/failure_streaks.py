@@ -7,7 +7,6 @@ from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.events import Event, InstanceDeleted, RunnerStatusUpdated, TaskStatusUpdated
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.ids import instance_id_from_runner_id
-from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.invariants.findings import Finding, Findings
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.state import State, is_serving
@@ -76,7 +75,7 @@ class FailureStreaks:
     ) -> None:
         """Add a failed task to its instance's streak, if the instance still serves and its runner was at fault."""
         instance = state.instances.get(instance_id)
-        if instance is None or not is_serving(state, instance) or not _is_runner_fault(state, instance, event):
+        if instance is None or not is_serving(state, instance) or not event.is_runner_fault:
             return
         streak = self._streaks.setdefault(instance_id, _Streak(instance.runner_ids[0]))
         if len(streak.indexes) < MAX_CONSECUTIVE_FAILURES:
@@ -97,13 +96,3 @@ def _find_instance_whose_streak_ends(state: State, event: Event) -> str | None:
     if type(event) is RunnerStatusUpdated and event.runner_status.type not in SERVING:
         return instance_id_from_runner_id(event.runner_id)
     return None
-
-
-def _is_runner_fault(state: State, instance: Instance, event: TaskStatusUpdated) -> bool:
-    """Return whether a task failed through its runner's fault.
-
-    Before protocol 6, no runner checked itself or marked a failure, so any unexplained engine error counts.
-    """
-    node = state.nodes.get(instance.node_ids[0])
-    marks_failures = node is not None and (node.facts.protocol or 1) >= 6
-    return event.is_runner_fault or (not marks_failures and event.error_message == "generation_failed")

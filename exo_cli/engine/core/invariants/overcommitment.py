@@ -15,9 +15,9 @@ def explain_overcommitment(state: State, instance: Instance) -> str | None:
     """Describe the memory pools that a new instance overcommits, or return None if the log proves no such fault.
 
     `state` is the state before its creation. Only recorded reservations and reported budgets count. A forced instance
-    is exempt, and so is one without a placement (format 1 and upstream logs), which may have been forced.
+    is exempt.
     """
-    if instance.placement is None or instance.placement.force or not _has_recorded_reservations(instance):
+    if instance.placement.force or not _has_recorded_reservations(instance):
         return None
     coexisting = {
         instance_id: other
@@ -44,16 +44,15 @@ def _is_replaced_in_same_batch(old: Instance, new: Instance) -> bool:
     The rescheduler does that, and it sets `original_shards`. A drain, which keeps both instances for a while, clears
     that field. Looking for the deletion in the next record would be unreliable, because a torn write can lose it.
     """
-    return new.replaces == old.instance_id and new.placement is not None and new.placement.original_shards is not None
+    return new.replaces == old.instance_id and new.placement.original_shards is not None
 
 
 def _is_master_at_fault(state: State, instance: Instance, excess: Overcommitment) -> bool:
     """Return whether the log has enough facts to blame an overcommitment on the master."""
     facts = state.nodes[excess.node_id].facts
     is_old_release = facts.host is None  # Newer releases always report their host, with its memory use and GPUs.
-    has_memory_budget = facts.model_memory_bytes is not None
-    if is_old_release and not has_memory_budget:
-        return False  # The node reported only its free memory, so the total that its models may use is unknown.
+    if is_old_release and facts.protocol is None:
+        return False  # The log does not say whether the instance was forced.
     if is_old_release and "mlx_cuda" in facts.backends:
         return False  # The log does not say which instances were on the GPU, and which in RAM.
     if instance.is_resumed:

@@ -1,8 +1,9 @@
 """The immutable base class of serialized types."""
 
 from collections.abc import Mapping
+from inspect import get_annotations
 from operator import not_
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -13,12 +14,15 @@ class FrozenModel(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", validate_by_name=True, serialize_by_alias=True)
 
 
-_T = TypeVar("_T")
+class SparseModel(FrozenModel):
+    """Base of the types that are logged with every request. To keep the log small, they omit false and zero fields."""
 
-
-def omitted_if_unset(default: _T) -> _T:
-    """Declare a field that is serialized only when it is truthy, so that older logs keep their bytes and hashes."""
-    return Field(default=default, exclude_if=not_)
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        for key in get_annotations(cls):
+            default = vars(cls).get(key)
+            if default is not None and not default:
+                setattr(cls, key, Field(default, exclude_if=not_))
 
 
 def stored_as(name: str) -> object:
@@ -27,7 +31,7 @@ def stored_as(name: str) -> object:
 
 
 def is_none(value: object) -> bool:
-    """The `exclude_if` of an optional field whose zero or empty value must be serialized."""
+    """The `exclude_if` of an optional field that is left out while it is null."""
     return value is None
 
 

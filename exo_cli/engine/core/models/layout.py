@@ -5,7 +5,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.models.tensor_split import TensorSlice
 
 Size = Annotated[int, Field(ge=0, lt=1 << 60)]
@@ -48,13 +48,13 @@ class LayerSpec(FrozenModel):
 
     weight_bytes: Size
     replicated_bytes: Size = 0
-    mixer_bytes: Size = Field(default=0, exclude_if=lambda value: not value)
-    inactive_bytes: Size = Field(default=0, exclude_if=lambda value: not value)
+    mixer_bytes: Size = 0
+    inactive_bytes: Size = 0
     activation_size: Size = 0
     attention: AttentionSpec | None = None
     conv_size: Size = 0
     state_size: Size = 0
-    scan_size: Size = omitted_if_unset(0)
+    scan_size: Size = 0
 
     @property
     def active_bytes(self) -> int:
@@ -141,11 +141,11 @@ class GgufLayer(FrozenModel):
 
     dense_bytes: Size
     expert_bytes: Size = 0
-    inactive_bytes: Size = omitted_if_unset(0)
+    inactive_bytes: Size = 0
     kv_size: Size = 0
     window: Size | None = None
     state_size: Size = 0
-    n_passes: int = Field(default=1, ge=1, le=10_000, exclude_if=lambda value: value == 1)
+    n_passes: int = Field(default=1, ge=1, le=10_000)
 
 
 class DraftHead(FrozenModel):
@@ -185,14 +185,14 @@ class GgufLayout(FrozenModel):
     specs: tuple[GgufLayer, ...] = Field(min_length=1, max_length=10_000)
     pattern: tuple[Size, ...] = Field(min_length=1, max_length=10_000)
     input_bytes: Size
-    lazy_bytes: Size = omitted_if_unset(0)
+    lazy_bytes: Size = 0
     output_bytes: Size
     largest_tensor_bytes: Size
     activation_size: Size
-    has_head_masks: bool = omitted_if_unset(False)
-    is_tied: bool = Field(default=False, exclude_if=lambda value: not value)
-    draft_head: DraftHead | None = omitted_if_unset(None)
-    pooling: Pooling | None = omitted_if_unset(None)
+    has_head_masks: bool = False
+    is_tied: bool = False
+    draft_head: DraftHead | None = None
+    pooling: Pooling | None = None
 
     @model_validator(mode="after")
     def _check_pattern(self) -> Self:

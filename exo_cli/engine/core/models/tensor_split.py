@@ -13,7 +13,7 @@ from typing import Annotated, NamedTuple, Self
 from pydantic import Field
 
 from exo_cli.engine.core.lib.apportionment import apportion
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel
 
 MAX_SHARE = 10_000
 _KERNEL_ALIGNMENT = 32
@@ -127,7 +127,7 @@ class TensorUnits(FrozenModel):
     attention: int = Field(ge=0, le=1_000_000)
     recurrent: int = Field(ge=0, le=1_000_000)
     mlp: int = Field(ge=0, le=1_000_000)
-    widths: tuple[_Width, _Width, _Width] | None = omitted_if_unset(None)
+    widths: tuple[_Width, _Width, _Width] | None = None
 
     @property
     def total_share(self) -> int:

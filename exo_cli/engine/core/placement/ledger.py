@@ -409,7 +409,7 @@ def find_over_limit(state: State, node_id: str, facts: NodeFacts) -> Iterator[In
             yield instance
             continue
         needed = reserved.copy()
-        if instance.placement and not instance.placement.force:
+        if not instance.placement.force:
             needed.update(ledger.list_charges(ledger.read_claim(instance, shard)))
         if facts.is_client or any(limit and needed[pool] > limit for pool, limit in limits.items()):
             yield instance

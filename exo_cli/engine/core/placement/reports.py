@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from exo_cli.engine.core.ids import Identifier
 from exo_cli.engine.core.instance import Instance, Shard
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
 from exo_cli.engine.core.placement.ledger import RAM, Ledger
@@ -46,7 +46,7 @@ class NodeFit(FrozenModel):
     free_bytes: int
     margin_bytes: int
     reserved_bytes: int
-    pools: tuple[PoolFit, ...] = omitted_if_unset(())
+    pools: tuple[PoolFit, ...] = ()
 
 
 class ContextLimit(FrozenModel):
@@ -64,7 +64,7 @@ class Nearest(FrozenModel):
 
     what: str
     command: str
-    contexts: tuple[ContextLimit, ...] = omitted_if_unset(())
+    contexts: tuple[ContextLimit, ...] = ()
 
 
 class Fit(FrozenModel):

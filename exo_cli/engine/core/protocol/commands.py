@@ -15,7 +15,7 @@ from exo_cli.engine.core.events import By, DownloadProgress, NodeCordoned, NodeU
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Draft, Instance, RequestedStrategy, ResolvedOptions, TunableOptions, Tuning
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset, stored_as
+from exo_cli.engine.core.lib.frozen import FrozenModel, stored_as
 from exo_cli.engine.core.placement_options import PlacementOptions
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import GenerationTask
@@ -31,13 +31,11 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
         layers: The number of layers, or with tensor parallelism the share, for each of `nodes` in rank order.
         planned_at: The log index at which the plan was computed. A plan that no longer fits is a conflict.
         keep_alive_seconds: The idle timeout of a newly created instance.
-        reschedule: Null means true.
         is_default_context: Whether the receiving node chose `context_tokens`, and not the user.
         is_saved: See `Placement`.
         dropped_drafts: See `Placement`.
         has_float32_cache: See `Placement`.
         takes_turns: See `scheduler.turns`.
-        amends: Unused, but recordings of format 8 have it.
     """
 
     type: Literal["PlaceInstance"] = "PlaceInstance"
@@ -48,13 +46,11 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     nodes: tuple[Identifier, ...] = ()
     layers: tuple[Annotated[int, Field(ge=1, le=10_000)], ...] | None = None
     keep_alive_seconds: int | None = Field(default=None, ge=1)
-    reschedule: bool | None = None  # type: ignore[assignment]  # the commands of 0.1.0 lack it
-    is_default_context: bool = omitted_if_unset(False)
-    is_saved: bool = omitted_if_unset(False)
-    takes_turns: bool = omitted_if_unset(False)
-    amends: Identifier | None = omitted_if_unset(None)
-    dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = omitted_if_unset(None)
-    has_float32_cache: bool = omitted_if_unset(False)
+    is_default_context: bool = False
+    is_saved: bool = False
+    takes_turns: bool = False
+    dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = None
+    has_float32_cache: bool = False
 
 
 class DeclareModels(FrozenModel):
@@ -100,8 +96,8 @@ class DeleteInstance(FrozenModel):
 
     type: Literal["DeleteInstance"] = "DeleteInstance"
     instance_id: Identifier
-    unload: bool = omitted_if_unset(False)
-    drain: bool = omitted_if_unset(False)
+    unload: bool = False
+    drain: bool = False
 
 
 class SetKeepAlive(FrozenModel):
@@ -160,7 +156,7 @@ class UncordonNode(FrozenModel):
 
     type: Literal["UncordonNode"] = "UncordonNode"
     node_id: Identifier
-    resets_limits: bool = omitted_if_unset(False)
+    resets_limits: bool = False
 
 
 class PromoteNode(FrozenModel):
@@ -168,7 +164,7 @@ class PromoteNode(FrozenModel):
 
     type: Literal["PromoteNode"] = "PromoteNode"
     node_id: Identifier
-    force: bool = omitted_if_unset(False)
+    force: bool = False
 
 
 class MoveInstance(FrozenModel):
@@ -180,15 +176,15 @@ class MoveInstance(FrozenModel):
 
 
 class ReconcilePlacement(FrozenModel):
-    """Reschedule, recover, expire or adopt a placement. The flags say which of the master's timers have run out."""
+    """Reschedule, recover or expire a placement. The flags say which of the master's timers have run out."""
 
     type: Literal["ReconcilePlacement"] = "ReconcilePlacement"
     placement_id: Identifier
     allow_download: bool = False
     is_expired: bool = False
-    is_rejoin_overdue: bool = omitted_if_unset(False)
-    is_pause_over: bool = omitted_if_unset(False)
-    is_retry_due: bool = omitted_if_unset(False)
+    is_rejoin_overdue: bool = False
+    is_pause_over: bool = False
+    is_retry_due: bool = False
 
 
 class MergePlacements(FrozenModel):
@@ -200,13 +196,13 @@ class MergePlacements(FrozenModel):
 
     type: Literal["MergePlacements"] = "MergePlacements"
     deleted: tuple[Identifier, ...] = ()
-    drained: tuple[Identifier, ...] = omitted_if_unset(())
+    drained: tuple[Identifier, ...] = ()
     restored: tuple[Instance, ...] = ()
     duplicates: tuple[Identifier, ...] = ()
-    serving: tuple[PlacementRestored, ...] = omitted_if_unset(())
-    cordons: tuple[NodeCordoned | NodeUncordoned, ...] = omitted_if_unset(())
-    declarations: tuple[Declaration, ...] = omitted_if_unset(())
-    unlisted: tuple[Identifier, ...] = omitted_if_unset(())
+    serving: tuple[PlacementRestored, ...] = ()
+    cordons: tuple[NodeCordoned | NodeUncordoned, ...] = ()
+    declarations: tuple[Declaration, ...] = ()
+    unlisted: tuple[Identifier, ...] = ()
 
 
 class RestartInstance(FrozenModel):
@@ -241,7 +237,7 @@ class ReportNodeLost(FrozenModel):
     type: Literal["ReportSilence"] = "ReportSilence"
     node_id: Identifier
     reason: str = Field(default="silent", max_length=64)
-    may_return: bool = omitted_if_unset(False)
+    may_return: bool = False
 
 
 class ReportRunner(FrozenModel):
@@ -322,5 +318,3 @@ class Submission(FrozenModel):
     command_id: Identifier
     by: By
     command: Command
-    precondition: dict[str, tuple[str, ...]] | None = omitted_if_unset(None)
-    """Unused, but recordings of format 8 have it."""

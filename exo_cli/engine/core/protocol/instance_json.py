@@ -194,7 +194,7 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         "context_tokens": instance.context_tokens,
         "keep_alive_seconds": instance.keep_alive_seconds,
         "placement_id": instance.placement_id,
-        "reschedule": instance.placement is None or instance.placement.reschedule,
+        "reschedule": instance.placement.reschedule,
         "pending_reason": pending.reason.value if pending else None,
         "runners": [],
         "nodes": [],

@@ -12,12 +12,15 @@ from datetime import UTC
 from typing import Literal, cast
 
 from pydantic import Field, TypeAdapter, ValidationError
+from pydantic_core import from_json, to_json
 
 from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.events import By, Event, Record
-from exo_cli.engine.core.lib.frozen import FrozenModel, omitted_if_unset
+from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.protocol.upgrade import UNCHANGED_SINCE_FORMAT, upgrade
 
 LOG_FORMAT_VERSION = 10
+OLDEST_LOG_FORMAT = 1
 MAX_LOG_LINE_BYTES = 64 << 20
 
 
@@ -36,7 +39,8 @@ class NewerFormatError(BadLineError):
 class SegmentHeader(FrozenModel):
     """The first line of a segment: the cluster and node IDs, and a snapshot of the state at `base_index`.
 
-    `timed` is written only if false, meaning that the records have no timestamps (logs imported from upstream exo).
+    `format` is that of the segment's lines as stored. Decoding upgrades `state`, so an older `state_hash` is void.
+    `timed` is false if the records have no timestamps (logs imported from upstream exo).
     `is_window` means that such a log had lost its beginning, so that `state` may be incomplete.
     """
 
@@ -51,7 +55,7 @@ class SegmentHeader(FrozenModel):
     state: dict[str, object]
     adopted_from: dict[str, int] | None = None
     timed: bool = True
-    is_window: bool = omitted_if_unset(False)
+    is_window: bool = False
 
 
 class SegmentFooter(FrozenModel):
@@ -70,6 +74,7 @@ _EVENT_ADAPTER: TypeAdapter[Event] = TypeAdapter(Event)
 _VALIDATE_RECORD: Callable[[bytes], Record] = Record.__pydantic_validator__.validate_json
 _CRC_PREFIX = b',"crc":"'
 _CRC_SUFFIX_BYTES = len(_CRC_PREFIX) + 8 + 2
+_EVENT_TYPE = re.compile(rb'"event":\{"type":"(\w+)"')
 _SURROGATE_ESCAPE = re.compile(rb"\\u[dD][89a-fA-F]")
 
 
@@ -96,7 +101,7 @@ def encode_record(record: Record) -> bytes:
 
 def encode_header(header: SegmentHeader) -> bytes:
     """Encode the first line of a segment."""
-    return append_crc(header.model_dump_json(exclude={"timed"} if header.timed else None).encode())
+    return append_crc(header.model_dump_json().encode())
 
 
 def encode_footer(footer: SegmentFooter) -> bytes:
@@ -104,8 +109,8 @@ def encode_footer(footer: SegmentFooter) -> bytes:
     return append_crc(footer.model_dump_json().encode())
 
 
-def decode_line(line: bytes) -> SegmentLine:
-    """Decode a header, record or footer line. The trailing newline is optional.
+def decode_line(line: bytes, log_format: int = LOG_FORMAT_VERSION) -> SegmentLine:
+    """Decode a header, record or footer line of `log_format`, and upgrade it. The trailing newline is optional.
 
     Raises:
         UnknownEventError: The record is intact but its event type is unknown.
@@ -113,7 +118,7 @@ def decode_line(line: bytes) -> SegmentLine:
         BadLineError: The line is invalid for any other reason.
     """
     if (body := _extract_record_json(line)) is not None:
-        return _parse_record(body)  # fast path: an intact record with its newline
+        return _parse_record(body, log_format)  # fast path: an intact record with its newline
     line = line.rstrip(b"\n")
     head = line[:-_CRC_SUFFIX_BYTES]
     crc_field = line[-_CRC_SUFFIX_BYTES:]
@@ -124,28 +129,32 @@ def decode_line(line: bytes) -> SegmentLine:
         raise BadLineError("crc mismatch")
     body = head + b"}"
     if body.startswith(b'{"index"'):
-        return _parse_record(body)
+        return _parse_record(body, log_format)
     return _parse_header_or_footer(body)
 
 
-def decode_lines(lines: Sequence[bytes]) -> list[SegmentLine | BadLineError]:
-    """Decode a batch of lines, returning an error in place of each invalid one.
+def decode_lines(lines: Sequence[bytes], log_format: int = LOG_FORMAT_VERSION) -> list[SegmentLine | BadLineError]:
+    """Decode a batch of lines, returning an error in place of each invalid one. A header sets the later lines' format.
 
     The fast path for intact records checks all CRCs first and then validates all bodies. Interleaving the two is about
     50% slower because of the validator's code size.
     """
     bodies = [_extract_record_json(line) for line in lines]
     if None not in bodies:
+        intact_bodies = cast("list[bytes]", bodies)
         with suppress(ValueError):
-            return list(map(_VALIDATE_RECORD, cast("list[bytes]", bodies)))
-    return [_decode_or_error(line) for line in lines]
-
-
-def _decode_or_error(line: bytes) -> SegmentLine | BadLineError:
-    try:
-        return decode_line(line)
-    except BadLineError as error:
-        return error
+            if log_format < LOG_FORMAT_VERSION:
+                intact_bodies = [_upgrade_record(body, log_format) for body in intact_bodies]
+            return list(map(_VALIDATE_RECORD, intact_bodies))
+    decoded: list[SegmentLine | BadLineError] = []
+    for line in lines:
+        try:
+            decoded.append(decode_line(line, log_format))
+        except BadLineError as error:
+            decoded.append(error)
+        if isinstance(decoded[-1], SegmentHeader):
+            log_format = decoded[-1].format
+    return decoded
 
 
 def _extract_record_json(line: bytes) -> bytes | None:
@@ -155,10 +164,27 @@ def _extract_record_json(line: bytes) -> bytes | None:
     return head + b"}" if is_intact else None
 
 
-def _parse_record(body: bytes) -> Record:
+def _is_outdated(body: bytes, log_format: int) -> bool:
+    """Return whether a record of `log_format` may need an upgrade."""
+    if log_format == LOG_FORMAT_VERSION:
+        return False
+    event_type = _EVENT_TYPE.search(body)
+    return event_type is None or log_format < UNCHANGED_SINCE_FORMAT.get(event_type[1].decode(), LOG_FORMAT_VERSION)
+
+
+def _upgrade_record(body: bytes, log_format: int) -> bytes:
+    """Return a record's JSON in the current format. Raise ValueError if it is malformed."""
+    if not _is_outdated(body, log_format):
+        return body
+    record = from_json(body)
+    upgrade(record.get("event", {}), log_format)
+    return to_json(record)
+
+
+def _parse_record(body: bytes, log_format: int) -> Record:
     """Validate a record's JSON. Raise `UnknownEventError` for an unknown event type, or else `BadLineError`."""
     try:
-        return _VALIDATE_RECORD(body)
+        return _VALIDATE_RECORD(_upgrade_record(body, log_format))
     except ValidationError as error:
         first_error = error.errors()[0]
         has_bad_type_tag = first_error["type"] in {"union_tag_invalid", "union_tag_not_found"}
@@ -195,4 +221,6 @@ def _validate_header_or_footer(document: object) -> SegmentHeader | SegmentFoote
     version = fields.get("format")
     if isinstance(version, int) and version > LOG_FORMAT_VERSION:
         raise NewerFormatError(f"unsupported log format {version} (this version reads up to {LOG_FORMAT_VERSION})")
-    return SegmentHeader.model_validate(fields)
+    header = SegmentHeader.model_validate(fields)
+    upgrade(header.state, header.format)
+    return header

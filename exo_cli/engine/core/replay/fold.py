@@ -31,7 +31,13 @@ from exo_cli.engine.core.invariants.findings import (
 )
 from exo_cli.engine.core.invariants.safety import check_record_order, make_gap_finding, make_log_finding
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
-from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter, SegmentHeader, SegmentLine
+from exo_cli.engine.core.protocol.log_format import (
+    LOG_FORMAT_VERSION,
+    BadLineError,
+    SegmentFooter,
+    SegmentHeader,
+    SegmentLine,
+)
 from exo_cli.engine.core.reducer import apply, fold_event
 from exo_cli.engine.core.replay.history import UNKNOWN_TIME, IndexedEvent
 from exo_cli.engine.core.replay.incidents import IncidentTracker
@@ -61,7 +67,8 @@ class LogFold:
 
     The first header supplies the initial state. Hashes in later headers and in footers are verified against the
     computed state. After a gap, verification pauses until a header supplies a complete state. A snapshot from the
-    master also replaces a state that differs from it.
+    master also replaces a state that differs from it. Hashes hold only within the current format, so a snapshot in or
+    after an older segment is taken as it is.
     """
 
     format = FORMAT
@@ -87,6 +94,7 @@ class LogFold:
         self.is_done = False  # Whether the stop index or time has been reached.
 
         # What is known about the log being read.
+        self.log_format = LOG_FORMAT_VERSION  # That of the current segment.
         self.timed = True  # Whether its records have real timestamps.
         self.is_window = False  # Whether it is an upstream log that is known to have lost its beginning.
         self._window_detector: WindowDetector | None = None  # Set for as long as that is an open question.
@@ -164,6 +172,7 @@ class LogFold:
         detector = self._window_detector
         return {
             "format": self.format,
+            "log_format": self.log_format,
             "events": self.events,
             "first_index": self.first_index,
             "diverged": self.diverged,
@@ -182,6 +191,7 @@ class LogFold:
     def resume(self, state: State, checkpoint: Mapping[str, Any], incidents: IncidentTracker) -> None:
         """Continue from a saved state, its checkpoint and the incidents up to it."""
         self.format = checkpoint["format"]
+        self.log_format = checkpoint["log_format"]
         self.incidents = incidents
         self.state = state
         self._has_header = True
@@ -360,17 +370,27 @@ class LogFold:
     def _handle_header(self, header: SegmentHeader) -> None:
         """Adopt a header's state at the start of the log or after a gap. Otherwise, verify the state against it."""
         self.format = f"{header.kind}/{header.format}"
+        follows_older_format = self.log_format < LOG_FORMAT_VERSION
+        self.log_format = header.format
         is_log_start = not self._has_header and self.first_index is None
         is_jump = not is_log_start and header.base_index != self.state.index
         if is_jump and header.adopted_from is None:  # Only installing another node's snapshot explains a jump.
             description = f"a segment starting at {header.base_index + 1} appears"
             self.findings.add(make_gap_finding(header.base_index + 1, self.state.index, description))
         has_missed_records = is_jump or not self._is_gap_free
-        if is_log_start or has_missed_records:
+        is_adopted = header.adopted_from is not None
+        origin = header.state.get("cluster_id"), header.base_term
+        is_of_other_master = origin != (self.state.cluster_id, self.state.term)
+        if is_log_start or has_missed_records or (is_adopted and is_of_other_master):
             self._restore_from_header(header)
-        elif header.adopted_from is not None and not self.diverged and self.state.hash() != header.state_hash:
-            self._report_splice(header.base_index)
+        elif not is_adopted and not follows_older_format:
+            self._verify_state_hash(header.state_hash, header.base_index, header.version)
+        elif not _has_same_history(self.state, snapshot := _load_snapshot(header)):
+            if is_adopted and not self.diverged:
+                self._report_splice(header.base_index)
             self._restore_from_header(header)
+        elif follows_older_format:
+            self.state = snapshot  # An upgraded snapshot may differ in details from the fold of upgraded records.
         else:
             self._verify_state_hash(header.state_hash, header.base_index, header.version)
         self._has_header = True
@@ -395,12 +415,7 @@ class LogFold:
     def _restore_from_header(self, header: SegmentHeader) -> None:
         """Replace the state with the snapshot in a segment header."""
         self.timed = header.timed
-        try:
-            state = load(header.state)
-        except ValueError as error:
-            raise BadLineError(f"invalid state in header: {str(error).splitlines()[0]}") from None
-        if state.index != header.base_index:
-            raise BadLineError(f"header state is at index {state.index}, expected {header.base_index}")
+        state = _load_snapshot(header)
         self._is_gap_free = True
         self._install_snapshot(state)
         self._verify_state_hash(header.state_hash, header.base_index, header.version)
@@ -422,7 +437,7 @@ class LogFold:
 
     def _verify_state_hash(self, recorded: str, index: int, version: str | None) -> None:
         """Compare the state's hash with the recorded one. Report only the first mismatch, which causes later ones."""
-        if not recorded or self.diverged:
+        if not recorded or self.diverged or self.log_format < LOG_FORMAT_VERSION:
             return
         computed = self.state.hash()
         if computed == recorded:
@@ -458,6 +473,32 @@ class LogFold:
         if n_events < max(DOMINANT_MIN_EVENTS, DOMINANT_MIN_SHARE * self.events):
             return {}
         return {"dominant_entity": {"entity_type": entity_type, "id": entity_id, "events": n_events}}
+
+
+def _load_snapshot(header: SegmentHeader) -> State:
+    """Return the state in a segment header. Raise BadLineError if it is invalid."""
+    try:
+        state = load(header.state)
+    except ValueError as error:
+        raise BadLineError(f"invalid state in header: {str(error).splitlines()[0]}") from None
+    if state.index != header.base_index:
+        raise BadLineError(f"header state is at index {state.index}, expected {header.base_index}")
+    return state
+
+
+def _has_same_history(state: State, other: State) -> bool:
+    """Return whether two states agree on what exists, and on which records changed it. No upgrade alters that."""
+
+    def list_indexes(state: State) -> tuple[object, ...]:
+        return (
+            state.instances.keys(),
+            state.past_instances,
+            {command_id: outcome.index for command_id, outcome in state.outcomes.items()},
+            {node_id: node.since_index for node_id, node in state.nodes.items()},
+            {runner_id: runner.since_index for runner_id, runner in state.runners.items()},
+        )
+
+    return list_indexes(state) == list_indexes(other)
 
 
 UPSTREAM_FORMAT = "exo-explore/events"

@@ -130,7 +130,7 @@ class SpanTracker:
     def _on_instance_deleted(self, instance: Instance, event: InstanceDeleted, at: datetime) -> None:
         """End the instance's load span, and begin a pause if its model will resume or be rescheduled."""
         self.end("load", instance.instance_id, at)
-        is_rescheduled = event.reason is DeleteReason.NODE_LOST and instance.placement and instance.placement.reschedule
+        is_rescheduled = event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule
         if event.is_paused or is_rescheduled:
             status = "paused" if event.is_paused else "pending"
             what = f"{instance.served_card.model_id} ({instance.instance_id}) was {status}"

@@ -6,7 +6,6 @@ on; effect keys are sorted. The contents of misrouted data plane and control mes
 """
 
 import json
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
@@ -65,7 +64,6 @@ from exo_cli.engine.core.protocol.messages import (
     Vote,
 )
 from exo_cli.engine.core.replay.effect_diff import diff_decisions
-from exo_cli.engine.core.replay.recording_checker import RecordingChecker
 from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
@@ -73,6 +71,10 @@ from exo_cli.engine.core.topology import NodeFacts
 
 RECORD_FORMAT = 1
 MAX_RECORDING_LINE_BYTES = MAX_LOG_LINE_BYTES
+
+
+class OlderRecordingError(BadLineError):
+    """A recording has the messages of an older peer protocol. Only its log can be replayed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +92,7 @@ class Encoding(NamedTuple):
     keys: dict[str, str]
 
 
-# Tags and JSON keys are the stored format and must not change. Class and attribute names (left of a colon) may.
+# Tags and JSON keys are the stored format, from which `log.recordings` reads the log of any release.
 ENCODINGS: dict[type, Encoding] = {
     Start: Encoding("Start", {}),
     Tick: Encoding("Tick", {}),
@@ -152,25 +154,6 @@ class RecordingHeader(FrozenModel):
     state: dict[str, object]
     voted: Vote = Vote()
     nonce: int = Field(default=0, ge=0, lt=N_NONCES)
-
-    def predates(self, version: str) -> bool:
-        """Return whether the recording was made with an older peer protocol, or by a release older than `version`.
-
-        Only release numbers are compared, not builds, because a rerun exists to show the effect of a source change.
-        """
-        recorded_protocol = self.facts.protocol or 1  # Protocol 1 left it null.
-        if recorded_protocol < PROTOCOL_VERSION:
-            return True
-        recorded_release = _parse_release(self.version)
-        if not recorded_release:  # A version without numbers cannot be compared.
-            return False
-        return recorded_release < _parse_release(version)
-
-
-def _parse_release(version: str) -> tuple[int, ...]:
-    """Return the leading numbers of a version, such as (0, 5, 0) for `0.5.0.dev1`, or () if it has none."""
-    match = re.match(r"[0-9]{1,9}(\.[0-9]{1,9})*", version)
-    return tuple(map(int, match[0].split("."))) if match else ()
 
 
 class RecordedStep(FrozenModel):
@@ -286,6 +269,7 @@ def decode_recording_header(line: bytes) -> tuple[RecordingHeader, State]:
 
     Raises:
         NewerFormatError: The format version is not supported.
+        OlderRecordingError: The recording has an older peer protocol.
         BadLineError: The line is not a valid header.
     """
     try:
@@ -295,6 +279,9 @@ def decode_recording_header(line: bytes) -> tuple[RecordingHeader, State]:
         format_version = fields.get("format")
         if isinstance(format_version, int) and format_version > RECORD_FORMAT:
             raise NewerFormatError(f"unsupported format {format_version} (this version reads up to {RECORD_FORMAT})")
+        facts = fields.get("facts")
+        if isinstance(facts, dict) and facts.get("protocol") in (None, *range(PROTOCOL_VERSION)):
+            raise OlderRecordingError("its peer protocol is older than that of this version")
         header = RecordingHeader.model_validate_json(line)
         return header, load(header.state)
     except ValidationError as error:
@@ -344,21 +331,17 @@ def _input_adapter(tag: str) -> TypeAdapter[StepInput]:
 
 @dataclass(frozen=True, slots=True)
 class StepDifference:
-    """A step that fails a rerun: its 1-based number, and (path, recorded, actual) changes or else a violation."""
+    """A step that fails a rerun: its 1-based number, and its (path, recorded, actual) changes."""
 
     number: int
     step: RecordedStep
     changes: tuple[JsonChange, ...]
-    violation: str | None = None
 
 
 class RecordingReplayer:
     """Feeds recorded inputs to a fresh replica and compares the effects. `steps` counts the steps replayed."""
 
-    def __init__(self, header: RecordingHeader, state: State, *, checks_placements: bool = True) -> None:
-        """Construct the recorded replica. If not `checks_placements`, all decisions are taken as recorded."""
-        self._checks_decisions = checks_placements
-        self._checker = RecordingChecker(state.copy())
+    def __init__(self, header: RecordingHeader, state: State) -> None:
         self.steps = 0
         self._handle_ids = ReplyHandleIds()
         self.replica = Replica(
@@ -378,12 +361,8 @@ class RecordingReplayer:
         self.steps += 1
         if step.open_streams is not None:  # A live node sets this count directly, so no input carries it.
             self.replica.context.open_streams = step.open_streams
-        if self._checks_decisions:
-            actual_effects = self._compute_effects(step, step_input)
-            if changes := diff_decisions(step.effects, actual_effects):
-                return StepDifference(self.steps, step, changes)
-        violation = self._checker.find_violation(step_input, step.effects)
-        return StepDifference(self.steps, step, (), violation) if violation else None
+        changes = diff_decisions(step.effects, self._compute_effects(step, step_input))
+        return StepDifference(self.steps, step, changes) if changes else None
 
     def _compute_effects(self, step: RecordedStep, step_input: StepInput) -> JsonObject:
         """Run an input through the replica, and serialize its effects or the exception that it raised."""

@@ -4,7 +4,7 @@ Scripts depend on class and key names: add keys, but do not rename them.
 """
 
 from collections.abc import Mapping
-from typing import Any, Generic, Literal, NotRequired, TypedDict, TypeVar
+from typing import Any, Generic, NotRequired, TypedDict, TypeVar
 
 from exo_cli.engine.core.invariants.findings import FindingJson, FindingRange
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -425,7 +425,7 @@ class EffectChange(TypedDict):
 
 
 class InputDifference(TypedDict):
-    """The first input of a recording whose effects differ (`changes`) or fail another check (`violation`)."""
+    """The first input of a recording whose effects differ."""
 
     input: int
     line: int
@@ -434,21 +434,15 @@ class InputDifference(TypedDict):
     at: str | None
     changes: list[EffectChange]
     more_changes: int
-    violation: str | None
 
 
 class Rerun(TypedDict):
-    """The result of rerunning a recording and comparing its effects with the recorded ones.
-
-    `placements` is `recorded` if an older release made the recording, so that `checked` lacks `decisions`.
-    """
+    """The result of rerunning a recording and comparing its effects with the recorded ones."""
 
     path: str
     format: str
     version: str
     node_id: str
     inputs: int
-    placements: Literal["checked", "recorded"]
-    checked: list[Literal["records", "reducer", "invariants", "decisions"]]
     difference: InputDifference | None
     torn_tail: str | None

@@ -52,8 +52,6 @@ from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, Ta
 from exo_cli.engine.core.topology import Edge, NodeFacts, address_host, edge_key
 
 MAX_ERROR_CHARS = 400
-# Format 1 logs mark a network error only by its message.
-_FORMAT_1_NETWORK_ERROR = re.compile(r"rank \d+ (has lost|cannot join the ring|waited \S+ s for its group)")
 _RANK = re.compile(r"\brank (\d{1,4})\b")
 _OUT_OF_MEMORY = re.compile(r"(?i)malloc\]|out of memory|MemoryError|cannot allocate memory")
 _OUT_OF_DISK = re.compile(r"(?i)no space left|not enough disk space|disk (is )?full")
@@ -102,7 +100,7 @@ class Signal(NamedTuple):
         path: The location of a local model.
         placement_ids: The placements that still exist after a snapshot or a deletion.
         is_network: The runner failed because it lost its connection to another rank.
-        failure_cause: Why a runner or download failed. For a log before format 6, it is inferred from the message.
+        failure_cause: Why a runner or download failed. If the log has none, it is inferred from the message.
         is_repeat: The failure was already reported, by another rank or before a snapshot.
         is_timeout: The runner or download failed because it made no progress.
         task_ids: The requests that were running on the instance.
@@ -236,7 +234,7 @@ def _make_failure_signal(state: State, instance: Instance, runner_id: str, statu
     """Return the signal for a failed runner: "port_blocked" if that explains a network error, else "runner_failed"."""
     message = status.error_message or ""
     node_id = state.node_of_runner(runner_id) or ""
-    is_network = status.is_network_error or bool(_FORMAT_1_NETWORK_ERROR.search(message))
+    is_network = bool(status.is_network_error)
     blocked_edge = find_blocked_hop(state, instance) if is_network else None
     if blocked_edge is not None:
         return _make_link_signal("port_blocked", blocked_edge, (instance.instance_id,))
@@ -351,7 +349,7 @@ def _on_instance_deleted(state: State, event: InstanceDeleted) -> Signal:
     task_ids = _list_active_requests(state, event.instance_id)
     signal = Signal("instance_deleted", instance_id=event.instance_id, detail=event.reason.value, task_ids=task_ids)
     instance = state.instances.get(event.instance_id)
-    if instance is None or instance.placement is None:
+    if instance is None:
         return signal
     if event.reason is DeleteReason.EVICTED:
         forced_ids = (key for key, cordon in state.cordons.items() if cordon.ends_after_seconds is not None)

@@ -91,12 +91,13 @@ def parse_instance(value: Any) -> Instance:
         strategy="tensor" if "TensorShardMetadata" in shard_kinds else "pipeline",
         context_tokens=max(1, int(card.get("context_length") or 0)),
         shards=tuple(sorted(shards, key=lambda shard: shard.rank)),
-        placement=_make_placement(payload["deployment_id"]) if payload.get("deployment_id") else None,
+        placement=_make_placement(payload["instance_id"], payload.get("deployment_id")),
     )
 
 
-def _make_placement(deployment_id: str) -> Placement:
-    return Placement(placement_id=deployment_id, force=True)  # Upstream reserves no memory that could be checked.
+def _make_placement(instance_id: str, deployment_id: str | None) -> Placement:
+    """Upstream reserves no memory that could be checked, and replaces only the instances of a deployment."""
+    return Placement(placement_id=deployment_id or instance_id, force=True, reschedule=bool(deployment_id))
 
 
 def parse_event_time(fields: Fields) -> datetime | None:
@@ -411,7 +412,9 @@ def _translate_instance_deleted(_: UpstreamTranslator, fields: Fields) -> Event:
 
 
 def _translate_deployment_placed(_: UpstreamTranslator, fields: Fields) -> Event:
-    return PlacementAdopted(instance_id=fields["instance_id"], placement=_make_placement(fields["deployment_id"]))
+    return PlacementAdopted(
+        instance_id=fields["instance_id"], placement=_make_placement(fields["instance_id"], fields["deployment_id"])
+    )
 
 
 def _translate_deployment_deleted(_: UpstreamTranslator, fields: Fields) -> Event:

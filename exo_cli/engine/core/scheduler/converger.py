@@ -114,7 +114,7 @@ def _stop_if_failed(state: State, declaration: Declaration, command_id: str) -> 
     )
     events: list[Event] = [RolloutUpdated(model_id=declaration.model_id, rollout=stopped), *_drain(state, unready_ids)]
     for instance, placement_id in zip(displaced, restored_ids, strict=True):
-        placement = instance.placement and copy_with(instance.placement, {"reschedule": True})  # Else it would end.
+        placement = copy_with(instance.placement, {"reschedule": True})  # Else it would end.
         restored = _rename(copy_with(instance, {"placement": placement}), placement_id, placement_id)
         events.append(PlacementRestored(instance=restored))
     return events
@@ -335,7 +335,7 @@ def _create(state: State, declaration: Declaration, placement_id: str, plan: Pla
 
 def _rename(instance: Instance, instance_id: str, placement_id: str) -> Instance:
     shards = tuple(copy_with(each, {"runner_id": make_runner_id(instance_id, each.rank)}) for each in instance.shards)
-    placement = instance.placement and copy_with(instance.placement, {"placement_id": placement_id})
+    placement = copy_with(instance.placement, {"placement_id": placement_id})
     fields = {"instance_id": instance_id, "shards": shards, "placement": placement}
     return copy_with(instance, fields | {"replaces": None, "is_resumed": False})
 

@@ -116,7 +116,7 @@ def _check_reservations(state: State, events: Sequence[Event]) -> Rejection | No
     """Return a rejection if an instance that the events create would overcommit memory, however it was planned."""
     created = [event.instance for event in events if isinstance(event, InstanceCreated)]
     for instance in created:
-        if instance.placement is not None and instance.placement.force:  # --force permits overcommitting memory.
+        if instance.placement.force:  # --force permits overcommitting memory.
             continue
         deleted = [state.instances[event.instance_id] for event in events if isinstance(event, InstanceDeleted)]
         state_after_deletions = without_instances(state, deleted)
@@ -227,10 +227,8 @@ def _decide_node_report(state: State, report: ReportNode) -> Decision:
 
 
 def _join_node(state: State, report: ReportNode) -> Decision:
-    added = {node_id: tag for node_id, tag in state.roster_with(report.node_id).items() if node_id not in state.roster}
-    joined = NodeJoined(
-        node_id=report.node_id, facts=report.facts, incarnation=report.incarnation, roster=added or None
-    )
+    roster = {report.node_id: state.epoch_tag(report.node_id)}
+    joined = NodeJoined(node_id=report.node_id, facts=report.facts, incarnation=report.incarnation, roster=roster)
     # The previous incarnation's runners died with it. `NodeJoined` goes last, so that a torn write is retried.
     events = _fail_node_tasks(state, report.node_id, f"node {report.node_id} restarted")
     events += _shut_down_node_runners(state, report.node_id)
@@ -277,7 +275,7 @@ def _retire_node(state: State, node_id: str) -> Iterator[Event]:
 def _pause_or_delete(state: State, instance: Instance, report: ReportNodeLost) -> list[Event]:
     """Return the events that pause an instance that has lost a node, or that delete it if it cannot resume."""
     is_restart = state.nodes[report.node_id].facts.is_restarting
-    may_wait = instance.placement is not None and (instance.placement.reschedule or is_restart)
+    may_wait = instance.placement.reschedule or is_restart
     if report.may_return and may_wait and not instance.is_terminating:
         return pause.pause_events(state, instance, DeleteReason.NODE_LOST)
     return list(instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST))

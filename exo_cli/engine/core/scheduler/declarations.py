@@ -191,7 +191,7 @@ def amend_replicas(state: State, declaration: Declaration) -> Iterator[Event]:
     command = spec_command(state, spec)
     states_constraints = not {"nodes", "min_nodes", "strategy"}.isdisjoint(spec.stated)
     for instance in desired_instances(state):
-        if instance.placement is None or instance.placement_id not in declaration.rollout.replica_ids:
+        if instance.placement_id not in declaration.rollout.replica_ids:
             continue
         updates: dict[str, object] = {"is_saved": True}
         updates |= {key: getattr(spec, key) for key in ("pin", "reschedule") if key in spec.stated}

@@ -96,10 +96,8 @@ def decide_migration_step(state: State, command: MoveInstance, command_id: str, 
     return ()  # Wait until the replacement serves and the original is idle.
 
 
-def _relax_constraints(placement: Placement | None, plan: Plan) -> Placement | None:
+def _relax_constraints(placement: Placement, plan: Plan) -> Placement:
     """Widen a placement's node constraints to allow the plan, since the drained node may never return."""
-    if placement is None:
-        return None
     node_ids = [shard.node_id for shard in plan.shards]
     nodes = tuple(dict.fromkeys([*placement.nodes, *node_ids])) if placement.nodes else ()
     reset = {"layers": None, "force": False, "original_shards": None, "failed_plans": (), "is_trial": False}

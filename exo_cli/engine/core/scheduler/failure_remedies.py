@@ -4,16 +4,14 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from exo_cli.engine.core.diagnostics import RESTART_HOST
-from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.core.events import DownloadKind
-from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP, NON_FINITE_LOGITS, Defect, FailureCause
+from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.hints import Hint, fill_hint
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.core.placement.command_line import format_place_command
-from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.core.scheduler.instances import restore_command
-from exo_cli.engine.core.state import Failures, State
+from exo_cli.engine.core.state import State
 
 _RESTART = "exo runners restart {instance}"
 _RETRY = Hint(_RESTART, "after fixing the cause")
@@ -46,12 +44,6 @@ _HINTS_BY_DEFECT: Final[Mapping[Defect | None, tuple[str, ...]]] = {
     Defect.NO_BACKEND: (Hint("exo doctor", "run this on {host}"), _RETRY),
     Defect.PACKAGE_CHANGED: ("exo node restart {node_id}",),
     Defect.REMOTE_CODE: (Hint(f"{RESTART_HOST} {TRUST_REMOTE_CODE_FLAG}", "run this on {host}"), _RETRY),
-}
-_DEFECT_BY_LOGGED_EXIT_CODE: Final[Mapping[int | None, Defect]] = {
-    ExitCode.INFEASIBLE: Defect.UNSUPPORTED_MODEL,
-    ExitCode.UNAVAILABLE: Defect.NO_BACKEND,
-    ExitCode.CONFLICT: Defect.PACKAGE_CHANGED,
-    ExitCode.AUTH: Defect.REMOTE_CODE,
 }
 
 
@@ -103,22 +95,8 @@ def _list_specific_hints(state: State, instance: Instance, failure: Failure) -> 
     """Return the hint templates for a failure whose remedy is known, or none."""
     if failure.cause in _HINT_BY_CAUSE:
         return (_HINT_BY_CAUSE[failure.cause],)
-    defect = find_defect(state, state.failures[instance.instance_id]) if failure.runner_id else None
+    defect = state.failures[instance.instance_id].defect if failure.runner_id else None
     if defect is Defect.NAN_LOGITS:  # The weights may be corrupt.
         is_from_hub = bool(instance.model_card.commit)  # Only the hub publishes checksums to verify against.
         return (_VERIFY_MODEL, _RETRY) if is_from_hub else (_RESTORE_MODEL,)
     return _HINTS_BY_DEFECT.get(defect, ())
-
-
-def find_defect(state: State, failures: Failures) -> Defect | None:
-    """Return the defect behind an instance's last failure. Logs before format 9 show it by message or exit code."""
-    if failures.defect is not None:
-        return failures.defect
-    if NON_FINITE_LOGITS in (failures.last_error or ""):
-        return Defect.NAN_LOGITS
-    if NEEDS_NEWER_LLAMACPP in (failures.last_error or ""):
-        return Defect.OLD_LLAMACPP
-    runner = state.runners.get(failures.runner_id)
-    if runner is not None and isinstance(runner.status, RunnerFailed) and runner.status.is_permanent:
-        return _DEFECT_BY_LOGGED_EXIT_CODE.get(runner.status.exit_code)
-    return None

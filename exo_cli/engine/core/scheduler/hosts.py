@@ -29,7 +29,7 @@ def host_names(state: State, node_ids: Sequence[str]) -> tuple[str, ...]:
 def name_absent_nodes(state: State) -> dict[str, str]:
     """Return the absent nodes that a placement or declaration is limited to, each with its recorded name or ""."""
     instances = (*state.saved_placements.values(), *desired_instances(state))
-    constraints = [(each.placement.nodes, each.placement.node_names) for each in instances if each.placement]
+    constraints = [(each.placement.nodes, each.placement.node_names) for each in instances]
     specs = (declaration.spec for declaration in state.declarations.values())
     constraints += [(spec.nodes, spec.node_names) for spec in specs if spec.replicas]
     names = dict[str, str]()
@@ -94,7 +94,7 @@ def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
 def without_retired_nodes(state: State, saved: Instance) -> Instance:
     """Return a saved instance whose constraints follow any reinstalled host, and omit the retired nodes."""
     placement = saved.placement
-    if placement is None or not any(map(state.is_retired, (*placement.nodes, *saved.node_ids))):
+    if not any(map(state.is_retired, (*placement.nodes, *saved.node_ids))):
         return saved
     names = dict(zip(placement.nodes, placement.node_names, strict=False))
     ids_by_name = _members_by_name(state)

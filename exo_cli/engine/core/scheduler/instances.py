@@ -113,7 +113,7 @@ def build_placement(state: State, command: PlaceInstance, instance: Instance) ->
     placement = Placement(
         placement_id=instance.instance_id,
         force=command.force,
-        reschedule=command.reschedule is not False,
+        reschedule=command.reschedule,
         default_context_tokens=instance.context_tokens if is_default_context else None,
         is_saved=command.is_saved,
         pin=bool(command.pin),
@@ -138,7 +138,7 @@ def has_constraints_of(state: State, instance: Instance, command: PlaceInstance)
     """Return whether the replacements of an instance may run just where a command allows."""
     constraints = read_constraints(state, command)
     del constraints["node_names"]  # These are unknown while a node is away.
-    return instance.placement is None or copy_with(instance.placement, constraints) == instance.placement
+    return copy_with(instance.placement, constraints) == instance.placement
 
 
 def _amendment_events(state: State, instance: Instance, command: PlaceInstance, command_id: str) -> tuple[Event, ...]:
@@ -147,8 +147,6 @@ def _amendment_events(state: State, instance: Instance, command: PlaceInstance, 
     If exo chose the instance's context length, then a replacement may get a shorter one, but never below this minimum.
     """
     placement = instance.placement
-    if placement is None:
-        return ()
     updates: dict[str, object] = {"is_saved": placement.is_saved or command.is_saved}
     if command.pin is not None:
         updates["pin"] = command.pin
@@ -170,19 +168,15 @@ def find_retried_placement(state: State, command: PlaceInstance, command_id: str
 
 
 def creation_events(state: State, instance: Instance) -> tuple[Event, ...]:
-    """Return the events that create an instance. If it has a placement, its failed downloads are first reset."""
-    retries = _retry_download_events(state, instance) if instance.placement else ()
+    """Return the events that create an instance. Its failed downloads are first reset."""
+    retries = _retry_download_events(state, instance)
     return (*retries, InstanceCreated(instance=_narrow_to_declared_nodes(state, instance)))
 
 
 def _narrow_to_declared_nodes(state: State, instance: Instance) -> Instance:
     """Undo a drain's widening of a replica's constraints, once it is back on its declared nodes."""
     declaration = find_declaration(state, instance.placement_id)
-    if (
-        instance.placement is None
-        or declaration is None
-        or instance.placement_id not in declaration.rollout.replica_ids
-    ):
+    if declaration is None or instance.placement_id not in declaration.rollout.replica_ids:
         return instance
     spec = declaration.spec
     if "nodes" not in spec.stated or spec.layers is not None or is_misplaced(state, instance, spec):
@@ -193,7 +187,7 @@ def _narrow_to_declared_nodes(state: State, instance: Instance) -> Instance:
 
 def replacement_command(instance: Instance) -> PlaceInstance:
     """Build the command that places an instance again with the same options and, unless `auto`, as many nodes."""
-    auto_placement = instance.placement if instance.placement and instance.placement.is_auto else None
+    auto_placement = instance.placement if instance.placement.is_auto else None
     return PlaceInstance.model_validate(
         {
             **option_values(instance, InstanceOptions),
@@ -212,7 +206,7 @@ def replacement_command(instance: Instance) -> PlaceInstance:
 
 def restore_command(saved: Instance) -> PlaceInstance:
     """Build the command that a saved instance's owner gave, with the engine and files that were chosen for it."""
-    placement = saved.placement or Placement(placement_id=saved.instance_id)
+    placement = saved.placement
     fields = {key: getattr(placement, key) for key in ("min_nodes", "nodes", "layers", "force", "reschedule")}
     if placement.default_context_tokens and not placement.min_context_tokens:
         fields["context_tokens"] = None
@@ -287,7 +281,7 @@ def decide_delete(state: State, command: DeleteInstance) -> Decision:
         if command.unload and instance.is_adopted:  # No request could bring it back.
             message = f"cannot unload {instance.served_card.model_id}: another server runs it"
             return Rejection("conflict", message, f"exo delete {instance.instance_id}", ExitCode.CONFLICT)
-        if command.drain and instance.placement is not None:
+        if command.drain:
             return termination_events(state, instance.placement_id)
         reason = DeleteReason.IDLE if command.unload else DeleteReason.REQUESTED
         return placement_deletion_events(state, instance.placement_id, reason)
@@ -324,7 +318,7 @@ def deletion_events(state: State, instance_id: str, reason: DeleteReason) -> tup
     """
     status = TaskStatus.CANCELLED
     error = None
-    if reason is not DeleteReason.REQUESTED and state.instances[instance_id].placement is not None:
+    if reason is not DeleteReason.REQUESTED:
         status = TaskStatus.FAILED
         error = reason.value  # hashed with the state, so a code rather than a sentence
     task_events = [

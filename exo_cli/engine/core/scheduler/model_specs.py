@@ -20,7 +20,6 @@ CARD_KEYS = ("model_card", "adapter", "draft")
 def build_spec(state: State, command: PlaceInstance, replicas: int, stated: Collection[str]) -> ModelSpec:
     """Return the spec of `replicas` instances of a command. `stated` has the options that the operator gave."""
     options = {key: getattr(command, key) for key in OPTION_KEYS}
-    options["reschedule"] = command.reschedule is not False
     if command.is_default_context:
         options["context_tokens"] = None
     return ModelSpec(
@@ -137,9 +136,8 @@ def _declare_anew(state: State, command: PlaceInstance, instance: Instance, comm
     obsolete_ids = previous.rollout.obsolete_ids if previous and previous.rollout.is_running else ()
     replica_ids = [instance.placement_id]
     for placement_id, other in model_placements(state, spec.model_id).items():
-        is_saved = other.placement is not None and other.placement.is_saved
         is_listed = placement_id in (*replica_ids, *obsolete_ids)
-        if command.new and is_saved and not is_listed and matches_spec(state, other, spec):
+        if command.new and other.placement.is_saved and not is_listed and matches_spec(state, other, spec):
             replica_ids.append(placement_id)
     rollout = Rollout(replica_ids=tuple(replica_ids), obsolete_ids=obsolete_ids)
     return next_declaration(state, copy_with(spec, {"replicas": len(replica_ids)}), rollout, command_id)

@@ -48,7 +48,7 @@ def diagnose_pending(state: State, pending: PendingPlacement, absent: Mapping[st
     else:
         remedy = _suggest_other_options(state, lost) if is_blocked else Hint("")
 
-    for node_id in (*lost.node_ids, *(lost.placement.nodes if lost.placement else ())):
+    for node_id in (*lost.node_ids, *lost.placement.nodes):
         if node_id in absent and not state.is_retired(node_id):
             alternative = remedy and f"or, {format_hint_inline(remedy)}"
             return Diagnostic(cause, Hint(NODE_LOST.fill(host=absent[node_id]).remedy, alternative))
@@ -146,7 +146,7 @@ def _suggest_other_options(state: State, lost: Instance) -> Hint:
     command = copy_with(without_node_constraints(restore_command(lost)), {"new": True})
     plan = choose_plan(state, command)
     placement = lost.placement
-    if placement and isinstance(plan, Plan) and not plan.missing_bytes:
+    if isinstance(plan, Plan) and not plan.missing_bytes:
         uses_other_nodes = placement.nodes and not set(plan.node_ids).issubset(placement.nodes)
         if uses_other_nodes or placement.layers or len(plan.shards) < placement.min_nodes:
             advice = "to drop the --nodes, --layers or --min-nodes that it was placed with"

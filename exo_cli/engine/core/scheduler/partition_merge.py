@@ -56,7 +56,7 @@ def diff_placements(
     serving = _find_instances_to_keep_serving(local, snapshot, missing_instances) if is_running else []
     # Of several losing sides, only the first keeps its instance, or they would displace each other's forever.
     serving = [instance for instance in serving if not _is_rejoining(snapshot, instance.placement_id)]
-    to_reschedule = [each for each in missing_instances if each not in serving and _allows_rescheduling(each)]
+    to_reschedule = [each for each in missing_instances if each not in serving and each.placement.reschedule]
     cordons = list[NodeCordoned | NodeUncordoned]()
     for node_id, generation in local.cordon_generations.items():
         if generation > snapshot.cordon_generation(node_id) and not lacked_quorum:
@@ -115,8 +115,7 @@ def _find_missing_instances(local: State, snapshot: State) -> tuple[list[Instanc
     missing = list[Instance]()
     duplicate_ids = list[str]()
     for instance in _list_new_instances(local, new_to=snapshot):
-        is_from_old_log = instance.placement is None  # Old logs do not record placements, so there is none to restore.
-        if is_from_old_log or not _allows_rescheduling(instance):
+        if not instance.placement.reschedule:
             continue
         declaration = find_declaration(local, instance.placement_id)
         if find_declaration(snapshot, instance.placement_id):  # The winning side has yet to place this replica.
@@ -130,7 +129,7 @@ def _find_missing_instances(local: State, snapshot: State) -> tuple[list[Instanc
             missing.append(instance)
     for instance in _active_placements(local).values():
         has_substitute_in_snapshot = instance.served_card.model_id in unpaired_snapshot_models
-        if not _allows_rescheduling(instance) and not has_substitute_in_snapshot:
+        if not instance.placement.reschedule and not has_substitute_in_snapshot:
             missing.append(instance)
     return missing, duplicate_ids
 
@@ -192,14 +191,8 @@ def _is_rejoining(state: State, placement_id: str) -> bool:
     return pending is not None and pending.reason is PendingReason.REJOINING
 
 
-def _allows_rescheduling(instance: Instance) -> bool:
-    return instance.placement is None or instance.placement.reschedule
-
-
 def _is_instance_admissible(state: State, instance: Instance) -> bool:
     """Return whether the winning side's `state` can take in an instance that is serving on the losing side."""
-    if instance.placement is None:
-        return False  # The instance is from an old log, which does not record placements.
     end_reason = _list_endings(state).get(instance.placement_id)
     if end_reason is not None and end_reason != DeleteReason.NODE_LOST:
         return False  # The winning side ended the placement for a reason other than the partition.

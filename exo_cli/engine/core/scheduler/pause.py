@@ -59,7 +59,7 @@ def _is_host_about_to_load(state: State, ledger: Ledger, node_id: str) -> bool:
 def fits_again(state: State, pending: PendingPlacement) -> bool:
     """Return whether the nodes of a paused instance, which must all be members, have the memory to resume it."""
     instance = pending.instance
-    if instance.placement is not None and instance.placement.force:
+    if instance.placement.force:
         return True
     incarnations = zip(instance.node_ids, pending.incarnations, state.incarnations_of(instance), strict=False)
     restarted_node_ids = {node_id for node_id, at_pause, current in incarnations if at_pause != current}

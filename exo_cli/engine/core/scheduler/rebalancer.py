@@ -48,7 +48,7 @@ def decide_rebalance(state: State, command: RebalancePlacement, command_id: str)
 def _is_movable(instance: Instance) -> bool:
     """Return whether an instance is an owner's, and may run elsewhere."""
     placement = instance.placement
-    if placement is None or not placement.is_saved or not placement.reschedule or instance.is_adopted:
+    if not placement.is_saved or not placement.reschedule or instance.is_adopted:
         return False
     return not (placement.force or placement.layers or placement.is_trial or placement.failed_plans)
 
@@ -67,7 +67,7 @@ def _is_settled(state: State, model_id: str) -> bool:
 def _with_declared_constraints(state: State, instance: Instance) -> Instance | None:
     """Return a replica with its declaration's node constraints if a drain has moved it outside them, else None."""
     declaration = find_declaration(state, instance.placement_id)
-    if declaration is None or instance.placement is None or not is_misplaced(state, instance, declaration.spec):
+    if declaration is None or not is_misplaced(state, instance, declaration.spec):
         return None
     command = spec_command(state, declaration.spec)
     return copy_with(instance, {"placement": copy_with(instance.placement, read_constraints(state, command))})
@@ -146,6 +146,6 @@ class RebalanceTracker:
             declaration = state.declarations.get(model_id)
             may_gain = n_replicas[model_id] > 1 or (declaration and is_misplaced(state, instance, declaration.spec))
             if may_gain and _is_movable(instance) and instance.placement_id not in self._moved_ids:
-                allowed_ids = instance.placement.nodes if instance.placement else ()
+                allowed_ids = instance.placement.nodes
                 movable_ids.setdefault((model_id, instance.node_ids, allowed_ids), instance.placement_id)
         return [*failed_ids, *movable_ids.values()]

@@ -371,8 +371,8 @@ class Reconciler:
         for runner_id, runner in self.local.runners.items():
             runner.was_paused |= runner.is_paused(state)
             instance = runner.instance
-            # A completed request clears the failures, except in an old log format without placements.
-            if runner_id in self._ready_since and instance.placement and instance.instance_id not in state.failures:
+            # A completed request clears the failures.
+            if runner_id in self._ready_since and instance.instance_id not in state.failures:
                 self.local.start_backoff.reset(instance.instance_id)
         for exited_id in self._attempts.keys() - self.local.runners.keys():
             if state.instance_of_runner(exited_id) is None:

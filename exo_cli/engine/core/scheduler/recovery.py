@@ -5,7 +5,7 @@ After a failure with a known cause, an instance is *held*: it cannot restart unt
 one with a float32 KV cache if float16 overflowed, by one without its default MTP head if it has one, and otherwise by
 a plan on other nodes. docs/reference/recovery.md has the rules.
 
-- An instance's `placement` has the options with which it is planned again. Only instances from old logs have none.
+- An instance's `placement` has the options with which it is planned again.
 - `Failures.n_own` counts an instance's consecutive failures other than network errors.
 - A *pool* is a node's RAM or one of its GPUs. A pool is *exhausted* if it ran out of memory in this failure.
 - A *memory limit* caps how much later plans may reserve in a pool.
@@ -29,7 +29,6 @@ from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX as SELF_TEST_PREFIX
 from exo_cli.engine.core.reducer import FAILURES_MAX
 from exo_cli.engine.core.runners import SERVING, RunnerFailed, RunnerReady
-from exo_cli.engine.core.scheduler.failure_remedies import find_defect
 from exo_cli.engine.core.state import Failures, State
 
 FAILURES_BEFORE_MOVE = 3
@@ -62,8 +61,7 @@ def needs_recovery(state: State, instance: Instance) -> bool:
     """Return whether an instance is blocked by a known cause, is slowed by drafts, or exceeds a GPU reservation."""
     failures = state.failures.get(instance.instance_id)
     if failures is not None and failures.blocks_restart:
-        is_from_old_log = instance.placement is None  # Such an instance lacks the options to be planned again.
-        return failures.cause is not None and not is_from_old_log
+        return failures.cause is not None
     if _find_draft_loss(state, instance):
         return True
     return any(excess_bytes > 0 for shard in instance.shards for excess_bytes in count_excess_bytes(state, shard))
@@ -126,7 +124,7 @@ def _drop_drafts(
     """
     placement = instance.placement
     has_default_drafts = instance.draft is None and instance.effective_draft != "none"
-    if not has_default_drafts or placement is None or placement.is_trial:
+    if not has_default_drafts or placement.is_trial:
         return None
     if find_replacement(state, instance.instance_id) is not None:
         return None
@@ -154,7 +152,7 @@ def _widen_cache(state: State, instance: Instance, shard: Shard, replan: Replann
     A quantized cache has float16 scales, so the replacement is not quantized. This applies even with `--force`.
     """
     placement = instance.placement
-    if placement is None or placement.is_trial or (placement.has_float32_cache and not instance.kv_bits):
+    if placement.is_trial or (placement.has_float32_cache and not instance.kv_bits):
         return None
     if find_replacement(state, instance.instance_id) is not None:
         return None
@@ -192,7 +190,7 @@ class _FailureHandler:
         self._cause = status.cause or FailureCause.ENGINE_ERROR
         self._exhausted_pools = _list_exhausted_pools(state, instance, shard, status)
         # A permanent failure is the fault of the engine or the model. A faulty model would fail on other nodes too.
-        is_engine_unavailable = find_defect(state, failures) is Defect.NO_BACKEND
+        is_engine_unavailable = failures.defect is Defect.NO_BACKEND
         is_model_fault = self._cause is FailureCause.KV_OVERFLOW or (status.is_permanent and not is_engine_unavailable)
         self._is_replaceable = _is_replaceable(state, instance) and not is_model_fault
 
@@ -307,8 +305,6 @@ def _is_replaceable(state: State, instance: Instance) -> bool:
     """Return whether recovery may replace an instance with another plan."""
     if instance.model_card.model_id.startswith(SELF_TEST_PREFIX):
         return False  # A self-test must not pass on another device.
-    if instance.placement is None:
-        return False  # The instance is from an old log, and lacks the options to be planned again.
     if instance.placement.is_trial:
         return False  # `exo bench --tune` is only trying out options, so their failure is no reason to change the plan.
     if instance.placement.force:

@@ -29,7 +29,6 @@ from exo_cli.engine.core.events import (
     Event,
     ModelsDeclared,
     PendingReason,
-    PlacementAdopted,
     PlacementBlocked,
     PlacementDeleted,
 )
@@ -67,10 +66,7 @@ def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str)
 
 
 def _reconcile_instances(state: State, command: ReconcilePlacement, command_id: str) -> tuple[Event, ...]:
-    """Return the events that recover a placement's failed instance, or move an instance that cannot serve where it is.
-
-    An instance from an old log has a placement ID, but no `Placement` record. It gets that record before it can move.
-    """
+    """Return the events that recover a placement's failed instance, or move one that cannot serve where it is."""
     instances = placement_instances(state, command.placement_id)
     for instance in instances:
         if recovery := decide_recovery(state, instance, replan=_plan_after_failure, is_retry_due=command.is_retry_due):
@@ -78,17 +74,8 @@ def _reconcile_instances(state: State, command: ReconcilePlacement, command_id: 
     if len(instances) != 1:  # The placement has ended, or is already being moved.
         return ()
     [instance] = instances
-    if instance.placement is None:
-        return (_adopt_placement(state, instance),)
     plan = _plan_move(state, instance, allow_download_after_link_loss=command.allow_download)
     return _move_events(state, instance, plan, command_id) if plan else ()
-
-
-def _adopt_placement(state: State, instance: Instance) -> PlacementAdopted:
-    """Give an instance its first placement, with the placement ID of the instance that it replaces, if any."""
-    replaced = state.instances.get(instance.replaces or "")
-    placement = Placement(placement_id=(replaced or instance).placement_id, min_nodes=len(instance.shards))
-    return PlacementAdopted(instance_id=instance.instance_id, placement=placement)
 
 
 def _recovery_events(state: State, instance: Instance, recovery: Recovery, command_id: str) -> tuple[Event, ...]:
@@ -96,7 +83,7 @@ def _recovery_events(state: State, instance: Instance, recovery: Recovery, comma
     event, plan = recovery
     if plan is None:
         return (event,)
-    placement = _get_placement(instance)
+    placement = instance.placement
     if event.dropped_drafts:  # The drafts take the blame, so later plans need not avoid the node.
         placement = copy_with(placement, {"dropped_drafts": event.dropped_drafts})
     elif event.cause is FailureCause.KV_OVERFLOW:
@@ -144,7 +131,7 @@ def _reconcile_pending(
     has_retired_node = pending.reason is not PendingReason.REJOINING and any(map(state.is_retired, lost.node_ids))
     # A pause ends when its time is up, when a node will never return, or when all are back and it cannot resume.
     ends_pause = pending.is_paused and (has_all_nodes or has_retired_node or command.is_pause_over)
-    if not _get_placement(lost).reschedule:  # `--no-reschedule` forbids a replacement, and waits only for a restart.
+    if not lost.placement.reschedule:  # `--no-reschedule` forbids a replacement, and waits only for a restart.
         if ends_pause or not pending.is_paused or pending.reason is PendingReason.REJOINING:
             return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.NODE_LOST),)
         blocked = PlacementBlocked(placement_id=command.placement_id, reason=PendingReason.INSUFFICIENT_NODES)
@@ -195,7 +182,7 @@ def decide_reload(state: State, command: ReloadInstance, command_id: str, busy: 
     instance = state.instances.get(command.instance_id)
     if instance is None or instance.is_terminating or is_in_use(state, instance, busy):
         return ()
-    placement = _get_placement(instance)
+    placement = instance.placement
     if placement.default_context_tokens:  # The new model may support fewer tokens.
         n_tokens = min(max(placement.default_context_tokens, command.context_tokens), command.model_card.context_length)
         placement = copy_with(placement, {"default_context_tokens": n_tokens})
@@ -227,20 +214,16 @@ def _require_plan(state: State, lost: Instance) -> Plan | Rejection:
     return Rejection(code="infeasible", reason=message, hint="exo node list", exit_code=ExitCode.INFEASIBLE)
 
 
-def _get_placement(instance: Instance) -> Placement:
-    return instance.placement or Placement(placement_id=instance.instance_id)
-
-
 def build_replacement(lost: Instance, plan: Plan, command_id: str) -> Instance:
     """Return the instance of a plan that carries on the placement of `lost`."""
-    placement = _get_placement(lost)
+    placement = lost.placement
     placement = copy_with(placement, {"original_shards": placement.original_shards or lost.shards})
     return copy_with(plan.to_instance(command_id, lost), {"placement": placement})
 
 
 def _must_leave_broken_link(instance: Instance, broken: Set[tuple[str, str]]) -> bool:
     """Return whether an instance may be rescheduled and needs one of the `broken` (source, sink) pairs."""
-    if not broken or instance.placement is None or not instance.placement.reschedule:
+    if not broken or not instance.placement.reschedule:
         return False
     rank_0, *others = instance.node_ids
     has_tcp_ring = instance.transport != "rdma" and not instance.uses_rpc
@@ -271,14 +254,14 @@ def _needs_missing_gpu(state: State, shard: Shard) -> bool:
 
 def _is_out_of_disk(state: State, instance: Instance) -> bool:
     """Return whether an instance may be rescheduled and has a node without space for its weights."""
-    is_movable = instance.placement is not None and instance.placement.reschedule and not is_serving(state, instance)
+    is_movable = instance.placement.reschedule and not is_serving(state, instance)
     node_ids = instance.weights_instance.node_ids
     return is_movable and any(has_full_disk(state, node_id, instance.model_card) for node_id in node_ids)
 
 
 def _is_stuck_downloading(state: State, instance: Instance) -> bool:
     """Return whether an instance that left its original nodes waits for a failing or large download."""
-    original = instance.placement.original_shards if instance.placement else None
+    original = instance.placement.original_shards
     has_moved = original is not None and {shard.node_id for shard in original} != set(instance.node_ids)
     if not has_moved or is_serving(state, instance):
         return False
@@ -302,7 +285,7 @@ def _is_blocked_from_loading(state: State, instance: Instance) -> bool:
 
 def _plan_on_original_nodes(state: State, instance: Instance) -> Plan | None:
     """Plan an instance on its original nodes, if they have returned."""
-    plan = _plan_same_layout(state, instance, _get_placement(instance).original_shards or ())
+    plan = _plan_same_layout(state, instance, instance.placement.original_shards or ())
     return plan if isinstance(plan, Plan) and not plan.missing_bytes and not plan.shards_without_disk else None
 
 
@@ -311,7 +294,7 @@ def replace_in_place(state: State, changed: Instance, command_id: str) -> Decisi
     plan = _plan_same_layout(without_instances(state, [changed]), changed, changed.shards)
     if isinstance(plan, Rejection):
         return plan
-    if plan.missing_bytes and not _get_placement(changed).force:
+    if plan.missing_bytes and not changed.placement.force:
         return reject_insufficient_memory(plan)
     return _move_events(state, changed, plan, command_id)
 
@@ -340,7 +323,7 @@ def plan_to_fit(
     def is_short_of_memory(plan: Plan | PlacementBlocked) -> bool:
         return isinstance(plan, PlacementBlocked) and plan.reason is PendingReason.INSUFFICIENT_MEMORY
 
-    full_tokens = _get_placement(lost).default_context_tokens
+    full_tokens = lost.placement.default_context_tokens
     if not full_tokens:  # There is no default length, because the user set the length.
         return plan_with(lost.context_tokens)
     full_plan = plan_with(full_tokens)
@@ -358,7 +341,7 @@ def plan_to_fit(
 
 def _list_shorter_contexts(state: State, lost: Instance, original_tokens: int) -> list[int]:
     """List the context lengths that a replacement may use instead of the placement's original one, shortest first."""
-    min_tokens = _get_placement(lost).min_context_tokens
+    min_tokens = lost.placement.min_context_tokens
     has_absent_node = any(node_id not in state.nodes for node_id in lost.node_ids)
     if has_absent_node:
         # The replacement will keep its short context even after the node returns. So do not go below half of the
@@ -370,7 +353,7 @@ def _list_shorter_contexts(state: State, lost: Instance, original_tokens: int) -
 
 def _plan_after_failure(state: State, failed: Instance, avoided: Collection[str]) -> Plan | None:
     """Plan the replacement of a failed instance without the `avoided` nodes. Return None if nothing fits."""
-    placement = _get_placement(failed)
+    placement = failed.placement
     if not placement.reschedule:  # `--no-reschedule` allows only the same nodes.
         other_node_ids = state.nodes.keys() - {*failed.node_ids}
         avoided = {*avoided, *other_node_ids}
@@ -395,7 +378,7 @@ def _plan_after_failure(state: State, failed: Instance, avoided: Collection[str]
 
 def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> Plan | PlacementBlocked:
     """Return the plan of a replacement, or the reason to stay pending."""
-    placement = _get_placement(lost)
+    placement = lost.placement
     plan = _plan_replacement(state, lost)
     if plan is None:
         reason = PendingReason.INSUFFICIENT_NODES
@@ -413,7 +396,7 @@ def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> 
 
 def _plan_replacement(state: State, lost: Instance) -> Plan | None:
     """Return the best plan within a placement's constraints, even if it lacks memory, or None if there is none."""
-    placement = _get_placement(lost)
+    placement = lost.placement
     original_shards = placement.original_shards or lost.shards
     if placement.layers is not None:  # `--layers` allows only the original layout.
         plan = _plan_same_layout(state, lost, original_shards)
@@ -441,7 +424,7 @@ def _is_forced(placement: Placement, lost: Instance, plan: Plan) -> bool:
 
 def _build_file_location_hint(lost: Instance) -> Scope:
     """Tell placement which shards the instance had at first and last, since their nodes should still have the files."""
-    layouts = (_get_placement(lost).original_shards or lost.shards, lost.shards)
+    layouts = (lost.placement.original_shards or lost.shards, lost.shards)
     n_layers = lost.model_card.n_layers  # A reload can change it.
     return Scope(former=tuple(shards for shards in layouts if shards[0].n_layers == n_layers))
 
@@ -449,7 +432,7 @@ def _build_file_location_hint(lost: Instance) -> Scope:
 def _plan_same_layout(state: State, lost: Instance, shards: Sequence[Shard]) -> Plan | Rejection:
     """Plan an instance with the options of `lost`, and with the same nodes and split as `shards`."""
     strategy = lost.strategy
-    if _get_placement(lost).is_auto:  # With `--strategy auto`, `shards` may use another strategy than `lost` does.
+    if lost.placement.is_auto:  # With `--strategy auto`, `shards` may use another strategy than `lost` does.
         # A pipeline gives each rank only some of the layers. A tensor split gives each rank a slice of every layer.
         is_tensor_split = len(shards) > 1 and len(shards[0].layers) == shards[0].n_layers
         strategy = "tensor" if is_tensor_split else "pipeline"
@@ -506,11 +489,10 @@ class RescheduleTracker:
             yield ReconcilePlacement(placement_id=instance.placement_id, is_retry_due=is_retry_due)
 
     def _list_candidates(self, state: State, now: float) -> list[ReconcilePlacement]:
-        """Return a command for each placement that may have to be updated, moved, recovered or rescheduled."""
+        """Return a command for each placement that may have to be moved, recovered or rescheduled."""
         commands = list[ReconcilePlacement]()
         for instance in state.instances.values():
-            needs_placement_record = instance.placement is None  # An instance from an old log has only a placement ID.
-            if needs_placement_record or _is_blocked_from_loading(state, instance):
+            if _is_blocked_from_loading(state, instance):
                 commands.append(ReconcilePlacement(placement_id=instance.placement_id))
         commands += self._list_recoveries(state, now)
         commands += self._list_on_broken_links(state, now)

@@ -9,7 +9,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.desired_state import placement_status
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import TuningSaved
-from exo_cli.engine.core.instance import Instance, Placement, TunableOptions, Tuning
+from exo_cli.engine.core.instance import Instance, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan
 from exo_cli.engine.core.placement.draft import validate_draft
@@ -196,7 +196,7 @@ def decide_reconfigure(state: State, command: ReconfigureInstance, command_id: s
     """Return the events that load an instance again with other options; none if it has them."""
     if (instance := placement_status(state, command.instance_id).instance) is None:
         return Rejection("not_found", f"instance {command.instance_id!a} not found", "exo runners", ExitCode.NOT_FOUND)
-    placement = instance.placement or Placement(placement_id=instance.instance_id)
+    placement = instance.placement
     if TunableOptions.of(instance) == command.options and placement.is_trial == command.is_trial:
         return ()
     new_placement = copy_with(placement, {"is_trial": command.is_trial})

@@ -8,6 +8,7 @@ from exo_cli.engine.core.consensus.authority import Claim, choose_master
 from exo_cli.engine.core.consensus.terms import next_epoch_term, term_epoch
 from exo_cli.engine.core.events import NodeTimedOut
 from exo_cli.engine.core.protocol.commands import ReportNode
+from exo_cli.engine.core.protocol.upgrade import complete_state
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import State
@@ -50,7 +51,7 @@ def take_over(name, state):
 
 
 def test_nodes_whose_hashes_collide_start_different_terms_even_if_they_never_met():
-    assert State().roster_with("n9")["n9"] == State().roster_with("n128")["n128"]
+    assert State().epoch_tag("n9") == State().epoch_tag("n128")
     state, terms = make_state(nodes=("a",)), set()
     for name in ("n9", "n128"):
         [joined] = decide(state, ReportNode(node_id=name, facts=make_node_facts(name), incarnation=1), "x")
@@ -61,7 +62,9 @@ def test_nodes_whose_hashes_collide_start_different_terms_even_if_they_never_met
 
 
 def test_members_of_a_log_without_a_roster_start_different_terms():
-    assert len({take_over(name, make_state(nodes=("a", "n9", "n128"))).term for name in ("n9", "n128")}) == 2
+    state = make_state(nodes=("a", "n9", "n128"))
+    complete_state(state, 6)
+    assert len({take_over(name, state.copy()).term for name in ("n9", "n128")}) == 2
 
 
 def test_first_record_of_a_takeover_ends_the_old_voters_say():
@@ -74,4 +77,5 @@ def test_first_record_of_a_takeover_ends_the_old_voters_say():
 def test_members_whose_tags_are_from_format_8_start_different_epochs():
     state = make_state(nodes=("a", "n9", "n128"))
     state.roster = {"a": 1, "n9": 4096, "n128": 8192}
+    complete_state(state, 8)
     assert len({term_epoch(take_over(name, state.copy()).term) for name in ("n9", "n128")}) == 2

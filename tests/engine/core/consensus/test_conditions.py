@@ -133,9 +133,8 @@ def test_reducer_identifies_a_condition_by_its_key():
     assert state.conditions == (other,)
 
 
-def test_snapshot_has_conditions_only_while_there_are_any():
+def test_snapshot_keeps_conditions():
     state = make_state()
-    assert "conditions" not in state.dump()
     log(state, ConditionRaised(condition=make_condition(detail="swapping", since=wall_time(1.5))))
     restored = load(json.loads(json.dumps(state.dump())))
     assert (restored.conditions, restored.hash()) == (state.conditions, state.hash())

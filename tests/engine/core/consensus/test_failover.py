@@ -172,7 +172,8 @@ def test_candidate_ignores_votes_after_log_term_advances():
 
 def test_rollback_journal_lists_instance_created_without_client_command():
     """A migration creates such instances, and a later `place` may have returned the ID to a client."""
-    lost, kept = (make_instance(name, ("a",)) for name in ("i-lost", "i-kept"))
+    lost = make_instance("i-lost", ("a",), placement={"placement_id": "i-lost", "reschedule": False})
+    kept = make_instance("i-kept", ("a",))
     state, master_state = make_state(instances=(lost, kept)), make_state(instances=(kept,))
     node = ReplicaHarness("b", ("a:7101",), state).start()
     node.tick()

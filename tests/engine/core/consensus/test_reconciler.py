@@ -378,7 +378,7 @@ def test_task_abort_error_names_lost_node():
     reconciler.admit_task(make_task(), True, 0.0)
     assert abort_orphans(reconciler, state) == []
     del state.instances["i"], state.nodes["b"]
-    state.endings["i"] = Ending(reason=DeleteReason.NODE_LOST, model_id="m", node_ids=("a", "b"))
+    state.endings["i"] = Ending(reason=DeleteReason.NODE_LOST, model_id="m", node_ids=("a", "b"), placement_id="i")
     [action] = reconciler.abort_orphaned_tasks(state)
     assert (action.code, action.error) == ("node_lost", "instance i has lost rank 1 on node b")
 

@@ -58,7 +58,7 @@ def test_check_reports_a_runner_that_stays_ready(exo, tmp_path, steps, protocol,
         make_record(event, index).model_copy(update={"at": wall_time(seconds)})
         for index, (event, seconds) in enumerate(build_events(steps, protocol))
     )
-    (tmp_path / "events.log").write_bytes(b"".join([make_header(), *map(encode_record, records)]))
+    (tmp_path / "events.log").write_bytes(b"".join([make_header(format=protocol), *map(encode_record, records)]))
     result = exo("replay", str(tmp_path / "events.log"), "--check", "-o", "json")
     findings = [
         (finding["remedy"], "resolved" if finding["until_index"] else "active")

@@ -74,8 +74,7 @@ CASES = {
     "resumed beside another": ([*join(PC), OLD, create("new", 20, is_resumed=True)], True),
     "unknown node": ([*join(PC), create("new", 99, "b")], False),
     "no host": ([*join(WITHOUT_HOST), OLD, create("new", 20)], True),
-    "no budget": ([*join(WITHOUT_HOST.model_copy(update={"model_memory_bytes": None})), create("new", 99)], False),
-    "no force flag": ([*join(WITHOUT_HOST), create("new", 99, placement=None)], False),
+    "no force flag": ([*join(WITHOUT_HOST.model_copy(update={"protocol": None})), create("new", 99)], False),
     "no reservation": ([*join(PC), create("old", 28), create("new", None)], False),
     "no reservation of another": ([*join(PC), create("old", None), create("new", 28)], False),
 }

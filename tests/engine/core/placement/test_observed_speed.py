@@ -154,7 +154,7 @@ def test_observation_outranks_a_later_measurement_until_it_expires():
     log(state, NodeUncordoned(node_id="a"), START + MAX_AGE)
     assert predict_rates(state, instance) == before
     log(state, NodeUncordoned(node_id="a"), START + MAX_AGE + timedelta(seconds=1))
-    assert (predict_rates(state, instance).source, "speeds" in state.dump()) == ("measured", False)
+    assert (predict_rates(state, instance).source, state.speeds) == ("measured", ())
 
 
 def test_long_context_is_not_blamed_on_the_processor():

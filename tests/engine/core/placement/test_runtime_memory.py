@@ -137,7 +137,6 @@ def test_malformed_config_gives_a_card_or_a_value_error(name):
 @pytest.mark.parametrize("pattern", [(0,), (0, 1)])
 def test_layout_must_describe_every_layer(pattern):
     fields = make_card(n_layers=2).model_dump()
-    assert "layout" not in fields
     with pytest.raises(ValidationError):
         ModelCard.model_validate({**fields, "layout": {"specs": [{"weight_bytes": 1}], "pattern": pattern}})
 

@@ -116,7 +116,7 @@ def test_stored_card_splits_only_evenly():
     state, card = make_cluster(make_node(speed=3), make_node(speed=1)), DENSE.model_copy(update={"tensor_units": None})
     instance = plan(state, card).to_instance("x")
     assert instance.shares == (1, 1)
-    assert "share" not in instance.shards[0].model_dump()
+    assert {shard.share for shard in instance.shards} == {1}
     assert plan(state, card, nodes=("a", "b"), layers=(3, 1)).exit_code == ExitCode.USAGE
 
 

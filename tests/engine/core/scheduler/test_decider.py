@@ -305,7 +305,7 @@ def test_node_loss_ends_tasks_runners_and_instances_before_removal():
         "TaskDeleted t2",
         "RunnerStatusUpdated i-1 Shutdown @1",
         "RunnerStatusUpdated j-0 Shutdown @1",
-        "TaskStatusUpdated t1 Cancelled",
+        "TaskStatusUpdated t1 Failed",
         "InstanceDeleted i",
         "InstanceDeleted j",
         "NodeTimedOut b",

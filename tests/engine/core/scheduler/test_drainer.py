@@ -14,6 +14,7 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.placement.eligibility import find_replacement, is_draining
 from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, MoveInstance, UncordonNode
+from exo_cli.engine.core.protocol.upgrade import complete_state
 from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.drainer import DRAIN_GRACE_SECONDS, DrainTracker, find_drain_blockers
@@ -74,15 +75,11 @@ def test_cordon_is_idempotent_and_survives_node_timeout():
         assert rejection.exit_code == ExitCode.NOT_FOUND
 
 
-def test_uncordon_in_an_older_log_restores_state_hash():
-    state = make_state(instances=[ORIGINAL])
-    original_hash = state.hash()
-    cordoned = apply_to_copy(state, make_record(NodeCordoned(node_id="a"), state.index + 1))
-    cordoned.index = state.index
-    assert cordoned.hash() != original_hash
-    uncordoned = apply_to_copy(cordoned, make_record(NodeUncordoned(node_id="a"), state.index + 1))
-    uncordoned.index = state.index
-    assert uncordoned.hash() == original_hash
+def test_cordon_of_an_older_log_counts_once():
+    state = apply_to_copy(make_state(), make_record(NodeCordoned(node_id="a"), 101))
+    state = apply_to_copy(state, make_record(NodeUncordoned(node_id="b"), 102))
+    complete_state(state, 7)
+    assert state.cordon_generations == {"a": 1}
 
 
 # Placement

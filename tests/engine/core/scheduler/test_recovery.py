@@ -11,6 +11,7 @@ from exo_cli.engine.core.placement.eligibility import least_recently_used
 from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.protocol import commands
 from exo_cli.engine.core.protocol.instance_json import instance_item
+from exo_cli.engine.core.protocol.upgrade import upgrade
 from exo_cli.engine.core.reducer import FAILURES_MAX, apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
@@ -223,7 +224,9 @@ def fail_until_stopped(home, cause="engine_error", **fields):
     ],
 )
 def test_defect_has_the_same_remedy_in_every_log_format(defect, as_logged_before, hint):
-    for fields in ({"defect": defect}, as_logged_before):
+    status = {"type": "RunnerFailed", "is_permanent": True, **as_logged_before}
+    upgrade({"type": "RunnerStatusUpdated", "runner_status": status}, 8)
+    for fields in ({"defect": defect}, {"defect": status["defect"], **as_logged_before}):
         home = make_pcs("a")
         home.place()
         fail_until_stopped(home, is_permanent=True, **fields)
@@ -242,7 +245,6 @@ def make_pcs(names):
         ({"force": True}, {}, "aaaaa"),
         ({}, {"is_permanent": True, "defect": "bad_model"}, "a"),
         ({}, {"is_permanent": True, "defect": "no_backend"}, "abc"),
-        ({}, {"is_permanent": True, "exit_code": ExitCode.UNAVAILABLE}, "abc"),  # As logged before format 9.
         ({}, {"cause": "file_unreadable"}, "aaaaa"),
     ],
 )

@@ -4,7 +4,7 @@ import pytest
 
 from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS, placement_status
 from exo_cli.engine.core.errors import Rejection
-from exo_cli.engine.core.events import DeleteReason, InstanceCreated, RunnerStatusUpdated, TopologyEdgeCreated
+from exo_cli.engine.core.events import DeleteReason, RunnerStatusUpdated, TopologyEdgeCreated
 from exo_cli.engine.core.protocol import commands
 from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.reducer import FAILURES_MAX, apply
@@ -18,7 +18,6 @@ from tests.support.builders import (
     MIB,
     make_card,
     make_download,
-    make_instance,
     make_node_facts,
     make_place_command,
     make_record,
@@ -264,20 +263,6 @@ def test_delete_during_a_drain_includes_the_replacement():
     assert instance_items(master.state) == []
 
 
-def test_format_1_instance_is_adopted_and_survives_a_rolling_upgrade():
-    upgraded, released = Master("ab"), Master("ab")
-    for master in (upgraded, released):
-        master.append(InstanceCreated(instance=make_instance("i", "ab")))
-    upgraded.tick()
-    upgraded.lose("a")
-    released.lose("b")
-    assert instance_items(released.state) == []
-    released.submit(diff_placements(upgraded.state, released.state))
-    assert diff_placements(upgraded.state, released.state) is None
-    released.join("b")
-    assert (released.instance.placement_id, released.instance.node_ids) == ("i", ("a", "b"))
-
-
 def test_placement_older_than_the_tombstones_is_not_restored():
     stale, current = Master(), Master()
     stale.place()
@@ -303,17 +288,10 @@ def test_crash_counts_even_if_a_sibling_reports_a_network_error_first():
     assert (failures.count, failures.terminal, failures.last_error) == (FAILURES_MAX, True, "out of memory")
 
 
-@pytest.mark.parametrize(
-    ("status", "has_placement", "is_reset"),
-    [(TaskStatus.COMPLETE, True, True), (TaskStatus.FAILED, True, False), (TaskStatus.COMPLETE, False, False)],
-)
-def test_completed_request_resets_the_failure_count_except_in_format_1(status, has_placement, is_reset):
+@pytest.mark.parametrize(("status", "is_reset"), [(TaskStatus.COMPLETE, True), (TaskStatus.FAILED, False)])
+def test_completed_request_resets_the_failure_count(status, is_reset):
     master = Master()
-    if has_placement:
-        instance = master.place(min_nodes=2)
-    else:
-        instance = make_instance("i", "ab")
-        master.append(InstanceCreated(instance=instance))
+    instance = master.place(min_nodes=2)
     master.report("Failed")
     master.report("Ready")
     master.submit(commands.ReportTask(task=make_task("t", instance.instance_id, status)))

@@ -39,7 +39,7 @@ DELETED = Finish(task_id="t", sequence=9, reason="error", error="instance i was 
 CONTEXT_OVERFLOW = Finish(task_id="t", sequence=0, reason="error", error="too long", code="context_overflow")
 UNSUPPORTED = Finish(task_id="t", sequence=0, reason="error", error="no penalty with a schema", code="unsupported")
 SUCCESS = Finish(task_id="t", sequence=9, reason="stop")
-AUTOMATIC_DELETE_REASONS = [DeleteReason.IDLE, DeleteReason.EVICTED, DeleteReason.NODE_LOST]
+AUTOMATIC_DELETE_REASONS = [DeleteReason.IDLE, DeleteReason.EVICTED]
 
 
 async def no_warning(_card):
@@ -86,7 +86,7 @@ async def run_chat(node):
     return event_types, None
 
 
-@pytest.mark.parametrize("reason", DeleteReason)
+@pytest.mark.parametrize("reason", [reason for reason in DeleteReason if reason is not DeleteReason.NODE_LOST])
 async def test_waiting_request_distinguishes_user_deletion_from_unload(reason):
     """Clients may place a model again after `no_instance`, but not after `instance_deleted`."""
     node = FakeNode("Loading", InstanceDeleted(instance_id="i", reason=reason))

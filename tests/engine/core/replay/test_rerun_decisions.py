@@ -1,4 +1,4 @@
-"""A rerun takes an older release's decisions as recorded, and checks those of this release."""
+"""A rerun reports every decision that differs from its recording."""
 
 import sys
 from dataclasses import replace
@@ -24,12 +24,10 @@ from exo_cli.engine.core.placement.ledger import find_overcommitments
 from exo_cli.engine.core.placement.pipeline import choose_unfinished_plan
 from exo_cli.engine.core.protocol import commands
 from exo_cli.engine.core.protocol.messages import (
-    PROTOCOL_VERSION,
     Envelope,
     PeerHeartbeat,
     SubmitRequest,
 )
-from exo_cli.engine.core.replay.recording import RecordingHeader
 from exo_cli.engine.core.scheduler.pause import fits_again, is_memory_needed
 from exo_cli.engine.core.state import State
 from exo_cli.engine.node.recorder import Recorder
@@ -44,7 +42,7 @@ from tests.support.builders import (
 )
 from tests.support.tiers import sample_first
 
-VERSION, NEXT_VERSION = "7.0.0", "7.0.1"
+VERSION = "7.0.0"
 REFUSAL = Rejection("infeasible", "nothing fits", "exo node list", ExitCode.INFEASIBLE)
 
 
@@ -213,30 +211,15 @@ def recording(request, tmp_path_factory):
     return file
 
 
-@pytest.fixture
-def rerun(monkeypatch):
-    """Return a function that reruns a recording as a given version of exo."""
-
-    def run(file, version):
-        monkeypatch.setattr(debug_modes, "__version__", version)
-        return debug_modes.rerun_recording(str(file))["item"]
-
-    return run
-
-
-@pytest.mark.parametrize("patch_planner", PLANNERS)
-def test_later_release_reruns_with_any_planner(recording, patch_planner, rerun, monkeypatch):
-    patch_planner(monkeypatch)
-    item = rerun(recording, NEXT_VERSION)
-    assert (item["placements"], item["difference"]) == ("recorded", None)
+def rerun(file):
+    return debug_modes.rerun_recording(str(file))["item"]
 
 
 @pytest.mark.parametrize("patch_planner", sample_first(PLANNERS))
-def test_same_release_reports_a_changed_planner(recording, patch_planner, rerun, monkeypatch):
-    item = rerun(recording, VERSION)
-    assert (item["placements"], item["difference"]) == ("checked", None)
+def test_changed_planner_is_reported(recording, patch_planner, monkeypatch):
+    assert rerun(recording)["difference"] is None
     patch_planner(monkeypatch)
-    assert rerun(recording, VERSION)["difference"] is not None
+    assert rerun(recording)["difference"] is not None
 
 
 @pytest.mark.parametrize(
@@ -249,27 +232,9 @@ def test_same_release_reports_a_changed_planner(recording, patch_planner, rerun,
         ('"type":"InstanceCreated"', '"type":"Nonsense"'),
     ],
 )
-def test_every_effect_of_this_release_is_checked(recording, original, tampered, rerun, tmp_path):
+def test_every_effect_is_checked(recording, original, tampered, tmp_path):
     lines = recording.read_text().splitlines(keepends=True)
     number = next(number for number, line in enumerate(lines) if original in line)
     lines[number] = lines[number].replace(original, tampered)
     (tmp_path / "r").write_text("".join(lines))
-    assert rerun(tmp_path / "r", VERSION)["difference"]["input"] == number
-
-
-@pytest.mark.parametrize(
-    ("protocol", "version", "is_older"),
-    [
-        (None, "0.10.0", True),
-        (PROTOCOL_VERSION - 1, "0.10.0", True),
-        (PROTOCOL_VERSION, "0.9.1", True),
-        (PROTOCOL_VERSION, "0.10.0.dev0", False),
-        (PROTOCOL_VERSION, "0.10.0", False),
-        (PROTOCOL_VERSION, "0.10.1", False),
-        (PROTOCOL_VERSION, "unknown", False),
-    ],
-)
-def test_release_is_older_by_protocol_or_version_but_not_by_build(protocol, version, is_older):
-    facts = make_node_facts(protocol=protocol, build="another")
-    header = RecordingHeader(version=version, node_id="a", incarnation=1, address="a:7101", facts=facts, state={})
-    assert header.predates("0.10.0") is is_older
+    assert rerun(tmp_path / "r")["difference"]["input"] == number

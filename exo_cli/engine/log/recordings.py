@@ -1,0 +1,47 @@
+"""The event log within a node's recording (`--record`), whichever release made it."""
+
+import json
+from collections.abc import Iterable, Iterator
+
+from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol.log_format import append_crc
+
+# Most steps are timer ticks and heartbeats, which are not worth parsing.
+_LOG_STEP_MARKS = (b'"append"', b'"restart"', b'"Append')
+
+
+def extract_log(recording: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield log lines for a recording's initial state, the records that its node committed, and the snapshots it took.
+
+    Raises:
+        ValueError, LookupError, TypeError, AttributeError: the recording is malformed.
+    """
+    lines = iter(recording)
+    header = json.loads(next(lines))
+    state = header["state"]
+    log_format = header["facts"].get("protocol", 1)
+    identity = {"version": header["version"], "cluster_id": state["cluster_id"], "node_id": header["node_id"]}
+    snapshot = {"base_index": state["index"], "base_term": state["term"], "state_hash": "", "state": state}
+    yield _encode({"kind": "exo-log", "format": log_format} | identity | snapshot)
+
+    unstable: list[JsonObject] = []
+    for line in lines:
+        if not line.endswith(b"\n") or not any(mark in line for mark in _LOG_STEP_MARKS):
+            continue
+        step = json.loads(line)
+        step_input, effects = step["input"], step["effects"]
+        if step_input["type"] == "Appended":
+            for record in unstable:
+                if record["index"] <= step_input["upto"]:
+                    yield _encode({"index": record["index"]} | record)
+            unstable = [record for record in unstable if record["index"] > step_input["upto"]]
+        if step_input["type"] == "AppendFailed" or "restart" in effects:
+            unstable = []
+        if "restart" in effects:
+            yield _encode({"kind": "exo-log"} | effects["restart"])
+        unstable += effects.get("append", ())
+
+
+def _encode(fields: JsonObject) -> bytes:
+    """Encode a log line. Readers tell its kind by its first key."""
+    return append_crc(json.dumps(fields, separators=(",", ":")).encode())
