@@ -226,11 +226,16 @@ def chat(
             run_session(repl, full_prompt, typed_text=typed_text)
         return
     conversation.add_prompt(full_prompt)
-    has_name = bool(save_as or (conversation.saved and conversation.saved.name))
-    is_saved = history and (host.console.has_terminal or "history" in cli_option_names or has_name)
+    is_saved = history and _is_worth_saving(host, conversation, cli_option_names)
     set_history_tag(host, conversation, is_saved=is_saved)
     conversation.on_answer = partial(_end_exchange, host, conversation, history, is_saved)
     _run_single_prompt(host, conversation, start, typed_text)
+
+
+def _is_worth_saving(host: Host, conversation: Conversation, cli_option_names: set[str]) -> bool:
+    """Return whether a single exchange is saved: at a terminal, on request, or under a name."""
+    has_name = bool(conversation.new_name or (conversation.saved and conversation.saved.name))
+    return host.console.has_terminal or "history" in cli_option_names or has_name
 
 
 def _check_name(host: Host, conversation: Conversation, name: str, history: bool, cli_option_names: set[str]) -> None:

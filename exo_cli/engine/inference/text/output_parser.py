@@ -430,12 +430,13 @@ class OutputParser:
             self._was_reasoning_cut = True
             if was_forced and text and not self._pending:
                 self._follow_conclusion(text)
-        is_in_call = self._state == "call" and not self.is_finished
-        if self._call_streamer and is_in_call:
-            # A guide's `preview` is the text of the open call, or None if that text cannot be streamed yet.
-            open_call_text = self._guide.preview if self._guide else self._call_text
-            if open_call_text:
-                yield from self._emit_up_to_call_limit(self._call_streamer.update(open_call_text))
+        if self._state == "call" and not self.is_finished:
+            yield from self._stream_open_call()
+
+    def _stream_open_call(self) -> Iterator[ParsedOutput]:
+        # A guide's `preview` is the text of the open call, or None if that text cannot be streamed yet.
+        if self._call_streamer and (text := self._guide.preview if self._guide else self._call_text):
+            yield from self._emit_up_to_call_limit(self._call_streamer.update(text))
 
     def _check_for_loop(self, text: str) -> None:
         """Pass a token to its section's detector. Reasoning that cannot be closed, or not again, counts as answer."""
