@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from enum import StrEnum
+from functools import partial
 from itertools import dropwhile
 from pathlib import Path
 from stat import S_IFDIR, S_IFMT, S_IFREG
@@ -108,10 +109,10 @@ class FileLister:
 
     def walk(
         self, folder: str, pattern: str = "*", *, binary_suffixes: tuple[str, ...] = (), outputs: Collection[str] = ()
-    ) -> list[str]:
-        """Return the files in and below `folder` by name. Raises BadDataError if `folder` cannot be read.
+    ) -> Iterator[str]:
+        """Yield the files in and below `folder` by name. Raises BadDataError if `folder` cannot be read.
 
-        An unreadable file or subfolder is returned too, for the caller to report.
+        An unreadable file or subfolder is yielded too, for the caller to report.
 
         Args:
             pattern: What the files must match, as a line of a `.gitignore`.
@@ -119,25 +120,25 @@ class FileLister:
             outputs: The real paths of the caller's own files, which count as absent.
         """
         real_folder = Path(os.path.realpath(folder))
-        wanted = _parse_rules(real_folder, [pattern])
+        judge = partial(self._judge, binary_suffixes=binary_suffixes)
         # Git's rules never empty a named folder. Those from above it give way first, and then its own.
         for rules in (_load_outer_rules(real_folder), [], None):
-            entries = [
-                entry._replace(reason=entry.reason or self._judge_file(entry.name, binary_suffixes))
-                for entry in self._scan(Path(folder), real_folder, rules)
-                if entry.real_path not in outputs and (_is_wanted(entry, wanted) or os.path.isdir(entry.name))
-            ]
-            reasons = {entry.reason for entry in entries}
-            if None in reasons or SkipReason.IGNORED not in reasons:
+            scanned = self._scan(Path(folder), real_folder, rules)
+            entries = {entry.real_path: entry for entry in scanned if entry.real_path not in outputs}
+            has_ignored = any(entry.reason is SkipReason.IGNORED for entry in entries.values())
+            if not has_ignored or None in map(judge, entries.values()):
                 break
-        listed = {entry.real_path for entry in entries if not entry.reason}
-        files = []
-        for name, real_path, reason in entries:
-            if not reason or (reason is SkipReason.LINK and os.path.realpath(real_path) in listed):
-                files.append(name)
+        wanted = _parse_rules(real_folder, [pattern])
+        for entry in entries.values():
+            if not _is_wanted(entry, wanted) and not os.path.isdir(entry.name):
+                continue
+            reason = judge(entry)
+            if reason is SkipReason.LINK and not judge(entries.get(os.path.realpath(entry.name), entry)):
+                reason = None
+            if reason:
+                self.skipped[entry.name] = reason
             else:
-                self.skipped[name] = reason
-        return files
+                yield entry.name
 
     def _scan(self, top: Path, real_top: Path, top_rules: list[_IgnoreRule] | None) -> Iterator[_Entry]:
         """Yield the entries in the order of their paths, judged by name. Without `top_rules`, Git ignores nothing."""
@@ -165,13 +166,16 @@ class FileLister:
                 rules = _add_rules(real_path, rules)
             stack += [(path / name, real_path / name, rules) for name in names]
 
-    def _judge_file(self, file: str, binary_suffixes: tuple[str, ...]) -> SkipReason | None:
+    def _judge(self, entry: _Entry, binary_suffixes: tuple[str, ...]) -> SkipReason | None:
+        if entry.reason:
+            return entry.reason
         with suppress(OSError):
-            if S_IFMT(os.lstat(file).st_mode) not in (S_IFREG, S_IFDIR):
+            if S_IFMT(os.lstat(entry.name).st_mode) not in (S_IFREG, S_IFDIR):
                 return SkipReason.LINK
-        if file.lower().endswith(binary_suffixes):
-            return None
-        return SkipReason.IMAGE if is_image_name(file) else self._inspect(file)
+        reason = self._inspect(entry.name)
+        if entry.name.lower().endswith(binary_suffixes):
+            return None if reason is SkipReason.NOT_TEXT else reason
+        return SkipReason.IMAGE if is_image_name(entry.name) else reason
 
     def _inspect(self, file: str) -> SkipReason | None:
         """Return whether a file is binary, is blank, or holds a private key or a well-known token."""

@@ -38,13 +38,13 @@ def test_copies_and_variants_of_secrets_are_skipped():
     )
     public = ["env.py", "secretary.txt", "secrets.md", "secrets.py", "special_tokens_map.json", "token.py"]
     write({f"a/{name}": "text" for name in (*private.split(), *public)})
-    assert FileLister().walk("a") == [f"a/{name}" for name in public]
+    assert list(FileLister().walk("a")) == [f"a/{name}" for name in public]
 
 
 def test_name_of_a_folder_does_not_make_it_secret():
     folders = [f"src/{name}" for name in ("credentials", "keys", "password", "secrets", "token")]
     write({f"{folder}/{name}": "text" for folder in folders for name in ("a.py", "b.pem")})
-    assert FileLister().walk("src") == [f"{folder}/a.py" for folder in folders]
+    assert list(FileLister().walk("src")) == [f"{folder}/a.py" for folder in folders]
     assert FileLister().check_names(folders, "ls") == folders
 
 
@@ -54,7 +54,7 @@ def test_link_is_read_only_if_its_target_is():
     for name, target in targets.items():
         Path("a", name).symlink_to(target)
     lister = FileLister()
-    assert lister.walk("a") == ["a/in", "a/note", "a/sub/y"]
+    assert list(lister.walk("a")) == ["a/in", "a/note", "a/sub/y"]
     assert {lister.skipped[f"a/{name}"] for name in targets.keys() - {"in"}} == {SkipReason.LINK}
 
 
@@ -63,7 +63,7 @@ def test_secret_is_found_in_the_named_encoding():
     Path("a/note").write_text("text", "utf-16-le")
     Path("a/setup").write_text(f"hf_{'a' * 34}", "utf-16-le")
     lister = FileLister(encoding="utf-16-le")
-    assert (lister.walk("a"), lister.skipped) == (["a/note"], {"a/setup": SkipReason.SECRET})
+    assert (list(lister.walk("a")), lister.skipped) == (["a/note"], {"a/setup": SkipReason.SECRET})
 
 
 @pytest.mark.parametrize(
@@ -82,8 +82,29 @@ def test_git_never_empties_a_named_folder(ignore_files, expected):
     write({"logs/out": "an earlier run's output"})
     git(".", "init", "-q")
     lister = FileLister()
-    assert lister.walk("logs", outputs={str(Path("logs/out").resolve())}) == [f"logs/{name}" for name in expected]
+    assert list(lister.walk("logs", outputs={str(Path("logs/out").resolve())})) == [f"logs/{name}" for name in expected]
     assert not lister.skipped.keys() & {f"logs/{name}" for name in (*expected, "out")}
+
+
+def test_pattern_does_not_make_git_give_way():
+    write({".gitignore": "local.yaml", "local.yaml": "password: 1"})
+    lister = FileLister()
+    assert list(lister.walk(".", "**/*.yaml")) == []
+    assert lister.skipped == {"local.yaml": SkipReason.IGNORED}
+
+
+def test_empty_picture_is_skipped():
+    write({"a/empty.png": "", "a/full.png": "\0"})
+    assert list(FileLister().walk("a", binary_suffixes=(".png",))) == ["a/full.png"]
+
+
+def test_file_is_read_only_when_its_turn_comes():
+    """A chat that exceeds its limit must not first search gigabytes for secrets."""
+    write({"a/first": "text", "a/second": "text"})
+    files = FileLister().walk("a")
+    assert next(files) == "a/first"
+    write({"a/second": ""})
+    assert list(files) == []
 
 
 PATTERNS = ["*.o", "/z", "b/", "b", "a/*.c", "**/a/z", "top/b", "[xy].?", "# z", "/a", "a/**", "a/*", "*/", "*.tmp"]
@@ -109,4 +130,4 @@ def test_each_repository_and_worktree_has_its_own_rules():
     write({"all/.gitignore": "*.c", "all/main/.git/info/exclude": "*.o"})
     write({f"all/{folder}/x.{suffix}": "text" for folder in ("main", "tree") for suffix in ("c", "o", "tmp")})
     listed = [*list_with_git("all/main"), *list_with_git("all/tree")]
-    assert FileLister().walk("all") == listed == ["all/main/x.c", "all/tree/x.c"]
+    assert list(FileLister().walk("all")) == listed == ["all/main/x.c", "all/tree/x.c"]

@@ -161,7 +161,7 @@ def chat(
     session: Ctrl-C cancels a response, Ctrl-D exits, and /help lists commands. An image file that PROMPT or
     a typed message names is attached, if the model accepts images.
 
-    --file also takes the existing files that follow it, as in --file *.md; put -- before a prompt that may be a file's
+    --file also takes the file names that follow it, as in --file *.md; put -- before a prompt that may be a file's
     name. In a folder, it skips what is hidden, ignored by Git, possibly secret or not text. A named file is never
     skipped, but a possible secret among several names is an error.
 

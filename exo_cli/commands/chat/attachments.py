@@ -61,11 +61,13 @@ class Attachments:
 
     def _read_group(self, names: Sequence[str]) -> None:
         n_attached = 0
-        for name in names:
+        for name in self._lister.check_names(names, self._hint) if len(names) > 1 else names:
             if _is_pattern(name) and (recursion := re.search(r"(?<![^/])\*\*(?![^/])", name)):
-                n_attached += self._add_below(name[: recursion.start()] or ".", name[recursion.start() :])
+                for folder in filter(os.path.isdir, self._find_matches(name[: recursion.start()] or ".")):
+                    files = self._lister.walk(folder, name[recursion.start() :], binary_suffixes=IMAGE_SUFFIXES)
+                    n_attached += sum(map(self._add_if_readable, files))
                 continue
-            for path in self._find_matches(name, is_one_of_several=len(names) > 1):
+            for path in self._find_matches(name):
                 if os.path.isdir(path):  # Its images are skipped, because one logo should not require a vision model.
                     n_attached += sum(map(self._add_if_readable, self._lister.walk(path)))
                 else:
@@ -74,17 +76,9 @@ class Attachments:
         if not n_attached:
             raise BadDataError(f"{self._option}: nothing to attach in {format_names(names)}", self._hint)
 
-    def _add_below(self, folders: str, pattern: str) -> int:
-        """Attach what a `**` pattern matches in the folders of a name or pattern, and return the number of files."""
-        n_attached = 0
-        for folder in filter(os.path.isdir, self._find_matches(folders, is_one_of_several=False)):
-            files = self._lister.walk(folder, pattern, binary_suffixes=IMAGE_SUFFIXES)
-            n_attached += sum(map(self._add_if_readable, files))
-        return n_attached
-
-    def _find_matches(self, name: str, *, is_one_of_several: bool) -> list[str]:
+    def _find_matches(self, name: str) -> list[str]:
         if not _is_pattern(name):
-            return self._lister.check_names([name], self._hint) if is_one_of_several else [name]
+            return [name]
         matches = sorted(islice(iglob(name), MAX_ENTRIES + 1))
         if not matches:
             raise NotFoundError(f"{self._option}: no such file: {name}", "ls")

@@ -17,7 +17,7 @@ from exo_cli.config.input_files import is_image_name
 NAME_SEPARATOR = "\0"
 """Joins the names that follow one option. No argument can contain it."""
 _MAX_SCANNED_CHARACTERS = 1000
-_FILE_NAME = re.compile(r"(?!-)[^\s:]+\.[A-Za-z]\w*")
+_FILE_NAME = re.compile(r"[^\s:]+\.[A-Za-z]\w*")
 
 
 class FileListCommand(TyperCommand):
@@ -51,10 +51,8 @@ def _take_names(option: str, value: str, words: Sequence[str], prompt_words: Seq
     names = list(takewhile(_names_files, words))
     if option == "--image":
         return list(takewhile(is_image_name, names))
-    if any(" " in word and not os.path.lexists(word) for word in prompt_words):
-        # The prompt is quoted, so a missing file is an error and not a word of it.
-        return list(takewhile(lambda word: _names_files(word) or _FILE_NAME.fullmatch(word), words))
-    if {value, *names} == set(glob("*")):
+    has_quoted_prompt = any(" " in word and not os.path.lexists(word) for word in prompt_words)
+    if has_quoted_prompt or {value, *names} == set(glob("*")):
         return names
     # In `--file a.py test this`, a folder named test is a coincidence.
     while names and not _looks_like_path(names[-1]):
@@ -63,9 +61,10 @@ def _take_names(option: str, value: str, words: Sequence[str], prompt_words: Seq
 
 
 def _names_files(word: str) -> bool:
-    """Return whether an argument is an existing file, or a quoted pattern that has a match."""
+    """Return whether an argument is a file, even a mistyped one, or a quoted pattern that has a match."""
     is_pattern = "*" in word and " " not in word
-    return not word.startswith("-") and (os.path.lexists(word) or (is_pattern and any(iglob(word))))
+    is_file = os.path.lexists(word) or bool(_FILE_NAME.fullmatch(word))
+    return not word.startswith("-") and (is_file or (is_pattern and any(iglob(word))))
 
 
 def _looks_like_path(word: str) -> bool:

@@ -151,6 +151,12 @@ def test_past_a_limit_nothing_is_attached(chat, exo, project, monkeypatch, limit
     assert split_prompt(chat(lines=["/file .", "hi"])[1]) == ("hi", [])
 
 
+def test_a_mistyped_name_does_not_become_a_word_of_the_prompt(exo, project):
+    write_files({"main.py": "text"})
+    result = exo("chat", "--file", "main.py", "mian.py", "Why")
+    assert (result.code, "no such file: mian.py" in result.err) == (3, True)
+
+
 def test_names_that_yield_nothing_are_an_error(exo, project):
     assert [exo("chat", "--file", name, "hi").code for name in ("*.rs", "**/*.rs", ".ssh")] == [3, 12, 12]
 
