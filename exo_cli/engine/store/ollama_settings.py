@@ -22,6 +22,7 @@ from exo_cli.engine.system.filesystem.files import read_json
 
 _PLANNED_PARAMETER = re.compile(r"num_.*|use_m.*|main_gpu|low_vram|numa|f16_kv")
 """These say how Ollama uses the hardware, which exo plans itself."""
+_PUBLISHER_HOMES = ("/Users/ollama/", "/Users/administrator/")
 
 
 class OllamaSettings(NamedTuple):
@@ -95,9 +96,9 @@ def is_custom_template(template: str, jinja: str, weights: Path | None) -> bool:
 
 
 def _has_local_source(layer: JsonObject) -> bool:
-    """Return whether `ollama create` made a layer on this machine, from the model or file that `from` names.
+    """Return whether `ollama create` made a layer for this store, from the model or file that `from` names.
 
-    A pulled model may keep that field, with a path on its publisher's machine.
+    Some models of Ollama's library keep that field. Any other missing path may be where this store used to be.
     """
     source = str(layer.get("from") or "")
-    return os.path.lexists(source) if source.startswith("/") else source != ""
+    return os.path.lexists(source) if source.startswith(_PUBLISHER_HOMES) else source != ""

@@ -31,7 +31,7 @@ CHATML = "{{- range .Messages }}<|im_start|>{{ .Role }}\n{{ .Content }}<|im_end|
 TRANSLATOR = "Translate to French: {{ .Prompt }}"
 DATED_JINJA = '{{- "Knowledge ends: June 2024\\n" }}{% if tools %}Reply with a call in JSON.{% endif %}' + JINJA
 DATED = "<|im_start|>system\nKnowledge ends: June 2024\n{{ .System }}<|im_end|>" + CHATML
-PUBLISHERS_BLOB = "/Users/publisher/.ollama/models/blobs/sha256-0a"
+PUBLISHERS_BLOB = "/Users/ollama/.ollama/models/blobs/sha256-0a"
 EXAMPLES = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Ahoy"}]
 
 
@@ -135,7 +135,8 @@ async def test_template_added_to_a_local_file_is_refused(tmp_path):
     blob = tmp_path / f".ollama/models/blobs/sha256-{sha256(WEIGHTS)}"
     create_model(tmp_path, "by-blob", template=TRANSLATOR, source=str(blob))
     create_model(tmp_path, "by-name", template=TRANSLATOR, source="model.gguf")
-    assert [item["state"] for item in await list_items(tmp_path)] == ["unsupported", "unsupported"]
+    create_model(tmp_path, "moved", template=TRANSLATOR, source="/Users/me/.ollama/models/blobs/sha256-0a")
+    assert [item["state"] for item in await list_items(tmp_path)] == ["unsupported"] * 3
 
 
 @pytest.mark.parametrize(
