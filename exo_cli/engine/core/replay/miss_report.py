@@ -23,7 +23,7 @@ _EXPLANATIONS: Mapping[MissCause, tuple[str, Hint]] = {
     ),
     "history_rewritten": (
         "the chat template rewrote the history of {previous}",
-        Hint.advice("if it drops earlier reasoning, use a model whose template can keep it, or turn reasoning off"),
+        Hint.advice("unless only the date changed, use a model whose template keeps reasoning, or turn reasoning off"),
     ),
     "evicted": (
         "the prefix of {previous} was evicted",
@@ -53,6 +53,8 @@ def explain_miss(miss: CacheMiss, *, saves_prefixes: bool) -> MissReport:
     what = template.format(previous=miss.previous_task_id, message=miss.message)
     if miss.changed_at_token:
         what += f", from about token {miss.changed_at_token}"
-    if saves_prefixes and remedy.startswith(_SAVE_PREFIXES):  # Do not suggest a flag that is already in use.
-        remedy = _LARGER_DISK_CACHE
+    if remedy.startswith(_SAVE_PREFIXES):
+        if saves_prefixes:  # Do not suggest a flag that is already in use.
+            remedy = _LARGER_DISK_CACHE
+        remedy = Hint(remedy, "for exo chat, this helps only a saved conversation with a local model")
     return {"what": what, "remedy": str(remedy)}

@@ -139,6 +139,9 @@ def test_remedy_of_a_miss_is_never_an_option_that_is_already_on(cause):
     assert "restart --save-prefixes" not in explain_miss(miss, saves_prefixes=True)["remedy"]
     suggests_saving = "restart --save-prefixes" in explain_miss(miss, saves_prefixes=False)["remedy"]
     assert suggests_saving == (cause in {"evicted", "no_checkpoint", "reloaded"})
+    for saves_prefixes in (False, True):
+        remedy = explain_miss(miss, saves_prefixes=saves_prefixes)["remedy"]
+        assert ("only a saved conversation" in remedy) == suggests_saving
 
 
 def test_migrated_request_links_its_tasks_and_names_the_pause():
