@@ -19,6 +19,7 @@ from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.prompt_checksums import PromptChecksums
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.core.tools import ToolCall
 
 MAX_CONVERSATIONS = 1024
 _TEMPLATE_OPTIONS = {"think", "reasoning_effort", "template_kwargs", "tool_choice", "several_calls", "json_schema"}
@@ -28,9 +29,9 @@ def _digest(text: str) -> bytes:
     return blake2b(text.encode(errors="replace"), digest_size=16).digest()
 
 
-def _digest_reply(text: str, call_id: str) -> bytes | None:
+def _digest_reply(text: str, calls: Sequence[ToolCall]) -> bytes | None:
     """Identify an assistant message by a part that clients send back unchanged: its text, or else its first call."""
-    key = text.strip() or call_id
+    key = text.strip() or (calls[0].id if calls else "")
     return _digest(key) if key else None
 
 
@@ -68,8 +69,7 @@ def digest_conversation(request: ChatParams) -> Conversation:
     replies = list[tuple[int, bytes | None]]()
     for index, message in enumerate(messages[:-1]):  # A final assistant message is a prefill, not a reply.
         if message.role == "assistant":
-            first_call_id = message.calls[0].id if message.calls else ""
-            replies.append((index, _digest_reply(message.content, first_call_id)))
+            replies.append((index, _digest_reply(message.content, message.calls)))
     leading_system = list(takewhile(lambda message: message.role in {"system", "developer"}, messages))
     return Conversation(
         tools=_digest(repr(request.listed_tools)),
@@ -200,8 +200,8 @@ class ConversationHistory:
             return None
         return max(candidates, key=lambda candidate: candidate.match.similarity)
 
-    def record(self, turn: Turn, finish: Finish, reply: tuple[str, str]) -> None:
-        """Store a successful turn as its conversation's latest. `reply` is the response's text and first call ID.
+    def record(self, turn: Turn, finish: Finish, text: str, calls: Sequence[ToolCall]) -> None:
+        """Store a successful turn, with the text and calls of its reply, as its conversation's latest.
 
         The previous turn is dropped. If the new turn is a branch, both are kept, as the client may continue either.
         """
@@ -214,7 +214,7 @@ class ConversationHistory:
         self._turns[finish.task_id] = _FinishedTurn(
             finish.task_id,
             turn.conversation,
-            _digest_reply(*reply),
+            _digest_reply(text, calls),
             turn.destination,
             finish.usage.prompt_tokens,
             finish.prompt_checksums,

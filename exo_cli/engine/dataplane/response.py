@@ -49,7 +49,6 @@ class ResponseTracker:
         self._prompt_usage: Usage | None = None
         self._first_token_seconds: float | None = None
         self._is_resumed = False
-        self._first_tool_call_id = ""  # A follow-up request is recognized by this ID.
 
     @property
     def n_tokens(self) -> int:
@@ -67,9 +66,9 @@ class ResponseTracker:
         return not self.has_output or bool(self._tokens)
 
     @property
-    def reply(self) -> tuple[str, str]:
-        """The text so far and the ID of the first tool call, by which a later request is known to follow this one."""
-        return self._delivered["text"].getvalue(), self._first_tool_call_id
+    def text(self) -> str:
+        """The answer that the client has received so far."""
+        return self._delivered["text"].getvalue()
 
     def start_attempt(self, engine: str) -> GenerationParams:
         """Start a new attempt on `engine`, and return the parameters to send to it.
@@ -171,7 +170,6 @@ class ResponseTracker:
 
     def _add_tool_call(self, chunk: CallChunk) -> CallChunk | None:
         """Record a tool call, and return its chunk unless an earlier attempt has delivered the call."""
-        self._first_tool_call_id = self._first_tool_call_id or chunk.call.id
         if not self._strip_delivered("call", chunk.call.model_dump_json()):
             return None  # No part of the call is new to the client.
         if chunk.call.arguments:  # A streamed header has none.

@@ -49,7 +49,7 @@ class Cluster:
         self.miss = turn.previous and classify_miss(turn.previous, checksums, usage.prompt_tokens, usage.cached_tokens)
         task_id = f"t-{next(_numbers)}"
         finish = Finish(task_id=task_id, sequence=0, reason=finish_reason, usage=usage, prompt_checksums=checksums)
-        self.history.record(turn, finish, (reply.content, reply.calls[0].id if reply.calls else ""))
+        self.history.record(turn, finish, reply.content, reply.calls)
         return [*messages, reply]
 
     def follow(self, messages, instance_id="i", **options):

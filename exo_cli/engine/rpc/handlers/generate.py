@@ -255,8 +255,7 @@ class _Generation:
     def _record_turn(self, instance: Instance, response: ResponseTracker) -> None:
         if isinstance(self._request, ChatParams) and self._untruncated_messages and not self._request.count_only:
             request = copy_with(self._request, {"messages": self._untruncated_messages})
-            text, _ = response.reply
-            self._router.stabilizer.record(request, instance.served_card.model_id, text, response.calls)
+            self._router.stabilizer.record(request, instance.served_card.model_id, response.text, response.calls)
 
     def _drop_kept_tools(self) -> bool:
         """Make room in the context by listing only the request's own tools. Return whether others were listed."""
@@ -541,7 +540,7 @@ class _Generation:
                 last_frame = await self._emit_chunks(frames, response)
                 finish = response.finish(last_frame, trio.current_time())
                 if turn is not None:
-                    self._router.conversations.record(turn, finish, response.reply)
+                    self._router.conversations.record(turn, finish, response.text, response.calls)
                 return await _result_or_raise(self._node, finish, task_id, instance, started["max_tokens"])
         except BaseException as error:
             # A node that loses contact ends the task by itself. Cancelling would wrongly blame the client in the log.
