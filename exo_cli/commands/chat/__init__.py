@@ -172,7 +172,7 @@ def chat(
     started for the duration of the chat.
 
     Exit with code 7 if the token limit or the context ends the response before any answer, or cuts off a response to
-    --labels, a schema or --tools.
+    --labels, a schema or --tools. An answer that is cut off for a loop also gives 7.
     """
     host = Host.of(ctx)
     words = prompt or []
