@@ -70,10 +70,10 @@ def test_resaved_export_replays_identically(exo, resave, write, options):
     assert json.loads(piped.out)["item"]["state"] == json.loads(clean.out)["item"]["state"]
 
 
-def test_resaved_recording_reruns(exo, write):
+def test_resaved_recording_replays(exo, write):
     with zstandard.open(RELEASE / "recordings/delete-a-1.jsonl.zst", "rt") as file:
         text = file.read()
-    assert exo("replay", str(write(VARIANTS["powershell"](f"{text}\n"))), "--rerun").code == 0
+    assert exo("replay", str(write(VARIANTS["powershell"](f"{text}\n"))), "--check").code == 0
 
 
 def test_resaved_export_is_still_checksummed(exo, resave):
