@@ -7,12 +7,14 @@ from operator import itemgetter
 import pytest
 import zstandard
 
+from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.replay import replay
 from tests.compat.fixtures import (
     RELEASE,
     RELEASES,
     V0_6,
     V0_7,
+    V0_8,
     assert_superset,
     json_entries,
     json_leaves,
@@ -103,3 +105,31 @@ def test_recording_replays_as_a_log(recording):
     item = result["item"]
     assert (result["exit_code"], item["findings"]) == (0, [])
     assert (item["events"], item["last_index"]) == (n_records, last_index)
+
+
+def test_recording_is_cut_by_time():
+    recording = V0_8 / "recordings" / "desk.jsonl.zst"
+    output = run_exo("replay", recording, "--events", "--to", "2027-01-05T19:25:30Z", "-o", "jsonl")
+    indexes = [json.loads(line)["index"] for line in output.splitlines()]
+    assert indexes[0] == 74
+    assert indexes[-1] < 78
+
+
+@pytest.mark.parametrize("damage", [b"garbage\n", b'{"input":{"type":"Hea\n', b"[]\n"])
+def test_damaged_step_of_a_recording_is_refused(tmp_path, damage):
+    lines = zstandard.decompress((V0_8 / "recordings" / "desk.jsonl.zst").read_bytes()).splitlines(keepends=True)
+    lines[9] = damage
+    (tmp_path / "node.jsonl").write_bytes(b"".join(lines))
+    with pytest.raises(BadDataError, match="damaged recording: line 10 is not a step"):
+        replay(str(tmp_path / "node.jsonl"))
+
+
+def test_edit_outlasts_its_segment():
+    """Record 47 is a runner's shutdown, and the next segment begins at 49."""
+    assert "stale_runner" in run_exo("replay", V0_8 / "home", "--without", "47", exit_code=1)
+
+
+def test_absent_node_keeps_its_span_across_segments():
+    lanes = run_exo_json("replay", V0_8 / "home", "--timeline")["item"]["lanes"]
+    [stopped] = [span for lane in lanes for span in lane["spans"] if span["status"] == "Stopped"]
+    assert stopped["to_index"] is None

@@ -3,11 +3,10 @@
 import json
 from collections.abc import Iterable, Iterator
 
+from pydantic_core import from_json
+
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.log_format import append_crc
-
-# Most steps are timer ticks and heartbeats, which are not worth parsing.
-_LOG_STEP_MARKS = (b'"append"', b'"restart"', b'"Append')
 
 
 def extract_log(recording: Iterable[bytes]) -> Iterator[bytes]:
@@ -25,15 +24,18 @@ def extract_log(recording: Iterable[bytes]) -> Iterator[bytes]:
     yield _encode({"kind": "exo-log", "format": log_format} | identity | snapshot)
 
     unstable: list[JsonObject] = []
-    for line in lines:
-        if not line.endswith(b"\n") or not any(mark in line for mark in _LOG_STEP_MARKS):
-            continue
-        step = json.loads(line)
-        step_input, effects = step["input"], step["effects"]
+    for number, line in enumerate(lines, start=2):
+        if not line.endswith(b"\n"):  # The node was killed while it wrote its last step.
+            return
+        try:
+            step = from_json(line)
+            step_input, effects = step["input"], step["effects"]
+        except (ValueError, LookupError, TypeError):
+            raise ValueError(f"line {number} is not a step") from None
         if step_input["type"] == "Appended":
             for record in unstable:
                 if record["index"] <= step_input["upto"]:
-                    yield _encode({"index": record["index"]} | record)
+                    yield _encode({key: record[key] for key in ("index", "term", "at")} | record)
             unstable = [record for record in unstable if record["index"] > step_input["upto"]]
         if step_input["type"] == "AppendFailed" or "restart" in effects:
             unstable = []
@@ -43,5 +45,5 @@ def extract_log(recording: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _encode(fields: JsonObject) -> bytes:
-    """Encode a log line. Readers tell its kind by its first key."""
+    """Encode a log line. Readers find its kind and its time by its first keys."""
     return append_crc(json.dumps(fields, separators=(",", ":")).encode())

@@ -3,7 +3,7 @@
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import fields, replace
 from datetime import datetime
 from typing import Any, cast
 
@@ -390,7 +390,10 @@ class LogFold:
                 self._report_splice(header.base_index)
             self._restore_from_header(header)
         elif follows_older_format:
-            self.state = snapshot  # An upgraded snapshot may differ in details from the fold of upgraded records.
+            # An upgraded snapshot may differ in details from the fold of upgraded records. Observers take another
+            # state object for a break in the history, so update this one.
+            for part in fields(State):
+                setattr(self.state, part.name, getattr(snapshot, part.name))
         else:
             self._verify_state_hash(header.state_hash, header.base_index, header.version)
         self._has_header = True
