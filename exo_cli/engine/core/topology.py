@@ -10,7 +10,7 @@ from pydantic import Field
 
 from exo_cli.engine.core.devices import MAX_DEVICES, Device, DeviceSpeed, Host, Throughput
 from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
+from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none
 
 MAX_ENDPOINTS = 16
 UNKNOWN_BUILD = "unknown"
@@ -182,13 +182,13 @@ class Edge(FrozenModel):
     source: Identifier
     sink: Identifier
     address: str = Field(max_length=256)
-    interface: str | None = Field(default=None, max_length=64)
-    rtt_seconds: float | None = Field(default=None, ge=0, allow_inf_nan=False)
-    bytes_per_second: int | None = Field(default=None, ge=1, lt=1 << 60)
+    interface: str | None = Field(default=None, max_length=64, exclude_if=is_none)
+    rtt_seconds: float | None = Field(default=None, ge=0, allow_inf_nan=False, exclude_if=is_none)
+    bytes_per_second: int | None = Field(default=None, ge=1, lt=1 << 60, exclude_if=is_none)
     is_broken: bool = False
     is_preferred: bool = False
-    blocked_port: int | None = Field(default=None, ge=1, le=65535)
-    impairment: Impairment | None = None
+    blocked_port: int | None = Field(default=None, ge=1, le=65535, exclude_if=is_none)
+    impairment: Impairment | None = Field(default=None, exclude_if=is_none)
 
     @property
     def carries_ring(self) -> bool:

@@ -198,6 +198,7 @@ def test_link_is_broken_only_if_every_address_is():
     connect(state, "b", "a", "cable:1")
     [option] = [each for each in list_options(state, make_place_command(CARD)) if each.is_auto]
     assert [link.address for link in option.links] == ["cable:1"]
+    assert None not in option.model_dump()["links"][0].values(), "the JSON schema of a link has no null"
 
 
 @pytest.mark.parametrize(
