@@ -16,6 +16,7 @@ from exo_cli.api import (
     check_pinned_version,
     install_command,
     is_loopback,
+    normalize_model_name,
     quote,
     require_serve_scheme,
 )
@@ -142,4 +143,4 @@ def _parse_alias(alias: str) -> tuple[str, str]:
     name, _, model = alias.partition("=")
     if not name or not model:
         raise UsageError(f"invalid --alias {alias!a}: expected NAME=MODEL", "exo serve --alias gpt=smollm2")
-    return name, model
+    return name, normalize_model_name(model)

@@ -17,6 +17,7 @@ from exo_cli.completion.table import load_command_table
 from exo_cli.config.settings import (
     Settings,
     SettingValue,
+    anchor_setting,
     config_files,
     get_settings,
     iter_keys,
@@ -136,7 +137,7 @@ def set_value(
 ) -> None:
     """Save a default in the user's config file and print the file's path. Command-line options take precedence."""
     file = config_files()[0]  # the user's file
-    values = values or []
+    values = [anchor_setting(key, value) for value in values or ()]
     removes_stored_key = not values and lookup_key(read_config(file), key) is not None
     if not removes_stored_key:  # An unknown key that is already in the file can still be removed.
         _validate_setting(ctx, key, values)

@@ -10,9 +10,10 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-from exo_cli.engine.core.errors import BadDataError, ExoError
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.errors import BadDataError, ExoError, UsageError
+from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.system.home.paths import APP_NAME, find_paths, path_error
+from exo_cli.engine.system.working_directory import make_absolute
 
 CONFIG_FILE = "config.toml"
 NO_CONFIG_ENV = "EXO_NO_CONFIG"
@@ -21,6 +22,13 @@ UNCONFIGURABLE_OPTIONS = frozenset(
     {
         "continue", "conversation", "detach", "help", "install", "interactive", "plugins", "preview", "print", "reset",
         "save-as", "version", "watch", "why",
+    }
+)  # fmt: skip
+# A restarted node and its server read these again, in the root directory.
+_NODE_PATH_KEYS = frozenset(
+    {
+        "node.start.api-key-file", "node.start.llama-server", "node.start.record",
+        "serve.api-key-file", "serve.tls-cert", "serve.tls-key",
     }
 )  # fmt: skip
 # These commands must work with a broken config: they help to fix it, or run at shell startup.
@@ -42,6 +50,27 @@ class SettingValue(NamedTuple):
 def env_var_name(key: str) -> str:
     """Return the environment variable for a key: `EXO_PLACE_KEEP_ALIVE` for `place.keep-alive`."""
     return f"EXO_{key.replace('.', '_').replace('-', '_').upper()}"
+
+
+def anchor_setting(key: str, value: str) -> str:
+    """Return a setting's value as it must be for a node, or its server, in another working directory."""
+    name, _, model = value.partition("=")
+    if key == "serve.alias" and model.startswith(("./", "../")):
+        return f"{name}={make_absolute(model)}"
+    if key == "node.start.llama-server" and (os.sep not in value or value.startswith("~")):
+        return value  # The option searches PATH for a name, and expands `~`.
+    if key in _NODE_PATH_KEYS and value and not value.startswith(os.sep):
+        return make_absolute(os.path.expanduser(value))  # noqa: PTH111 - Path raises for an unknown user
+    return value
+
+
+def _check_paths(key: str, setting: SettingValue) -> None:
+    """Raise UsageError if a config file has a relative path that a node would read in its own working directory."""
+    values = [str(item) for item in (setting.value if isinstance(setting.value, list) else [setting.value])]
+    for value in values:
+        if anchor_setting(key, value) != value:
+            hint = Hint(f"exo config set {key} {' '.join(map(quote, values))}", "in the folder where that path begins")
+            raise UsageError(f"{setting.source}: {key} needs an absolute path, not {value!a}", hint)
 
 
 def config_files() -> tuple[Path, ...]:
@@ -255,7 +284,8 @@ def _apply_setting(parameter: Any, name: str) -> None:
             return typer_value, typer_source
         settings = get_settings(ctx)
         command_names = ctx.command_path.split()[1:]  # without `exo`
-        setting = settings.find(".".join([*command_names, name]))
+        key = ".".join([*command_names, name])
+        setting = settings.find(key)
         if setting is None:
             return typer_value, typer_source
 
@@ -264,6 +294,8 @@ def _apply_setting(parameter: Any, name: str) -> None:
         other_kinds = (typer_source.name, *_parent_sources(ctx, parameter.name))
         if any(_takes_precedence(kind, over=setting_kind) for kind in other_kinds):
             return typer_value, typer_source
+        if setting_kind == "DEFAULT_MAP":
+            _check_paths(key, setting)
         settings.sources[parameter.name] = setting.source
         source_enum = type(typer_source)  # typer's ParameterSource
         return _to_cli_value(parameter, setting.value), source_enum[setting_kind]

@@ -97,3 +97,9 @@ def test_detached_node_argv_includes_every_option():
         "--peer=b:7101",
     ]
     assert NodeOptions(keep_alive_seconds=0).argv == ["--keep-alive=forever"]
+
+
+def test_relative_path_in_an_engine_argument_is_refused(exo):
+    outcome = exo("node", "start", "--detach", "--engine", "scripted:./ok")
+    assert outcome.code == 2
+    assert "the argument of the engine 'scripted' is a relative path: './ok'" in outcome.err

@@ -334,7 +334,7 @@ def check_node_options(options: NodeOptions) -> None:
     from exo_cli.engine.net.addresses import DEFAULT_BASE_PORTS, parse_address_option, parse_advertised_address
     from exo_cli.engine.net.faults import parse_chaos_spec
     from exo_cli.engine.system.graph_options import read_graph_options
-    from exo_cli.engine.system.software.engine_plugins import validate_engine
+    from exo_cli.engine.system.software.engine_plugins import check_engine_argument, validate_engine
 
     read_graph_options()  # Otherwise an invalid value would fail only when a runner loads a model.
     parse_device_option(options.devices)
@@ -360,6 +360,7 @@ def check_node_options(options: NodeOptions) -> None:
         check_recording_path(options.record)
     if options.engine is not None and (error := validate_engine(options.engine)):
         raise UsageError(error, "exo node start --engine auto")
+    check_engine_argument(options.engine or "")
     n_cpus = os.cpu_count() or 1
     if options.threads is not None and not 1 <= options.threads <= n_cpus:
         raise UsageError(

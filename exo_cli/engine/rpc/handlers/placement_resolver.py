@@ -74,7 +74,7 @@ from exo_cli.engine.store.progress import run_with_progress
 from exo_cli.engine.store.stamps import find_source, stamp_card
 from exo_cli.engine.system.hardware import supports_architecture
 from exo_cli.engine.system.remote_server import RemoteServer
-from exo_cli.engine.system.software.engine_plugins import is_disabled
+from exo_cli.engine.system.software.engine_plugins import check_engine_argument, is_disabled
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -582,6 +582,7 @@ class PlacementResolver:
         """
         if is_disabled(engine_name(engine)):
             raise UsageError(f"unknown engine {engine_name(engine)!a}", "exo place --help")
+        check_engine_argument(engine)
         stand_in = engine_profile(engine).stand_in_card
         if stand_in is not None:
             if error := validate_model_name(name):

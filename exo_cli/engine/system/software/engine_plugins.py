@@ -9,6 +9,8 @@ import re
 from collections.abc import Collection
 from importlib.metadata import EntryPoint, entry_points
 
+from exo_cli.engine.core.errors import UsageError
+from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.models.capabilities import CAPABILITY_LABELS
 
 ENGINE_ENTRY_POINT_GROUP = "exo.engines.v1"
@@ -48,6 +50,14 @@ def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
         capable_plugins = plugins & entry_points(group=f"{ENGINE_ENTRY_POINT_GROUP}.{capability}").names
         declared += (f"{name}:{capability}" for name in sorted(capable_plugins))
     return tuple(declared)
+
+
+def check_engine_argument(engine: str) -> None:
+    """Raise UsageError if the argument in `name:argument` is a relative path, which no runner could find."""
+    name, _, argument = engine.partition(":")
+    if argument.startswith(("./", "../")):
+        hint = Hint.advice("give the absolute path on the nodes that run the engine")
+        raise UsageError(f"the argument of the engine {name!a} is a relative path: {argument!a}", hint)
 
 
 def validate_engine(engine: str) -> str | None:
