@@ -27,6 +27,8 @@ def extract_log(recording: Iterable[bytes]) -> Iterator[bytes]:
     for number, line in enumerate(lines, start=2):
         if not line.endswith(b"\n"):  # The node was killed while it wrote its last step.
             return
+        if line.isspace():
+            continue
         try:
             step = from_json(line)
             step_input, effects = step["input"], step["effects"]
