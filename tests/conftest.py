@@ -7,6 +7,7 @@ import random
 import re
 import signal
 import sys
+import tempfile
 from contextlib import contextmanager
 
 import hypothesis
@@ -146,6 +147,13 @@ def tmp_path(tmp_path_factory, request):
     """Like pytest's fixture, which lists the directories of all earlier tests to choose a number."""
     name = re.sub(r"\W", "_", request.node.name)[:26]
     return tmp_path_factory.mktemp(f"{name}_{next(_TMP_PATH_IDS)}", numbered=False)
+
+
+@pytest.fixture
+def short_tmp_path():
+    """A base folder for a nested pytest. Under `tmp_path`, the paths of its Unix sockets would be too long."""
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
+        yield folder
 
 
 @pytest.fixture(autouse=True)

@@ -45,7 +45,7 @@ assert status.exists() and not eval("status.exists()", vars(version), {"status":
 
 @pytest.mark.timeout(1200)  # Each of the inner tests has the usual limit.
 @pytest.mark.parametrize("suite", SUITES)
-def test_suite_passes_as_on_macos(suite, tmp_path_factory):
-    options = ("-q", "-m", "not slow and not numerics and not explore", f"--basetemp={tmp_path_factory.mktemp('m')}")
+def test_suite_passes_as_on_macos(suite, short_tmp_path):
+    options = ("-q", "-m", "not slow and not numerics and not explore", f"--basetemp={short_tmp_path}")
     files = [f"tests/{file}" for file in SUITES[suite]]
     assert run_as_macos("-m", "pytest", *options, f"--deselect={LINUX_ONLY}", *files) == 0

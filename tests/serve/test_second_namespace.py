@@ -52,9 +52,9 @@ def test_sdk_keeps_its_account_across_connections_by_a_key(node, socket_path, ma
     assert server.wait().code == 0
 
 
-def test_servers_tests_pass_from_there(machines, tmp_path):
+def test_servers_tests_pass_from_there(machines, short_tmp_path):
     linux, windows = machines
-    argv = ["ip", "netns", "exec", linux.namespace, sys.executable, "-m", "pytest", f"--basetemp={tmp_path / 't'}"]
+    argv = ["ip", "netns", "exec", linux.namespace, sys.executable, "-m", "pytest", f"--basetemp={short_tmp_path}"]
     argv += ["-p", "tests.serve.second_namespace", "-p", "no:cacheprovider", "tests/serve"]
     argv += ["-m", "not (long or system or slow or numerics or explore)"]
     environment = os.environ | {"EXO_TEST_CLIENT_NAMESPACE": windows.namespace}
