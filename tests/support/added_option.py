@@ -66,7 +66,7 @@ def check_node(params, folder):
     assert (instance.beam_width, replacement_command(instance).beam_width) == (4, 4)
     state = make_state(instances=[instance])
     assert [len(matching_instances(state, build(beam_width=width))) for width in (None, 4, 5)] == [1, 1, 0]
-    assert "beam_width" not in make_instance().model_dump()  # Older states keep their hashes.
+    assert "beam_width" not in make_instance().model_dump()
 
     PresetStore(folder).save(Preset(name="wide", model="tiny", beam_width=4))
     assert PresetStore(folder).get("wide").beam_width == 4
