@@ -19,6 +19,8 @@ from tests.support.fake_chat_server import serve_chat
 
 pytestmark = pytest.mark.long
 RELEASED = read_fixture("moments.json.zst", V0_8)["home"]["final"]
+IDLED_OUT = {item["model"] for item in RELEASED["ps"]["items"] if item["keep_alive_seconds"]}
+"""The models whose keep-alive has passed since the homes were written, so that the master unloads them."""
 ENTER_SCRIPTS_FOLDER = "import os\nos.chdir(os.path.dirname(__file__))\n"
 """The log names the engine's scripts by relative paths, so each runner must start in their folder."""
 
@@ -38,14 +40,16 @@ def restore_home(name, root):
 def describe_placements(items):
     """Leave out the instance IDs and nodes, because a replica may move while the nodes are starting."""
     describe = itemgetter("model", "placement_id", "engine", "context_tokens", "reschedule")
-    return {(*describe(item), item.get("pin", False), item["status"] == "pending") for item in items}
+    lasting = (item for item in items if item["model"] not in IDLED_OUT)
+    return {(*describe(item), item.get("pin", False), item["status"] == "pending") for item in lasting}
 
 
 def read_tables(text):
     """Return a placement file's tables, without the adopted server's URL, which `cluster` changes."""
     document = tomllib.loads(text)
     document["models"]["failed"].pop("unloaded", None)  # A node that starts tries to load it again.
-    return document["models"], [table | {"url": None} for table in document["adopted"]]
+    models = {model: table for model, table in document["models"].items() if model not in IDLED_OUT}
+    return models, [table | {"url": None} for table in document["adopted"]]
 
 
 @pytest.fixture(scope="module")
@@ -77,8 +81,9 @@ def cluster(tmp_path_factory, adopted_server):
             home.node = home.spawn("node", "start", PYTHONPATH=python_path)
         wait_until(lambda: all((home.show() or {}).get("master_address") for home in (alpha, beta)), "a master")
         for item in RELEASED["ps"]["items"]:
-            if item["status"] == "ready":
+            if item["status"] == "ready" and item["model"] not in IDLED_OUT:
                 alpha.wait_for(item["placement_id"], "ready")
+        wait_until(lambda: "placed" not in {item["model"] for item in alpha.call("instances")["items"]}, "an unload")
         yield alpha, beta
 
 
@@ -106,7 +111,13 @@ def test_rollouts_stay_stopped_or_in_progress(alpha):
 
 @pytest.mark.parametrize(
     ("model", "context_tokens", "keep_alive_seconds"),
-    [("saved", 384, 2), ("unloaded", 640, None), ("http-unloaded", 768, None), ("one-second", 8192, 3600)],
+    [
+        ("placed", 512, 3600),
+        ("saved", 384, 2),
+        ("unloaded", 640, None),
+        ("http-unloaded", 768, None),
+        ("one-second", 8192, 3600),
+    ],
 )
 def test_unloaded_model_keeps_its_options(alpha, model, context_tokens, keep_alive_seconds):
     plan = alpha.call("place", model=model, again=True, dry_run=True)["item"]
