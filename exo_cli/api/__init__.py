@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 _COMMANDS_MODULE = "exo_cli.api.commands"
 _NAMES_BY_MODULE = {
     "exo_cli.config.file_lists": ("FileLister", "SkipReason"),
+    "exo_cli.config.input_files": ("IMAGE_SUFFIXES",),
     "exo_cli.engine.client.async_client": ("AsyncClient",),
     "exo_cli.engine.core.chunks": ("Embeddings", "Usage"),
     "exo_cli.engine.core.images": ("Image", "ImageProgress"),
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from exo_cli.api.commands import *  # noqa: F403
     from exo_cli.config.file_lists import FileLister as FileLister
     from exo_cli.config.file_lists import SkipReason as SkipReason
+    from exo_cli.config.input_files import IMAGE_SUFFIXES as IMAGE_SUFFIXES
     from exo_cli.engine.client.async_client import AsyncClient as AsyncClient
     from exo_cli.engine.core.chunks import Embeddings as Embeddings
     from exo_cli.engine.core.chunks import Usage as Usage

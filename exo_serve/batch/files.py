@@ -4,7 +4,6 @@ import hashlib
 
 from exo_cli.api import BadDataError, ExoError, JsonObject, read_image
 
-PICTURE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif")
 TARGET_BY_UNREADABLE_SUFFIX = {
     **dict.fromkeys((".pdf", ".docx", ".odt", ".pptx", ".epub"), "text"),
     **dict.fromkeys((".heic", ".heif", ".avif", ".tif", ".tiff", ".bmp"), "PNG or JPEG"),

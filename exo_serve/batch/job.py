@@ -273,9 +273,10 @@ class Job:
             return place_model(self._host, client, name, "completion", self._options)  # The texts can still run.
 
     def _accepts_images(self, client: Client, name: str) -> bool:
-        if not select_matches(client.call(rpc.instances(model=name))):
+        instances = _list_instances(client, name)
+        if not instances:
             self._place(client, name, "vision")  # Its reply has no capabilities.
-        instances = select_matches(client.call(rpc.instances(model=name)))
+            instances = _list_instances(client, name)
         return not instances or any("vision" in item.get("capabilities", ()) for item in instances)
 
     def _skip_pictures(self, model: str) -> None:
@@ -292,7 +293,7 @@ class Job:
         for name, capability in index.list_models():
             client.reconnect()  # The node may have restarted.
             placed = None
-            if not select_matches(client.call(rpc.instances(model=name))):
+            if not _list_instances(client, name):
                 placed = self._place(client, name, capability)
             model = identify_model(self._host, client, name)
             n_done_before = index.n_done
@@ -307,7 +308,7 @@ class Job:
                 self._console.info(f"repeating {count}, because the adopted model or --kv-bits has changed")
             if not n_pending:
                 continue
-            instances = select_matches(client.call(rpc.instances(model=name)))
+            instances = _list_instances(client, name)
             if not placed and all(item["status"] != "ready" for item in instances):
                 placed = min(instances, key=lambda item: item["status"] == "failed", default=None)
             if placed:
@@ -346,3 +347,7 @@ class Job:
         if failures := self._dispatcher.failures:
             message = f"{failures.total()} of {format_count(index.n_rows, 'row')} failed"
             raise BadStateError(message, *dict.fromkeys(self._dispatcher.hints.values()), code="rows_failed")
+
+
+def _list_instances(client: Client, model: str) -> list[rpc.Instance]:
+    return select_matches(client.call(rpc.instances(model=model)))

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple, cast
 
 from exo_cli.api import (
+    IMAGE_SUFFIXES,
     BadDataError,
     ConflictError,
     FileLister,
@@ -23,7 +24,7 @@ from exo_cli.api import (
     quote,
     read_lines,
 )
-from exo_serve.batch.files import PICTURE_SUFFIXES, TARGET_BY_UNREADABLE_SUFFIX, read_picture
+from exo_serve.batch.files import TARGET_BY_UNREADABLE_SUFFIX, read_picture
 from exo_serve.batch.formula_guard import remove_guard
 from exo_serve.batch.template import BoundTemplate, add_nested_fields, bind_template, format_value
 from exo_serve.batch.workbook import Cell, UncomputedFormula, read_sheets
@@ -143,7 +144,7 @@ class RowReader:
         csv.field_size_limit(MAX_CELL_CHARACTERS)
         inputs = self._list_inputs(paths, out)
         is_all_text = not any(
-            file.lower().endswith((*PICTURE_SUFFIXES, *TARGET_BY_UNREADABLE_SUFFIX)) for file, _ in inputs
+            file.lower().endswith((*IMAGE_SUFFIXES, *TARGET_BY_UNREADABLE_SUFFIX)) for file, _ in inputs
         )
         if self.template is not None and "}" not in self.template and inputs and is_all_text:
             raise UsageError("the template has no {NAME}, so all prompts would be equal", HELP_HINT)
@@ -152,7 +153,7 @@ class RowReader:
             for row in self._read_file(file, self.input_format or input_format):
                 if isinstance(row, BadDataError):
                     yield row
-                elif file not in named_files and file.lower().endswith(PICTURE_SUFFIXES):
+                elif file not in named_files and file.lower().endswith(IMAGE_SUFFIXES):
                     yield row._replace(is_optional=True)
                 else:
                     yield self._fail_if_marked(row) if self.skips_bad else row
@@ -174,7 +175,7 @@ class RowReader:
         if self.input_format == "xlsx":
             binary_suffixes = (".xlsx", ".xlsm")
         elif self.input_format in (None, "files") and not self.embeds:
-            binary_suffixes = PICTURE_SUFFIXES
+            binary_suffixes = IMAGE_SUFFIXES
         hint = Hint.advice("name their folder, which skips them; a file that you name alone is always sent")
         inputs = list[tuple[str, InputFormat | None]]()
         for path in self.lister.check_names(paths, hint) if len(paths) > 1 else paths:
@@ -184,7 +185,7 @@ class RowReader:
             if os.path.isdir(path):  # noqa: PTH112  Unlike Path.is_dir, this never raises.
                 files = self.lister.walk(path, binary_suffixes=binary_suffixes, outputs=own_files)
                 inputs += [(file, "files") for file in files]
-            elif (len(paths) > 1 and not are_tables) or suffix in (*PICTURE_SUFFIXES, *TARGET_BY_UNREADABLE_SUFFIX):
+            elif (len(paths) > 1 and not are_tables) or suffix in (*IMAGE_SUFFIXES, *TARGET_BY_UNREADABLE_SUFFIX):
                 inputs.append((path, "files"))
             else:
                 inputs.append((path, _FORMAT_BY_SUFFIX.get(suffix)))
@@ -240,7 +241,7 @@ class RowReader:
         if bound.missing:
             raise self._template_error(row, bound.missing)
         try:
-            if suffix in PICTURE_SUFFIXES:
+            if suffix in IMAGE_SUFFIXES:
                 _, digest = read_picture(file)
                 prompt = bound.render(row.fields) or "".join(bound.texts).strip() or "Describe this picture."
                 return row._replace(prompt=prompt, image_digest=digest)
