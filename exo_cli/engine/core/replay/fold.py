@@ -381,11 +381,10 @@ class LogFold:
         is_adopted = header.adopted_from is not None
         origin = header.state.get("cluster_id"), header.base_term
         is_of_other_master = origin != (self.state.cluster_id, self.state.term)
+        may_differ = is_adopted or follows_older_format
         if is_log_start or has_missed_records or (is_adopted and is_of_other_master):
             self._restore_from_header(header)
-        elif not is_adopted and not follows_older_format:
-            self._verify_state_hash(header.state_hash, header.base_index, header.version)
-        elif not _has_same_history(self.state, snapshot := _load_snapshot(header)):
+        elif may_differ and not _has_same_history(self.state, snapshot := _load_snapshot(header)):
             if is_adopted and not self.diverged:
                 self._report_splice(header.base_index)
             self._restore_from_header(header)
