@@ -27,7 +27,7 @@ from exo_serve.peer import Peer
 MAX_KEY_FILE_BYTES = 4 << 20
 GUEST_PREFIX = re.compile(r"^guest:\s*", re.IGNORECASE)
 MIN_TOKEN_BYTES = 20
-"""A shorter key is likely a placeholder that strangers also send, such as `ollama` or `sk-no-key-required`."""
+"""A shorter key is likely a placeholder that other clients also send, such as `ollama` or `sk-no-key-required`."""
 _PROXY_HEADERS = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip")
 _LOCAL_NAME = re.compile(r"((host|gateway)\.[\w-]+\.internal|[\w.-]+\.localhost)(:\d+)?", re.IGNORECASE)
 """What containers call this machine. No public DNS has these names. Any neighbor can claim one under `.local`."""

@@ -1,4 +1,4 @@
-"""The reader of folders for `exo chat --file`, /file and `exo batch`. It leaves out what nobody means to send."""
+"""The reader of folders for `exo chat --file`, /file and `exo batch`. It skips secrets and generated files."""
 
 import math
 import os
@@ -186,7 +186,7 @@ class FileLister:
                 if head.startswith(b"%PDF-") or "\0" in head.decode(encoding, "replace"):
                     return SkipReason.NOT_TEXT
                 text = (head + stream.read(MAX_REQUEST_BYTES)).decode(encoding, "replace")
-        except (OSError, UnicodeError):  # Whoever reads the file reports that.
+        except (OSError, UnicodeError):  # The caller reports that when it reads the file.
             return None
         if _SECRET_TEXT.search(text):
             return SkipReason.SECRET

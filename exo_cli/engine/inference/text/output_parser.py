@@ -454,7 +454,7 @@ class OutputParser:
 
     @property
     def _may_cut_answer(self) -> bool:
-        """Only an agent's prose may be cut: nobody may be there to stop it, and it writes its data in calls."""
+        """Only an agent's prose may be cut: it runs unattended, and writes its data in calls."""
         if self._tool_parser is None or self._json_schema is not None:
             return False
         return self._state == "text" and not self._pending.strip()  # Pending text may be a held call.
