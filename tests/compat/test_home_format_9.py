@@ -7,12 +7,13 @@ import json
 import os
 import shutil
 import tomllib
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
 from operator import itemgetter
 
 import pytest
 
+from exo_cli.engine.core.errors import NotFoundError
 from tests.compat.fixtures import V0_3, V0_8, assert_same_logprobs, read_fixture, top_logprobs
 from tests.e2e.cluster import Home, wait_until
 from tests.support.fake_chat_server import serve_chat
@@ -83,6 +84,10 @@ def cluster(tmp_path_factory, adopted_server):
         for item in RELEASED["ps"]["items"]:
             if item["status"] == "ready" and item["model"] not in IDLED_OUT:
                 alpha.wait_for(item["placement_id"], "ready")
+        for item in alpha.call("instances")["items"]:
+            if item["model"] == "placed":  # Its keep-alive starts again if its node was too slow to rejoin.
+                with suppress(NotFoundError):
+                    alpha.call("delete", instance_id=item["instance_id"], unload=True)
         wait_until(lambda: "placed" not in {item["model"] for item in alpha.call("instances")["items"]}, "an unload")
         yield alpha, beta
 
