@@ -158,10 +158,15 @@ def submit_file(host: Host, client: Client, file: PlacementFile, *, prune: bool,
         if not dry_run:
             applied = submit(dry_run=False)
         applied["items"] += adoptions
+    print_notes(host, applied)
+    return applied
+
+
+def print_notes(host: Host, applied: rpc.Applied) -> None:
+    """Print the node's notes and warnings about a change."""
     for note in applied["notes"]:
         host.console.info(views.format_cell(note))
     for line in dict.fromkeys(line for item in applied["planned"] for line in views.format_hardware_warnings(item)):
         host.console.info(line)
     for warning in applied["warnings"]:
         host.console.info(f"warning: {views.format_cell(warning)}")
-    return applied

@@ -21,6 +21,7 @@ from exo_cli.cmdutil.placement_file import (
     FILE_OPTIONS,
     PruneOption,
     load_placement_file,
+    print_notes,
     submit_file,
 )
 from exo_cli.engine.client.watch_client import ReconnectingClient
@@ -28,6 +29,7 @@ from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.ui import views
 from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -47,9 +49,25 @@ The whole file is planned first. If it does not fit, nothing changes and the exi
 Otherwise the cluster rolls it out by itself, and this command only watches. An old instance is drained once the new
 ones are ready, or earlier if one of them needs its memory. A warning says if that leaves a model without a replica.
 
-If the new version cannot load, the old one keeps serving and the exit code is 7. It is 11 if another file has
-replaced this one meanwhile.
+If the new version cannot load, the cluster goes back to the old one and the exit code is 7. It is 11 if another file
+has replaced this one meanwhile.
+
+The cluster keeps the last ten revisions of each model. --history lists them, and --undo goes back.
 """
+_REVISION = views.Kind(
+    "ModelRevision",
+    "model",
+    "model",
+    (
+        views.Column("MODEL", views.field_formatter("model")),
+        views.Column("REVISION", views.field_formatter("number")),
+        views.Column("STATUS", views.field_formatter("status")),
+        views.Column("TIME", views.field_formatter("at")),
+        views.Column("BY", lambda item: views.format_cell("@".join(filter(None, (item["user"], item["node"]))))),
+        views.Column("ACTION", lambda item: item["action"] + (f" to {item['restores']}" if item["restores"] else "")),
+        views.Column("CHANGES", lambda item: views.format_cell("; ".join(filter(None, (item["why"], item["error"]))))),
+    ),
+)
 
 
 @app.command(help=_HELP)
@@ -57,6 +75,13 @@ def apply(
     ctx: typer.Context,
     file: Annotated[str | None, FILE_OPTION] = None,
     export: Annotated[bool, typer.Option("--export", help="Print the cluster as a placement file instead.")] = False,
+    history: Annotated[bool, typer.Option("--history", help="List the revisions of each model instead.")] = False,
+    undo: Annotated[
+        str | None, typer.Option(metavar="MODEL", help="Go back to a model's previous revision instead.")
+    ] = None,
+    to_revision: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="With --undo, go back to this one.")
+    ] = None,
     prune: PruneOption = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the changes without applying them.")] = False,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the rollout has finished.")] = True,
@@ -69,26 +94,47 @@ def apply(
 ) -> None:
     """Apply a placement file to the cluster."""
     host = Host.of(ctx)
+    modes = {"--export": export, "--history": history, "--undo": undo is not None, "--file": file is not None}
+    _check_modes([flag for flag, is_given in modes.items() if is_given], prune=prune, dry_run=dry_run)
+    if to_revision is not None and undo is None:
+        raise UsageError("--to-revision needs --undo", f"exo apply --undo MODEL --to-revision {to_revision}")
+    if history:
+        host.show_list(_REVISION, host.call(rpc.revisions()))
+        return
     if export:
-        if file is not None or prune or dry_run:
-            raise UsageError("--export cannot be combined with --file, --prune or --dry-run", "exo apply --export")
         if output is not None:
             raise UsageError("--export prints only TOML", "exo apply --export")
         host.console.data(host.call(rpc.placement_file())["text"])
         return
-    if file is None:
-        raise UsageError("missing option --file", "exo apply -f FILE", Hint("exo apply --export", "prints one"))
-    wanted = load_placement_file(file)
+    wanted = None if file is None else load_placement_file(file)
     with host.connect() as client:
-        applied = submit_file(host, client, wanted, prune=prune, dry_run=dry_run)
+        if wanted is None:
+            request = rpc.apply(undo=undo or "", to_revision=to_revision, dry_run=dry_run, **host.command_metadata())
+            applied = host.follow(client.stream(request))
+            print_notes(host, applied)
+        else:
+            applied = submit_file(host, client, wanted, prune=prune, dry_run=dry_run)
         if not dry_run and host.format not in MACHINE_FORMATS:
             _print_changes(host, applied["items"])
         if wait and not dry_run and applied["rollouts"]:
             is_redeclared = _watch_rollouts(host, client, applied, timeout)
-            if is_redeclared:
+            if is_redeclared and wanted:
                 _require_no_changes(client, wanted.models)
     if dry_run or host.format in MACHINE_FORMATS:
         host.show_list(CHANGE, {"items": applied["items"]})
+
+
+def _check_modes(flags: list[str], *, prune: bool, dry_run: bool) -> None:
+    """Raise UsageError unless there is one of --export, --history, --undo and --file, and it suits the other flags."""
+    if not flags:
+        raise UsageError("missing option --file", "exo apply -f FILE", Hint("exo apply --export", "prints one"))
+    mode, *conflicts = flags
+    if prune and mode != "--file":
+        conflicts.append("--prune")
+    if dry_run and mode in {"--export", "--history"}:
+        conflicts.append("--dry-run")
+    if conflicts:
+        raise UsageError(f"{mode} cannot be combined with {' or '.join(conflicts)}", "exo apply --help")
 
 
 def _print_changes(host: Host, changes: list[rpc.Change]) -> None:
@@ -119,11 +165,9 @@ def _watch_rollouts(host: Host, client: Client, applied: rpc.Applied, timeout_se
     finished = cast("list[rpc.Rollout]", reply["items"])
     if any(rollout["declaration_id"] not in declaration_ids for rollout in finished):
         return True  # The other declaration may have kept what this one was to delete.
-    goals = dict.fromkeys(applied["side_ids"], "ready")
-    goals |= {str(change["instance_id"]): "deleted" for change in applied["items"] if change["action"] == "deleted"}
-    for instance_id, goal in goals.items():
+    for instance_id in (str(change["instance_id"]) for change in applied["items"] if change["action"] == "deleted"):
         seconds = timeout_seconds and max(0.001, started_at + timeout_seconds - time.monotonic())
-        host.wait_instance(client, instance_id, goal, seconds)
+        host.wait_instance(client, instance_id, "deleted", seconds)
     return False
 
 
@@ -133,6 +177,6 @@ def _require_no_changes(client: Client, models: list[JsonObject]) -> None:
     if model_ids := sorted({change["model"] for change in changes if change["action"] != "unchanged"}):
         raise ConflictError(
             f"another client has changed {', '.join(model_ids)} since this file was applied",
-            Hint("exo events --type ModelsDeclared", "shows who"),
+            Hint("exo apply --history", "shows who"),
             code="placements_changed",
         )

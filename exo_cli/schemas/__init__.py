@@ -15,7 +15,7 @@ SCHEMA_SUFFIX = ".schema.json"
 ERROR_KIND = "Error"
 # The document kinds each command prints. `--fields` and `-o value=PATH` select from their fields.
 KINDS_BY_COMMAND = {
-    "apply": ("ChangeList",),
+    "apply": ("ChangeList", "ModelRevisionList"),
     "bench": ("BenchmarkList", "TuningTrialList"),
     "cluster init": ("Invitation",),
     "cluster invite": ("Invitation",),

@@ -44,8 +44,8 @@ from exo_cli.engine.core.protocol.messages import (
     Snapshot,
     decode_envelope,
 )
-from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.scheduler.routing import RoutingTable
+from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.core.tasks import GenerationTask, RequestTiming, TaskStatus
 from exo_cli.engine.dataplane.timing import add_speed_sample
 from exo_cli.engine.log.repair import attach_repair, build_snapshot_request

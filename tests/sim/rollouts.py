@@ -14,13 +14,7 @@ from itertools import count
 import trio
 
 from exo_cli.cmdutil.placement_file import parse_placement_file
-from exo_cli.engine.core.desired_state import (
-    desired_instances,
-    find_declaration,
-    is_obsolete,
-    serving_instances,
-    unloaded_instances,
-)
+from exo_cli.engine.core.desired_state import desired_instances, is_obsolete, serving_instances
 from exo_cli.engine.core.errors import ExoError, InfeasibleError
 from exo_cli.engine.core.events import InstanceTerminating
 from exo_cli.engine.core.lib.frozen import copy_with

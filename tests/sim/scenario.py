@@ -4,8 +4,8 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
+from exo_cli.engine.core.declaration import PendingReason
 from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS
-from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.protocol.commands import RestartInstance
 from tests.sim.availability import watch_availability
 from tests.sim.backups import schedule_restores

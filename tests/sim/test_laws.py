@@ -1,26 +1,15 @@
 """The laws of the desired state, in scripted scenarios and on fixed seeds."""
 
-from functools import cache
-
 import pytest
 
 from tests.sim.laws import (
-    LAWS,
-    ExportDiffersError,
     LawError,
     LawScenario,
-    RequestChangedDeclarationError,
-    RolloutLossError,
     Version,
-    VersionUnavailableError,
     run_seed,
 )
 
 pytestmark = pytest.mark.long
-
-
-def breaks(law, reason):
-    return pytest.mark.xfail(strict=True, raises=law, reason=reason)
 
 
 def start_with(version):
@@ -45,84 +34,58 @@ def test_ordinary_history_breaks_no_law():
     scenario.check(LawError)
 
 
-@breaks(RequestChangedDeclarationError, "the longer instance is exported as a second table")
 @pytest.mark.parametrize("way", ["chat_with_num_ctx", "chat_with_long_prompt", "launch"])
 def test_request_for_a_longer_context_leaves_the_declaration_alone(way):
     scenario = start_with(Version(replicas=2))
     scenario.ask_for_longer_context(way, 1024)
-    scenario.check(RequestChangedDeclarationError)
+    scenario.check(LawError)
 
 
-@breaks(RequestChangedDeclarationError, "the model returns without its absent node, as a second table")
 def test_request_that_wakes_a_model_while_a_node_is_absent_leaves_the_declaration_alone():
     scenario = start_with(Version(keep_alive="5s"))
     scenario.toggle_node("n1")
     scenario.chat()
-    scenario.check(RequestChangedDeclarationError)
+    scenario.check(LawError)
 
 
-@breaks(ExportDiffersError, "a keep-alive of one second also means 'retire when idle'")
 def test_keep_alive_of_one_second_is_exported():
     scenario = start_with(Version(keep_alive="1h"))
     scenario.apply(Version(keep_alive="1s"))
     scenario.idle()
-    scenario.check(ExportDiffersError)
+    scenario.check(LawError)
 
 
-@breaks(ExportDiffersError, "a file may name only the absent nodes that a placement already names")
 def test_file_may_name_an_absent_node():
     scenario = start_with(Version(nodes=("n0",)))
     scenario.toggle_node("n1")
     scenario.apply(Version(nodes=("n0", "n1")))
-    scenario.check(ExportDiffersError)
+    scenario.check(LawError)
 
 
-@pytest.mark.parametrize(
-    "law",
-    [
-        pytest.param(law, marks=breaks(law, "the old version exists only as processes"))
-        for law in (ExportDiffersError, VersionUnavailableError)
-    ],
-)
-def test_idle_model_survives_a_version_that_cannot_load(law):
+def test_idle_model_survives_a_version_that_cannot_load():
     scenario = start_with(Version(keep_alive="5s"))
     scenario.idle()
     scenario.apply(Version(fault="cannot load"))
     scenario.chat()
-    scenario.check(law)
+    scenario.check(LawError)
 
 
-@breaks(VersionUnavailableError, "the old replicas end as soon as the new ones have loaded")
 def test_model_survives_a_version_that_loads_and_then_crashes():
     scenario = start_with(Version(replicas=2))
     scenario.apply(Version(replicas=2, fault="crashes"))
     scenario.chat()
-    scenario.check(VersionUnavailableError)
+    scenario.check(LawError)
 
 
-@breaks(RolloutLossError, "an old replica that is restarting is drained")
 @pytest.mark.parametrize("fault", [None, "cannot load"])
 def test_crash_during_a_rollout_loses_nothing(fault):
     scenario = start_with(Version(replicas=2))
     scenario.crash_during_rollout(Version(replicas=2, context=512, fault=fault))
-    scenario.check(RolloutLossError)
+    scenario.check(LawError)
 
 
-@cache
-def list_violations(seed):
-    return run_seed(seed).violations
-
-
-@pytest.mark.parametrize("law", [pytest.param(law, marks=breaks(law, "see the scripted scenarios")) for law in LAWS])
-def test_law_holds_on_the_first_seeds(law):
-    for seed in range(8):
-        for violation in list_violations(seed):
-            if isinstance(violation, law):
-                raise violation
-
-
-@pytest.mark.explore
-@pytest.mark.xfail(strict=False, raises=LawError, reason="most seeds break a law, but not all")
-@pytest.mark.parametrize("seed", range(300))
+@pytest.mark.parametrize(
+    "seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.explore) for seed in range(8, 300))]
+)
 def test_laws_hold(seed):
     run_seed(seed).check(LawError)

@@ -7,7 +7,7 @@ import pytest
 from exo_cli.engine.core.consensus.terms import N_NONCES
 from exo_cli.engine.core.protocol.commands import PromoteNode
 from exo_cli.engine.core.protocol.messages import Vote
-from exo_cli.engine.core.scheduler.reconciler import Reconciler
+from exo_cli.engine.core.scheduler.runner_reconciler import Reconciler
 from tests.sim.invariants import check_all, check_no_stale_state
 from tests.sim.links import Links
 from tests.sim.node import SimNode

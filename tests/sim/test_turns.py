@@ -8,7 +8,7 @@ from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.events import By
 from exo_cli.engine.core.protocol.commands import DeleteInstance, PromoteNode, Submission
 from exo_cli.engine.core.scheduler import turns
-from exo_cli.engine.core.scheduler.instances import restore_command
+from exo_cli.engine.core.scheduler.model_specs import restore_command
 from exo_cli.engine.core.state import is_serving
 from tests.sim.availability import watch_availability
 from tests.sim.impairments import set_impairment

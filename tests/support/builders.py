@@ -10,13 +10,14 @@ from exo_cli.engine.core.adoption import AdoptedServer
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.consensus.effects import Now
 from exo_cli.engine.core.consensus.failure_detector import FailureDetector
-from exo_cli.engine.core.events import By, DownloadKind, DownloadProgress, Event, Record
+from exo_cli.engine.core.events import By, DownloadKind, DownloadProgress, Event, InstanceCreated, Record
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.placement.engines import ENGINES
 from exo_cli.engine.core.placement.ledger import Ledger, NodeMemory
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.scheduler.planner import LocalRunner, LocalState
 from exo_cli.engine.core.scheduler.routing import RoutingTable
@@ -155,7 +156,8 @@ def make_state(
     facts = nodes if isinstance(nodes, Mapping) else {name: make_node_facts(name) for name in nodes}
     state = State(index=100, term=1, cluster_id="c-test", master="a", voters=("a",))
     state.nodes = {name: Node(facts=node_facts, incarnation=1) for name, node_facts in facts.items()}
-    state.instances = {instance.instance_id: instance for instance in instances}
+    for instance in instances:
+        fold_event(state, InstanceCreated(instance=instance), 0, None)
     for runner_id, status in (runners or {}).items():
         state.runners[runner_id] = Runner(
             status=make_status(status) if isinstance(status, str) else status,

@@ -2,7 +2,7 @@
 
 from hypothesis import strategies as st
 
-from exo_cli.engine.core.declaration import Declaration, ModelSpec, Rollout
+from exo_cli.engine.core.declaration import Declaration
 from exo_cli.engine.core.events import (
     DeleteReason,
     InstanceCreated,
@@ -31,6 +31,8 @@ from exo_cli.engine.core.events import (
     VotersChanged,
 )
 from exo_cli.engine.core.instance import Tuning
+from exo_cli.engine.core.model_spec import ModelSpec
+from exo_cli.engine.core.protocol.rpc.items import Rollout
 from exo_cli.engine.core.runners import TRANSITIONS
 from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.core.topology import Edge

@@ -31,7 +31,8 @@ ITEM_TYPES = (
 LIST_TYPES = (
     rpc.Benchmark, rpc.Instance, rpc.Link, rpc.Model, rpc.ModelFit, rpc.Node, rpc.NodeModel, rpc.PlanOption, rpc.Reason,
     rpc.FinishedTask, rpc.Recommendation, rpc.Runner, rpc.SearchResult, rpc.Task, rpc.TuningTrial, rpc.WaitTarget,
-    rpc.Change, documents.Finding, documents.Image, documents.LogLine, documents.Plugin, PortProbe,
+    rpc.Change, rpc.ModelRevision,
+    documents.Finding, documents.Image, documents.LogLine, documents.Plugin, PortProbe,
     documents.Conversation, documents.Setting, documents.SkippedFile,
 )  # fmt: skip
 _OPTIONS_CLASSES: dict[type, type] = {rpc.Instance: InstanceOptions, rpc.Model: PresetOptions}

@@ -1,134 +1,236 @@
-"""Declarations: what the operator wants of each model, and how far the master has got with it.
+"""Declarations: the one record of what should run.
 
-A declaration lists its replicas by placement ID. The master leaves alone any placement that no declaration lists, such
-as one that a request loaded beside them.
+A model's declaration holds groups of replicas. A replica outlives the instances that implement it, and they all carry
+its `placement_id`. `scheduler/README.md` describes its life.
 """
 
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Literal, Self
+from enum import StrEnum
+from typing import Literal, Self
 
 from pydantic import Field
 
-from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.ids import Identifier
-from exo_cli.engine.core.instance import Instance, RequestedStrategy, ResolvedOptions
+from exo_cli.engine.core.ids import Identifier, ModelName
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with
-from exo_cli.engine.core.placement_options import PlacementOptions, options_of
+from exo_cli.engine.core.model_spec import ModelSpec
 
 MAX_ANCESTORS = 16
-OPTION_KEYS = tuple(key for key, option in options_of(PlacementOptions).items() if option.in_files)
-"""The options that describe a placement, rather than one call of `exo place`."""
-if TYPE_CHECKING:
-    OptionKey = str
-else:
-    OptionKey = Literal[OPTION_KEYS]
+MAX_REVISIONS = 10
+
+Action = Literal["apply", "place", "delete", "undo", "revert"]
+"""What made a revision: a command, or the master's `revert` of a version that does not work."""
 
 
-class ModelSpec(ResolvedOptions, PlacementOptions):
-    """A model's weights, options and number of replicas. The cards have the digests or stamps of the weights.
+class Source(StrEnum):
+    """Who asked for a group of replicas."""
 
-    Attributes:
-        stated: The options that the operator gave. The others are defaults for new replicas, and match any instance.
-        node_names: See `Placement`.
+    OWNER = "owner"
+    REQUEST = "request"
+
+
+class PendingReason(StrEnum):
+    """The reason a placement has no instance."""
+
+    RESCHEDULING = "rescheduling"  # the master has not tried yet
+    INSUFFICIENT_NODES = "insufficient_nodes"
+    INSUFFICIENT_MEMORY = "insufficient_memory"
+    DOWNLOAD_DEFERRED = "download_deferred"
+    HELD = "held"  # upstream exo waits for a user to resume it
+    REJOINING = "rejoining"  # a partition has healed, and the nodes that kept serving are about to join
+
+
+class PendingPlacement(FrozenModel):
+    """What a replica that awaits rescheduling has lost: its instance, and that instance's hosts.
+
+    During a pause, `incarnations` has those of the instance's nodes at the time that it was lost.
     """
 
-    model_card: ModelCard
-    replicas: int = Field(default=1, ge=0)
-    stated: tuple[OptionKey, ...] = ()
-    node_names: tuple[str, ...] = ()
-    strategy: RequestedStrategy | None = None
-    engine: str = Field(default="mlx", max_length=4096)
-    nodes: tuple[Identifier, ...] = ()
-    layers: tuple[Annotated[int, Field(ge=1, le=10_000)], ...] | None = None
-    keep_alive_seconds: int | None = Field(default=None, ge=1)
+    instance: Instance
+    node_names: tuple[str, ...]
+    since: datetime | None = None
+    reason: PendingReason = PendingReason.RESCHEDULING
+    missing_bytes: int = 0
+    incarnations: tuple[int, ...] = ()
 
     @property
-    def served_card(self) -> ModelCard:
-        return self.adapter or self.model_card
+    def is_paused(self) -> bool:
+        """Whether the instance's processes stay loaded, and requests wait, in case its nodes return."""
+        return bool(self.incarnations)
 
     @property
-    def model_id(self) -> str:
-        """The name under which the model is served and declared."""
-        return self.served_card.model_id
+    def holds_requests(self) -> bool:
+        """Whether an instance can be expected soon enough for a request to wait for it."""
+        return self.is_paused or self.reason is PendingReason.RESCHEDULING
 
 
-class Rollout(FrozenModel):
-    """The placements of a declaration. A replica in neither of the first two lists is unloaded until a request comes.
+class Replica(FrozenModel):
+    """One copy of a model.
 
     Attributes:
-        replica_ids: The replicas that have an instance or await rescheduling.
-        unplaced_ids: The replicas that the master has yet to create.
-        obsolete_ids: The placements to end once the replicas serve.
-        bridge_id: An obsolete placement with the new options, which serves while the last old one makes room.
-        displaced: The serving instances that had to make room. They return if the rollout stops.
-        obstacle: Why the next replica cannot be placed.
-        error_message: Why the rollout has stopped.
+        status: `unplaced` until the master creates its first instance, and `unloaded` while it waits for a request.
+        is_obsolete: Whether it is to end once the wanted replicas serve.
+        pending: Set while a `placed` replica has no instance.
+        last_instance: What an `unloaded` replica last ran, with what recovery had learned about it.
     """
 
-    replica_ids: tuple[Identifier, ...] = ()
-    unplaced_ids: tuple[Identifier, ...] = ()
-    obsolete_ids: tuple[Identifier, ...] = ()
-    bridge_id: Identifier | None = None
-    displaced: tuple[Instance, ...] = ()
-    obstacle: str | None = None
+    placement_id: Identifier
+    status: Literal["unplaced", "placed", "unloaded"] = "placed"
+    is_obsolete: bool = False
+    pending: PendingPlacement | None = None
+    last_instance: Instance | None = None
+
+
+class Group(FrozenModel):
+    """The replicas that share a spec. `spec.replicas` counts those that are not obsolete."""
+
+    spec: ModelSpec
+    source: Source = Source.OWNER
+    replicas: tuple[Replica, ...] = ()
+
+    @property
+    def is_declared(self) -> bool:
+        """Whether it is part of the owner's revision, and so outlasts an unload."""
+        return self.source is Source.OWNER and self.spec.replicas > 0 and not self.spec.is_adopted
+
+    def with_replicas(self, replicas: Iterable[Replica]) -> Self:
+        replicas = tuple(replicas)
+        spec = copy_with(self.spec, {"replicas": sum(not replica.is_obsolete for replica in replicas)})
+        return copy_with(self, {"spec": spec, "replicas": replicas})
+
+
+class Revision(FrozenModel):
+    """One version of what the owner declared.
+
+    Attributes:
+        specs: Empty for the current revision, whose specs are in the groups.
+        restores: The number of the revision that an `undo` or `revert` went back to.
+        node_id: With `client` and `user`, who made it. The reducer fills these in, and `since`.
+        n_crashes: How often its runners have crashed before its first answer.
+        error_message: Why it was reverted.
+    """
+
+    number: int = 0
+    action: Action = "apply"
+    specs: tuple[ModelSpec, ...] = ()
+    restores: int | None = None
+    since: datetime | None = None
+    node_id: Identifier | None = None
+    client: str | None = None
+    user: str | None = None
+    has_answered: bool = False
+    n_crashes: int = 0
     error_message: str | None = None
-
-    @property
-    def wanted_ids(self) -> tuple[str, ...]:
-        return *self.replica_ids, *self.unplaced_ids
-
-    @property
-    def placement_ids(self) -> tuple[str, ...]:
-        return *self.wanted_ids, *self.obsolete_ids
-
-    @property
-    def is_running(self) -> bool:
-        """Whether the master has steps left to take."""
-        return not self.error_message and bool(self.unplaced_ids or self.obsolete_ids or self.displaced)
-
-    def without(self, placement_id: str) -> Self:
-        updates = {
-            key: tuple(each for each in getattr(self, key) if each != placement_id)
-            for key in ("replica_ids", "unplaced_ids", "obsolete_ids")
-        }
-        rollout = copy_with(self, updates)
-        return rollout if rollout.unplaced_ids else copy_with(rollout, {"obstacle": None})
-
-    def with_replica(self, placement_id: str) -> Self:
-        rollout = self.without(placement_id)
-        return copy_with(rollout, {"replica_ids": (*rollout.replica_ids, placement_id)})
 
 
 class Declaration(FrozenModel):
-    """The desired state of one model. That of a deleted model stays with no replicas, for partition merges.
+    """The desired state of one model. That of a deleted model stays without groups, for undo and partition merges.
 
     Attributes:
-        declaration_id: Shared by the models that were submitted together.
+        history: The revisions before the current one, oldest first.
+        declaration_id: Shared by the models that were submitted together. Empty until the owner declares something.
         ancestor_ids: The latest declarations that this one has replaced, oldest first.
         since: When it was submitted, by the master's clock. The reducer fills it in.
         term: The term in which the IDs of its unplaced replicas were chosen.
-        is_exclusive: Whether it comes from a placement file, which allows the model no other placements.
+        is_exclusive: Whether it comes from a placement file, which allows the model no other replicas.
         overruled: What was declared earlier on the other side of a partition.
+        bridge_id: An obsolete replica with the new options, which serves while the last old one makes room.
+        obstacle: Why the next replica cannot be placed.
+        error_message: Why the master has reverted the owner's last change.
     """
 
-    declaration_id: Identifier
-    spec: ModelSpec
-    rollout: Rollout = Rollout()
+    model_id: ModelName
+    groups: tuple[Group, ...] = ()
+    revision: Revision = Revision()
+    history: tuple[Revision, ...] = ()
+    declaration_id: str = ""
     ancestor_ids: tuple[Identifier, ...] = ()
     since: datetime | None = None
     term: int = Field(default=0, ge=0)
     is_exclusive: bool = False
-    overruled: ModelSpec | None = None
+    overruled: tuple[ModelSpec, ...] = ()
+    bridge_id: Identifier | None = None
+    obstacle: str | None = None
+    error_message: str | None = None
 
     @property
-    def model_id(self) -> str:
-        return self.spec.model_id
+    def specs(self) -> tuple[ModelSpec, ...]:
+        """What the owner wants now."""
+        return tuple(group.spec for group in self.groups if group.is_declared)
+
+    @property
+    def n_replicas(self) -> int:
+        return sum(spec.replicas for spec in self.specs)
+
+    @property
+    def revisions(self) -> tuple[Revision, ...]:
+        """The history, followed by the current revision with its specs. It is empty if the owner never declared any."""
+        current = copy_with(self.revision, {"specs": self.specs})
+        return (*self.history, current) if current.number else ()
 
     @property
     def lineage(self) -> tuple[str, ...]:
         """The `ancestor_ids` of its successor."""
-        return (*self.ancestor_ids, self.declaration_id)[-MAX_ANCESTORS:]
+        return tuple(filter(None, (*self.ancestor_ids, self.declaration_id)))[-MAX_ANCESTORS:]
+
+    def iter_replicas(self) -> Iterator[tuple[Group, Replica]]:
+        return ((group, replica) for group in self.groups for replica in group.replicas)
+
+    def _list_wanted_ids(self, status: str) -> tuple[str, ...]:
+        declared = (replica for group, replica in self.iter_replicas() if group.is_declared)
+        return tuple(each.placement_id for each in declared if each.status == status and not each.is_obsolete)
 
     @property
-    def n_unloaded(self) -> int:
-        return self.spec.replicas - len(self.rollout.wanted_ids)
+    def placed_ids(self) -> tuple[str, ...]:
+        """The owner's replicas that have an instance or await rescheduling."""
+        return self._list_wanted_ids("placed")
+
+    @property
+    def unplaced_ids(self) -> tuple[str, ...]:
+        return self._list_wanted_ids("unplaced")
+
+    @property
+    def unloaded_ids(self) -> tuple[str, ...]:
+        return self._list_wanted_ids("unloaded")
+
+    @property
+    def wanted_ids(self) -> tuple[str, ...]:
+        """The owner's replicas that should serve now."""
+        return *self.placed_ids, *self.unplaced_ids
+
+    @property
+    def obsolete_ids(self) -> tuple[str, ...]:
+        return tuple(replica.placement_id for _, replica in self.iter_replicas() if replica.is_obsolete)
+
+    @property
+    def is_rolling(self) -> bool:
+        """Whether the master has replicas left to create or to end."""
+        return any(each.is_obsolete or each.status == "unplaced" for _, each in self.iter_replicas())
+
+    def map_replicas(self, function: Callable[[Replica], Replica | None]) -> Self:
+        """Replace each replica by `function`'s result. Drop it for None, and then any group that is empty."""
+        groups = (group.with_replicas(filter(None, map(function, group.replicas))) for group in self.groups)
+        return copy_with(self, {"groups": tuple(group for group in groups if group.replicas)})
+
+    def update_replicas(self, placement_ids: Collection[str], **updates: object) -> Self:
+        return self.map_replicas(lambda each: copy_with(each, updates) if each.placement_id in placement_ids else each)
+
+    def without(self, placement_ids: Collection[str]) -> Self:
+        return self.map_replicas(lambda each: None if each.placement_id in placement_ids else each)
+
+
+def has_version(specs: Sequence[ModelSpec], spec: ModelSpec) -> bool:
+    """Return whether one of `specs` loads the same weights in the same way as `spec`."""
+    return any(spec.is_same_version(other) for other in specs)
+
+
+def has_same_specs(specs: Sequence[ModelSpec], others: Sequence[ModelSpec]) -> bool:
+    """Return whether two revisions have the same weights, options and numbers of replicas."""
+
+    def is_listed(spec: ModelSpec, among: Sequence[ModelSpec]) -> bool:
+        return has_version(
+            [each for each in among if each.replicas == spec.replicas and each.has_same_options(spec)], spec
+        )
+
+    return len(specs) == len(others) and all(is_listed(spec, others) for spec in specs)

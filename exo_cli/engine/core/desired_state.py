@@ -1,22 +1,78 @@
-"""State queries for placements: the desired state that outlives the instances which implement it.
+"""State queries that relate the declared replicas to their instances. A replica has two instances while it moves."""
 
-A placement is carried by its instance (by two during a drain), or is in `State.pending_placements`, or has ended.
-"""
-
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from exo_cli.engine.core.declaration import Declaration, Rollout
-from exo_cli.engine.core.events import DeleteReason, PendingReason
+from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.declaration import Declaration, Group, PendingPlacement, PendingReason, Replica
+from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.health import ConditionKind, Impact, describe_condition, impact_of
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.core.state import PendingPlacement, State, is_serving
+from exo_cli.engine.core.model_spec import ModelSpec
+from exo_cli.engine.core.state import State, is_serving
 
 DOWNLOAD_GRACE_SECONDS = 600.0
 """How long a placement waits for its lost nodes before it may start a large download."""
 PAUSE_SECONDS = 120.0
 """How long a pause lasts. With detection, it is shorter than the decode timeout of a rank that waits for the ring."""
+
+
+class ReplicaView(NamedTuple):
+    """A replica with its group and declaration."""
+
+    declaration: Declaration
+    group: Group
+    replica: Replica
+
+    @property
+    def placement_id(self) -> str:
+        return self.replica.placement_id
+
+    @property
+    def spec(self) -> ModelSpec:
+        return self.group.spec
+
+    @property
+    def served_card(self) -> ModelCard:
+        return self.spec.served_card
+
+    @property
+    def is_declared(self) -> bool:
+        """Whether the owner's current revision counts it."""
+        return self.group.is_declared and not self.replica.is_obsolete
+
+
+def iter_replicas(state: State) -> Iterator[ReplicaView]:
+    """Yield the replicas of every model."""
+    for declaration in state.declarations.values():
+        yield from (ReplicaView(declaration, group, replica) for group, replica in declaration.iter_replicas())
+
+
+def find_replica(state: State, placement_id: str) -> ReplicaView | None:
+    """Return the replica with a placement ID, or None if it has ended."""
+    return next((view for view in iter_replicas(state) if view.placement_id == placement_id), None)
+
+
+def replica_of(state: State, instance: Instance) -> ReplicaView | None:
+    """Return an instance's replica, or None if the instance is only planned or its replica has ended."""
+    if declaration := state.declarations.get(instance.served_card.model_id):
+        for group, replica in declaration.iter_replicas():
+            if replica.placement_id == instance.placement_id:
+                return ReplicaView(declaration, group, replica)
+    return None
+
+
+def spec_of(state: State, instance: Instance) -> ModelSpec:
+    """Return the spec of an instance's replica, or its own options if it has none."""
+    view = replica_of(state, instance)
+    return view.spec if view else ModelSpec.of(instance)
+
+
+def absent_replicas(state: State) -> list[ReplicaView]:
+    """Return the replicas that are unloaded, or that a rollout has yet to place."""
+    return [view for view in iter_replicas(state) if view.replica.status != "placed"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +125,6 @@ def desired_instances(state: State) -> list[Instance]:
     return [*state.instances.values(), *(pending.instance for pending in state.pending_placements.values())]
 
 
-def unloaded_instances(state: State) -> list[Instance]:
-    """Return the saved instance of each model that is not placed now, or only as an adopted replica."""
-    placed_ids = {each.served_card.model_id for each in desired_instances(state) if not each.is_adopted}
-    return [instance for model_id, instance in state.saved_placements.items() if model_id not in placed_ids]
-
-
 def model_placements(state: State, model_id: str, *, with_adopted: bool = False) -> dict[str, Instance]:
     """Return the newest instance of each placement of a model, by placement ID."""
     instances = (each for each in desired_instances(state) if each.served_card.model_id == model_id)
@@ -91,20 +141,16 @@ def serving_instances(state: State, placement_ids: Collection[str]) -> list[Inst
     return [each for each in instances_of(state, placement_ids) if is_serving(state, each) and not each.is_terminating]
 
 
-def count_unready(state: State, rollout: Rollout) -> int:
-    """Return how many replicas should serve and do not. An unloaded one is not counted."""
-    serving_ids = {instance.placement_id for instance in serving_instances(state, rollout.replica_ids)}
-    return len(rollout.wanted_ids) - len(serving_ids)
+def count_unready(state: State, declaration: Declaration) -> int:
+    """Return how many of the owner's replicas should serve and do not. An unloaded one is not counted."""
+    serving_ids = {instance.placement_id for instance in serving_instances(state, declaration.placed_ids)}
+    return len(declaration.wanted_ids) - len(serving_ids)
 
 
-def find_declaration(state: State, placement_id: str) -> Declaration | None:
-    """Return the declaration that lists a placement, as a replica or as obsolete."""
-    return next((each for each in state.declarations.values() if placement_id in each.rollout.placement_ids), None)
-
-
-def is_obsolete(state: State, placement_id: str) -> bool:
-    """Return whether a rollout is to end a placement."""
-    return any(placement_id in declaration.rollout.obsolete_ids for declaration in state.declarations.values())
+def is_obsolete(state: State, instance: Instance) -> bool:
+    """Return whether a rollout is to end an instance's replica."""
+    view = replica_of(state, instance)
+    return view is not None and view.replica.is_obsolete
 
 
 def describe_pending(state: State, pending: PendingPlacement) -> str:

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from exo_cli.engine.core.declaration import Declaration, Rollout
+from exo_cli.engine.core.declaration import Declaration, PendingReason, Source
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.health import Condition
@@ -14,6 +14,7 @@ from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.instance import Instance, Placement, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, SparseModel, stored_as
 from exo_cli.engine.core.memory_limits import MemoryLimit
+from exo_cli.engine.core.model_spec import Constraints, ModelSpec
 from exo_cli.engine.core.models.weight_files import LayerRanges, is_covered_by
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import RequestTiming, Task, TaskStatus
@@ -29,7 +30,7 @@ class DeleteReason(StrEnum):
     EVICTED = "evicted"
     MOVED = "moved"  # replaced by another instance
     DRAINED = "drained"  # requested, and carried out once its requests had finished
-    FAILED = "failed"  # upstream exo gave up starting it
+    FAILED = "failed"  # it could not start with the context of a request, or upstream exo gave up starting it
     UNKNOWN = "unknown"  # older upstream exo logs record no reason
 
     @property
@@ -39,39 +40,53 @@ class DeleteReason(StrEnum):
 
 
 class InstanceCreated(FrozenModel):
-    """A model was placed. If that changes its `declaration`, one record has both."""
+    """A replica got an instance. A new replica joins the group of `source` and `spec`, by default its own."""
 
     type: Literal["InstanceCreated"] = "InstanceCreated"
     instance: Instance
-    declaration: Declaration | None = None
+    spec: ModelSpec | None = None
+    source: Source = Source.REQUEST
 
 
 class ModelsDeclared(FrozenModel):
-    """The desired state of these models changed, all at once. `saved` has the placements that stay unloaded."""
+    """The owner's groups of these models changed, all at once, and the replicas of `obsolete_ids` are to end.
+
+    A group lists the replicas that should run. The rest of its count stays unloaded.
+    """
 
     type: Literal["ModelsDeclared"] = "ModelsDeclared"
     declarations: tuple[Declaration, ...]
-    saved: tuple[Instance, ...] = ()
+    obsolete_ids: tuple[Identifier, ...] = ()
 
 
 class RolloutUpdated(FrozenModel):
-    """A model's rollout was blocked or stopped, or changed its plan; see `scheduler.converger`."""
+    """A model's rollout was blocked, or changed its plan. The fields are those of its `Declaration`."""
 
     type: Literal["RolloutUpdated"] = "RolloutUpdated"
     model_id: ModelName
-    rollout: Rollout
+    wanted_ids: tuple[Identifier, ...] = ()
+    obsolete_ids: tuple[Identifier, ...] = ()
+    bridge_id: Identifier | None = None
+    obstacle: str | None = None
+    error_message: str | None = None
 
 
 class InstanceDeleted(FrozenModel):
     """An instance was deleted. Its streams end and its runners leave the state.
 
-    With `is_paused`, its placement becomes pending and the processes stay loaded; see `core.scheduler.pause`.
+    With `is_paused`, the processes stay loaded; see `core.scheduler.pause`. With `awaits_nodes`, a replica that may not
+    be rescheduled waits for its own nodes.
     """
 
     type: Literal["InstanceDeleted"] = "InstanceDeleted"
     instance_id: Identifier
     reason: DeleteReason = DeleteReason.REQUESTED
     is_paused: bool = False
+    awaits_nodes: bool = False
+
+    def leaves_pending(self, spec: ModelSpec) -> bool:
+        """Return whether the instance's replica, which has `spec`, waits for another instance."""
+        return self.is_paused or self.awaits_nodes or (self.reason is DeleteReason.NODE_LOST and spec.reschedule)
 
 
 class InstanceTerminating(FrozenModel):
@@ -81,23 +96,14 @@ class InstanceTerminating(FrozenModel):
     instance_id: Identifier
 
 
-class PendingReason(StrEnum):
-    """The reason a placement has no instance."""
-
-    RESCHEDULING = "rescheduling"  # the master has not tried yet
-    INSUFFICIENT_NODES = "insufficient_nodes"
-    INSUFFICIENT_MEMORY = "insufficient_memory"
-    DOWNLOAD_DEFERRED = "download_deferred"
-    HELD = "held"  # upstream exo waits for a user to resume it
-    REJOINING = "rejoining"  # a partition has healed, and the nodes that kept serving are about to join
-
-
 class PlacementAdopted(FrozenModel):
-    """An instance's placement was amended, as by a later `place`."""
+    """An instance was amended, as by a later `place`. Its group gets any new pin, `constraints` and `source`."""
 
     type: Literal["PlacementAdopted"] = "PlacementAdopted"
     instance_id: Identifier
     placement: Placement
+    constraints: Constraints | None = None
+    source: Source | None = None
 
 
 class PlacementBlocked(FrozenModel):
@@ -111,13 +117,15 @@ class PlacementBlocked(FrozenModel):
 
 
 class PlacementRestored(FrozenModel):
-    """A placement from the losing side of a partition, or one that a stopped rollout had displaced, became pending.
+    """A replica from the losing side of a partition became pending. `spec` and `source` are as in `InstanceCreated`.
 
     If its last `instance` is still serving, `incarnations` has those of its nodes, and the placement is paused.
     """
 
     type: Literal["PlacementRestored"] = "PlacementRestored"
     instance: Instance
+    spec: ModelSpec | None = None
+    source: Source = Source.REQUEST
     incarnations: tuple[int, ...] = ()
 
 
@@ -153,11 +161,12 @@ class RecoveryDecided(FrozenModel):
 
 
 class KeepAliveChanged(FrozenModel):
-    """An instance's idle timeout changed. A null `keep_alive_seconds` disables it."""
+    """An instance's idle timeout changed; null disables it. With `is_declared`, that of its spec changed too."""
 
     type: Literal["KeepAliveChanged"] = "KeepAliveChanged"
     instance_id: Identifier
     keep_alive_seconds: int | None = Field(default=None, ge=1)
+    is_declared: bool = False
 
 
 class InstancesYielding(FrozenModel):

@@ -158,38 +158,30 @@ class FailedPlan(FrozenModel):
 
 
 class Placement(FrozenModel):
-    """The identity and node constraints that an instance passes on to its replacements.
+    """What an instance passes on to its replacements: its replica's ID, and what exo has learned about it.
 
     Attributes:
         placement_id: The ID of the first instance.
-        reschedule: Whether the placement survives the loss of a node.
-        is_auto: Whether replacements may use another strategy (`--strategy auto`).
+        force: Whether it may overcommit the memory of its original nodes.
         original_shards: The layout before the first node loss. Those nodes are expected to still have their files.
-        node_names: The host name of each of `nodes`, or "" if it was ambiguous. A reinstalled host has a new ID.
         default_context_tokens: The original context, if exo chose it. Replacements may then have a shorter one.
         min_context_tokens: The longest context that a user has asked of it since, which replacements must keep.
         failed_plans: The instances that have been replaced for a failure since the placement last served.
         is_trial: Whether `exo bench --tune` is trying the instance's options. A failure then corrects no plan.
-        is_saved: Whether an owner chose the options, so that the model returns with them after an unload.
+        is_resized: Whether a request has given it another context than its spec's, until it is no longer used.
         dropped_drafts: Why recovery turned off the default MTP head, or all default drafts, for this placement.
         has_float32_cache: Whether its KV cache has overflowed float16, so that its CPUs compute as stored from then on.
-        is_terminating: Whether a user has deleted it, and it only finishes its running requests.
+        is_terminating: Whether it is deleted or obsolete, and only finishes its running requests.
     """
 
     placement_id: Identifier
-    min_nodes: int = Field(default=1, ge=1)
-    nodes: tuple[Identifier, ...] = ()
-    layers: tuple[int, ...] | None = None
     force: bool = False
-    reschedule: bool = True
-    is_auto: bool = False
     original_shards: tuple[Shard, ...] | None = None
-    node_names: tuple[str, ...] = ()
     default_context_tokens: int | None = Field(default=None, ge=1)
     min_context_tokens: int = 0
     failed_plans: tuple[FailedPlan, ...] = ()
     is_trial: bool = False
-    is_saved: bool = False
+    is_resized: bool = False
     pin: bool = False
     dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = None
     is_terminating: bool = False

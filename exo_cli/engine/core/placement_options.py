@@ -16,8 +16,6 @@ Transport = Literal["tls", "tcp", "rdma"]
 """How ranks exchange activations. Without a choice, they use TLS where they can."""
 ProcessorKind = Literal["cpu", "gpu"]
 DRAFT_KEYWORDS = ("lookup", "mtp", "none")
-UNLOAD_WHEN_IDLE_SECONDS = 1
-"""A keep-alive that only unloads an instance after its running requests. Later instances do not inherit it."""
 
 
 def _action(flag: str, help_text: str, *, always_stored: bool = False) -> Option:

@@ -5,27 +5,19 @@ exposes stale state. Failure counts are kept in the replicated state so that bac
 
 Two kinds of failure block an instance's restart. A *terminal* one is not retried. A *held* one awaits the master's
 `RecoveryDecided`. A placement's *failed plans* are its earlier instances that the master replaced for a failure.
-A placement is the user's request to serve a model, which outlives the instances that fulfill it.
+`declaration_reducer` has the handlers that maintain the desired state.
 """
 
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any, Final
 
+from exo_cli.engine.core import declaration_reducer
 from exo_cli.engine.core.adoption import ServerStatus
-from exo_cli.engine.core.declaration import Declaration, Rollout
-from exo_cli.engine.core.desired_state import (
-    desired_instances,
-    find_declaration,
-    instances_of,
-    is_obsolete,
-    model_placements,
-    placement_instances,
-)
+from exo_cli.engine.core.declaration_reducer import evict_oldest, record_trial, sign_revisions, update_instance
 from exo_cli.engine.core.events import (
     ConditionCleared,
     ConditionRaised,
-    DeleteReason,
     Event,
     InstanceCreated,
     InstanceDeleted,
@@ -41,7 +33,6 @@ from exo_cli.engine.core.events import (
     NodeRefused,
     NodeTimedOut,
     NodeUncordoned,
-    PendingReason,
     PlacementAdopted,
     PlacementBlocked,
     PlacementDeleted,
@@ -61,12 +52,11 @@ from exo_cli.engine.core.events import (
     TuningSaved,
     VotersChanged,
 )
-from exo_cli.engine.core.failure_causes import MEMORY_CAUSES
+from exo_cli.engine.core.failure_causes import MEMORY_CAUSES, FailureCause
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.memory_limits import LIMIT_LIFETIME, MAX_MEMORY_LIMITS
 from exo_cli.engine.core.observed_speeds import add_sample, drop_expired
-from exo_cli.engine.core.placement_options import UNLOAD_WHEN_IDLE_SECONDS
 from exo_cli.engine.core.runners import (
     SERVING,
     RunnerConnected,
@@ -82,27 +72,23 @@ from exo_cli.engine.core.runners import (
     RunnerWarmingUp,
 )
 from exo_cli.engine.core.state import (
-    MAX_DECLARATIONS,
-    MAX_ENDED_PLACEMENTS,
     MAX_OUTCOMES,
-    MAX_SAVED_PLACEMENTS,
-    MAX_TOMBSTONES,
     MAX_TUNINGS,
     Cordon,
-    Ending,
     Failures,
     Node,
     Outcome,
-    PendingPlacement,
     Runner,
     State,
     is_serving,
 )
-from exo_cli.engine.core.tasks import GENERATION_TYPES, Migration, TaskStatus
+from exo_cli.engine.core.tasks import GENERATION_TYPES, Migration, TaskStatus, TextGeneration
 from exo_cli.engine.core.topology import edge_key
 
 STABLE_SECONDS = 60.0
 FAILURES_MAX = 5
+_CORRECTED_CAUSES = {*MEMORY_CAUSES, FailureCause.KV_OVERFLOW}
+"""Recovery plans around these, so they do not count against a revision."""
 
 
 def clear_terminal_failure(state: State, runner_id: str) -> None:
@@ -139,6 +125,8 @@ def record_runner_failure(
     if _is_already_reported(status, sibling_failures) and not _supersedes_sibling_failure(status, previous):
         return
 
+    if status.phase in SERVING and not status.is_network_error and status.cause not in _CORRECTED_CAUSES:
+        record_trial(state, instance, has_answered=False)
     count, network_count = _count_failures(status, previous, sibling_failures, at)
     is_held = status.cause is not None
     is_out_of_retries = count - network_count >= FAILURES_MAX
@@ -219,7 +207,7 @@ def _reset_placement_retries(state: State, instance: Instance) -> None:
     """Clear a placement's failed plans, so that it may use their nodes again and regains all its retries."""
     if instance.failed_plans:
         placement = copy_with(instance.placement, {"failed_plans": ()})
-        _update_instance(state, instance.instance_id, {"placement": placement})
+        update_instance(state, instance.instance_id, {"placement": placement})
 
 
 def _on_recovery_decided(state: State, event: RecoveryDecided, index: int, at: datetime | None) -> None:
@@ -284,6 +272,19 @@ _INTERNED_STATUSES: dict[type[RunnerStatus], RunnerStatus] = {
 }
 
 
+_REVISING_EVENTS = frozenset(
+    (
+        ModelsDeclared,
+        InstanceCreated,
+        InstanceDeleted,
+        KeepAliveChanged,
+        PlacementAdopted,
+        PlacementRestored,
+        PlacementDeleted,
+    )
+)
+
+
 def apply(state: State, record: Record) -> None:
     """Apply a record to the state in place."""
     state.index = record.index
@@ -292,6 +293,8 @@ def apply(state: State, record: Record) -> None:
     if state.speeds and record.at is not None:
         state.speeds = drop_expired(state.speeds, record.at)
     _EVENT_HANDLERS[type(event)](state, event, record.index, record.at)
+    if type(event) in _REVISING_EVENTS:
+        sign_revisions(state, record)
     if record.by.command_id is not None:
         _record_outcome(state, record.by.command_id, record)
 
@@ -353,7 +356,7 @@ def _update_adopted_instance(state: State, runner_id: str, status: ServerStatus)
     )
     card = copy_with(instance.model_card, {"server": server, "context_length": status.context_tokens})
     if card != instance.model_card:
-        _update_instance(state, instance.instance_id, {"model_card": card, "context_tokens": status.context_tokens})
+        update_instance(state, instance.instance_id, {"model_card": card, "context_tokens": status.context_tokens})
 
 
 def _update_failures(state: State, runner_id: str, status: RunnerStatus, index: int, at: datetime | None) -> None:
@@ -366,107 +369,11 @@ def _update_failures(state: State, runner_id: str, status: RunnerStatus, index: 
         track_recovery(state, instance, status, at)
 
 
-def _on_instance_created(state: State, event: InstanceCreated, index: int, at: datetime | None) -> None:
-    """Add an instance, so that its placement is no longer pending. A resumed one no longer counts as deleted."""
-    state.instances[event.instance.instance_id] = event.instance
-    state.pending_placements.pop(event.instance.placement_id, None)
-    if event.instance.is_resumed:
-        state.endings.pop(event.instance.instance_id, None)
-        state.past_instances.pop(event.instance.instance_id, None)
-    _touch_instance(state, event.instance.instance_id, at)
-    if event.declaration is not None:
-        _store_declaration(state, event.declaration, at)
-    is_new_replica = _mark_placed(state, event.instance.placement_id)
-    is_first_instance = event.instance.instance_id == event.instance.placement_id
-    _save_placement(state, event.instance, is_new_choice=is_first_instance or is_new_replica)
-
-
-def _on_models_declared(state: State, event: ModelsDeclared, index: int, at: datetime | None) -> None:
-    for declaration in event.declarations:
-        _store_declaration(state, declaration, at)
-        saved = state.saved_placements.get(declaration.model_id)
-        if saved is not None and saved.placement_id in declaration.rollout.obsolete_ids:
-            for replica in instances_of(state, declaration.rollout.replica_ids[:1]):  # It may be unloaded first.
-                _save_placement(state, replica, is_new_choice=True)
-    for instance in event.saved:
-        _save_placement(state, instance, is_new_choice=True)
-
-
-def _on_rollout_updated(state: State, event: RolloutUpdated, index: int, at: datetime | None) -> None:
-    if (declaration := state.declarations.get(event.model_id)) is not None:
-        _set_declaration(state, copy_with(declaration, {"rollout": event.rollout}))
-
-
-def _store_declaration(state: State, declaration: Declaration, at: datetime | None) -> None:
-    """Make a declaration the newest, and forget the oldest one without placements if there are too many."""
-    _set_declaration(state, copy_with(declaration, {"since": declaration.since or at}))
-    state.declarations[declaration.model_id] = state.declarations.pop(declaration.model_id)
-    unused_ids = [model_id for model_id, each in state.declarations.items() if not each.rollout.placement_ids]
-    if len(state.declarations) > MAX_DECLARATIONS and unused_ids[:1] not in ([], [declaration.model_id]):
-        del state.declarations[unused_ids[0]]
-
-
-def _set_declaration(state: State, declaration: Declaration, reason: DeleteReason = DeleteReason.MOVED) -> None:
-    """Replace a declaration. The unplaced replicas that it drops end, in case a rival master has placed them."""
-    if (previous := state.declarations.get(declaration.model_id)) is not None:
-        kept_ids = {*declaration.rollout.placement_ids}
-        for placement_id in previous.rollout.unplaced_ids:
-            if placement_id not in kept_ids:
-                state.ended_placements.setdefault(placement_id, reason)
-                _evict_oldest(state.ended_placements, MAX_ENDED_PLACEMENTS)
-    state.declarations[declaration.model_id] = declaration
-
-
-def _mark_placed(state: State, placement_id: str) -> bool:
-    """Count a placement as a replica if a declaration was waiting for it, and return whether one was."""
-    declaration = find_declaration(state, placement_id)
-    if declaration is None or placement_id not in declaration.rollout.unplaced_ids:
-        return False
-    _set_declaration(state, copy_with(declaration, {"rollout": declaration.rollout.with_replica(placement_id)}))
-    return True
-
-
-def _remove_from_declaration(state: State, placement_id: str, reason: DeleteReason, last: Instance | None) -> None:
-    """Take an ended placement out of its declaration. Unless it was only unloaded, one replica fewer is wanted."""
-    declaration = find_declaration(state, placement_id)
-    if declaration is None and last is not None and not last.is_adopted:
-        declaration = state.declarations.get(last.served_card.model_id)
-    if declaration is None:
-        return
-    rollout = declaration.rollout.without(placement_id)
-    n_replicas = declaration.spec.replicas
-    if placement_id in declaration.rollout.wanted_ids and reason not in {DeleteReason.IDLE, DeleteReason.EVICTED}:
-        n_replicas -= 1
-    is_replaced_anyway = reason is DeleteReason.DRAINED and rollout.unplaced_ids
-    is_forgotten = reason.is_requested or (reason is DeleteReason.NODE_LOST and not rollout.wanted_ids)
-    if is_forgotten and not is_replaced_anyway and not model_placements(state, declaration.model_id):
-        n_replicas = 0
-    updates: dict[str, object] = {"spec": copy_with(declaration.spec, {"replicas": n_replicas}), "rollout": rollout}
-    if declaration.spec.replicas and not n_replicas:  # This also cancels a rollout, so the old version stays.
-        updates |= {"rollout": Rollout(), "is_exclusive": False, "overruled": None}
-    _set_declaration(state, copy_with(declaration, updates), reason)
-
-
-def _save_placement(state: State, instance: Instance, *, is_new_choice: bool = False) -> None:
-    """Save an owner's placement or a change to it. Only a new choice displaces another placement of the model."""
-    if not instance.placement.is_saved or instance.placement.is_trial:
-        return
-    model_id = instance.served_card.model_id
-    saved = state.saved_placements.get(model_id, instance)
-    if not is_new_choice and saved.placement_id != instance.placement_id:
-        return
-    if not is_new_choice and instance.keep_alive_seconds == UNLOAD_WHEN_IDLE_SECONDS:
-        instance = copy_with(instance, {"keep_alive_seconds": saved.keep_alive_seconds})
-    state.saved_placements.pop(model_id, None)  # Reinserting makes it the newest entry.
-    state.saved_placements[model_id] = instance
-    _evict_oldest(state.saved_placements, MAX_SAVED_PLACEMENTS)
-
-
 def _on_instance_terminating(state: State, event: InstanceTerminating, index: int, at: datetime | None) -> None:
     instance = state.instances.get(event.instance_id)
     if instance is not None:
         placement = copy_with(instance.placement, {"is_terminating": True})
-        _update_instance(state, event.instance_id, {"placement": placement})
+        update_instance(state, event.instance_id, {"placement": placement})
 
 
 def _on_instances_yielding(state: State, event: InstancesYielding, index: int, at: datetime | None) -> None:
@@ -478,139 +385,9 @@ def _touch_instance(state: State, instance_id: str, at: datetime | None) -> None
         state.used_at[instance_id] = at
 
 
-def _on_keep_alive_changed(state: State, event: KeepAliveChanged, index: int, at: datetime | None) -> None:
-    updates = {"keep_alive_seconds": event.keep_alive_seconds}
-    _update_instance(state, event.instance_id, updates)
-    instance = state.instances.get(event.instance_id)
-    if instance is None or event.keep_alive_seconds == UNLOAD_WHEN_IDLE_SECONDS:
-        return
-    declaration = state.declarations.get(instance.served_card.model_id)
-    if declaration is not None and declaration.rollout.wanted_ids == (instance.placement_id,):
-        _set_declaration(state, copy_with(declaration, {"spec": copy_with(declaration.spec, updates)}))
-
-
 def _on_tuning_saved(state: State, event: TuningSaved, index: int, at: datetime | None) -> None:
     others = (tuning for tuning in state.tunings if not tuning.has_same_subject(event.tuning))
     state.tunings = (*others, event.tuning)[-MAX_TUNINGS:]
-
-
-def _update_instance(state: State, instance_id: str, updates: Mapping[str, object]) -> None:
-    """Set fields of an instance, whether it is live or is the lost instance that a pending placement retains."""
-    if (instance := state.instances.get(instance_id)) is not None:
-        state.instances[instance_id] = copy_with(instance, updates)
-        _save_placement(state, state.instances[instance_id])
-    for placement_id, pending in state.pending_placements.items():
-        if pending.instance.instance_id == instance_id:
-            updated = copy_with(pending.instance, updates)
-            state.pending_placements[placement_id] = copy_with(pending, {"instance": updated})
-            _save_placement(state, updated)
-
-
-def _on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
-    if (instance := state.instances.pop(event.instance_id, None)) is not None:
-        _record_tombstone(state, instance, event.reason)
-        _update_placement_of_deleted(state, instance, event, at)
-    state.failures.pop(event.instance_id, None)
-    state.used_at.pop(event.instance_id, None)
-    state.past_instances[event.instance_id] = index
-    _evict_oldest(state.past_instances, MAX_OUTCOMES)
-
-
-def _update_placement_of_deleted(state: State, instance: Instance, event: InstanceDeleted, at: datetime | None) -> None:
-    """Pause, reschedule or end the placement of a deleted instance, unless that placement has another instance."""
-    if placement_instances(state, instance.placement_id):
-        return
-    if instance.is_terminating and not event.reason.is_requested:  # An eviction or a lost node came first.
-        _end_placement(state, instance.placement_id, DeleteReason.DRAINED, instance)
-    elif event.is_paused:  # Remember the nodes' incarnations, since only the same processes can resume.
-        _mark_pending(state, instance, at, incarnations=state.incarnations_of(instance))
-    elif event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule:
-        _mark_pending(state, instance, at)
-    else:
-        _end_placement(state, instance.placement_id, event.reason, instance)
-
-
-def _evict_oldest(entries: dict[str, Any], max_entries: int) -> None:
-    if len(entries) > max_entries:
-        del entries[next(iter(entries))]
-
-
-def _record_tombstone(state: State, instance: Instance, reason: DeleteReason) -> None:
-    state.endings[instance.instance_id] = Ending(
-        reason=reason,
-        model_id=instance.served_card.model_id,
-        keep_alive_seconds=instance.keep_alive_seconds,
-        node_ids=instance.node_ids,
-        placement_id=instance.placement_id,
-    )
-    _evict_oldest(state.endings, MAX_TOMBSTONES)
-
-
-def _mark_pending(
-    state: State,
-    instance: Instance,
-    at: datetime | None,
-    incarnations: tuple[int, ...] = (),
-    reason: PendingReason = PendingReason.RESCHEDULING,
-) -> None:
-    """Record that a placement has lost its instance and is waiting for another. `reason` says why it has to wait.
-
-    `incarnations` identifies the process of each of the instance's nodes. If it is given, the placement counts as
-    paused (`PendingPlacement.is_paused`): the model stays loaded, and can resume if those same processes return.
-    """
-    names = tuple(state.name_of(node_id) for node_id in instance.node_ids)
-    state.pending_placements[instance.placement_id] = PendingPlacement(
-        instance=instance, node_names=names, since=at, reason=reason, incarnations=incarnations
-    )
-
-
-def _end_placement(state: State, placement_id: str, reason: DeleteReason, last: Instance | None) -> None:
-    """End a placement. Unless its `last` instance was only unloaded, forget it, and save another of that model."""
-    state.pending_placements.pop(placement_id, None)
-    declaration = find_declaration(state, placement_id)
-    is_dropped = declaration is not None and not declaration.spec.replicas
-    if is_obsolete(state, placement_id) and (reason is DeleteReason.DRAINED or is_dropped):
-        reason = DeleteReason.MOVED  # The declaration says what became of the model, also across a partition.
-    state.ended_placements[placement_id] = reason
-    _evict_oldest(state.ended_placements, MAX_ENDED_PLACEMENTS)
-    _remove_from_declaration(state, placement_id, reason, last)
-    if last is None or last.is_adopted or reason in {DeleteReason.IDLE, DeleteReason.EVICTED}:
-        return
-    model_id = last.served_card.model_id
-    others = [each for each in desired_instances(state) if each.served_card.model_id == model_id]
-    saved = state.saved_placements.get(model_id)
-    is_model_deleted = (reason.is_requested or is_dropped) and all(other.is_adopted for other in others)
-    if saved is not None and (saved.placement_id == placement_id or is_model_deleted):
-        del state.saved_placements[model_id]
-        for other in reversed(others):
-            _save_placement(state, other)
-
-
-def _on_placement_adopted(state: State, event: PlacementAdopted, index: int, at: datetime | None) -> None:
-    _update_instance(state, event.instance_id, {"placement": event.placement})
-    if (instance := state.instances.get(event.instance_id)) is not None:
-        _save_placement(state, instance, is_new_choice=True)
-
-
-def _on_placement_blocked(state: State, event: PlacementBlocked, index: int, at: datetime | None) -> None:
-    if (pending := state.pending_placements.get(event.placement_id)) is not None:
-        incarnations = () if event.ends_pause else pending.incarnations
-        updates = {"reason": event.reason, "missing_bytes": event.missing_bytes, "incarnations": incarnations}
-        state.pending_placements[event.placement_id] = copy_with(pending, updates)
-
-
-def _on_placement_restored(state: State, event: PlacementRestored, index: int, at: datetime | None) -> None:
-    _record_tombstone(state, event.instance, DeleteReason.NODE_LOST)
-    state.ended_placements.pop(event.instance.placement_id, None)
-    reason = PendingReason.REJOINING if event.incarnations else PendingReason.RESCHEDULING
-    _mark_pending(state, event.instance, at, event.incarnations, reason)
-    _mark_placed(state, event.instance.placement_id)
-
-
-def _on_placement_deleted(state: State, event: PlacementDeleted, index: int, at: datetime | None) -> None:
-    known = (*desired_instances(state), *state.saved_placements.values())
-    last = next((instance for instance in known if instance.placement_id == event.placement_id), None)
-    _end_placement(state, event.placement_id, event.reason, last)
 
 
 def _on_task_created(state: State, event: TaskCreated, index: int, at: datetime | None) -> None:
@@ -635,6 +412,8 @@ def _on_task_status_updated(state: State, event: TaskStatusUpdated, index: int, 
         return
     if (instance := state.instances.get(task.instance_id)) is not None:
         _clear_failures_after_request(state, instance, getattr(task, "migration", None))
+        if event.tokens != 0 or type(task) is not TextGeneration:  # A count of the prompt's tokens is no answer.
+            record_trial(state, instance, has_answered=True)
 
 
 def _clear_failures_after_request(state: State, instance: Instance, migration: Migration | None) -> None:
@@ -743,18 +522,18 @@ def _on_successor_named(state: State, event: SuccessorNamed, index: int, at: dat
 
 # Table dispatch keeps the replay of millions of events fast. A test checks that every event type has a handler.
 _EVENT_HANDLERS: Final[Mapping[type, Callable[[State, Any, int, datetime | None], None]]] = {
-    InstanceCreated: _on_instance_created,
-    InstanceDeleted: _on_instance_deleted,
+    InstanceCreated: declaration_reducer.on_instance_created,
+    InstanceDeleted: declaration_reducer.on_instance_deleted,
     InstanceTerminating: _on_instance_terminating,
     InstancesYielding: _on_instances_yielding,
-    ModelsDeclared: _on_models_declared,
-    RolloutUpdated: _on_rollout_updated,
+    ModelsDeclared: declaration_reducer.on_models_declared,
+    RolloutUpdated: declaration_reducer.on_rollout_updated,
     TuningSaved: _on_tuning_saved,
-    KeepAliveChanged: _on_keep_alive_changed,
-    PlacementAdopted: _on_placement_adopted,
-    PlacementBlocked: _on_placement_blocked,
-    PlacementRestored: _on_placement_restored,
-    PlacementDeleted: _on_placement_deleted,
+    KeepAliveChanged: declaration_reducer.on_keep_alive_changed,
+    PlacementAdopted: declaration_reducer.on_placement_adopted,
+    PlacementBlocked: declaration_reducer.on_placement_blocked,
+    PlacementRestored: declaration_reducer.on_placement_restored,
+    PlacementDeleted: declaration_reducer.on_placement_deleted,
     RecoveryDecided: _on_recovery_decided,
     RunnerStatusUpdated: _on_runner_status_updated,
     TaskCreated: _on_task_created,
@@ -800,7 +579,7 @@ def _record_outcome(state: State, command_id: str, record: Record) -> None:
         kind_of_change = _CHANGE_BY_EVENT.get(type(record.event), "changed")  # For example "created" or "deleted".
         outcome = Outcome(index=record.index, subject=_find_subject(record.event), changed=kind_of_change)
     state.outcomes[command_id] = outcome
-    _evict_oldest(state.outcomes, MAX_OUTCOMES)
+    evict_oldest(state.outcomes, MAX_OUTCOMES)
 
 
 def _find_subject(event: Event) -> str | None:

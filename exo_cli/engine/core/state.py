@@ -6,15 +6,15 @@ state and only the reducer mutates it, so call `copy()` to retain a snapshot.
 
 import hashlib
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from datetime import datetime
 from typing import TypeVar, cast, dataclass_transform
 
 from pydantic import ConfigDict, Field, TypeAdapter
 
-from exo_cli.engine.core.declaration import Declaration
-from exo_cli.engine.core.events import DeleteReason, DownloadProgress, PendingReason
+from exo_cli.engine.core.declaration import Declaration, PendingPlacement
+from exo_cli.engine.core.events import DeleteReason, DownloadProgress
 from exo_cli.engine.core.failure_causes import Defect, FailureCause
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.ids import Identifier, ModelName, instance_id_from_runner_id, make_runner_id
@@ -30,8 +30,7 @@ N_EPOCH_TAGS = 1 << 6
 MAX_OUTCOMES = 1000
 MAX_TOMBSTONES = 100
 MAX_TUNINGS = 100
-MAX_SAVED_PLACEMENTS = 100
-MAX_DECLARATIONS = 200
+MAX_DELETED_DECLARATIONS = 200
 MAX_ENDED_PLACEMENTS = 1000
 
 
@@ -124,37 +123,12 @@ class Outcome(FrozenModel):
 
 
 class Ending(FrozenModel):
-    """The tombstone of a deleted instance: the reason, the settings to place it again, and its nodes in rank order."""
+    """The tombstone of a deleted instance: the reason, its model, and its nodes in rank order."""
 
     reason: DeleteReason
     model_id: ModelName
-    keep_alive_seconds: int | None = None
     node_ids: tuple[str, ...] = ()
     placement_id: Identifier
-
-
-class PendingPlacement(FrozenModel):
-    """A placement that awaits rescheduling: its lost instance, which has its options, and that instance's hosts.
-
-    During a pause, `incarnations` has those of the instance's nodes at the time that it was lost.
-    """
-
-    instance: Instance
-    node_names: tuple[str, ...]
-    since: datetime | None = None
-    reason: PendingReason = PendingReason.RESCHEDULING
-    missing_bytes: int = 0
-    incarnations: tuple[int, ...] = ()
-
-    @property
-    def is_paused(self) -> bool:
-        """Whether the instance's processes stay loaded, and requests wait, in case its nodes return."""
-        return bool(self.incarnations)
-
-    @property
-    def holds_requests(self) -> bool:
-        """Whether an instance can be expected soon enough for a request to wait for it."""
-        return self.is_paused or self.reason is PendingReason.RESCHEDULING
 
 
 @dataclass(slots=True)
@@ -164,10 +138,8 @@ class State:
     `used_at` is when each instance was placed or last started or finished a request. `endings` holds the tombstones of
     recently deleted instances. Both are excluded from the hash.
 
-    `declarations` has what the operator wants of each model, by its ID.
-
-    `saved_placements` has, by model ID, the instance whose files and options an unloaded model returns with. `yielding`
-    has the instances whose turn is over; see `scheduler.turns`.
+    `declarations` has what should run, by model ID. `yielding` has the instances whose turn is over; see
+    `scheduler.turns`.
 
     `cordons` is keyed by node ID and includes offline nodes. `successor` is the target of a pending leadership
     transfer. `is_strict` means that the cluster requires a quorum to make progress.
@@ -175,8 +147,8 @@ class State:
     `cordon_generations` counts how often each node was cordoned or uncordoned, so it is odd for a cordoned node. After
     a partition, the higher count prevails (a causal-length set).
 
-    `pending_placements` and `ended_placements` are keyed by placement ID; see `core.desired_state`. `conditions`,
-    `speeds` and `memory_limits` may name nodes that are no longer members.
+    `ended_placements` is keyed by placement ID. `conditions`, `speeds` and `memory_limits` may name
+    nodes that are no longer members.
 
     `roster` has every node that has joined and is not retired. It gives each a distinct *epoch tag*, which keeps
     the terms of concurrent takeovers apart.
@@ -201,13 +173,11 @@ class State:
     cordons: dict[str, Cordon] = field(default_factory=dict[str, Cordon])
     successor: str = ""
     is_strict: bool = False
-    pending_placements: dict[str, PendingPlacement] = field(default_factory=dict[str, PendingPlacement])
     ended_placements: dict[str, DeleteReason] = field(default_factory=dict[str, DeleteReason])
     conditions: tuple[Condition, ...] = ()
     speeds: tuple[ObservedSpeed, ...] = ()
     tunings: tuple[Tuning, ...] = ()
     memory_limits: tuple[MemoryLimit, ...] = ()
-    saved_placements: dict[str, Instance] = field(default_factory=dict[str, Instance])
     yielding: tuple[str, ...] = ()
     roster: dict[str, int] = field(default_factory=dict[str, int])
     cordon_generations: dict[str, int] = field(default_factory=dict[str, int])
@@ -227,6 +197,17 @@ class State:
             setattr(clone, name, dict(cast("dict[str, object]", getattr(self, name))))
         clone.downloads = {node: dict(models) for node, models in self.downloads.items()}  # the only nested dicts
         return clone
+
+    @property
+    def pending_placements(self) -> Mapping[str, PendingPlacement]:
+        """What each replica that awaits rescheduling has lost, by placement ID."""
+        return {
+            replica.placement_id: replica.pending
+            for declaration in self.declarations.values()
+            for group in declaration.groups
+            for replica in group.replicas
+            if replica.pending is not None
+        }
 
     def all_nodes(self) -> dict[str, Node]:
         """Return the nodes whose runners may hold memory."""

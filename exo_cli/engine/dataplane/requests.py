@@ -27,7 +27,7 @@ from exo_cli.engine.core.protocol.messages import (
     PollResponse,
     StartGeneration,
 )
-from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.core.scrubbing import extract_error_phrases
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import (

@@ -17,12 +17,12 @@ from exo_cli.engine.core.consensus.terms import N_NONCES
 from exo_cli.engine.core.errors import BadDataError, ExoError, UsageError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.hints import Hint, quote
-from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.log_format import LOG_FORMAT_VERSION, SegmentFooter, SegmentHeader, SegmentLine
 from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.protocol.upgrade import complete_state
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.scheduler.hosts import select_local_models
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.contract import EventLog
@@ -118,21 +118,13 @@ def read_logged_state(directory: Path) -> State:
 
 
 def open_solo_log(directory: Path, node_id: str) -> tuple[MemoryLog, State]:
-    """Create a log in memory that starts with this node's saved placements and tunings from the log in `directory`."""
+    """Create a log in memory that starts with this node's declarations and tunings from the log in `directory`."""
     try:
         logged = read_logged_state(directory)
     except (ExoError, OSError) as error:
-        _LOG.warning("continuing without saved placements: %s", error)
+        _LOG.warning("continuing without declarations: %s", error)
         logged = State()
-    state = State(tunings=logged.tunings)
-    for model_id, saved in logged.saved_placements.items():
-        is_local = saved.node_ids == (node_id,) and all(
-            card.origin in {None, node_id} for card in saved.cards_on_node(node_id)
-        )
-        if is_local and not saved.is_adopted:
-            # A pin would keep the memory from the next command.
-            placement = copy_with(saved.placement, {"pin": False})
-            state.saved_placements[model_id] = copy_with(saved, {"placement": placement})
+    state = State(tunings=logged.tunings, declarations=select_local_models(logged, node_id))
     return MemoryLog(initial_header(node_id, state), limits=LogLimits(segment_bytes=_MEMORY_SEGMENT_BYTES)), state
 
 

@@ -51,8 +51,8 @@ from exo_cli.engine.core.protocol.messages import (
     Vote,
 )
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
-from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.scheduler.routing import RoutingTable
+from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.feed import READ_BATCH_BYTES, get_head
 from exo_cli.engine.log.journal import Journal

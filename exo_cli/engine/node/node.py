@@ -30,8 +30,8 @@ from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, Inval
 from exo_cli.engine.core.protocol.rpc.request import ResultT
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
-from exo_cli.engine.core.scheduler.reconciler import EndTask
 from exo_cli.engine.core.scheduler.routing import RoutingTable
+from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ChatParams, TransferResult
 from exo_cli.engine.core.topology import RING_PORTS

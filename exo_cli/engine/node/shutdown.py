@@ -9,7 +9,7 @@ import trio
 from exo_cli.engine.core.consensus.effects import FactsChanged, StopNode
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.errors import ConflictError, ExoError
-from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.node.executor import ActionExecutor

@@ -8,6 +8,7 @@ A fold is a replayed log, with its final `state`.
 
 from collections.abc import Iterator
 
+from exo_cli.engine.core.declaration import PendingPlacement
 from exo_cli.engine.core.diagnostics import RESTART_HOST, Diagnostic
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import ConditionKind
@@ -16,7 +17,6 @@ from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import ABSENCE_KINDS, RUNNER_KINDS, Incident, InstanceInfo, Outage
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
-from exo_cli.engine.core.state import PendingPlacement
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.store.catalogue import shorten_model_name
 from exo_cli.engine.system.machine.macos_memory import NO_WIRING_ENV

@@ -68,6 +68,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.place, instances.place),
         **bind(rpc.apply, ApplyHandlers(node).apply),
         **bind(rpc.placement_file, ApplyHandlers(node).placement_file),
+        **bind(rpc.revisions, ApplyHandlers(node).revisions),
         **bind(rpc.delete, instances.delete),
         **bind(rpc.forget, instances.forget_runner),
         **bind(rpc.set_keep_alive, instances.set_keep_alive),

@@ -13,12 +13,20 @@ from typing import Any, Literal, TypeVar
 import trio
 
 from exo_cli.engine.core.declaration import Declaration
-from exo_cli.engine.core.desired_state import desired_instances, placement_status
+from exo_cli.engine.core.desired_state import (
+    ReplicaView,
+    absent_replicas,
+    desired_instances,
+    iter_replicas,
+    placement_id_of,
+    placement_status,
+)
 from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_items, runner_items
+from exo_cli.engine.core.scheduler.model_specs import find_replica_for_request
 from exo_cli.engine.core.scheduler.request_routing import runs_model
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import ModelHost
@@ -90,7 +98,7 @@ async def expand_alias(node: ModelHost, name: str) -> str:
     """
     name = normalize_hub_name(name)
     if name.startswith("/"):  # A local path is not an alias.
-        cards = (each.served_card for each in (*desired_instances(node.state), *node.state.saved_placements.values()))
+        cards = (each.served_card for each in iter_replicas(node.state))
         placed_paths = [Path(card.path) for card in cards if card.path]
         return await trio.to_thread.run_sync(_normalize_path, name, placed_paths)
     if name.endswith(":latest") and (preset := await find_preset(node, name)):
@@ -102,7 +110,7 @@ async def expand_alias(node: ModelHost, name: str) -> str:
     stored = set[str]()
     with suppress(OSError):  # An unreadable model directory must not keep the user from managing instances.
         stored = await trio.to_thread.run_sync(node.store.names)
-    return _match_alias(name, placed, {*stored, *node.state.saved_placements})
+    return _match_alias(name, placed, {*stored, *(view.spec.model_id for view in absent_replicas(node.state))})
 
 
 def _match_alias(name: str, placed_ids: set[str], known_names: set[str]) -> str:
@@ -169,19 +177,27 @@ async def resolve_model_source(node: ModelHost, name: str) -> str:
     return name if name in await trio.to_thread.run_sync(node.store.names) else card.path
 
 
-def find_saved(state: State, name: str) -> Instance | None:
-    """Return the instance of the newest saved placement of a model's name or path."""
-    return next((each for each in reversed(state.saved_placements.values()) if serves_model(each, name)), None)
+def find_saved(state: State, name: str) -> ReplicaView | None:
+    """Return the replica whose options a request for a model's name or path uses."""
+    return find_replica_for_request(state, lambda view: runs_model(view, name, is_name_of))
+
+
+def find_absent_replica(state: State, name: str) -> ReplicaView | None:
+    """Return a replica without an instance that a model's name or path, or the ID of its last instance, selects."""
+    name = placement_id_of(state, name)
+    return next((view for view in absent_replicas(state) if runs_model(view, name, is_name_of)), None)
 
 
 def find_rollouts(state: State, name: str) -> list[Declaration]:
     """Return the declarations with an unfinished rollout that a model's name or path, or a replica's ID, selects."""
-    unfinished = (each for each in state.declarations.values() if each.rollout.is_running or each.rollout.error_message)
-    return [
-        each
-        for each in unfinished
-        if name in {each.spec.served_card.path, *each.rollout.unplaced_ids} or is_name_of(name, each.model_id)
-    ]
+    unfinished = (each for each in state.declarations.values() if each.is_rolling or each.error_message)
+    return [each for each in unfinished if name in each.unplaced_ids or names_declaration(name, each)]
+
+
+def names_declaration(name: str, declaration: Declaration) -> bool:
+    """Return whether `name` is the name or path of a model in any of its revisions."""
+    paths = {spec.served_card.path for revision in declaration.revisions for spec in revision.specs}
+    return name in paths or is_name_of(name, declaration.model_id)
 
 
 # Instances and runners

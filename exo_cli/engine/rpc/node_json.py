@@ -10,6 +10,7 @@ import trio
 
 from exo_cli import __version__
 from exo_cli.engine.core.consensus.terms import format_term
+from exo_cli.engine.core.declaration import PendingPlacement
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.diagnostics import NO_MASTER, NODE_LOST, Diagnostic
 from exo_cli.engine.core.errors import ExoError, UnavailableError
@@ -35,7 +36,7 @@ from exo_cli.engine.core.scheduler.drainer import instances_on_node
 from exo_cli.engine.core.scheduler.failure_remedies import find_failure, list_failure_hints
 from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
 from exo_cli.engine.core.scheduler.rollout_status import misplaced_items, overruled_items, rollout_faults
-from exo_cli.engine.core.state import PendingPlacement, State
+from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 from exo_cli.engine.log.reader import log_size_bytes
 from exo_cli.engine.rpc.context import RpcContext

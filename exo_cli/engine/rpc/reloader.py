@@ -8,7 +8,7 @@ from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.errors import ExoError
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.scheduler.drainer import DRAIN_GRACE_SECONDS
+from exo_cli.engine.core.scheduler.reconciler import DRAIN_GRACE_SECONDS
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver

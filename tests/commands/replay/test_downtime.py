@@ -6,7 +6,9 @@ import pytest
 
 from bench.synthetic_logs import generate_events, write_segments
 from exo_cli.engine.core import events
-from exo_cli.engine.core.declaration import Declaration, ModelSpec, Rollout
+from exo_cli.engine.core.declaration import Declaration
+from exo_cli.engine.core.model_spec import ModelSpec
+from exo_cli.engine.core.protocol.rpc.items import Rollout
 from exo_cli.engine.core.replay.incidents import downtime
 from tests.commands.replay.test_incidents import CLUSTER, LOSS, SERVING, STOPPING, link, on_cable, place, ready, report
 from tests.support.builders import make_card

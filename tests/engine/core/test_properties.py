@@ -23,7 +23,7 @@ from exo_cli.engine.core.reducer import apply, apply_to_copy
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, is_valid_transition
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.planner import plan_next_action
-from exo_cli.engine.core.scheduler.reconciler import Reconciler
+from exo_cli.engine.core.scheduler.runner_reconciler import Reconciler
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 from tests.support.builders import (

@@ -16,7 +16,7 @@ from exo_cli.engine.core.consensus.effects import (
 from exo_cli.engine.core.events import TaskDeleted
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Ack, CommandResult, Vote
-from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.core.state import State
 from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.log.segment import LogLimits

@@ -8,7 +8,7 @@ import trio.testing
 from exo_cli.engine.core.devices import DeviceReservation
 from exo_cli.engine.core.runners import RunnerFailed, RunnerReady, RunnerRunning, RunnerShutdown
 from exo_cli.engine.core.scheduler.planner import LocalRunner
-from exo_cli.engine.core.scheduler.reconciler import Reconciler
+from exo_cli.engine.core.scheduler.runner_reconciler import Reconciler
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import CreateRunner, DownloadModel, LoadModel
 from exo_cli.engine.node.downloads import DownloadManager

@@ -7,7 +7,7 @@ import trio
 
 from exo_cli.engine.core.errors import InfeasibleError
 from exo_cli.engine.core.failure_causes import FailureCause
-from exo_cli.engine.core.protocol.commands import DeleteInstance, ReconcilePlacement, ReportRunner, RestartInstance
+from exo_cli.engine.core.protocol.commands import DeleteInstance, ReportRunner, RestartInstance
 from exo_cli.engine.core.runners import (
     RunnerFailed,
     RunnerIdle,

@@ -4,7 +4,7 @@ from exo_cli.engine.core.consensus.context import ReplicaContext
 from exo_cli.engine.core.consensus.election import Election
 from exo_cli.engine.core.protocol.commands import ReportRunner
 from exo_cli.engine.core.scheduler import partition_merge
-from exo_cli.engine.core.scheduler.reconciler import Reconciler
+from exo_cli.engine.core.scheduler.runner_reconciler import Reconciler
 
 
 def displace_rejoining_instances(patch):

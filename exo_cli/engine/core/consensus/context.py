@@ -14,7 +14,7 @@ from exo_cli.engine.core.events import By, Event, Record
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Message
 from exo_cli.engine.core.reducer import apply
-from exo_cli.engine.core.scheduler.reconciler import Reconciler
+from exo_cli.engine.core.scheduler.runner_reconciler import Reconciler
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 

@@ -16,7 +16,7 @@ from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, LogRepair, Message, Vote
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
-from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.core.tasks import GenerationTask
 from exo_cli.engine.core.topology import NodeFacts
 

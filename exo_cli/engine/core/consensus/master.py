@@ -5,7 +5,6 @@ the proposed records that are not yet durable. Commands are decided against the 
 the committed state. Each gets exactly one result: "committed", "refused", or "unknown" after its deadline.
 
 A "member" is a node in the state's `nodes`. A "peer" is a node, member or not, whose heartbeats this node tracks.
-An "instance" is a running model. Its "placement" is the request to keep that model running, even after a node is lost.
 A "strict" cluster acknowledges a client's command only once a quorum has stored it.
 """
 
@@ -21,16 +20,11 @@ from exo_cli.engine.core.consensus.reports import Reporter
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import By, Event, InstancesYielding, Record
 from exo_cli.engine.core.health import Impact, impact_of
-from exo_cli.engine.core.placement.eligibility import is_expired
 from exo_cli.engine.core.protocol.commands import (
-    AdvanceRollouts,
     Command,
     MergePlacements,
-    MoveInstance,
     PlaceInstance,
     PromoteNode,
-    RebalancePlacement,
-    ReconcilePlacement,
     ReloadInstance,
     ReportDownload,
     ReportLinks,
@@ -40,16 +34,13 @@ from exo_cli.engine.core.protocol.commands import (
     ReportRunner,
     ReportTask,
     Submission,
-    UnloadInstance,
 )
 from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.messages import CommandResult, LogBatch, SubmitRequest
-from exo_cli.engine.core.scheduler.converger import RolloutTracker
 from exo_cli.engine.core.scheduler.decider import decide, orphan_cleanup_commands, reject_no_quorum
-from exo_cli.engine.core.scheduler.drainer import DrainTracker
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance, find_retried_placement
-from exo_cli.engine.core.scheduler.rebalancer import RebalanceTracker
-from exo_cli.engine.core.scheduler.rescheduler import RescheduleTracker
+from exo_cli.engine.core.scheduler.reconciler import end_instances, list_marks, reconcile
+from exo_cli.engine.core.scheduler.timers import Timers
 from exo_cli.engine.core.scheduler.turns import TurnQueue
 from exo_cli.engine.core.state import Outcome, with_reachable_nodes
 
@@ -81,10 +72,7 @@ class MasterRole:
         self._noop_outcomes: dict[str, Outcome] = {}  # the result of a command that changes nothing and is not logged
         self._orphaned_since: dict[str, float] = {}  # by ID of a runner or task whose instance was deleted
         self._timed_out_nodes: set[str] = set()
-        self._drainer = DrainTracker()
-        self._rescheduler = RescheduleTracker()
-        self._rollouts = RolloutTracker()
-        self._rebalancer = RebalanceTracker()
+        self._timers = Timers()
         self._turns = TurnQueue()
         self._next_write_test_at = float("-inf")  # when to append again if the log has become unwritable
         self.lag_monitor = LagMonitor(context.node_id, context.membership)
@@ -211,13 +199,9 @@ class MasterRole:
             case PlaceInstance(takes_turns=True):
                 decision = self._decide_preferring_live_nodes(command, command_id, now)
                 return self._turns.admit(state, command, decision, now.seconds, now.at)
-            case PlaceInstance() | MoveInstance():
+            case PlaceInstance():
                 return self._decide_preferring_live_nodes(command, command_id, now)
-            case ReconcilePlacement():
-                # Do not reschedule a model onto a node that no member hears, because that node is about to time out.
-                reachable_state = with_reachable_nodes(state, partial(self._is_heard_by_any_member, now))
-                return decide(reachable_state, command, command_id)
-            case UnloadInstance() | ReloadInstance():
+            case ReloadInstance():
                 return decide(state, command, command_id, self._find_busy_instances())
             case _:
                 return decide(state, command, command_id)
@@ -330,9 +314,7 @@ class MasterRole:
             table.clear()
         self._timed_out_nodes.clear()
         self.lag_monitor = LagMonitor(self._context.node_id, self._context.membership)
-        self._rescheduler = RescheduleTracker()
-        self._rollouts = RolloutTracker()
-        self._rebalancer = RebalanceTracker()
+        self._timers = Timers()
         self._turns = TurnQueue()
 
     # Maintenance -------------------------------------------------------------------------------------------------
@@ -347,30 +329,13 @@ class MasterRole:
         if (heir := self._progress.choose_successor(now.seconds)) is not None:
             command_id = f"heir-{heir}-{context.state.index}"
             self._decide_internal_command(PromoteNode(node_id=heir), command_id, now, effects)
-        self._reconcile_placements(now, effects)
+        self._reconcile(now, effects)
         self._remove_timed_out_nodes(now, effects)
         self._log_conditions(now, effects)
-        self._unload_idle_instances(now, effects)
         yielding_ids = self._turns.select_yielding(context.tentative, now.seconds)
         if context.term_started and yielding_ids != context.tentative.yielding:
             context.propose([InstancesYielding(instance_ids=yielding_ids)], By(node=context.node_id), now, effects)
-        moves = list(self._drainer.due_commands(context.tentative, self._find_busy_instances, now.seconds, now.at))
-        for move in moves:
-            command_id = f"move-{move.instance_id}-{context.tentative.index}"
-            self._decide_internal_command(move, command_id, now, effects)
-        self._converge(now, effects)  # This follows the drains, so that a replica gets the memory freed for it.
         self._clean_up_orphans(now, effects)
-
-    def _converge(self, now: Now, effects: Effects) -> None:
-        """Take the next step of the running rollouts, and move the replicas that have a better place."""
-        if not self._context.term_started:
-            return
-        state = self._context.tentative
-        if self._rollouts.is_due(state, partial(self._is_heard_by_any_member, now), now.seconds):
-            self._decide_internal_command(AdvanceRollouts(), f"rollout-{state.term}-{state.index}", now, effects)
-        for command in self._rebalancer.due_commands(state, now.seconds):
-            command_id = f"rebalance-{command.placement_id}-{state.term}-{state.index}"
-            self._decide_internal_command(command, command_id, now, effects)
 
     def _remove_timed_out_nodes(self, now: Now, effects: Effects) -> None:
         """Unsubscribe from each timed-out peer that no member can reach. If the peer is a member, log it as lost."""
@@ -428,24 +393,26 @@ class MasterRole:
         state = self._context.tentative
         return not state.is_strict or state.is_majority(state.nodes.keys() - {node_id})
 
-    def _reconcile_placements(self, now: Now, effects: Effects) -> None:
-        """Decide each `ReconcilePlacement` command that is due, e.g. to reschedule a model that has lost a node."""
-        if not self._context.term_started:
+    def _reconcile(self, now: Now, effects: Effects) -> None:
+        """Run one pass of the reconciler. Endings come first, so that a replica gets the memory freed for it."""
+        context, timers = self._context, self._timers
+        if not context.term_started:
             return  # A new master decides nothing until it has proposed its `TermStarted` record.
-        state = self._context.tentative
-        for command in self._rescheduler.due_commands(state, partial(self._is_heard_by_any_member, now), now.seconds):
-            # New instance IDs are derived from the command ID. The term keeps rival masters from deriving the same ID.
-            command_id = f"reconcile-{command.placement_id}-{state.term}-{state.index}"
-            self._decide_internal_command(command, command_id, now, effects)
-
-    def _unload_idle_instances(self, now: Now, effects: Effects) -> None:
-        state = self._context.tentative
-        candidates = [candidate for candidate in state.instances.values() if candidate.keep_alive_seconds is not None]
-        busy = self._find_busy_instances() if candidates else ()
-        expired = [candidate for candidate in candidates if is_expired(state, candidate, now.at, busy)]
-        for instance in expired:
-            command = UnloadInstance(instance_id=instance.instance_id, at=now.at)
-            self._decide_internal_command(command, f"idle-{instance.instance_id}-{state.index}", now, effects)
+        state, by = context.tentative, By(node=context.node_id)
+        is_reachable = partial(self._is_heard_by_any_member, now)  # Any other node is about to time out.
+        is_stable = all(map(is_reachable, state.nodes))
+        timers.begin_pass(state, now.seconds, now.at, self._find_busy_instances(), is_stable=is_stable)
+        for events in end_instances(state, timers):
+            context.propose(events, by, now, effects)
+        for mark in list_marks(state, timers):
+            reachable_state = state if is_stable else with_reachable_nodes(state, is_reachable)
+            if not timers.is_due(reachable_state, mark):
+                continue
+            # New instance IDs derive from the step's ID. The term keeps rival masters from deriving the same ID.
+            events = reconcile(reachable_state, mark, f"reconcile-{mark.placement_id}-{state.term}-{state.index}")
+            timers.record(reachable_state, mark, has_acted=bool(events))
+            if events:
+                context.propose(events, by, now, effects)
 
     def _find_busy_instances(self) -> set[str]:
         """Return the IDs of the instances that may be serving requests, according to each instance's rank 0 node."""
@@ -464,18 +431,7 @@ class MasterRole:
 
 
 _IDEMPOTENT_COMMANDS = (
-    ReportNode
-    | ReportNodeLost
-    | ReportRunner
-    | ReportDownload
-    | ReportLinks
-    | ReportRefusal
-    | UnloadInstance
-    | MoveInstance
-    | ReconcilePlacement
-    | AdvanceRollouts
-    | RebalancePlacement
-    | MergePlacements
+    ReportNode | ReportNodeLost | ReportRunner | ReportDownload | ReportLinks | ReportRefusal | MergePlacements
 )
 
 

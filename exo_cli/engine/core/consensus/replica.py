@@ -51,7 +51,7 @@ from exo_cli.engine.core.protocol.commands import PromoteNode
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Envelope, Message, Vote
 from exo_cli.engine.core.reducer import apply
-from exo_cli.engine.core.scheduler.reconciler import Reconciler
+from exo_cli.engine.core.scheduler.runner_reconciler import Reconciler
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import NodeFacts
 

@@ -78,7 +78,12 @@ def find_replacement(state: State, instance_id: str) -> Instance | None:
 
 def is_draining(state: State, instance: Instance) -> bool:
     """Return whether an instance is terminating, is on a cordoned node or has a serving replacement."""
-    if instance.is_terminating or any(node_id in state.cordons for node_id in instance.node_ids):
+    return any(node_id in state.cordons for node_id in instance.node_ids) or is_unneeded(state, instance)
+
+
+def is_unneeded(state: State, instance: Instance) -> bool:
+    """Return whether an instance is terminating or has a serving replacement, and so ends once it is idle."""
+    if instance.is_terminating:
         return True
     replacement = find_replacement(state, instance.instance_id)
     return replacement is not None and is_serving(state, replacement)

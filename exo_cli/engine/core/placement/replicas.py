@@ -71,7 +71,7 @@ class ReplicaCounter:
         self._by_node = Counter[str]()
         model_id = (command.adapter or command.model_card).model_id
         declaration = state.declarations.get(model_id)
-        obsolete_ids = declaration.rollout.obsolete_ids if declaration else ()  # These may differ only in weights.
+        obsolete_ids = declaration.obsolete_ids if declaration else ()  # These may differ only in weights.
         for instance in state.instances.values():
             if instance.served_card.model_id != model_id:
                 continue

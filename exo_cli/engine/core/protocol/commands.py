@@ -4,18 +4,18 @@ Both go through the decider, the single place that rejects invalid or stale inpu
 format and may differ from the class names.
 """
 
-from datetime import datetime
 from typing import Annotated, Literal
 
 from pydantic import Field
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.declaration import Declaration, ModelSpec
+from exo_cli.engine.core.declaration import Declaration, Source
 from exo_cli.engine.core.events import By, DownloadProgress, NodeCordoned, NodeUncordoned, PlacementRestored
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName
-from exo_cli.engine.core.instance import Draft, Instance, RequestedStrategy, ResolvedOptions, TunableOptions, Tuning
+from exo_cli.engine.core.instance import Draft, RequestedStrategy, ResolvedOptions, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, stored_as
+from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.placement_options import PlacementOptions
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.tasks import GenerationTask
@@ -32,7 +32,9 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
         planned_at: The log index at which the plan was computed. A plan that no longer fits is a conflict.
         keep_alive_seconds: The idle timeout of a newly created instance.
         is_default_context: Whether the receiving node chose `context_tokens`, and not the user.
-        is_saved: See `Placement`.
+        source: Who asks. A request changes nothing that the owner declared.
+        replica_id: The replica that a request loads, or whose instance it replaces by one with a longer context.
+        tuned_keys: The options that come from `exo bench --tune`, and so are no part of the spec.
         dropped_drafts: See `Placement`.
         has_float32_cache: See `Placement`.
         takes_turns: See `scheduler.turns`.
@@ -47,7 +49,9 @@ class PlaceInstance(ResolvedOptions, PlacementOptions):
     layers: tuple[Annotated[int, Field(ge=1, le=10_000)], ...] | None = None
     keep_alive_seconds: int | None = Field(default=None, ge=1)
     is_default_context: bool = False
-    is_saved: bool = False
+    source: Source = Source.REQUEST
+    replica_id: Identifier | None = None
+    tuned_keys: tuple[str, ...] = ()
     takes_turns: bool = False
     dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = None
     has_float32_cache: bool = False
@@ -57,41 +61,26 @@ class DeclareModels(FrozenModel):
     """Make these specs the whole desired state of their models. The master then converges on it.
 
     Attributes:
+        n_unloaded: How many replicas need not run, by the position of their spec.
         prune: Also delete every other model, and the adopted replicas of these.
-        other_formats: Maps each model that is only another weight format of a listed one to that one's ID.
-        side_specs: Placements of these models with other options; see `scheduler.side_placements`.
-        n_unloaded: How many of a model's replicas need not run.
+        other_formats: The models that are only other weight formats of listed ones.
         adopted_ids: The adopted placements that the file lists.
+        restores: The number of the revision that has these specs, for an undo.
     """
 
     type: Literal["DeclareModels"] = "DeclareModels"
     specs: tuple[ModelSpec, ...]
+    n_unloaded: dict[int, Annotated[int, Field(ge=1)]] = Field(default_factory=dict[int, int])
     prune: bool = False
-    other_formats: dict[ModelName, ModelName] = Field(default_factory=dict[str, str])
-    side_specs: tuple[ModelSpec, ...] = ()
-    n_unloaded: dict[ModelName, Annotated[int, Field(ge=1)]] = Field(default_factory=dict[str, int])
+    other_formats: tuple[ModelName, ...] = ()
     adopted_ids: tuple[Identifier, ...] = ()
-
-
-class AdvanceRollouts(FrozenModel):
-    """Take the next step of every running rollout."""
-
-    type: Literal["AdvanceRollouts"] = "AdvanceRollouts"
-
-
-class RebalancePlacement(FrozenModel):
-    """Move a replica away from the others, or back to its declared nodes."""
-
-    type: Literal["RebalancePlacement"] = "RebalancePlacement"
-    placement_id: Identifier
-    allow_download: bool = False
+    restores: int | None = None
 
 
 class DeleteInstance(FrozenModel):
     """Delete an instance and its placement. The ID may be that of an instance that was lost, replaced or unloaded.
 
-    With `unload`, the placement ends as if it had timed out, and so stays saved. With `drain`, its running requests
-    finish first.
+    With `unload`, the replica is unloaded as if it had timed out. With `drain`, its running requests finish first.
     """
 
     type: Literal["DeleteInstance"] = "DeleteInstance"
@@ -101,11 +90,12 @@ class DeleteInstance(FrozenModel):
 
 
 class SetKeepAlive(FrozenModel):
-    """Set an instance's idle timeout. None disables it."""
+    """Set an instance's idle timeout; None disables it. With `is_declared`, set that of its spec too."""
 
     type: Literal["KeepInstance"] = "KeepInstance"
     instance_id: Identifier
     keep_alive_seconds: int | None = Field(default=None, ge=1)
+    is_declared: bool = False
 
 
 class ReconfigureInstance(FrozenModel):
@@ -135,14 +125,6 @@ class SaveTuning(FrozenModel):
     tuning: Tuning
 
 
-class UnloadInstance(FrozenModel):
-    """Delete an instance if its idle timeout has expired by `at` (the master's clock)."""
-
-    type: Literal["UnloadInstance"] = "UnloadInstance"
-    instance_id: Identifier
-    at: datetime
-
-
 class CordonNode(FrozenModel):
     """Mark a node unschedulable and migrate its instances. See `NodeCordoned` for `ends_after_seconds`."""
 
@@ -167,42 +149,21 @@ class PromoteNode(FrozenModel):
     force: bool = False
 
 
-class MoveInstance(FrozenModel):
-    """Advance the drain of an instance by one step. `at` is the master's clock."""
-
-    type: Literal["MoveInstance"] = "MoveInstance"
-    instance_id: Identifier
-    at: datetime
-
-
-class ReconcilePlacement(FrozenModel):
-    """Reschedule, recover or expire a placement. The flags say which of the master's timers have run out."""
-
-    type: Literal["ReconcilePlacement"] = "ReconcilePlacement"
-    placement_id: Identifier
-    allow_download: bool = False
-    is_expired: bool = False
-    is_rejoin_overdue: bool = False
-    is_pause_over: bool = False
-    is_retry_due: bool = False
-
-
 class MergePlacements(FrozenModel):
     """Apply the placements and cordons of a partition's losing side. Both sides placed the models of `duplicates`.
 
     The instances in `serving` take the place of the winning side's. Those of `drained` finish their requests.
-    `declarations` are those that the winning side has not seen, and `unlisted` the replicas that they left beside them.
+    `declarations` are those that the winning side has not seen.
     """
 
     type: Literal["MergePlacements"] = "MergePlacements"
     deleted: tuple[Identifier, ...] = ()
     drained: tuple[Identifier, ...] = ()
-    restored: tuple[Instance, ...] = ()
+    restored: tuple[PlacementRestored, ...] = ()
     duplicates: tuple[Identifier, ...] = ()
     serving: tuple[PlacementRestored, ...] = ()
     cordons: tuple[NodeCordoned | NodeUncordoned, ...] = ()
     declarations: tuple[Declaration, ...] = ()
-    unlisted: tuple[Identifier, ...] = ()
 
 
 class RestartInstance(FrozenModel):
@@ -285,18 +246,13 @@ class ReportTask(FrozenModel):
 Command = Annotated[
     PlaceInstance
     | DeclareModels
-    | AdvanceRollouts
-    | RebalancePlacement
     | DeleteInstance
     | SetKeepAlive
     | ReconfigureInstance
     | ReloadInstance
     | SaveTuning
-    | UnloadInstance
     | CordonNode
     | UncordonNode
-    | MoveInstance
-    | ReconcilePlacement
     | MergePlacements
     | PromoteNode
     | RestartInstance

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import cast
 
-from exo_cli.engine.core.desired_state import describe_pending, desired_instances
+from exo_cli.engine.core.desired_state import describe_pending, desired_instances, spec_of
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.health import Condition, ConditionKind, describe_condition
@@ -194,7 +194,7 @@ def instance_item(state: State, instance: Instance) -> rpc.Instance:
         "context_tokens": instance.context_tokens,
         "keep_alive_seconds": instance.keep_alive_seconds,
         "placement_id": instance.placement_id,
-        "reschedule": instance.placement.reschedule,
+        "reschedule": spec_of(state, instance).reschedule,
         "pending_reason": pending.reason.value if pending else None,
         "runners": [],
         "nodes": [],

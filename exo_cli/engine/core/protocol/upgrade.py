@@ -8,8 +8,13 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.lib.json_values import JsonObject
+from exo_cli.engine.core.protocol.upgrade_placements import (
+    complete_declaration,
+    extract_constraints,
+    upgrade_event,
+    upgrade_snapshot,
+)
 from exo_cli.engine.core.state import N_EPOCH_TAGS, State
 
 UNCHANGED_SINCE_FORMAT: Final[Mapping[str, int]] = {
@@ -64,12 +69,14 @@ def _upgrade_format_8(document: JsonObject) -> None:
     for failures in document.get("failures", {}).values():
         if runner := document["runners"].get(failures["runner_id"]):
             failures.setdefault("defect", runner["status"].get("defect"))
+    if document.get("type") == "PlacementAdopted" and "min_nodes" in document["placement"]:
+        document["constraints"] = extract_constraints(document["placement"])  # Format 9 declares them instead.
 
 
 def _upgrade_format_9(document: JsonObject) -> None:
-    """Drop unused fields, and give a placement to each instance of format 1, which later snapshots still held.
+    """Drop unused fields, and turn every form of desired state into declarations.
 
-    Such an instance ended with any of its nodes.
+    An instance of format 1, which later snapshots still held, had no placement, and ended with any of its nodes.
     """
     for instance in _iter_instances(document):
         instance.pop("defaults_to_tls", None)
@@ -79,10 +86,15 @@ def _upgrade_format_9(document: JsonObject) -> None:
     for instance_id, tombstone in document.get("endings", {}).items():
         tombstone.pop("since", None)
         tombstone.pop("path", None)
+        tombstone.pop("keep_alive_seconds", None)
         tombstone.setdefault("placement_id", instance_id)
     for holder in (document, *document.get("nodes", {}).values()):
         if llama_rpc := holder.get("facts", {}).get("llama_rpc"):
             llama_rpc.pop("has_secret", None)
+    if "type" in document:
+        upgrade_event(document)
+    else:
+        upgrade_snapshot(document)
 
 
 _UPGRADES: Final[Mapping[int, Callable[[JsonObject], None]]] = {
@@ -103,27 +115,23 @@ def _iter_failed_statuses(document: JsonObject) -> Iterator[JsonObject]:
 def _iter_instances(document: JsonObject) -> Iterator[JsonObject]:
     if "type" in document:
         holders = [document]
-        declarations = [document.get("declaration") or {}, *document.get("declarations", ())]
         yield from document.get("saved", ())
     else:
         holders = list(document.get("pending_placements", {}).values())
-        declarations = list(document.get("declarations", {}).values())
         yield from document.get("instances", {}).values()
         yield from document.get("saved_placements", {}).values()
     yield from (holder["instance"] for holder in holders if "instance" in holder)
-    for holder in (document, *declarations):
-        yield from holder.get("rollout", {}).get("displaced", ())
 
 
 def complete_state(state: State, log_format: int) -> None:
     """Add to the final state of an older log what its records never stated, before a node continues from it.
 
-    The result depends only on the state, so that all nodes of a cluster agree on it.
+    A follower whose result differs from the master's takes the master's snapshot.
     """
-    if log_format == 1:
-        for instance_id, instance in state.instances.items():
-            placement = copy_with(instance.placement, {"reschedule": True})
-            state.instances[instance_id] = copy_with(instance, {"placement": placement})
+    for model_id, declaration in list(state.declarations.items()):
+        del state.declarations[model_id]
+        if declaration.groups:
+            state.declarations[model_id] = complete_declaration(state, declaration, log_format)
 
     # The roster began in format 7, and its tags became smaller in format 9.
     known_ids = sorted(state.roster or {*state.nodes, *state.voters})

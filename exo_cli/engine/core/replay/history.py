@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
+from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.desired_state import describe_pending_reason
 from exo_cli.engine.core.events import (
     By,
@@ -306,12 +307,12 @@ def _describe_model_event(event: ModelsDeclared | RolloutUpdated | TuningSaved) 
         tuning = event.tuning
         return f"{tuning.model_id} tuned on {', '.join(tuning.node_ids)}: {tuning.options.format() or 'defaults'}"
     if isinstance(event, ModelsDeclared):
-        counts = (f"{each.model_id} with replicas = {each.spec.replicas}" for each in event.declarations)
+        counts = (f"{each.model_id} with replicas = {each.n_replicas}" for each in event.declarations)
         return f"declared {', '.join(counts)}"
-    if event.rollout.error_message:
-        return f"rollout of {event.model_id} stopped: {event.rollout.error_message}"
-    if event.rollout.obstacle:
-        return f"rollout of {event.model_id} is blocked: {event.rollout.obstacle}"
+    if event.error_message:
+        return f"rollout of {event.model_id} stopped: {event.error_message}"
+    if event.obstacle:
+        return f"rollout of {event.model_id} is blocked: {event.obstacle}"
     return f"rollout of {event.model_id} continues"
 
 
@@ -319,7 +320,7 @@ def _describe_placement_event(event: PlacementAdopted | PlacementBlocked | Place
     match event:
         case PlacementAdopted() if tokens := event.placement.min_context_tokens:
             return f"instance {event.instance_id} keeps at least {tokens} tokens of context"
-        case PlacementAdopted() if event.placement.is_saved:
+        case PlacementAdopted() if event.source is Source.OWNER:
             return f"instance {event.instance_id} is saved, and {'pinned' if event.placement.pin else 'not pinned'}"
         case PlacementAdopted():
             return f"instance {event.instance_id} became a placement"

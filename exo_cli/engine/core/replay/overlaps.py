@@ -5,10 +5,10 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 
+from exo_cli.engine.core.desired_state import spec_of
 from exo_cli.engine.core.events import (
     ConditionCleared,
     ConditionRaised,
-    DeleteReason,
     Event,
     InstanceCreated,
     InstanceDeleted,
@@ -72,7 +72,7 @@ class SpanTracker:
             case InstanceCreated():
                 self._on_instance_created(event.instance, at)
             case InstanceDeleted() if instance := state.instances.get(event.instance_id):
-                self._on_instance_deleted(instance, event, at)
+                self._on_instance_deleted(state, instance, event, at)
             case PlacementDeleted():
                 self.end("pause", event.placement_id, at)
             case RunnerStatusUpdated() if instance := state.instance_of_runner(event.runner_id):
@@ -127,11 +127,10 @@ class SpanTracker:
         what = f"{instance.served_card.model_id} ({instance.instance_id}) was {verb}"
         self.begin(Span("load", instance.instance_id, what, instance.node_ids, at))
 
-    def _on_instance_deleted(self, instance: Instance, event: InstanceDeleted, at: datetime) -> None:
+    def _on_instance_deleted(self, state: State, instance: Instance, event: InstanceDeleted, at: datetime) -> None:
         """End the instance's load span, and begin a pause if its model will resume or be rescheduled."""
         self.end("load", instance.instance_id, at)
-        is_rescheduled = event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule
-        if event.is_paused or is_rescheduled:
+        if event.leaves_pending(spec_of(state, instance)):
             status = "paused" if event.is_paused else "pending"
             what = f"{instance.served_card.model_id} ({instance.instance_id}) was {status}"
             self.begin(Span("pause", instance.placement_id, what, instance.node_ids, at))

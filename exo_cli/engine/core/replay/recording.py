@@ -64,7 +64,7 @@ from exo_cli.engine.core.protocol.messages import (
     Vote,
 )
 from exo_cli.engine.core.replay.effect_diff import diff_decisions
-from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.topology import NodeFacts

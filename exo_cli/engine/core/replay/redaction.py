@@ -27,7 +27,7 @@ _ALIAS_PREFIXES: Final = {
     "node": "n", "node_id": "n", "master": "n", "successor": "n", "voters": "n", "sink": "n", "node_ids": "n",
     "nodes": "n", "origin": "n", "observer_id": "n", "peer_id": "n",
     "instance_id": "i", "subject": "i", "replaces": "i", "placement_id": "i", "instance_ids": "i", "yielding": "i",
-    "source_id": "i", "replica_ids": "i", "unplaced_ids": "i", "obsolete_ids": "i", "bridge_id": "i",
+    "source_id": "i", "wanted_ids": "i", "obsolete_ids": "i", "bridge_id": "i",
     "declaration_id": "d", "ancestor_ids": "d",
     "runner_id": "r",
     "task_id": "t", "cancelled_task_id": "t", "previous_task_id": "t",
@@ -41,8 +41,8 @@ _ALIAS_PREFIXES: Final = {
 _MAP_KEY_FIELDS: Final = {
     "nodes": "node_id", "instances": "instance_id", "past_instances": "instance_id", "failures": "instance_id",
     "runners": "runner_id", "tasks": "task_id", "downloads": "node_id", "outcomes": "command_id",
-    "used_at": "instance_id", "endings": "instance_id", "cordons": "node_id", "saved_placements": "model_id",
-    "pending_placements": "placement_id", "ended_placements": "placement_id", "cordon_generations": "node_id",
+    "used_at": "instance_id", "endings": "instance_id", "cordons": "node_id",
+    "ended_placements": "placement_id", "cordon_generations": "node_id",
     "declarations": "model_id",
 }  # fmt: skip
 # Constants that exo itself writes to free-form string fields.

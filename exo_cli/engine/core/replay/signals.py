@@ -8,12 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, Final, Literal, NamedTuple
 
-from exo_cli.engine.core.desired_state import (
-    describe_pending_reason,
-    desired_instances,
-    find_declaration,
-    placement_instances,
-)
+from exo_cli.engine.core.desired_state import describe_pending_reason, desired_instances, placement_instances, spec_of
 from exo_cli.engine.core.events import (
     ConditionCleared,
     ConditionRaised,
@@ -46,7 +41,7 @@ from exo_cli.engine.core.links import diagnose_link, find_blocked_hop
 from exo_cli.engine.core.placement.command_line import format_place_command
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.runners import SERVING, RunnerFailed
-from exo_cli.engine.core.scheduler.instances import restore_command, without_node_constraints
+from exo_cli.engine.core.scheduler.model_specs import restore_command, without_node_constraints
 from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, TaskStatus, TextEmbedding, TextGeneration
 from exo_cli.engine.core.topology import Edge, NodeFacts, address_host, edge_key
@@ -356,14 +351,13 @@ def _on_instance_deleted(state: State, event: InstanceDeleted) -> Signal:
         signal = signal._replace(node_id=next((key for key in forced_ids if key in instance.node_ids), ""))
     if instance.is_terminating and event.reason is DeleteReason.NODE_LOST:
         return signal._replace(detail=DeleteReason.DRAINED.value)
-    if event.reason is DeleteReason.NODE_LOST and not instance.placement.reschedule and not instance.is_adopted:
-        command = restore_command(instance)
+    spec = spec_of(state, instance)
+    if event.reason is DeleteReason.NODE_LOST and not (spec.reschedule or event.awaits_nodes or instance.is_adopted):
+        command = restore_command(state, instance)
         place_commands = format_place_command(command), format_place_command(without_node_constraints(command))
         signal = signal._replace(place_commands=place_commands)
-    will_resume = event.is_paused  # A pause is logged as a deletion.
-    will_be_rescheduled = event.reason is DeleteReason.NODE_LOST and instance.placement.reschedule
     has_other_instance = len(placement_instances(state, instance.placement_id)) > 1  # `state` precedes the deletion.
-    placement_survives = will_resume or will_be_rescheduled or has_other_instance
+    placement_survives = event.leaves_pending(spec) or has_other_instance
     return signal._replace(placement_ids=(instance.placement_id,)) if placement_survives else signal
 
 
@@ -373,8 +367,8 @@ def _on_placement_blocked(_state: State, event: PlacementBlocked) -> Signal:
 
 
 def _on_placement_restored(state: State, event: PlacementRestored) -> Signal:
-    declaration = find_declaration(state, event.instance.placement_id)
-    if declaration is not None and declaration.rollout.error_message:
+    declaration = state.declarations.get(event.instance.served_card.model_id)
+    if declaration is not None and declaration.error_message:
         return _make_pending_signal(event.instance, "it had made room for a version that cannot load")
     return _make_pending_signal(event.instance, "it was placed during a partition")
 

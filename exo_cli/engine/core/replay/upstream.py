@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from typing import Any, cast
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.declaration import PendingReason
 from exo_cli.engine.core.events import (
     DeleteReason,
     DownloadKind,
@@ -25,7 +26,6 @@ from exo_cli.engine.core.events import (
     NodeDownloadProgress,
     NodeGatheredInfo,
     NodeTimedOut,
-    PendingReason,
     PlacementAdopted,
     PlacementBlocked,
     PlacementDeleted,
@@ -38,6 +38,7 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.instance import Instance, Placement, Shard
+from exo_cli.engine.core.model_spec import Constraints, ModelSpec
 from exo_cli.engine.core.replay.reports import StateDifference
 from exo_cli.engine.core.runners import TRANSITIONS, RunnerShutdown
 from exo_cli.engine.core.state import State
@@ -95,9 +96,15 @@ def parse_instance(value: Any) -> Instance:
     )
 
 
+def declare_instance(instance: Instance) -> InstanceCreated:
+    """Upstream replaces only the instances of a deployment."""
+    spec = ModelSpec.of(instance).amend(reschedule=instance.placement_id != instance.instance_id)
+    return InstanceCreated(instance=instance, spec=spec)
+
+
 def _make_placement(instance_id: str, deployment_id: str | None) -> Placement:
-    """Upstream reserves no memory that could be checked, and replaces only the instances of a deployment."""
-    return Placement(placement_id=deployment_id or instance_id, force=True, reschedule=bool(deployment_id))
+    """Upstream reserves no memory that could be checked."""
+    return Placement(placement_id=deployment_id or instance_id, force=True)
 
 
 def parse_event_time(fields: Fields) -> datetime | None:
@@ -403,7 +410,7 @@ def _make_empty_facts(node_id: str) -> NodeFacts:
 
 
 def _translate_instance_created(_: UpstreamTranslator, fields: Fields) -> Event:
-    return InstanceCreated(instance=parse_instance(fields["instance"]))
+    return declare_instance(parse_instance(fields["instance"]))
 
 
 def _translate_instance_deleted(_: UpstreamTranslator, fields: Fields) -> Event:
@@ -413,7 +420,9 @@ def _translate_instance_deleted(_: UpstreamTranslator, fields: Fields) -> Event:
 
 def _translate_deployment_placed(_: UpstreamTranslator, fields: Fields) -> Event:
     return PlacementAdopted(
-        instance_id=fields["instance_id"], placement=_make_placement(fields["instance_id"], fields["deployment_id"])
+        instance_id=fields["instance_id"],
+        placement=_make_placement(fields["instance_id"], fields["deployment_id"]),
+        constraints=Constraints(),
     )
 
 

@@ -1,49 +1,81 @@
 """What a `DeclareModels` would change, and whether it fits: the plan that `exo apply` and `exo diff` show."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
 from typing import NamedTuple
 
-from exo_cli.engine.core.declaration import Declaration
+from exo_cli.engine.core.declaration import Declaration, Group
 from exo_cli.engine.core.desired_state import (
     desired_instances,
+    find_replica,
     model_placements,
     placement_status,
-    unloaded_instances,
+    serving_instances,
+    spec_of,
 )
 from exo_cli.engine.core.errors import ExoError, InfeasibleError
+from exo_cli.engine.core.events import (
+    DeleteReason,
+    Event,
+    InstanceCreated,
+    InstanceDeleted,
+    InstanceTerminating,
+    RunnerStatusUpdated,
+)
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.placement.command_line import file_values
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.placement.ledger import has_failed_permanently
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import DeclareModels
 from exo_cli.engine.core.reducer import fold_event
-from exo_cli.engine.core.scheduler.cluster_file import describe_placement
-from exo_cli.engine.core.scheduler.converger import EarlyDeletion, build_request, predict_early_deletions
+from exo_cli.engine.core.runners import RunnerReady
+from exo_cli.engine.core.scheduler.converger import build_request
 from exo_cli.engine.core.scheduler.declarations import decide_declare
-from exo_cli.engine.core.scheduler.hosts import without_retired_nodes
+from exo_cli.engine.core.scheduler.hosts import name_absent_hosts
+from exo_cli.engine.core.scheduler.marks import Mark, Need
 from exo_cli.engine.core.scheduler.model_specs import matches_spec
+from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
+from exo_cli.engine.core.scheduler.reconciler import reconcile
 from exo_cli.engine.core.scheduler.rollout import RolloutFailure, RolloutStep, plan_rollout
-from exo_cli.engine.core.scheduler.side_placements import match_side_placements
-from exo_cli.engine.core.scheduler.spec_differences import format_differences, list_differences
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.scheduler.spec_differences import (
+    compare_options,
+    compare_specs,
+    format_differences,
+    list_differences,
+)
+from exo_cli.engine.core.state import Runner, State, is_serving
+
+
+class EarlyDeletion(NamedTuple):
+    """A replica that must make room for `model_id`. With `is_last`, its own model cannot answer meanwhile."""
+
+    placement_id: str
+    model_id: str
+    is_last: bool
 
 
 class Preview(NamedTuple):
-    """The `state` once a command is declared, the models that it covers, and the course of their rollouts."""
+    """The `state` once a command is declared, the models that it covers, and the course of their rollouts.
+
+    `absent_hosts` has, by model ID, the machines without which a model's replicas do not all fit.
+    """
 
     state: State
     model_ids: list[str]
     steps: Sequence[RolloutStep]
     early_deletions: Sequence[EarlyDeletion]
+    absent_hosts: Mapping[str, Sequence[str]]
 
     @property
-    def interrupted_ids(self) -> list[str]:
-        """The models that will have no replica for a while."""
+    def warnings(self) -> Iterator[str]:
         last_ids = {deletion.placement_id for deletion in self.early_deletions if deletion.is_last}
-        return [
-            key for key in self.model_ids if last_ids.intersection(self.state.declarations[key].rollout.obsolete_ids)
-        ]
+        for model_id in self.model_ids:
+            if last_ids.intersection(self.state.declarations[model_id].obsolete_ids):
+                yield f"{model_id} cannot answer until its new version has loaded, because no node has room for both"
+        for model_id, names in self.absent_hosts.items():
+            yield f"{model_id} will not have all its replicas until {', '.join(names)} returns"
 
 
 def preview_declaration(state: State, command: DeclareModels) -> Preview:
@@ -51,39 +83,42 @@ def preview_declaration(state: State, command: DeclareModels) -> Preview:
     state = state.copy()
     for event in decide_declare(state, command, "dry-run"):
         fold_event(state, event, state.index, None)
-    for spec in match_side_placements(state, command.side_specs)[1]:
-        raise InfeasibleError(
-            f"cannot apply the file: no free memory for a further table of {spec.model_id}",
-            Hint("exo delete INSTANCE", "only a model's first table may use the memory of old instances"),
-        )
-    model_ids = [spec.model_id for spec in command.specs]
-    if command.prune:
-        model_ids += [
-            key for key, each in state.declarations.items() if each.rollout.obsolete_ids and key not in model_ids
-        ]
-    steps = _plan_replicas(state, [state.declarations[model_id] for model_id in model_ids])
+    dropped_ids = [key for key, each in state.declarations.items() if each.obsolete_ids]
+    model_ids = [spec.model_id for spec in command.specs if spec.model_id in state.declarations]
+    model_ids = list(
+        dict.fromkeys(model_ids + [key for key in dropped_ids if command.prune or key in command.other_formats])
+    )
+    steps, absent_hosts = _plan_replicas(state, [state.declarations[model_id] for model_id in model_ids])
     early_deletions = predict_early_deletions(state) if any(step.evicted for step in steps) else []
-    return Preview(state, model_ids, steps, early_deletions)
+    return Preview(state, model_ids, steps, early_deletions, absent_hosts)
 
 
-def _plan_replicas(state: State, declarations: Sequence[Declaration]) -> list[RolloutStep]:
-    """Plan all unplaced replicas in order, or raise InfeasibleError for the first that does not fit."""
-    obsolete_ids = {key for declaration in declarations for key in declaration.rollout.obsolete_ids}
+def _plan_replicas(state: State, declarations: Sequence[Declaration]) -> tuple[list[RolloutStep], dict[str, list[str]]]:
+    """Plan all unplaced replicas in order. Raise InfeasibleError for one that does not fit, unless a host is away."""
+    obsolete_ids = {key for declaration in declarations for key in declaration.obsolete_ids}
     obsolete = [each for each in state.instances.values() if each.is_terminating or each.placement_id in obsolete_ids]
-    owners = [declaration for declaration in declarations for _ in declaration.rollout.unplaced_ids]
-    requests_by_model = {
-        each.model_id: build_request(state, each) for each in declarations if each.rollout.unplaced_ids
-    }
-    requests = [requests_by_model[owner.model_id] for owner in owners]
-    outcome = plan_rollout(state, requests, obsolete)
-    if isinstance(outcome, RolloutFailure):
-        owner = owners[outcome.position]
-        number = len(owner.rollout.replica_ids) + outcome.position - owners.index(owner) + 1
-        subject = f"replica {number} of {owner.spec.replicas}" if owner.spec.replicas > 1 else "a model"
+    unplaced = [
+        (group, replica)
+        for each in declarations
+        for group, replica in each.iter_replicas()
+        if replica.status == "unplaced"
+    ]
+    requests = list[PlacementRequest]()
+    for _, members in groupby(unplaced, key=lambda pair: id(pair[0])):
+        groups = [group for group, _ in members]
+        requests += [build_request(state, groups[0].spec)] * len(groups)
+    absent_hosts = dict[str, list[str]]()
+    while isinstance(outcome := plan_rollout(state, requests, obsolete), RolloutFailure):
+        (group, replica), request = unplaced.pop(outcome.position), requests.pop(outcome.position)
+        if names := name_absent_hosts(state, group.spec):
+            absent_hosts[group.spec.model_id] = names
+            continue
+        n_replicas = group.spec.replicas
+        subject = f"replica {group.replicas.index(replica) + 1} of {n_replicas}" if n_replicas > 1 else "a model"
         prefix = f"cannot apply the file{', even after its deletions' if obsolete else ''}: no room for {subject}"
         advice = Hint("exo node list", "then lower replicas or context in the file")
-        raise blame_file(outcome.to_error(requests[outcome.position]), prefix, advice)
-    return outcome
+        raise blame_file(outcome.to_error(request), prefix, advice)
+    return outcome, absent_hosts
 
 
 def blame_file(error: ExoError, prefix: str, advice: Hint) -> InfeasibleError:
@@ -92,126 +127,124 @@ def blame_file(error: ExoError, prefix: str, advice: Hint) -> InfeasibleError:
     return InfeasibleError(f"{prefix}: {error.message}", *(hints or [advice]), code=error.code, details=error.details)
 
 
-def list_changes(
-    before: State, after: State, command: DeclareModels, preview: Preview, *, is_dry_run: bool
-) -> list[rpc.Change]:
-    """Return what becomes of each placement under the declarations in `after`. A dry run gives new ones no ID."""
+def predict_early_deletions(state: State) -> list[EarlyDeletion]:
+    """Run the rollouts on a copy of the state in which every load succeeds, and return what had to make room."""
+    state = state.copy()
+    deletions = list[EarlyDeletion]()
+    drained = dict[str, bool]()
+    while events := reconcile(state, Mark(Need.ROLLOUT), f"preview-{state.index}") or _finish_waits(state):
+        for event in events:
+            state.index += 1
+            if isinstance(event, InstanceTerminating):
+                instance = state.instances[event.instance_id]
+                owner = state.declarations[instance.served_card.model_id]
+                is_last = serving_instances(state, (*owner.placed_ids, *owner.obsolete_ids)) == [instance]
+                drained[instance.placement_id] = is_last and bool(owner.specs)
+            elif isinstance(event, InstanceCreated):
+                model_id = event.instance.served_card.model_id
+                deletions += [EarlyDeletion(key, model_id, is_last) for key, is_last in drained.items()]
+                drained.clear()
+                state.runners |= dict.fromkeys(event.instance.runner_ids, Runner(RunnerReady()))
+            fold_event(state, event, state.index, None)
+    return deletions
+
+
+def _finish_waits(state: State) -> tuple[Event, ...]:
+    """Return the events with which the draining instances go, and those that are loading become ready."""
+    events = list[Event]()
+    for instance in state.instances.values():
+        if instance.is_terminating:
+            events.append(InstanceDeleted(instance_id=instance.instance_id, reason=DeleteReason.DRAINED))
+        elif not is_serving(state, instance) and not has_failed_permanently(state, instance):
+            events += [RunnerStatusUpdated(runner_id=key, runner_status=RunnerReady()) for key in instance.runner_ids]
+    return tuple(events)
+
+
+def list_changes(before: State, after: State, preview: Preview, *, is_dry_run: bool) -> list[rpc.Change]:
+    """Return what becomes of each replica under the declarations in `after`. A dry run gives new ones no ID."""
     changes = list[rpc.Change]()
-    listed_ids = {spec.model_id for spec in command.specs}
     beneficiaries = {deletion.placement_id: deletion.model_id for deletion in preview.early_deletions}
     placements = {instance.placement_id: instance for instance in desired_instances(before)}
     for model_id in preview.model_ids:
         declaration = after.declarations.get(model_id) or preview.state.declarations[model_id]
-        changes += _list_replica_changes(before, after, declaration, command, is_dry_run=is_dry_run)
-        changes += _list_unloaded_changes(before, declaration, command)
-        for placement_id in preview.state.declarations[model_id].rollout.obsolete_ids:
+        for group in declaration.groups:
+            if group.is_declared:
+                changes += _list_group_changes(before, after, declaration, group, is_dry_run=is_dry_run)
+        for placement_id in preview.state.declarations[model_id].obsolete_ids:
             instance = placements.get(placement_id)
-            if instance is None or placement_id in declaration.rollout.wanted_ids:
+            if instance is None or placement_id in declaration.wanted_ids:
                 continue
-            reason, differences = "not in the file", list[rpc.Difference]()
-            if model_id in listed_ids:
-                reason, differences = _explain_deletion(before, instance, declaration, command)
+            reason, differences = _explain_deletion(before, instance, declaration)
             if placement_id in beneficiaries:
                 reason += f"; deleted first to make room for {beneficiaries[placement_id]}"
             changes.append(_change("deleted", instance, reason, differences))
-    changes += _list_side_changes(before, after if not is_dry_run else None, command)
-    for saved in unloaded_instances(before):
-        if saved.served_card.model_id not in preview.state.saved_placements:
-            changes.append(_change("deleted", saved, "would return on demand"))
     for model_id, declaration in before.declarations.items():
-        is_withdrawn = not preview.state.declarations.get(model_id, declaration).spec.replicas
-        if is_withdrawn and declaration.rollout.unplaced_ids and not model_placements(before, model_id):
-            replica_id = declaration.rollout.unplaced_ids[0]
-            changes.append(build_change("deleted", replica_id, model_id, "is not placed yet"))
+        new = preview.state.declarations.get(model_id)
+        if (new and new.specs) or model_placements(before, model_id):
+            continue
+        for placement_id in (declaration.unplaced_ids or declaration.unloaded_ids)[:1]:
+            reason = "is not placed yet" if declaration.unplaced_ids else "would return on demand"
+            changes.append(build_change("deleted", placement_id, model_id, reason))
     return changes
 
 
-def _list_replica_changes(
-    before: State, after: State, declaration: Declaration, command: DeclareModels, *, is_dry_run: bool
+def _list_group_changes(
+    before: State, after: State, declaration: Declaration, group: Group, *, is_dry_run: bool
 ) -> Iterator[rpc.Change]:
-    n_replicas = declaration.spec.replicas
-    for n_existing, placement_id in enumerate(declaration.rollout.wanted_ids):
+    spec, model_id = group.spec, declaration.model_id
+    running_ids = [each.placement_id for each in group.replicas if each.placement_id in declaration.wanted_ids]
+    for n_existing, placement_id in enumerate(running_ids):
         old = placement_status(before, placement_id).latest_instance
         new = placement_status(after, old.instance_id if old else placement_id).latest_instance
         if old is None:
             instance_id = None if is_dry_run else new.instance_id if new else placement_id
-            differences = _compare_replicas(before, declaration, command)
-            reason = format_differences(differences) or f"{n_existing} of {n_replicas} replicas match the file"
-            yield build_change("created", instance_id, declaration.model_id, reason, differences)
-        elif differences := _list_amendments(before, old, new or old):
+            differences = _compare_counts(before, declaration)
+            reason = format_differences(differences) or f"{n_existing} of {spec.replicas} replicas match the file"
+            yield build_change("created", instance_id, model_id, reason, differences)
+        elif differences := _list_amendments(before, old, spec):
             yield _change("changed", old, format_differences(differences), differences)
         else:
             yield _change("unchanged", old, None)
+    if running_ids:
+        return
+    differences = _compare_counts(before, declaration)
+    unloaded = find_replica(before, group.replicas[0].placement_id)
+    if unloaded is None:
+        yield build_change("created", None, model_id, "unloaded until a request comes", differences)
+        return
+    differences += compare_specs(before, unloaded.spec, spec, {*spec.stated, *unloaded.spec.stated})
+    action = "changed" if differences else "unchanged"
+    yield build_change(action, unloaded.placement_id, model_id, format_differences(differences) or None, differences)
 
 
-def _compare_replicas(state: State, declaration: Declaration, command: DeclareModels) -> list[rpc.Difference]:
+def _compare_counts(state: State, declaration: Declaration) -> list[rpc.Difference]:
     """Return any change in the number of a model's replicas, loaded or not. Old and new versions count once."""
     current = state.declarations.get(declaration.model_id)
-    side_ids = {each.placement_id for each in match_side_placements(state, command.side_specs)[0]}
-    placements = model_placements(state, declaration.model_id)
-    placement_ids = {key for key, each in placements.items() if not each.is_terminating} - side_ids
-    if current and current.spec.replicas:
-        n_old = current.spec.replicas + len(placement_ids - {*current.rollout.placement_ids})
-    else:
-        n_old = len(placement_ids) or int(declaration.model_id in state.saved_placements)
-    n_new = declaration.spec.replicas
-    return [] if n_old == n_new else [{"key": "replicas", "old": n_old, "new": n_new}]
+    n_old = sum(group.spec.replicas for group in current.groups if not group.spec.is_adopted) if current else 0
+    return [] if n_old == declaration.n_replicas else [{"key": "replicas", "old": n_old, "new": declaration.n_replicas}]
 
 
-def _list_unloaded_changes(before: State, declaration: Declaration, command: DeclareModels) -> Iterator[rpc.Change]:
-    """Yield what becomes of the saved placement of a model that stays unloaded."""
-    model_id = declaration.model_id
-    if not declaration.spec.replicas or declaration.rollout.wanted_ids or model_placements(before, model_id):
-        return
-    differences = _compare_replicas(before, declaration, command)
-    if (saved := before.saved_placements.get(model_id)) is None:
-        yield build_change("created", None, model_id, "unloaded until a request comes", differences)
-    elif differences := differences + list_differences(before, without_retired_nodes(before, saved), declaration.spec):
-        yield _change("changed", saved, format_differences(differences), differences)
-    else:
-        yield _change("unchanged", saved, None)
+def _list_amendments(state: State, instance: Instance, spec: ModelSpec) -> list[rpc.Difference]:
+    """Return what changes for a retained instance, which needs no reload."""
+    old = spec_of(state, instance)
+    keys = {"reschedule", "nodes", "min_nodes", "layers", "strategy"}.intersection((*spec.stated, *old.stated))
+    keys |= {"keep_alive_seconds", "pin"}.intersection(spec.stated)
+    in_force = copy_with(old, {"keep_alive_seconds": instance.keep_alive_seconds, "pin": instance.is_pinned})
+    return compare_options(state, in_force, spec, keys)
 
 
-def _list_side_changes(before: State, after: State | None, command: DeclareModels) -> Iterator[rpc.Change]:
-    """Yield what becomes of the side placements. A dry run has no state `after`."""
-    kept, missing = match_side_placements(before, command.side_specs)
-    yield from (_change("unchanged", instance, None) for instance in kept)
-    reason = "a further table of the model"
-    if after is None:
-        yield from (build_change("created", None, spec.model_id, reason) for spec in missing)
-        return
-    for instance in match_side_placements(after, command.side_specs)[0]:
-        if placement_status(before, instance.placement_id).ended:
-            yield _change("created", instance, reason)
-
-
-def _list_amendments(state: State, old: Instance, new: Instance) -> list[rpc.Difference]:
-    """Return what changes without a reload."""
-    keys = ("keep_alive_seconds", "pin", "reschedule", "nodes", "min_nodes", "layers", "strategy")
-    old_spec, new_spec = describe_placement(state, old), describe_placement(state, new)
-    old_values = file_values(old_spec, keys) | {"pin": old.is_pinned}
-    new_values = file_values(new_spec, keys) | {"pin": new.is_pinned}
-    return [
-        {"key": key, "old": value, "new": new_values[key]}
-        for key, value in old_values.items()
-        if value != new_values[key]
-    ]
-
-
-def _explain_deletion(
-    state: State, instance: Instance, declaration: Declaration, command: DeclareModels
-) -> tuple[str, list[rpc.Difference]]:
+def _explain_deletion(state: State, instance: Instance, declaration: Declaration) -> tuple[str, list[rpc.Difference]]:
+    if instance.is_adopted or not declaration.specs:
+        return "not in the file", []
     if instance.is_terminating:
         return "is finishing its requests", []
-    if instance.is_adopted:
-        return "not in the file", []
-    if declaration.spec.replicas and not matches_spec(state, instance, declaration.spec):
-        differences = list_differences(state, instance, declaration.spec)
+    if not any(matches_spec(state, instance, spec) for spec in declaration.specs):
+        differences = min((list_differences(state, instance, spec) for spec in declaration.specs), key=len)
         return format_differences(differences) or "runs outside its nodes", differences
     if has_failed_permanently(state, instance):
         return "has failed", []
-    differences = _compare_replicas(state, declaration, command)
-    return format_differences(differences) or f"exceeds replicas = {declaration.spec.replicas}", differences
+    differences = _compare_counts(state, declaration)
+    return format_differences(differences) or f"exceeds replicas = {declaration.n_replicas}", differences
 
 
 def _change(

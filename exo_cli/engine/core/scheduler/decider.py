@@ -7,14 +7,12 @@ invalid transition never becomes an event. A repeated command gets the same resu
 from collections.abc import Collection, Iterator, Sequence
 from typing import assert_never
 
-from exo_cli.engine.core.desired_state import placement_status, unloaded_instances
+from exo_cli.engine.core.desired_state import absent_replicas, placement_status, spec_of
 from exo_cli.engine.core.diagnostics import NO_QUORUM
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
     Event,
-    InstanceCreated,
-    InstanceDeleted,
     NodeDownloadProgress,
     NodeGatheredInfo,
     NodeJoined,
@@ -29,21 +27,16 @@ from exo_cli.engine.core.events import (
     TaskStatusUpdated,
 )
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.placement.ledger import find_over_limit, find_overcommitments, without_instances
-from exo_cli.engine.core.placement.refusal import reject_overcommitment
+from exo_cli.engine.core.placement.ledger import find_over_limit
 from exo_cli.engine.core.protocol.commands import (
-    AdvanceRollouts,
     Command,
     CordonNode,
     DeclareModels,
     DeleteInstance,
     ForgetRunner,
     MergePlacements,
-    MoveInstance,
     PlaceInstance,
     PromoteNode,
-    RebalancePlacement,
-    ReconcilePlacement,
     ReconfigureInstance,
     ReloadInstance,
     ReportDownload,
@@ -57,19 +50,16 @@ from exo_cli.engine.core.protocol.commands import (
     SaveTuning,
     SetKeepAlive,
     UncordonNode,
-    UnloadInstance,
 )
 from exo_cli.engine.core.runners import RunnerShutdown, is_valid_transition
 from exo_cli.engine.core.scheduler import (
-    converger,
     declarations,
     drainer,
     instances,
     link_tracker,
     partition_merge,
     pause,
-    rebalancer,
-    rescheduler,
+    reconciler,
     tuning,
 )
 from exo_cli.engine.core.scheduler.instances import Decision
@@ -109,58 +99,29 @@ def decide(state: State, command: Command, command_id: str, busy: Collection[str
         return decision
     if isinstance(command, PlaceInstance) and command.force:  # --force permits overcommitting memory.
         return decision
-    return _check_reservations(state, decision) or decision
-
-
-def _check_reservations(state: State, events: Sequence[Event]) -> Rejection | None:
-    """Return a rejection if an instance that the events create would overcommit memory, however it was planned."""
-    created = [event.instance for event in events if isinstance(event, InstanceCreated)]
-    for instance in created:
-        if instance.placement.force:  # --force permits overcommitting memory.
-            continue
-        deleted = [state.instances[event.instance_id] for event in events if isinstance(event, InstanceDeleted)]
-        state_after_deletions = without_instances(state, deleted)
-        for overcommitment in find_overcommitments(
-            state_after_deletions, instance, is_requested=not instance.is_resumed
-        ):
-            if instance.is_resumed and not overcommitment.reserved_bytes:
-                continue  # It is still loaded, and no other instance has reserved memory in this pool.
-            return reject_overcommitment(instance, overcommitment, "exo node list")
-    return None
+    return instances.check_reservations(state, decision) or decision
 
 
 def _dispatch(state: State, command: Command, command_id: str, busy: Collection[str]) -> Decision:  # noqa: C901
     match command:
         case PlaceInstance():
-            return instances.decide_place(state, converger.prefer_declared(state, command), command_id, busy)
+            return instances.decide_place(state, command, command_id, busy)
         case DeclareModels():
             return declarations.decide_declare(state, command, command_id)
-        case AdvanceRollouts():
-            return converger.decide_rollout_step(state, command_id)
-        case RebalancePlacement():
-            return rebalancer.decide_rebalance(state, command, command_id)
         case DeleteInstance():
             return instances.decide_delete(state, command)
         case SetKeepAlive():
             return instances.decide_keep_alive(state, command)
-        case ReconfigureInstance():
-            return tuning.decide_reconfigure(state, command, command_id)
-        case ReloadInstance():
-            return rescheduler.decide_reload(state, command, command_id, busy)
+        case ReconfigureInstance() | ReloadInstance():
+            return reconciler.decide_replace(state, command, command_id, busy)
         case SaveTuning():
             return tuning.decide_save(state, command)
-        case UnloadInstance():
-            return instances.decide_unload(state, command, busy)
         case CordonNode():
             return drainer.decide_cordon(state, command)
         case UncordonNode():
             return drainer.decide_uncordon(state, command)
-        case MoveInstance():
-            return drainer.decide_migration_step(state, command, command_id, busy)
         case PromoteNode():
             return decide_promote(state, command)
-        case ReconcilePlacement():
-            return rescheduler.decide_reconcile(state, command, command_id)
         case MergePlacements():
             return partition_merge.decide_merge(state, command, command_id)
         case RestartInstance():
@@ -187,7 +148,7 @@ def _dispatch(state: State, command: Command, command_id: str, busy: Collection[
 
 def _decide_restart(state: State, command: RestartInstance, command_id: str) -> Decision:
     if (pending := placement_status(state, command.instance_id).pending) is not None:
-        return rescheduler.decide_reschedule_now(state, pending, command_id)
+        return reconciler.decide_reschedule_now(state, pending, command_id)
     return instances.decide_restart(state, command)
 
 
@@ -267,15 +228,16 @@ def _retire_node(state: State, node_id: str) -> Iterator[Event]:
     if is_cordoned or any(limit.node_id == node_id for limit in state.memory_limits):
         generation = state.cordon_generation(node_id) + is_cordoned
         yield NodeUncordoned(node_id=node_id, resets_limits=True, generation=generation)
-    for saved in unloaded_instances(state):
-        if saved.node_ids == (node_id,) and any(card.origin == node_id for card in saved.cards_on_node(node_id)):
-            yield PlacementDeleted(placement_id=saved.placement_id, reason=DeleteReason.NODE_LOST)
+    for view in absent_replicas(state):
+        last = view.replica.last_instance
+        if last and last.node_ids == (node_id,) and any(card.origin == node_id for card in view.spec.cards):
+            yield PlacementDeleted(placement_id=view.placement_id, reason=DeleteReason.NODE_LOST)
 
 
 def _pause_or_delete(state: State, instance: Instance, report: ReportNodeLost) -> list[Event]:
     """Return the events that pause an instance that has lost a node, or that delete it if it cannot resume."""
     is_restart = state.nodes[report.node_id].facts.is_restarting
-    may_wait = instance.placement.reschedule or is_restart
+    may_wait = spec_of(state, instance).reschedule or is_restart
     if report.may_return and may_wait and not instance.is_terminating:
         return pause.pause_events(state, instance, DeleteReason.NODE_LOST)
     return list(instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST))

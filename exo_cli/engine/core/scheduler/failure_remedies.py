@@ -10,7 +10,7 @@ from exo_cli.engine.core.hints import Hint, fill_hint
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.models.weight_files import TRUST_REMOTE_CODE_FLAG
 from exo_cli.engine.core.placement.command_line import format_place_command
-from exo_cli.engine.core.scheduler.instances import restore_command
+from exo_cli.engine.core.scheduler.model_specs import restore_command
 from exo_cli.engine.core.state import State
 
 _RESTART = "exo runners restart {instance}"
@@ -79,7 +79,7 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
     """
     failure = find_failure(state, instance)
     if failure.cause is FailureCause.FILE_CHANGED and instance.model_card.path:  # A local model cannot be fetched.
-        place = format_place_command(restore_command(instance), instance.model_card.path)
+        place = format_place_command(restore_command(state, instance), instance.model_card.path)
         advice = f"this loads {failure.path} as it is now: run it where the model was placed"
         return [Hint(f"exo delete {instance.instance_id} && {place}", advice)]
     templates = _list_specific_hints(state, instance, failure)

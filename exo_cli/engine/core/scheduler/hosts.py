@@ -6,10 +6,12 @@ A placement is pending while it has lost its instance. A member is a node that i
 from collections.abc import Sequence
 from itertools import zip_longest
 
-from exo_cli.engine.core.desired_state import desired_instances
-from exo_cli.engine.core.instance import Instance, Placement, Shard
+from exo_cli.engine.core.declaration import Declaration, Group, PendingPlacement, Replica
+from exo_cli.engine.core.desired_state import iter_replicas, placement_status, spec_of
+from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.state import PendingPlacement, State
+from exo_cli.engine.core.model_spec import ModelSpec
+from exo_cli.engine.core.state import State
 
 
 def _members_by_name(state: State) -> dict[str, str]:
@@ -27,16 +29,15 @@ def host_names(state: State, node_ids: Sequence[str]) -> tuple[str, ...]:
 
 
 def name_absent_nodes(state: State) -> dict[str, str]:
-    """Return the absent nodes that a placement or declaration is limited to, each with its recorded name or ""."""
-    instances = (*state.saved_placements.values(), *desired_instances(state))
-    constraints = [(each.placement.nodes, each.placement.node_names) for each in instances]
-    specs = (declaration.spec for declaration in state.declarations.values())
-    constraints += [(spec.nodes, spec.node_names) for spec in specs if spec.replicas]
+    """Return the absent nodes that a spec is limited to, each with its recorded name or ""."""
     names = dict[str, str]()
-    for node_ids, node_names in constraints:
-        for node_id, name in zip_longest(node_ids, node_names):  # An old log has no names.
+    for spec in (group.spec for declaration in state.declarations.values() for group in declaration.groups):
+        for node_id, name in zip_longest(spec.nodes, spec.node_names):  # An old log has no names.
             if node_id not in state.nodes:
                 names[node_id] = name or names.get(node_id, "")
+    for pending in state.pending_placements.values():
+        lost = zip(pending.instance.node_ids, pending.node_names, strict=False)
+        names |= {node_id: name for node_id, name in lost if names.get(node_id) == ""}
     return names
 
 
@@ -48,7 +49,13 @@ def follow_declared_hosts(state: State, node_ids: Sequence[str], names: Sequence
     return tuple(current_ids) if len({*current_ids}) == len(node_ids) else tuple(node_ids)
 
 
-def _find_new_ids(state: State, pending: PendingPlacement, constraints: Placement) -> dict[str, str]:
+def name_absent_hosts(state: State, spec: ModelSpec) -> list[str]:
+    """Return the names of a spec's nodes that are not members."""
+    nodes = zip_longest(follow_declared_hosts(state, spec.nodes, spec.node_names), spec.node_names)
+    return [name or node_id for node_id, name in nodes if node_id not in state.nodes]
+
+
+def _find_new_ids(state: State, pending: PendingPlacement, constraints: ModelSpec) -> dict[str, str]:
     """Return `{old ID: new ID}` for each host that a pending placement needs and that has rejoined with a new ID."""
     ids_by_name = _members_by_name(state)
     new_ids = _match_lost_ranks(state, pending, ids_by_name)  # These are the hosts that ran the lost instance.
@@ -75,9 +82,8 @@ def _match_lost_ranks(state: State, pending: PendingPlacement, ids_by_name: dict
 def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
     """Return a pending placement's lost instance, with each absent node replaced by the member that has its name."""
     lost = pending.instance
-    if (placement := lost.placement) is None:
-        return lost
-    new_ids = _find_new_ids(state, pending, placement)
+    placement = lost.placement
+    new_ids = _find_new_ids(state, pending, spec_of(state, lost))
     is_ambiguous = len(set(new_ids.values())) < len(new_ids)  # Two absent nodes would get the same member.
     if is_ambiguous or not new_ids:
         return lost  # The same object tells the rescheduler that no node ID has changed.
@@ -85,28 +91,33 @@ def follow_hosts(state: State, pending: PendingPlacement) -> Instance:
     def remap_nodes(shards: Sequence[Shard]) -> tuple[Shard, ...]:
         return tuple(copy_with(shard, {"node_id": new_ids.get(shard.node_id, shard.node_id)}) for shard in shards)
 
-    nodes = tuple(new_ids.get(node_id, node_id) for node_id in placement.nodes)
     original_shards = remap_nodes(placement.original_shards) if placement.original_shards else None
-    placement = copy_with(placement, {"nodes": nodes, "original_shards": original_shards})
+    placement = copy_with(placement, {"original_shards": original_shards})
     return copy_with(lost, {"placement": placement, "shards": remap_nodes(lost.shards)})
 
 
-def without_retired_nodes(state: State, saved: Instance) -> Instance:
-    """Return a saved instance whose constraints follow any reinstalled host, and omit the retired nodes."""
-    placement = saved.placement
-    if not any(map(state.is_retired, (*placement.nodes, *saved.node_ids))):
-        return saved
-    names = dict(zip(placement.nodes, placement.node_names, strict=False))
-    ids_by_name = _members_by_name(state)
-    nodes = list[str]()
-    for node_id in placement.nodes:
-        current_id = ids_by_name.get(names.get(node_id, "")) if state.is_retired(node_id) else node_id
-        if current_id and current_id not in nodes:
-            nodes.append(current_id)
+def select_local_models(state: State, node_id: str) -> dict[str, Declaration]:
+    """Return a declaration with one unloaded replica for each of the owner's models that needs no other node."""
+    declarations = dict[str, Declaration]()
+    for view in iter_replicas(state):
+        instance = placement_status(state, view.placement_id).latest_instance or view.replica.last_instance
+        node_ids = instance.node_ids if instance else view.spec.nodes
+        if view.is_declared and {*node_ids, *(card.origin for card in view.spec.cards)} <= {None, node_id}:
+            spec = copy_with(view.spec, {"pin": None})  # A pin would keep the memory from the next command.
+            replica = Replica(placement_id=view.placement_id, status="unloaded", last_instance=instance)
+            group = Group(spec=spec).with_replicas([replica])
+            declarations[spec.model_id] = Declaration(model_id=spec.model_id, groups=(group,))
+    return declarations
+
+
+def without_retired_nodes(state: State, spec: ModelSpec) -> ModelSpec:
+    """Return a spec whose constraints follow any reinstalled host, and omit the retired nodes."""
+    followed_ids = follow_declared_hosts(state, spec.nodes, spec.node_names)
+    nodes = tuple(node_id for node_id in followed_ids if not state.is_retired(node_id))
     updates = {
-        "nodes": tuple(nodes),
-        "layers": placement.layers if len(nodes) == len(placement.nodes) else None,
-        "min_nodes": min(placement.min_nodes, len(nodes or state.roster)),
-        "force": False,  # That consent was for the original nodes.
+        "nodes": nodes,
+        "node_names": host_names(state, nodes),
+        "layers": spec.layers if len(nodes) == len(spec.nodes) else None,
+        "min_nodes": min(spec.min_nodes, len(nodes or state.roster) or spec.min_nodes),
     }
-    return copy_with(saved, {"placement": copy_with(placement, updates)})
+    return copy_with(spec, updates)

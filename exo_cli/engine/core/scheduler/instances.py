@@ -1,11 +1,16 @@
-"""Instance lifecycle decisions for the decider: turn place, unload, delete and restart commands into events.
+"""The commands that take effect at once (place, delete and restart), and the events that create and end an instance."""
 
-A placement is the desired state that successive instances implement. It is pending while it has lost its instance.
-"""
+from collections.abc import Collection, Sequence
 
-from collections.abc import Collection
-
-from exo_cli.engine.core.desired_state import find_declaration, placement_instances, placement_status
+from exo_cli.engine.core.declaration import Source
+from exo_cli.engine.core.desired_state import (
+    find_replica,
+    placement_id_of,
+    placement_instances,
+    placement_status,
+    replica_of,
+    spec_of,
+)
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
@@ -15,7 +20,6 @@ from exo_cli.engine.core.events import (
     InstanceDeleted,
     InstanceTerminating,
     KeepAliveChanged,
-    ModelsDeclared,
     NodeDownloadProgress,
     PlacementAdopted,
     PlacementDeleted,
@@ -25,26 +29,32 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.ids import derive_instance_id, instance_id_from_runner_id
 from exo_cli.engine.core.instance import Instance, Placement
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.placement import Plan, check_restart_memory, without_instances
+from exo_cli.engine.core.model_spec import ModelSpec
+from exo_cli.engine.core.placement import Plan, check_restart_memory, choose_plan, without_instances
+from exo_cli.engine.core.placement.command_line import file_values
 from exo_cli.engine.core.placement.context_length import default_context_plan
-from exo_cli.engine.core.placement.eligibility import is_expired, is_idle, prefer_not_draining
+from exo_cli.engine.core.placement.eligibility import is_idle, is_in_use, prefer_not_draining
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions, find_blocking_instances
-from exo_cli.engine.core.placement.refusal import add_blocking_instances, reject_insufficient_memory, require_fit
+from exo_cli.engine.core.placement.ledger import find_overcommitments
+from exo_cli.engine.core.placement.refusal import (
+    add_blocking_instances,
+    reject_insufficient_memory,
+    reject_overcommitment,
+    require_fit,
+)
 from exo_cli.engine.core.placement.replicas import satisfies_command
-from exo_cli.engine.core.placement_options import InstanceOptions, option_values
+from exo_cli.engine.core.placement.score import is_nearly_as_good
 from exo_cli.engine.core.protocol.commands import (
     DeleteInstance,
     ForgetRunner,
     PlaceInstance,
     RestartInstance,
     SetKeepAlive,
-    UnloadInstance,
 )
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
-from exo_cli.engine.core.scheduler.hosts import follow_hosts, host_names
-from exo_cli.engine.core.scheduler.model_specs import declare_placed, is_misplaced, spec_command
+from exo_cli.engine.core.scheduler.hosts import follow_hosts
+from exo_cli.engine.core.scheduler.model_specs import describe_command, matches_spec
 from exo_cli.engine.core.state import State
-from exo_cli.engine.core.strategies import AUTO_STRATEGY
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
 
 Decision = tuple[Event, ...] | Rejection
@@ -88,76 +98,79 @@ def select_context(state: State, command: PlaceInstance) -> PlaceInstance:
 def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Collection[str]) -> Decision:
     """Return the events that place a model, evictions first. If a matching instance exists, reuse it instead."""
     if existing := find_existing_instance(state, command):
-        return _amendment_events(state, existing, command, command_id)
+        return _amendment_events(state, existing, command)
     if find_retried_placement(state, command, command_id):  # This command has already taken effect.
         return ()
     evicted, plan = plan_with_evictions(state, command, busy)
     if isinstance(plan, Rejection):
         return plan
-    evictions = [
-        event for instance in evicted for event in deletion_events(state, instance.instance_id, DeleteReason.EVICTED)
-    ]
+    predecessor = find_predecessor(state, command)
+    others = (each for each in evicted if each is not predecessor)
+    evictions = [event for each in others for event in deletion_events(state, each.instance_id, DeleteReason.EVICTED)]
     instance = plan.to_instance(command_id)
-    instance = copy_with(instance, {"placement": build_placement(state, command, instance)})
-    declaration = declare_placed(without_instances(state, evicted), command, instance, command_id)
-    if declaration:  # It takes effect after the evictions.
-        for other in evicted:
-            declaration = copy_with(declaration, {"rollout": declaration.rollout.without(other.placement_id)})
-    retries = _retry_download_events(state, instance)
-    return (*evictions, *retries, InstanceCreated(instance=instance, declaration=declaration))
+    placement = build_placement(command, instance, (predecessor or instance).placement_id)
+    spec, source = describe_command(state, command), command.source
+    view = find_replica(state, command.replica_id or "")
+    if view and (predecessor or view.replica.status != "placed"):
+        is_resized = (spec.context_tokens, spec.kv_bits) != (view.spec.context_tokens, view.spec.kv_bits)
+        placement = copy_with(placement, {"is_resized": is_resized and view.is_declared})
+        spec, source = view.spec, view.group.source
+    elif command.new and source is Source.OWNER:
+        spec = _find_spec_to_extend(state, instance, spec) or spec
+    instance = copy_with(instance, {"placement": placement, "replaces": predecessor and predecessor.instance_id})
+    events = (*evictions, *creation_events(state, instance, spec, source))
+    if predecessor and predecessor in evicted:
+        return *events, *deletion_events(state, predecessor.instance_id, DeleteReason.MOVED)
+    return events
 
 
-def build_placement(state: State, command: PlaceInstance, instance: Instance) -> Placement:
-    """Return the placement of the first instance of a command."""
+def find_predecessor(state: State, command: PlaceInstance) -> Instance | None:
+    """Return the instance that a request's command replaces. A pinned one keeps its options."""
+    instances = placement_instances(state, command.replica_id) if command.replica_id else []
+    return next((each for each in reversed(instances) if each.is_evictable and not each.is_terminating), None)
+
+
+def _find_spec_to_extend(state: State, instance: Instance, own: ModelSpec) -> ModelSpec | None:
+    """Return the declared spec of which `exo place --new` has made a replica, if it states nothing else."""
+    declaration = state.declarations.get(own.model_id)
+    for spec in declaration.specs if declaration else ():
+        has_own_values = file_values(spec, own.stated) == file_values(own) and bool(spec.pin) == bool(own.pin)
+        if has_own_values and matches_spec(state, instance, spec):
+            return spec
+    return None
+
+
+def build_placement(command: PlaceInstance, instance: Instance, placement_id: str) -> Placement:
+    """Return the placement of the instance that a command creates."""
     is_default_context = command.is_default_context or command.context_tokens is None
-    placement = Placement(
-        placement_id=instance.instance_id,
+    return Placement(
+        placement_id=placement_id,
         force=command.force,
-        reschedule=command.reschedule,
         default_context_tokens=instance.context_tokens if is_default_context else None,
-        is_saved=command.is_saved,
         pin=bool(command.pin),
         dropped_drafts=command.dropped_drafts,
         has_float32_cache=command.has_float32_cache,
     )
-    return copy_with(placement, read_constraints(state, command))
 
 
-def read_constraints(state: State, command: PlaceInstance) -> dict[str, object]:
-    """Return the fields of `Placement` with which a command limits where replacements may run."""
-    return {
-        "min_nodes": command.min_nodes,
-        "nodes": command.nodes,
-        "node_names": host_names(state, command.nodes),
-        "layers": command.layers,
-        "is_auto": command.strategy == AUTO_STRATEGY,
-    }
-
-
-def has_constraints_of(state: State, instance: Instance, command: PlaceInstance) -> bool:
-    """Return whether the replacements of an instance may run just where a command allows."""
-    constraints = read_constraints(state, command)
-    del constraints["node_names"]  # These are unknown while a node is away.
-    return copy_with(instance.placement, constraints) == instance.placement
-
-
-def _amendment_events(state: State, instance: Instance, command: PlaceInstance, command_id: str) -> tuple[Event, ...]:
-    """Return any events that save or pin a reused instance, or raise its minimum context length.
+def _amendment_events(state: State, instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
+    """Return any event that makes a reused instance the owner's, pins it, or raises its minimum context length.
 
     If exo chose the instance's context length, then a replacement may get a shorter one, but never below this minimum.
     """
     placement = instance.placement
-    updates: dict[str, object] = {"is_saved": placement.is_saved or command.is_saved}
-    if command.pin is not None:
+    updates = dict[str, object]()
+    is_owner = command.source is Source.OWNER
+    if is_owner and command.pin is not None:
         updates["pin"] = command.pin
     if placement.default_context_tokens and command.context_tokens and not command.is_default_context:
         updates["min_context_tokens"] = max(command.context_tokens, placement.min_context_tokens)
     updated = copy_with(placement, updates)
-    if updated == placement:
+    view = replica_of(state, instance)
+    source = Source.OWNER if is_owner and view and view.group.source is Source.REQUEST else None
+    if updated == placement and source is None:
         return ()
-    adopted = PlacementAdopted(instance_id=instance.instance_id, placement=updated)
-    declaration = declare_placed(state, command, copy_with(instance, {"placement": updated}), command_id)
-    return (ModelsDeclared(declarations=(declaration,)), adopted) if declaration else (adopted,)
+    return (PlacementAdopted(instance_id=instance.instance_id, placement=updated, source=source),)
 
 
 def find_retried_placement(state: State, command: PlaceInstance, command_id: str) -> str | None:
@@ -167,62 +180,28 @@ def find_retried_placement(state: State, command: PlaceInstance, command_id: str
     return placement_id if is_known else None
 
 
-def creation_events(state: State, instance: Instance) -> tuple[Event, ...]:
-    """Return the events that create an instance. Its failed downloads are first reset."""
-    retries = _retry_download_events(state, instance)
-    return (*retries, InstanceCreated(instance=_narrow_to_declared_nodes(state, instance)))
+def creation_events(
+    state: State, instance: Instance, spec: ModelSpec | None = None, source: Source = Source.REQUEST
+) -> tuple[Event, ...]:
+    """Return the events that create an instance, after resetting its failed downloads. A new replica needs a `spec`."""
+    return (*_retry_download_events(state, instance), InstanceCreated(instance=instance, spec=spec, source=source))
 
 
-def _narrow_to_declared_nodes(state: State, instance: Instance) -> Instance:
-    """Undo a drain's widening of a replica's constraints, once it is back on its declared nodes."""
-    declaration = find_declaration(state, instance.placement_id)
-    if declaration is None or instance.placement_id not in declaration.rollout.replica_ids:
-        return instance
-    spec = declaration.spec
-    if "nodes" not in spec.stated or spec.layers is not None or is_misplaced(state, instance, spec):
-        return instance
-    constraints = read_constraints(state, spec_command(state, spec))
-    return copy_with(instance, {"placement": copy_with(instance.placement, constraints)})
-
-
-def replacement_command(instance: Instance) -> PlaceInstance:
-    """Build the command that places an instance again with the same options and, unless `auto`, as many nodes."""
-    auto_placement = instance.placement if instance.placement.is_auto else None
-    return PlaceInstance.model_validate(
-        {
-            **option_values(instance, InstanceOptions),
-            "model_card": instance.model_card,
-            "strategy": AUTO_STRATEGY if auto_placement else instance.strategy,
-            "engine": instance.engine,
-            "min_nodes": auto_placement.min_nodes if auto_placement else len(instance.shards),
-            "context_tokens": instance.context_tokens,
-            "keep_alive_seconds": instance.keep_alive_seconds,
-            "dropped_drafts": instance.dropped_drafts,
-            "has_float32_cache": instance.has_float32_cache,
-            "new": True,
-        }
-    )
-
-
-def restore_command(saved: Instance) -> PlaceInstance:
-    """Build the command that a saved instance's owner gave, with the engine and files that were chosen for it."""
-    placement = saved.placement
-    fields = {key: getattr(placement, key) for key in ("min_nodes", "nodes", "layers", "force", "reschedule")}
-    if placement.default_context_tokens and not placement.min_context_tokens:
-        fields["context_tokens"] = None
-    if saved.strategy == "pipeline" and not placement.is_auto:  # The default, which needs no flag.
-        fields["strategy"] = None
-    return copy_with(
-        replacement_command(saved), fields | {"new": False, "is_saved": True, "pin": placement.pin or None}
-    )
-
-
-def without_node_constraints(command: PlaceInstance) -> PlaceInstance:
-    """Return a command with all its options but those that need particular nodes, or several."""
-    updates: dict[str, object] = {"nodes": (), "layers": None, "min_nodes": 1, "force": False}
-    if command.strategy != AUTO_STRATEGY:
-        updates["strategy"] = None
-    return copy_with(command, updates)
+def check_reservations(state: State, events: Sequence[Event]) -> Rejection | None:
+    """Return a rejection if an instance that the events create would overcommit memory, however it was planned."""
+    created = [event.instance for event in events if isinstance(event, InstanceCreated)]
+    for instance in created:
+        if instance.placement.force:  # --force permits overcommitting memory.
+            continue
+        deleted = [state.instances[event.instance_id] for event in events if isinstance(event, InstanceDeleted)]
+        state_after_deletions = without_instances(state, deleted)
+        for overcommitment in find_overcommitments(
+            state_after_deletions, instance, is_requested=not instance.is_resumed
+        ):
+            if instance.is_resumed and not overcommitment.reserved_bytes:
+                continue  # It is still loaded, and no other instance has reserved memory in this pool.
+            return reject_overcommitment(instance, overcommitment, "exo node list")
+    return None
 
 
 def plan_with_evictions(
@@ -233,6 +212,8 @@ def plan_with_evictions(
     If the command allows eviction, a minimal set of idle instances is chosen, least recently used first. If that is not
     enough, the rejection names the instances in use that would also have to be evicted.
     """
+    if predecessor := find_predecessor(state, command):
+        return _plan_in_place_of(state, predecessor, command, busy)
     evicted, best_effort = choose_plan_with_evictions(state, command, busy)  # This plan may still be short of memory.
     outcome = require_fit(best_effort, command)  # This rejects such a plan, unless the command has `--force`.
     if command.takes_turns and isinstance(outcome, Plan) and outcome.missing_bytes:
@@ -247,22 +228,34 @@ def plan_with_evictions(
     return (), add_blocking_instances(outcome, find_blocking_instances(state, command, busy))
 
 
+def _plan_in_place_of(
+    state: State, predecessor: Instance, command: PlaceInstance, busy: Collection[str]
+) -> tuple[tuple[Instance, ...], Plan | Rejection]:
+    """Plan an instance beside its predecessor if that is nearly as good. Otherwise evict the predecessor."""
+    command = copy_with(command, {"replica_id": None})
+    evicted, plan = plan_with_evictions(without_instances(state, [predecessor]), command, busy)
+    if isinstance(plan, Rejection):
+        return (), plan
+    same_nodes = copy_with(command, {"nodes": command.nodes if command.layers else plan.node_ids})
+    beside = choose_plan(state, same_nodes) if not evicted else None
+    if isinstance(beside, Plan) and not beside.missing_bytes and is_nearly_as_good(beside, plan):
+        return (), beside
+    if is_in_use(state, predecessor, busy):
+        rejection = Rejection("infeasible", f"{predecessor.instance_id} must be reloaded", None, ExitCode.INFEASIBLE)
+        return (), add_blocking_instances(rejection, [predecessor])
+    return (predecessor, *evicted), plan
+
+
 def decide_keep_alive(state: State, command: SetKeepAlive) -> Decision:
     """Return the event that updates an instance's keep-alive; none if it is unchanged, or has nothing to unload."""
     instance = placement_status(state, command.instance_id).latest_instance
     if instance is None:
         return _reject_unknown_instance(command.instance_id)
-    if instance.keep_alive_seconds == command.keep_alive_seconds or instance.is_adopted:
+    seconds = command.keep_alive_seconds
+    changes_spec = command.is_declared and spec_of(state, instance).keep_alive_seconds != seconds
+    if instance.is_adopted or (instance.keep_alive_seconds == seconds and not changes_spec):
         return ()
-    return (KeepAliveChanged(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds),)
-
-
-def decide_unload(state: State, command: UnloadInstance, busy: Collection[str]) -> Decision:
-    """Return the events that delete an expired idle instance; none if it has been used since."""
-    instance = state.instances.get(command.instance_id)
-    if instance is None or not is_expired(state, instance, command.at, busy):
-        return ()
-    return deletion_events(state, command.instance_id, DeleteReason.IDLE)
+    return (KeepAliveChanged(instance_id=instance.instance_id, keep_alive_seconds=seconds, is_declared=changes_spec),)
 
 
 def _reject_unknown_instance(instance_id: str) -> Rejection:
@@ -275,9 +268,7 @@ def decide_delete(state: State, command: DeleteInstance) -> Decision:
     Return no events if the instance is already deleted and still shutting down, and a rejection if it is not found.
     """
     # The named instance may have been replaced since, in which case this finds its replacement.
-    latest_instance = placement_status(state, command.instance_id).latest_instance
-    saved = {instance.instance_id: instance for instance in state.saved_placements.values()}
-    if instance := latest_instance or saved.get(command.instance_id):
+    if instance := placement_status(state, command.instance_id).latest_instance:
         if command.unload and instance.is_adopted:  # No request could bring it back.
             message = f"cannot unload {instance.served_card.model_id}: another server runs it"
             return Rejection("conflict", message, f"exo delete {instance.instance_id}", ExitCode.CONFLICT)
@@ -285,15 +276,15 @@ def decide_delete(state: State, command: DeleteInstance) -> Decision:
             return termination_events(state, instance.placement_id)
         reason = DeleteReason.IDLE if command.unload else DeleteReason.REQUESTED
         return placement_deletion_events(state, instance.placement_id, reason)
-    if find_declaration(state, command.instance_id):  # It is a replica that has not been placed yet.
-        return (PlacementDeleted(placement_id=command.instance_id),)
+    if absent := find_replica(state, placement_id_of(state, command.instance_id)):
+        return () if command.unload else (PlacementDeleted(placement_id=absent.placement_id),)
     # The runners of a deleted instance stay in the state until they have shut down.
     is_shutting_down = any(instance_id_from_runner_id(runner_id) == command.instance_id for runner_id in state.runners)
     return () if is_shutting_down else _reject_unknown_instance(command.instance_id)
 
 
 def termination_events(state: State, placement_id: str) -> tuple[Event, ...]:
-    """Return the events that leave a placement's instances for the drainer to delete, or end it if it has none."""
+    """Return the events that leave a placement's instances for the reconciler to delete, or end it if it has none."""
     instances = placement_instances(state, placement_id)
     if not instances:
         return (PlacementDeleted(placement_id=placement_id, reason=DeleteReason.DRAINED),)
@@ -326,7 +317,9 @@ def deletion_events(state: State, instance_id: str, reason: DeleteReason) -> tup
         for task_id, task in state.tasks.items()
         if task.instance_id == instance_id and task.task_status in ACTIVE_TASK_STATUSES
     ]
-    return (*task_events, InstanceDeleted(instance_id=instance_id, reason=reason))
+    view = replica_of(state, state.instances[instance_id]) if reason is DeleteReason.NODE_LOST else None
+    awaits_nodes = view is not None and view.is_declared and not view.spec.reschedule
+    return (*task_events, InstanceDeleted(instance_id=instance_id, reason=reason, awaits_nodes=awaits_nodes))
 
 
 def decide_restart(state: State, command: RestartInstance) -> Decision:

@@ -1,25 +1,23 @@
-"""Translate between a declaration's spec, a placement command and an instance, and declare what `exo place` creates."""
+"""Translate between a group's spec, a placement command and an instance."""
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
-from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.declaration import OPTION_KEYS, Declaration, ModelSpec, Rollout
-from exo_cli.engine.core.desired_state import model_placements
-from exo_cli.engine.core.ids import derive_id
+from exo_cli.engine.core.desired_state import ReplicaView, iter_replicas, placement_instances, spec_of
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.model_spec import CARD_KEYS, OPTION_KEYS, ModelSpec, has_other_weights
+from exo_cli.engine.core.placement.ledger import has_failed_permanently
 from exo_cli.engine.core.placement.replicas import satisfies_command
-from exo_cli.engine.core.placement_options import PlacementOptions, option_values
+from exo_cli.engine.core.placement_options import InstanceOptions, PlacementOptions, option_values
 from exo_cli.engine.core.protocol.commands import PlaceInstance
-from exo_cli.engine.core.scheduler.hosts import follow_declared_hosts, host_names
-from exo_cli.engine.core.state import State
-
-CARD_KEYS = ("model_card", "adapter", "draft")
+from exo_cli.engine.core.scheduler.hosts import follow_declared_hosts, host_names, without_retired_nodes
+from exo_cli.engine.core.state import State, is_serving
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
 
 
 def build_spec(state: State, command: PlaceInstance, replicas: int, stated: Collection[str]) -> ModelSpec:
     """Return the spec of `replicas` instances of a command. `stated` has the options that the operator gave."""
-    options = {key: getattr(command, key) for key in OPTION_KEYS}
+    options = {key: getattr(command, key) for key in OPTION_KEYS if key not in command.tuned_keys}
     if command.is_default_context:
         options["context_tokens"] = None
     return ModelSpec(
@@ -31,11 +29,18 @@ def build_spec(state: State, command: PlaceInstance, replicas: int, stated: Coll
     )
 
 
+def describe_command(state: State, command: PlaceInstance) -> ModelSpec:
+    """Return the spec of one replica that states the options which a command sets."""
+    spec = build_spec(state, command, 1, ())
+    stated = option_values(spec, PlacementOptions).keys() - {"engine"}
+    return copy_with(spec, {"stated": tuple(key for key in OPTION_KEYS if key in stated)})
+
+
 def spec_command(state: State, spec: ModelSpec) -> PlaceInstance:
     """Return the command that places one more replica. Its `nodes` may include absent ones."""
     options = {key: getattr(spec, key) for key in OPTION_KEYS}
     options["nodes"] = follow_declared_hosts(state, spec.nodes, spec.node_names)
-    return PlaceInstance.model_validate({**options, "model_card": spec.model_card, "new": True, "is_saved": True})
+    return PlaceInstance.model_validate({**options, "model_card": spec.model_card, "new": True})
 
 
 def matches_spec(state: State, instance: Instance, spec: ModelSpec) -> bool:
@@ -52,92 +57,120 @@ def matches_spec(state: State, instance: Instance, spec: ModelSpec) -> bool:
     )
 
 
-def is_misplaced(state: State, replica: Instance, spec: ModelSpec) -> bool:
-    """Return whether a drain has moved a replica outside its declared nodes, or onto too few. `--layers` ends there."""
-    node_ids = follow_declared_hosts(state, spec.nodes, spec.node_names) or replica.node_ids
-    is_as_declared = {*replica.node_ids} <= {*node_ids} and len(replica.shards) >= spec.min_nodes
-    return not is_as_declared and spec.layers is None
+def is_misplaced(state: State, instance: Instance, spec: ModelSpec) -> bool:
+    """Return whether a drain has moved an instance off its spec's nodes, or onto too few. `--layers` ends there."""
+    return spec.layers is None and _has_left_nodes(state, instance, spec)
 
 
-def has_other_weights(card: object, other: object) -> bool:
-    """Return whether two cards of one model are known to differ. Stamps of different nodes cannot be compared."""
-    if not isinstance(card, ModelCard) or not isinstance(other, ModelCard):
-        return False
-    if card.digest and other.digest:
-        return card.digest != other.digest
-    if card.stamp and other.stamp and card.stamp.node_id == other.stamp.node_id:
-        return card.stamp.value != other.stamp.value
-    return False
+def _has_left_nodes(state: State, instance: Instance, spec: ModelSpec) -> bool:
+    declared_ids = {*spec.nodes, *follow_declared_hosts(state, spec.nodes, spec.node_names)}
+    min_nodes = max(spec.min_nodes, len(spec.layers or ()))
+    return len(instance.shards) < min_nodes or not (declared_ids or {*instance.node_ids}).issuperset(instance.node_ids)
 
 
-def next_declaration(state: State, spec: ModelSpec, rollout: Rollout, command_id: str) -> Declaration:
-    """Return the declaration that succeeds the model's current one."""
-    previous = state.declarations.get(spec.model_id)
-    return Declaration(
-        declaration_id=derive_id("d", command_id, str(state.term)),
-        spec=spec,
-        rollout=rollout,
-        ancestor_ids=previous.lineage if previous else (),
-        term=state.term,
+def widen_spec(state: State, instance: Instance) -> ModelSpec:
+    """Return an instance's spec with its hosts' current IDs, and with any nodes that a drain has moved it to."""
+    spec = spec_of(state, instance)
+    node_ids = follow_declared_hosts(state, spec.nodes, spec.node_names)
+    if not _has_left_nodes(state, instance, spec):
+        return copy_with(spec, {"nodes": node_ids})
+    widened_ids = tuple(dict.fromkeys((*node_ids, *instance.node_ids))) if node_ids else ()
+    min_nodes = min(spec.min_nodes, len(instance.shards))
+    return copy_with(spec, {"nodes": widened_ids, "node_names": (), "min_nodes": min_nodes, "layers": None})
+
+
+def replacement_command(state: State, instance: Instance) -> PlaceInstance:
+    """Build the command that places an instance again with the same options and, unless `auto`, as many nodes."""
+    spec = widen_spec(state, instance)
+    is_auto = spec.strategy == AUTO_STRATEGY
+    return PlaceInstance.model_validate(
+        {
+            **option_values(instance, InstanceOptions),
+            "model_card": instance.model_card,
+            "strategy": AUTO_STRATEGY if is_auto else instance.strategy,
+            "engine": instance.engine,
+            "min_nodes": spec.min_nodes if is_auto else len(instance.shards),
+            "context_tokens": instance.context_tokens,
+            "keep_alive_seconds": instance.keep_alive_seconds,
+            "dropped_drafts": instance.dropped_drafts,
+            "has_float32_cache": instance.has_float32_cache,
+            "new": True,
+        }
     )
 
 
-def amend_declaration(state: State, previous: Declaration, spec: ModelSpec, command_id: str) -> Declaration:
-    """Return a successor that has another spec, and continues the same rollout."""
-    declaration = next_declaration(state, spec, previous.rollout, command_id)
-    return copy_with(declaration, {"term": previous.term, "is_exclusive": previous.is_exclusive})
+def restore_command(state: State, instance: Instance) -> PlaceInstance:
+    """Build the `exo place` command that gives an instance's options, engine and files on its spec's nodes."""
+    spec = widen_spec(state, instance)
+    fields = {key: getattr(spec, key) for key in ("min_nodes", "nodes", "layers", "reschedule", "keep_alive_seconds")}
+    if instance.has_default_context and not instance.placement.min_context_tokens:
+        fields["context_tokens"] = None
+    if instance.strategy == "pipeline" and spec.strategy != AUTO_STRATEGY:  # The default, which needs no flag.
+        fields["strategy"] = None
+    fields |= {"new": False, "force": instance.placement.force, "pin": instance.is_pinned or None}
+    return copy_with(replacement_command(state, instance), fields)
 
 
-def with_pin(spec: ModelSpec, *, pin: bool) -> ModelSpec:
-    """Return a spec that states whether its replicas are pinned."""
-    stated = tuple(key for key in OPTION_KEYS if key in {*spec.stated, "pin"})
-    return copy_with(spec, {"pin": pin, "stated": stated})
+def load_command(state: State, view: ReplicaView) -> PlaceInstance:
+    """Build the command that loads an absent replica, with what recovery had learned about it."""
+    command = copy_with(spec_command(state, without_retired_nodes(state, view.spec)), {"new": False})
+    if (last := view.replica.last_instance) is None:
+        return command
+    learned: dict[str, object] = {"dropped_drafts": last.dropped_drafts, "has_float32_cache": last.has_float32_cache}
+    if last.has_float32_cache:
+        learned["kv_bits"] = None
+    if last.has_default_context and last.placement.min_context_tokens and not command.context_tokens:
+        learned["context_tokens"] = last.context_tokens
+    # That consent was for the original nodes.
+    learned["force"] = last.placement.force and not any(map(state.is_retired, last.node_ids))
+    return copy_with(command, learned)
 
 
-def declare_placed(state: State, command: PlaceInstance, instance: Instance, command_id: str) -> Declaration | None:
-    """Return the model's declaration once `command` has placed or amended `instance`, or None if it stays as it is.
-
-    An instance with the declared options becomes a replica. With other options it starts a new declaration, and the
-    earlier replicas stay beside it. A request only brings back an unloaded replica, or places an unplaced one.
-    """
-    if not command.is_saved or instance.is_adopted:
-        return None
-    placement_id = instance.placement_id
-    previous = state.declarations.get(instance.served_card.model_id)
-    if previous and placement_id in previous.rollout.placement_ids:
-        if placement_id in previous.rollout.obsolete_ids or instance.is_pinned == bool(previous.spec.pin):
-            return None
-        return amend_declaration(state, previous, with_pin(previous.spec, pin=instance.is_pinned), command_id)
-    if previous and _is_replica(state, instance, previous) and (previous.rollout.wanted_ids or command.takes_turns):
-        joined = copy_with(previous, {"rollout": previous.rollout.with_replica(placement_id)})
-        if command.takes_turns and previous.rollout.unplaced_ids:
-            return copy_with(joined, {"rollout": joined.rollout.without(previous.rollout.unplaced_ids[0])})
-        if previous.n_unloaded:
-            return joined
-        if not command.takes_turns:
-            spec = copy_with(previous.spec, {"replicas": previous.spec.replicas + 1})
-            return amend_declaration(state, joined, spec, command_id)
-    return None if command.takes_turns else _declare_anew(state, command, instance, command_id)
+def undo_resize(state: State, instance: Instance) -> Instance:
+    """Return a resized instance with the context and cache of its spec. If that states no context, it may shrink."""
+    spec = spec_of(state, instance)
+    default_tokens = None if spec.context_tokens else instance.context_tokens
+    learned = {
+        "is_resized": False,
+        "default_context_tokens": default_tokens,
+        "min_context_tokens": 0,
+        "failed_plans": (),
+    }
+    return copy_with(
+        instance,
+        {
+            "context_tokens": spec.context_tokens or instance.context_tokens,
+            "kv_bits": None if instance.has_float32_cache else spec.kv_bits,
+            "placement": copy_with(instance.placement, learned),
+        },
+    )
 
 
-def _is_replica(state: State, instance: Instance, declaration: Declaration) -> bool:
-    spec = declaration.spec
-    has_same_pin = instance.is_pinned == bool(spec.pin)
-    return has_same_pin and not declaration.rollout.error_message and matches_spec(state, instance, spec)
+def find_replica_for_request(state: State, is_wanted: Callable[[ReplicaView], bool]) -> ReplicaView | None:
+    """Return the replica whose options a request uses: that with the longest context, or else an absent one."""
+    candidates = [
+        view
+        for view in iter_replicas(state)
+        if not view.replica.is_obsolete and not view.spec.is_adopted and is_wanted(view)
+    ]
+
+    def rank(view: ReplicaView) -> tuple[int, bool, bool]:
+        instances = (each for each in placement_instances(state, view.placement_id) if not each.is_terminating)
+        n_tokens = max((each.context_tokens for each in instances if not is_broken(state, each)), default=0)
+        return n_tokens, view.replica.status == "unplaced", view.replica.status == "unloaded"
+
+    best = max(candidates, key=rank, default=None)
+    return best if best and (best.is_declared or any(rank(best))) else None
 
 
-def _declare_anew(state: State, command: PlaceInstance, instance: Instance, command_id: str) -> Declaration:
-    stated = option_values(command, PlacementOptions).keys() - {"engine"}
-    if command.is_default_context:
-        stated.discard("context_tokens")
-    spec = build_spec(state, command, 1, stated)
-    spec = copy_with(spec, {"model_card": instance.model_card, "adapter": instance.adapter})
-    previous = state.declarations.get(spec.model_id)
-    obsolete_ids = previous.rollout.obsolete_ids if previous and previous.rollout.is_running else ()
-    replica_ids = [instance.placement_id]
-    for placement_id, other in model_placements(state, spec.model_id).items():
-        is_listed = placement_id in (*replica_ids, *obsolete_ids)
-        if command.new and other.placement.is_saved and not is_listed and matches_spec(state, other, spec):
-            replica_ids.append(placement_id)
-    rollout = Rollout(replica_ids=tuple(replica_ids), obsolete_ids=obsolete_ids)
-    return next_declaration(state, copy_with(spec, {"replicas": len(replica_ids)}), rollout, command_id)
+def is_broken(state: State, instance: Instance) -> bool:
+    """Return whether an instance has failed. One that serves may only share its node with a failed newer download."""
+    return has_failed_permanently(state, instance) and not is_serving(state, instance)
+
+
+def without_node_constraints(command: PlaceInstance) -> PlaceInstance:
+    """Return a command with all its options but those that need particular nodes, or several."""
+    updates: dict[str, object] = {"nodes": (), "layers": None, "min_nodes": 1, "force": False}
+    if command.strategy != AUTO_STRATEGY:
+        updates["strategy"] = None
+    return copy_with(command, updates)

@@ -5,9 +5,9 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from exo_cli.engine.core.desired_state import describe_pending
+from exo_cli.engine.core.declaration import PendingPlacement, PendingReason
+from exo_cli.engine.core.desired_state import describe_pending, spec_of
 from exo_cli.engine.core.diagnostics import NODE_LOST, RESTART_HOST, Diagnostic
-from exo_cli.engine.core.events import PendingReason
 from exo_cli.engine.core.hints import Hint, fill_hint, format_hint_inline, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -15,9 +15,9 @@ from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.command_line import format_place_command
 from exo_cli.engine.core.scheduler.drainer import plan_replacement
 from exo_cli.engine.core.scheduler.hosts import follow_hosts, host_names
-from exo_cli.engine.core.scheduler.instances import restore_command, without_node_constraints
+from exo_cli.engine.core.scheduler.model_specs import restore_command, widen_spec, without_node_constraints
 from exo_cli.engine.core.scheduler.rescheduler import plan_to_fit
-from exo_cli.engine.core.state import PendingPlacement, State
+from exo_cli.engine.core.state import State
 
 
 class _Obstacle(NamedTuple):
@@ -48,7 +48,7 @@ def diagnose_pending(state: State, pending: PendingPlacement, absent: Mapping[st
     else:
         remedy = _suggest_other_options(state, lost) if is_blocked else Hint("")
 
-    for node_id in (*lost.node_ids, *lost.placement.nodes):
+    for node_id in (*lost.node_ids, *spec_of(state, lost).nodes):
         if node_id in absent and not state.is_retired(node_id):
             alternative = remedy and f"or, {format_hint_inline(remedy)}"
             return Diagnostic(cause, Hint(NODE_LOST.fill(host=absent[node_id]).remedy, alternative))
@@ -143,12 +143,13 @@ def _lift_max_memory(node_id: str, state: State) -> State:
 
 def _suggest_other_options(state: State, lost: Instance) -> Hint:
     """Suggest placing a model without its node constraints if it then fits, and otherwise a dry run."""
-    command = copy_with(without_node_constraints(restore_command(lost)), {"new": True})
+    command = copy_with(without_node_constraints(restore_command(state, lost)), {"new": True})
     plan = choose_plan(state, command)
-    placement = lost.placement
+    spec = widen_spec(state, lost)
     if isinstance(plan, Plan) and not plan.missing_bytes:
-        uses_other_nodes = placement.nodes and not set(plan.node_ids).issubset(placement.nodes)
-        if uses_other_nodes or placement.layers or len(plan.shards) < placement.min_nodes:
+        uses_other_nodes = spec.nodes and not set(plan.node_ids).issubset(spec.nodes)
+        if uses_other_nodes or spec.layers or len(plan.shards) < spec.min_nodes or not spec.reschedule:
             advice = "to drop the --nodes, --layers or --min-nodes that it was placed with"
+            advice = advice if spec.reschedule else "to place it on another machine"
             return Hint(f"{format_place_command(command)} && exo delete {lost.instance_id}", advice)
     return Hint(f"{format_place_command(command)} --dry-run", "to see what fits")

@@ -10,30 +10,29 @@ If both sides newly placed the same model, the losing side's placement is a dupl
 The later of the two sides' declarations then decides which options the model gets.
 """
 
-from collections.abc import Iterator
-
+from exo_cli.engine.core.declaration import PendingReason
 from exo_cli.engine.core.desired_state import (
     desired_instances,
-    find_declaration,
+    find_replica,
     is_obsolete,
     placement_instances,
-    unloaded_instances,
+    replica_of,
+    spec_of,
 )
 from exo_cli.engine.core.events import (
     DeleteReason,
     Event,
-    ModelsDeclared,
     NodeCordoned,
     NodeUncordoned,
-    PendingReason,
     PlacementDeleted,
     PlacementRestored,
 )
 from exo_cli.engine.core.instance import Instance
+from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol.commands import MergePlacements
 from exo_cli.engine.core.reducer import fold_event
-from exo_cli.engine.core.scheduler.declarations import amend_replicas, is_known, merge_declaration
+from exo_cli.engine.core.scheduler.declarations import amend_replicas, declaration_event, is_known, merge_declaration
 from exo_cli.engine.core.scheduler.instances import placement_deletion_events, termination_events
 from exo_cli.engine.core.scheduler.pause import find_pause, pause_events
 from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, State, is_serving
@@ -56,7 +55,7 @@ def diff_placements(
     serving = _find_instances_to_keep_serving(local, snapshot, missing_instances) if is_running else []
     # Of several losing sides, only the first keeps its instance, or they would displace each other's forever.
     serving = [instance for instance in serving if not _is_rejoining(snapshot, instance.placement_id)]
-    to_reschedule = [each for each in missing_instances if each not in serving and each.placement.reschedule]
+    to_reschedule = [each for each in missing_instances if each not in serving and _outlasts_nodes(local, each)]
     cordons = list[NodeCordoned | NodeUncordoned]()
     for node_id, generation in local.cordon_generations.items():
         if generation > snapshot.cordon_generation(node_id) and not lacked_quorum:
@@ -68,28 +67,23 @@ def diff_placements(
     return MergePlacements(
         deleted=tuple(deleted_ids),
         drained=tuple(drained_ids),
-        restored=tuple(to_reschedule),  # The master restores these instances' placements, and reschedules them.
+        restored=tuple(_restore(local, each) for each in to_reschedule),
         duplicates=tuple(duplicate_ids),
         # The incarnations let the master detect whether an instance's nodes have restarted since.
-        serving=tuple(PlacementRestored(instance=each, incarnations=local.incarnations_of(each)) for each in serving),
+        serving=tuple(_restore(local, each, local.incarnations_of(each)) for each in serving),
         cordons=tuple(cordons),
-        declarations=tuple(declarations),
-        unlisted=tuple(_find_unlisted(local, snapshot)) if declarations else (),
+        declarations=tuple(copy_with(each, {"history": ()}) for each in declarations),
     )
 
 
-def _find_unlisted(local: State, snapshot: State) -> Iterator[str]:
-    """Yield the placements that the snapshot declares, and that `local` has neither declared nor replaced."""
-    for declaration in snapshot.declarations.values():
-        for placement_id in declaration.rollout.replica_ids:
-            is_replaced = local.ended_placements.get(placement_id) is DeleteReason.MOVED
-            if not (is_replaced or find_declaration(local, placement_id) or _is_new_to(local, placement_id)):
-                yield placement_id
+def _restore(local: State, instance: Instance, incarnations: tuple[int, ...] = ()) -> PlacementRestored:
+    """Return the event that adds a local replica to the winning side. The merged declaration makes it the owner's."""
+    return PlacementRestored(instance=instance, spec=spec_of(local, instance), incarnations=incarnations)
 
 
 def _find_missing_deletions(local: State, snapshot: State, reason: DeleteReason) -> list[str]:
     """Return the IDs of the placements that ended for `reason` in `local` and that have not ended in the snapshot."""
-    active_in_snapshot = {*_active_placements(snapshot), *(each.placement_id for each in unloaded_instances(snapshot))}
+    active_in_snapshot = {*_active_placements(snapshot), *_list_unloaded_ids(snapshot)}
     # If `ended_placements` is full, the snapshot may have ended a placement and then discarded the record.
     remembers_all_endings = len(snapshot.ended_placements) < MAX_ENDED_PLACEMENTS
     missing_ids = list[str]()
@@ -107,7 +101,7 @@ def _find_missing_instances(local: State, snapshot: State) -> tuple[list[Instanc
     """Return the instance of each local placement that the winning side lacks, and the IDs of the duplicates to drop.
 
     New placements of the same model on the two sides are paired one to one. A paired local placement is a duplicate.
-    A `--no-reschedule` placement can be missing without being new, since the winning side ends it on losing a node.
+    A temporary replica can be missing without being new, since the winning side ends it on losing a node.
     """
     if not _may_restore_placements(local, snapshot):
         return [], []
@@ -115,12 +109,17 @@ def _find_missing_instances(local: State, snapshot: State) -> tuple[list[Instanc
     missing = list[Instance]()
     duplicate_ids = list[str]()
     for instance in _list_new_instances(local, new_to=snapshot):
-        if not instance.placement.reschedule:
+        if not _outlasts_nodes(local, instance):
             continue
-        declaration = find_declaration(local, instance.placement_id)
-        if find_declaration(snapshot, instance.placement_id):  # The winning side has yet to place this replica.
+        view = replica_of(local, instance)
+        is_listed = (
+            view is not None and (view.is_declared or view.replica.is_obsolete) and view.declaration.declaration_id
+        )
+        if replica_of(snapshot, instance):  # The winning side has yet to place this replica.
             missing.append(instance)
-        elif declaration and is_known(snapshot, declaration):  # The winning side carries it out in its own way.
+        elif (
+            view and is_listed and is_known(snapshot, view.declaration)
+        ):  # The winning side carries it out in its own way.
             duplicate_ids.append(instance.placement_id)
         elif instance.served_card.model_id in unpaired_snapshot_models:
             unpaired_snapshot_models.remove(instance.served_card.model_id)
@@ -129,9 +128,19 @@ def _find_missing_instances(local: State, snapshot: State) -> tuple[list[Instanc
             missing.append(instance)
     for instance in _active_placements(local).values():
         has_substitute_in_snapshot = instance.served_card.model_id in unpaired_snapshot_models
-        if not instance.placement.reschedule and not has_substitute_in_snapshot:
+        if not _outlasts_nodes(local, instance) and not has_substitute_in_snapshot:
             missing.append(instance)
     return missing, duplicate_ids
+
+
+def _outlasts_nodes(state: State, instance: Instance) -> bool:
+    """Return whether an instance's replica stays when it loses a node."""
+    view = replica_of(state, instance)
+    return view is None or view.is_declared or view.spec.reschedule
+
+
+def _list_unloaded_ids(state: State) -> set[str]:
+    return {key for declaration in state.declarations.values() for key in declaration.unloaded_ids}
 
 
 def _list_new_instances(state: State, *, new_to: State) -> list[Instance]:
@@ -211,26 +220,27 @@ def decide_merge(state: State, command: MergePlacements, command_id: str) -> tup
     merged_state = state.copy()
     for event in events:
         fold_event(merged_state, event, state.index, None)
-    merged = tuple(merge_declaration(merged_state, each, command.unlisted, command_id) for each in unknown)
+    changes = [merge_declaration(merged_state, each, command_id) for each in unknown]
     # A restored instance has missed what the winning side declared meanwhile, such as a pin.
-    owners = filter(None, (find_declaration(merged_state, placement_id) for placement_id in restored_ids))
-    for declaration in {each.model_id: each for each in (*owners, *merged)}.values():
+    views = filter(None, (find_replica(merged_state, placement_id) for placement_id in restored_ids))
+    owners = [view.declaration for view in views if view.is_declared] + [change.declaration for change in changes]
+    if changes:
+        events.append(declaration_event(changes))
+    for declaration in {each.model_id: each for each in owners}.values():
         events += amend_replicas(merged_state, declaration)
-    return (*events, ModelsDeclared(declarations=merged)) if merged else tuple(events)
+    return tuple(events)
 
 
 def _merge_placements(state: State, command: MergePlacements) -> list[Event]:
     events: list[Event] = [each for each in command.cordons if each.generation > state.cordon_generation(each.node_id)]
-    unloaded_ids = {instance.placement_id for instance in unloaded_instances(state)}
+    unloaded_ids = _list_unloaded_ids(state)
     for placement_id in command.deleted:
         if placement_id not in state.ended_placements or placement_id in unloaded_ids:
             events += placement_deletion_events(state, placement_id)
     for placement_id in command.drained:
         if placement_id not in state.ended_placements or placement_id in unloaded_ids:
             events += termination_events(state, placement_id)
-    for instance in command.restored:  # The master will reschedule the placements of these instances.
-        if _is_new_to(state, instance.placement_id):
-            events.append(PlacementRestored(instance=instance))
+    events += [event for event in command.restored if _is_new_to(state, event.instance.placement_id)]
     for duplicate_id in command.duplicates:  # Log each duplicate as ended, so that the losing side stops sending it.
         if _is_new_to(state, duplicate_id):
             events.append(PlacementDeleted(placement_id=duplicate_id, reason=DeleteReason.MOVED))
@@ -249,9 +259,10 @@ def _active_placements(state: State) -> dict[str, Instance]:
 
 def _list_endings(state: State) -> dict[str, DeleteReason]:
     """Return why each placement has ended, counting those that only finish their requests."""
-    terminating_ids = (each.placement_id for each in state.instances.values() if each.is_terminating)
+    terminating = (each for each in state.instances.values() if each.is_terminating)
     return state.ended_placements | {
-        key: DeleteReason.MOVED if is_obsolete(state, key) else DeleteReason.DRAINED for key in terminating_ids
+        each.placement_id: DeleteReason.MOVED if is_obsolete(state, each) else DeleteReason.DRAINED
+        for each in terminating
     }
 
 

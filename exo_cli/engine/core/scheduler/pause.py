@@ -5,13 +5,14 @@ the master creates the same instance again, and each surviving process reports i
 with a replacement on other nodes, with the placement, or after `PAUSE_SECONDS`.
 """
 
+from exo_cli.engine.core.declaration import PendingPlacement
 from exo_cli.engine.core.events import DeleteReason, Event
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.ledger import Ledger, find_overcommitments
 from exo_cli.engine.core.runners import PRE_LOAD_STATUSES
 from exo_cli.engine.core.scheduler.instances import deletion_events, runner_shutdown_event
-from exo_cli.engine.core.state import PendingPlacement, State
+from exo_cli.engine.core.state import State
 
 
 def pause_events(state: State, instance: Instance, reason: DeleteReason) -> list[Event]:

@@ -4,11 +4,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from exo_cli.engine.core.declaration import PendingReason
 from exo_cli.engine.core.desired_state import describe_pending, placement_status
-from exo_cli.engine.core.events import DeleteReason, PendingReason
+from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.runners import RunnerLoading
+from exo_cli.engine.core.scheduler.reverts import will_revert
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import MigrationCause
 
@@ -191,7 +193,7 @@ class MigrationPolicy:
             status, _ = instance_status(state, instance)
             if status != "failed":
                 candidates.append(_Candidate(instance, wait_reason=self._find_blocker(state, now, instance, suspects)))
-        return self._protect_healthy_replicas(candidates) if self._may_have_caused_crash else candidates
+        return self._protect_healthy_replicas(state, candidates) if self._may_have_caused_crash else candidates
 
     def _select_instances(self, candidates: list[_Candidate]) -> Resume | Wait:
         """Resume on the candidates that are ready. If none is ready, wait for the first candidate."""
@@ -207,15 +209,16 @@ class MigrationPolicy:
         """Whether the request was in a runner that crashed."""
         return self.cause == "runner_failed" or self._has_retried_after_crash
 
-    def _protect_healthy_replicas(self, candidates: list[_Candidate]) -> list[_Candidate]:
-        """Keep only the candidates of the placement that crashed, unless two other replicas are ready.
+    def _protect_healthy_replicas(self, state: State, candidates: list[_Candidate]) -> list[_Candidate]:
+        """Keep only the candidates of the replica that crashed, unless two others are ready or it was replaced.
 
         The request may crash its next runner too. With two other replicas ready, one of them would survive that.
         """
+        was_replaced = state.ended_placements.get(self._crashed_placement or "") is DeleteReason.MOVED
         crashed = [each for each in candidates if each.instance.placement_id == self._crashed_placement]
         others = [each for each in candidates if each.instance.placement_id != self._crashed_placement]
         n_others_ready = sum(not other.wait_reason for other in others)
-        return candidates if n_others_ready >= 2 else crashed
+        return candidates if n_others_ready >= 2 or was_replaced else crashed
 
     def _wait_for_placement(self, state: State, min_context: int, waited_seconds: float) -> Wait | Abort:
         """Wait if an equivalent instance was lost, but may soon be replaced or come back. Otherwise abort.
@@ -226,6 +229,9 @@ class MigrationPolicy:
         pending = [placement for placement in all_pending if self._is_equivalent(placement.instance, min_context)]
         if any(placement.reason is PendingReason.RESCHEDULING for placement in pending):
             return Wait(f"rescheduling {self.instance.served_card.model_id}")  # The master will decide in a moment.
+        declaration = state.declarations.get(self.instance.served_card.model_id)
+        if declaration and not declaration.obstacle and (declaration.unplaced_ids or will_revert(state, declaration)):
+            return Wait(f"waiting for the rollout of {declaration.model_id}")
         # A paused placement waits for a lost node. That node may never return, so the request's timeout applies.
         paused = next((placement for placement in pending if placement.is_paused), None)
         if paused and waited_seconds < self._timeout_seconds:

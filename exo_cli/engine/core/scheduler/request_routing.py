@@ -5,7 +5,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from exo_cli.engine.core.desired_state import describe_pending, placement_status
+from exo_cli.engine.core.declaration import PendingPlacement
+from exo_cli.engine.core.desired_state import ReplicaView, describe_pending, iter_replicas, placement_status
 from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.errors import BadStateError, ExoError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.events import DeleteReason
@@ -21,7 +22,8 @@ from exo_cli.engine.core.protocol.instance_json import instance_item, instance_s
 from exo_cli.engine.core.protocol.self_test import MODEL_PREFIX as SELF_TEST_PREFIX
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
 from exo_cli.engine.core.scheduler.request_migration import is_deleted_by_user
-from exo_cli.engine.core.state import PendingPlacement, State, is_serving
+from exo_cli.engine.core.scheduler.reverts import will_revert
+from exo_cli.engine.core.state import State, is_serving
 
 _IMAGE_CAPABILITIES = {"image", "image_edit"}
 
@@ -120,6 +122,8 @@ def decide(state: State, request: RouteRequest, view: NodeView) -> Route | Wait 
     request = _follow_closed_instances(state, request, instances)
     if not instances and is_deleted_by_user(state, request.awaited_id, request.awaited_placement_id):
         return Fail(instance_deleted_error(request.awaited_id))  # Placing the model again would undo the deletion.
+    if (tombstone := state.endings.get(request.awaited_id)) and tombstone.reason is DeleteReason.FAILED:
+        return Fail(resize_failed_error(request.awaited_id))  # Placing it again would fail again.
     starting = [instance for instance in instances if not _has_failed(state, instance, view)]
     if not starting and (faults := [fault for fault in view.stale.values() if fault["fatal"]]):
         return Fail(reload_failed_error(faults[0]))
@@ -151,8 +155,8 @@ def find_candidates(state: State, request: RouteRequest, is_name_of: NameMatcher
             return False  # A model of `exo doctor --self-test` is never the default.
         is_server_down = instance.is_adopted and not is_serving(state, instance)
         if is_server_down and request.may_place and request.model:
-            saved = state.saved_placements.values()
-            if any(runs_model(each, request.model, is_name_of) for each in saved):
+            declared = (view for view in iter_replicas(state) if view.is_declared)
+            if any(runs_model(each, request.model, is_name_of) for each in declared):
                 return False  # The owner's own replica can return instead.
         is_capable = request.capability in instance_capabilities(state, instance)
         has_context = instance.context_tokens >= (request.context_tokens or 1)
@@ -163,8 +167,8 @@ def find_candidates(state: State, request: RouteRequest, is_name_of: NameMatcher
     return Candidates(instances, pending)
 
 
-def runs_model(instance: Instance, model: str | None, is_name_of: NameMatcher) -> bool:
-    """Return whether an instance runs `model`: a name, a path, a placement ID or None for any."""
+def runs_model(instance: Instance | ReplicaView, model: str | None, is_name_of: NameMatcher) -> bool:
+    """Return whether an instance or replica runs `model`: a name, a path, a placement ID or None for any."""
     card = instance.served_card
     return model is None or model in {card.path, instance.placement_id} or is_name_of(model, card.model_id)
 
@@ -246,24 +250,26 @@ def _wait_for_rollout(state: State, request: RouteRequest, view: NodeView) -> Wa
     Placing the model on demand would ignore the declared options, and take that replica's memory.
     """
     for model_id, declaration in state.declarations.items():
-        rollout, card = declaration.rollout, declaration.spec.served_card
-        is_named = request.model in {None, card.path, *rollout.unplaced_ids} or view.is_name_of(
-            request.model or "", model_id
-        )
-        if not is_named or not rollout.unplaced_ids or rollout.error_message or not card.supports(request.capability):
+        if not declaration.unplaced_ids and not will_revert(state, declaration):
+            continue
+        card = declaration.specs[0].served_card
+        is_named = request.model in {None, card.path, *declaration.unplaced_ids}
+        if not (is_named or view.is_name_of(request.model or "", model_id)) or not card.supports(request.capability):
             continue
         if view.no_master_error:
             return Fail(view.no_master_error)
-        if not rollout.obstacle:
+        if not declaration.obstacle:
             return Wait(request, f"waiting for the rollout of {model_id}")
         if not request.may_place:  # Otherwise the request can evict idle models, which a rollout never does.
             return Fail(
-                UnavailableError(f"{model_id} is pending: {rollout.obstacle}", "exo status", code="placement_pending")
+                UnavailableError(
+                    f"{model_id} is pending: {declaration.obstacle}", "exo status", code="placement_pending"
+                )
             )
     awaited = placement_status(state, request.awaited_placement_id or request.awaited_id)
     tombstone = state.endings.get(request.awaited_id)
     if awaited.ended and tombstone and tombstone.reason is DeleteReason.DRAINED:
-        is_wanted = any(each.spec.replicas for key, each in state.declarations.items() if key == tombstone.model_id)
+        is_wanted = any(each.specs for key, each in state.declarations.items() if key == tombstone.model_id)
         has_successor = any(find_candidates(state, replace(request, may_place=False), view.is_name_of))
         if not has_successor and not is_wanted:
             return Fail(instance_deleted_error(request.awaited_id))
@@ -276,6 +282,12 @@ def _wait_for_rollout(state: State, request: RouteRequest, view: NodeView) -> Wa
 def instance_deleted_error(instance_id: str) -> BadStateError:
     """Build the error for an instance that was deleted while a client waited for it."""
     return BadStateError(f"instance {instance_id} was deleted", "exo runners", code="instance_deleted")
+
+
+def resize_failed_error(instance_id: str) -> BadStateError:
+    """Build the error for an instance that could not start with the longer context that a request asked for."""
+    message = f"instance {instance_id} could not start with the requested context"
+    return BadStateError(message, f"exo replay --why {instance_id}", code="not_ready")
 
 
 def reload_failed_error(fault: rpc.Fault) -> BadStateError:

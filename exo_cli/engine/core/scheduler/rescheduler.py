@@ -1,40 +1,39 @@
 """Rescheduling: give each pending placement a new instance with its original options and the smallest download.
 
-A *placement* is a model with its options. It is *pending* once it has lost its instance, which `lost` refers to. A
-pending placement is also *paused* while the lost instance's processes stay loaded in case its nodes return.
+A replica is *pending* once it has lost its instance, which `lost` refers to. It is also *paused* while the lost
+instance's processes stay loaded in case its nodes return.
 
 An instance whose nodes cannot reach each other, store its files or offer its GPUs is replaced in the same way, if
-there is room, and so is one that `recovery` gives up on. The master submits each step as a `ReconcilePlacement`
-command. Rescheduling never evicts another instance.
+there is room, and so is one that `recovery` gives up on. Rescheduling never evicts another instance.
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterator, Sequence, Set
+from collections.abc import Collection, Iterator, Sequence, Set
 from dataclasses import replace
-from datetime import datetime
+from functools import partial
 from math import inf
 
-from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.declaration import PendingPlacement, PendingReason
 from exo_cli.engine.core.desired_state import (
     DOWNLOAD_GRACE_SECONDS,
     PAUSE_SECONDS,
     describe_pending_reason,
-    find_declaration,
     placement_instances,
+    replica_of,
+    spec_of,
 )
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import (
     DeleteReason,
     DownloadKind,
-    Event,
-    ModelsDeclared,
-    PendingReason,
     PlacementBlocked,
     PlacementDeleted,
+    RecoveryDecided,
 )
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.instance import FailedPlan, Instance, Placement, Shard, split_counts
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.placement import Plan, Scope, choose_plan, without_instances
 from exo_cli.engine.core.placement.connectivity import find_broken_links, ring_hops
 from exo_cli.engine.core.placement.context_length import default_context_plan
@@ -43,46 +42,68 @@ from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
 from exo_cli.engine.core.placement.refusal import reject_insufficient_memory
 from exo_cli.engine.core.placement.score import LARGE_DOWNLOAD_BYTES
-from exo_cli.engine.core.protocol.commands import ReconcilePlacement, ReloadInstance
+from exo_cli.engine.core.protocol.commands import ReloadInstance
 from exo_cli.engine.core.scheduler.hosts import follow_hosts
-from exo_cli.engine.core.scheduler.instances import Decision, creation_events, deletion_events, replacement_command
-from exo_cli.engine.core.scheduler.model_specs import CARD_KEYS
+from exo_cli.engine.core.scheduler.marks import Mark, Need, Replacement, Resumption, Step
+from exo_cli.engine.core.scheduler.model_specs import replacement_command, undo_resize, widen_spec
 from exo_cli.engine.core.scheduler.pause import fits_again
-from exo_cli.engine.core.scheduler.recovery import Recovery, count_retry_seconds, decide_recovery, needs_recovery
-from exo_cli.engine.core.state import Cordon, PendingPlacement, State, is_serving, with_reachable_nodes
+from exo_cli.engine.core.scheduler.recovery import count_retry_seconds, decide_recovery, needs_recovery
+from exo_cli.engine.core.scheduler.timers import Timers
+from exo_cli.engine.core.state import Cordon, State, is_serving
+from exo_cli.engine.core.strategies import AUTO_STRATEGY
 
 REJOIN_SECONDS = 15.0
 """How long the nodes of an instance that served through a partition have to join, before others replace them."""
 
 
-def decide_reconcile(state: State, command: ReconcilePlacement, command_id: str) -> tuple[Event, ...]:
-    """Return the events that give a placement a working instance, or delete it if it has been pending for too long."""
-    pending = state.pending_placements.get(command.placement_id)
-    if pending is None:
-        return _reconcile_instances(state, command, command_id)
-    if command.is_expired:
-        return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.IDLE),)
-    return _reconcile_pending(state, pending, command, command_id)
+def mark_replicas(state: State, timers: Timers) -> Iterator[Mark]:
+    """Mark each replica that may have to be moved, recovered or rescheduled."""
+    broken_links = {*find_broken_links(state, state.nodes)}
+    for instance in state.instances.values():
+        if needs_recovery(state, instance):
+            failures = state.failures.get(instance.instance_id)
+            is_due = failures and timers.count_seconds("failed", failures.last_index) >= count_retry_seconds(failures)
+            yield Mark(Need.RECOVERY, instance.placement_id, is_retry_due=bool(is_due))
+        if _must_leave_broken_link(state, instance, broken_links):
+            allow_download = timers.count_seconds("cut off", instance.instance_id) >= DOWNLOAD_GRACE_SECONDS
+            yield Mark(Need.RELOCATION, instance.placement_id, allow_download)
+        elif _is_blocked_from_loading(state, instance):
+            yield Mark(Need.RELOCATION, instance.placement_id)
+    for placement_id, pending in sorted(state.pending_placements.items(), key=partial(_rank_loss, state)):
+        seconds = timers.count_pending_seconds(pending)
+        yield Mark(
+            Need.INSTANCE,
+            placement_id,
+            allow_download=seconds >= DOWNLOAD_GRACE_SECONDS,
+            is_rejoin_overdue=seconds >= REJOIN_SECONDS,
+            is_pause_over=seconds >= PAUSE_SECONDS,
+        )
 
 
-def _reconcile_instances(state: State, command: ReconcilePlacement, command_id: str) -> tuple[Event, ...]:
-    """Return the events that recover a placement's failed instance, or move one that cannot serve where it is."""
-    instances = placement_instances(state, command.placement_id)
-    for instance in instances:
-        if recovery := decide_recovery(state, instance, replan=_plan_after_failure, is_retry_due=command.is_retry_due):
-            return _recovery_events(state, instance, recovery, command_id)
-    if len(instances) != 1:  # The placement has ended, or is already being moved.
-        return ()
-    [instance] = instances
-    plan = _plan_move(state, instance, allow_download_after_link_loss=command.allow_download)
-    return _move_events(state, instance, plan, command_id) if plan else ()
+def _rank_loss(state: State, item: tuple[str, PendingPlacement]) -> int:
+    """Return the log index at which a replica lost its instance, so that the oldest loss is served first."""
+    return state.past_instances.get(item[1].instance.instance_id, state.index)
 
 
-def _recovery_events(state: State, instance: Instance, recovery: Recovery, command_id: str) -> tuple[Event, ...]:
-    """Return a recovery decision's event. If it has a plan, also record the failed plan and replace the instance."""
-    event, plan = recovery
-    if plan is None:
-        return (event,)
+def succeed(instance: Instance, plan: Plan) -> Replacement:
+    """Return a replacement that remembers the replica's original layout, whose nodes should still have its files."""
+    placement = copy_with(
+        instance.placement, {"original_shards": instance.placement.original_shards or instance.shards}
+    )
+    return Replacement(copy_with(instance, {"placement": placement}), plan)
+
+
+def plan_recovery(state: State, mark: Mark) -> Step:
+    """Decide about a replica's failed instance."""
+    for instance in placement_instances(state, mark.placement_id):
+        if recovery := decide_recovery(state, instance, replan=_plan_after_failure, is_retry_due=mark.is_retry_due):
+            event, plan = recovery
+            return (event, succeed(_learn_from(instance, event), plan)) if plan else (event,)
+    return ()
+
+
+def _learn_from(instance: Instance, event: RecoveryDecided) -> Instance:
+    """Return a failed instance with what its replacements must avoid."""
     placement = instance.placement
     if event.dropped_drafts:  # The drafts take the blame, so later plans need not avoid the node.
         placement = copy_with(placement, {"dropped_drafts": event.dropped_drafts})
@@ -91,8 +112,16 @@ def _recovery_events(state: State, instance: Instance, recovery: Recovery, comma
     elif event.cause:
         failed_plans = (*instance.failed_plans, FailedPlan(node_id=event.node_id, cause=event.cause))
         placement = copy_with(placement, {"failed_plans": failed_plans})
-    failed = copy_with(instance, {"placement": placement})
-    return (event, *_move_events(state, failed, plan, command_id))
+    return copy_with(instance, {"placement": placement})
+
+
+def plan_relocation(state: State, mark: Mark) -> Step:
+    """Replace an instance that cannot serve where it is."""
+    instances = placement_instances(state, mark.placement_id)
+    if len(instances) != 1:  # The replica has ended, or is already being moved.
+        return ()
+    plan = _plan_move(state, instances[0], allow_download_after_link_loss=mark.allow_download)
+    return (succeed(instances[0], plan),) if plan else ()
 
 
 def _plan_move(state: State, instance: Instance, *, allow_download_after_link_loss: bool) -> Plan | None:
@@ -104,7 +133,9 @@ def _plan_move(state: State, instance: Instance, *, allow_download_after_link_lo
         return plan if isinstance(plan, Plan) else None
 
     broken_links = {*find_broken_links(state, state.nodes)}
-    if _must_leave_broken_link(instance, broken_links):  # The link gets time to recover before a large download starts.
+    if _must_leave_broken_link(
+        state, instance, broken_links
+    ):  # The link gets time to recover before a large download starts.
         return replan(allow_large_download=allow_download_after_link_loss)
     if _has_lost_device(state, instance):  # The nodes are still there, so a plan can use the files that they have.
         return replan(allow_large_download=False)
@@ -117,33 +148,32 @@ def _plan_move(state: State, instance: Instance, *, allow_download_after_link_lo
     return None
 
 
-def _reconcile_pending(
-    state: State, pending: PendingPlacement, command: ReconcilePlacement, command_id: str
-) -> tuple[Event, ...]:
-    """Return the events that resume a pending placement's lost instance, or else reschedule or delete the placement."""
+def plan_pending(state: State, mark: Mark) -> Step:
+    """Resume a pending replica's lost instance, or else replace it, or end the replica."""
+    if (pending := state.pending_placements.get(mark.placement_id)) is None:
+        return ()
     lost = follow_hosts(state, pending)  # This is the lost instance, with the new node ID of any reinstalled host.
     has_same_node_ids = lost == pending.instance
     has_all_nodes = state.nodes.keys() >= {*lost.node_ids}
     if has_all_nodes and has_same_node_ids and _can_resume(state, pending):
-        return creation_events(state, copy_with(lost, {"is_resumed": True}))
-    if pending.reason is PendingReason.REJOINING and not has_all_nodes and not command.is_rejoin_overdue:
+        return (Resumption(lost),)
+    if pending.reason is PendingReason.REJOINING and not has_all_nodes and not mark.is_rejoin_overdue:
         return ()  # A network partition has just healed, so give the instance's other nodes time to rejoin.
     has_retired_node = pending.reason is not PendingReason.REJOINING and any(map(state.is_retired, lost.node_ids))
     # A pause ends when its time is up, when a node will never return, or when all are back and it cannot resume.
-    ends_pause = pending.is_paused and (has_all_nodes or has_retired_node or command.is_pause_over)
-    if not lost.placement.reschedule:  # `--no-reschedule` forbids a replacement, and waits only for a restart.
-        if ends_pause or not pending.is_paused or pending.reason is PendingReason.REJOINING:
-            return (PlacementDeleted(placement_id=command.placement_id, reason=DeleteReason.NODE_LOST),)
-        blocked = PlacementBlocked(placement_id=command.placement_id, reason=PendingReason.INSUFFICIENT_NODES)
-        return () if pending.reason is blocked.reason else (blocked,)
-    allow_download = command.allow_download or has_retired_node
-    return _reschedule(state, pending, lost, command_id, allow_download=allow_download, ends_pause=ends_pause)
+    ends_pause = pending.is_paused and (has_all_nodes or has_retired_node or mark.is_pause_over)
+    view = replica_of(state, lost)
+    is_temporary = view is not None and not view.is_declared and not view.spec.reschedule  # It only awaits a restart.
+    if is_temporary and (ends_pause or not pending.is_paused or pending.reason is PendingReason.REJOINING):
+        return (PlacementDeleted(placement_id=mark.placement_id, reason=DeleteReason.NODE_LOST),)
+    allow_download = mark.allow_download or has_retired_node
+    return _reschedule(state, pending, lost, allow_download=allow_download, ends_pause=ends_pause)
 
 
 def _reschedule(
-    state: State, pending: PendingPlacement, lost: Instance, command_id: str, *, allow_download: bool, ends_pause: bool
-) -> tuple[Event, ...]:
-    """Return the events that replace a lost instance, or else a `PlacementBlocked` event for any new obstacle.
+    state: State, pending: PendingPlacement, lost: Instance, *, allow_download: bool, ends_pause: bool
+) -> Step:
+    """Replace a lost instance, or else log any new obstacle.
 
     Set `ends_pause` to give up on resuming the lost instance. A `PlacementBlocked` event then logs that decision too.
     """
@@ -151,10 +181,13 @@ def _reschedule(
     stays_paused = pending.is_paused and not ends_pause
     plan_or_blocked = plan_to_fit(state, lost, allow_download=allow_download, may_shorten_context=not stays_paused)
     if isinstance(plan_or_blocked, Plan):
-        return creation_events(state, build_replacement(lost, plan_or_blocked, command_id))
+        return (succeed(lost, plan_or_blocked),)
     blocked: PlacementBlocked = plan_or_blocked
+    if lost.placement.is_resized and not stays_paused:
+        declared = undo_resize(state, lost)
+        return _reschedule(state, pending, declared, allow_download=allow_download, ends_pause=ends_pause)
     if lost.overcommits and not stays_paused and blocked.reason is not PendingReason.DOWNLOAD_DEFERRED:
-        # Requests would wait for memory that was never free. Unloaded, the model stays saved and is offered again.
+        # Requests would wait for memory that was never free. Unloaded, the model is offered again.
         return (PlacementDeleted(placement_id=blocked.placement_id, reason=DeleteReason.EVICTED),)
     is_obstacle_logged = (blocked.reason, blocked.missing_bytes) == (pending.reason, pending.missing_bytes)
     if is_obstacle_logged and not ends_pause:
@@ -170,15 +203,8 @@ def _can_resume(state: State, pending: PendingPlacement) -> bool:
     return isinstance(_plan_same_layout(state, lost, lost.shards), Plan)
 
 
-def decide_reschedule_now(state: State, pending: PendingPlacement, command_id: str) -> Decision:
-    """Replace a pending placement's instance at a user's request, or return a rejection if no plan fits."""
-    lost = follow_hosts(state, pending)  # This is the lost instance, with the new node ID of any reinstalled host.
-    plan = _require_plan(state, lost)
-    return plan if isinstance(plan, Rejection) else creation_events(state, build_replacement(lost, plan, command_id))
-
-
-def decide_reload(state: State, command: ReloadInstance, command_id: str, busy: Collection[str]) -> Decision:
-    """Return the events that load an instance again from new files; none while it is in use or being deleted."""
+def plan_reload(state: State, command: ReloadInstance, busy: Collection[str]) -> Step | Rejection:
+    """Replace an instance by one with new files, unless it is in use or being deleted."""
     instance = state.instances.get(command.instance_id)
     if instance is None or instance.is_terminating or is_in_use(state, instance, busy):
         return ()
@@ -188,42 +214,24 @@ def decide_reload(state: State, command: ReloadInstance, command_id: str, busy: 
         placement = copy_with(placement, {"default_context_tokens": n_tokens})
     fields = {key: getattr(command, key) for key in ("model_card", "adapter", "draft", "context_tokens")}
     changed = copy_with(instance, fields | {"placement": placement})
-    declared = _declare_new_weights(state, changed)
-    if not isinstance(events := replace_in_place(state, changed, command_id), Rejection):
-        return (*declared, *events)
-    plan = _require_plan(without_instances(state, [instance]), changed)  # The model has grown, or has other layers.
-    return plan if isinstance(plan, Rejection) else (*declared, *_move_events(state, changed, plan, command_id))
+    if not isinstance(step := replace_in_place(state, changed), Rejection):
+        return step
+    return require_replacement(without_instances(state, [instance]), changed)  # It has grown, or has other layers.
 
 
-def _declare_new_weights(state: State, changed: Instance) -> tuple[Event, ...]:
-    """Return the event, if one is needed, that gives a reloaded replica's declaration the new cards."""
-    declaration = find_declaration(state, changed.placement_id)
-    if declaration is None or changed.placement_id not in declaration.rollout.replica_ids:
-        return ()
-    keys = (key for key in CARD_KEYS if isinstance(getattr(declaration.spec, key), ModelCard))
-    spec = copy_with(declaration.spec, {key: getattr(changed, key) for key in keys})
-    return () if spec == declaration.spec else (ModelsDeclared(declarations=(copy_with(declaration, {"spec": spec}),)),)
-
-
-def _require_plan(state: State, lost: Instance) -> Plan | Rejection:
+def require_replacement(state: State, lost: Instance) -> Step | Rejection:
+    """Replace an instance whatever that must download, or return why no plan fits."""
     plan = plan_to_fit(state, lost, allow_download=True, may_shorten_context=True)
     if isinstance(plan, Plan):
-        return plan
+        return (succeed(lost, plan),)
     reason = describe_pending_reason(plan.reason, plan.missing_bytes)
     message = f"cannot reschedule {lost.served_card.model_id}: {reason}"
     return Rejection(code="infeasible", reason=message, hint="exo node list", exit_code=ExitCode.INFEASIBLE)
 
 
-def build_replacement(lost: Instance, plan: Plan, command_id: str) -> Instance:
-    """Return the instance of a plan that carries on the placement of `lost`."""
-    placement = lost.placement
-    placement = copy_with(placement, {"original_shards": placement.original_shards or lost.shards})
-    return copy_with(plan.to_instance(command_id, lost), {"placement": placement})
-
-
-def _must_leave_broken_link(instance: Instance, broken: Set[tuple[str, str]]) -> bool:
+def _must_leave_broken_link(state: State, instance: Instance, broken: Set[tuple[str, str]]) -> bool:
     """Return whether an instance may be rescheduled and needs one of the `broken` (source, sink) pairs."""
-    if not broken or not instance.placement.reschedule:
+    if not broken or not spec_of(state, instance).reschedule:
         return False
     rank_0, *others = instance.node_ids
     has_tcp_ring = instance.transport != "rdma" and not instance.uses_rpc
@@ -254,7 +262,7 @@ def _needs_missing_gpu(state: State, shard: Shard) -> bool:
 
 def _is_out_of_disk(state: State, instance: Instance) -> bool:
     """Return whether an instance may be rescheduled and has a node without space for its weights."""
-    is_movable = instance.placement.reschedule and not is_serving(state, instance)
+    is_movable = not is_serving(state, instance) and spec_of(state, instance).reschedule
     node_ids = instance.weights_instance.node_ids
     return is_movable and any(has_full_disk(state, node_id, instance.model_card) for node_id in node_ids)
 
@@ -289,20 +297,14 @@ def _plan_on_original_nodes(state: State, instance: Instance) -> Plan | None:
     return plan if isinstance(plan, Plan) and not plan.missing_bytes and not plan.shards_without_disk else None
 
 
-def replace_in_place(state: State, changed: Instance, command_id: str) -> Decision:
-    """Return the events that reload an instance on the same nodes with the options of `changed`, its edited copy."""
+def replace_in_place(state: State, changed: Instance) -> Step | Rejection:
+    """Reload an instance on the same nodes with the options of `changed`, its edited copy."""
     plan = _plan_same_layout(without_instances(state, [changed]), changed, changed.shards)
     if isinstance(plan, Rejection):
         return plan
     if plan.missing_bytes and not changed.placement.force:
         return reject_insufficient_memory(plan)
-    return _move_events(state, changed, plan, command_id)
-
-
-def _move_events(state: State, instance: Instance, plan: Plan, command_id: str) -> tuple[Event, ...]:
-    # Create first, so that the placement never ends. After a torn write, the drainer deletes the old instance.
-    replacement = copy_with(build_replacement(instance, plan, command_id), {"replaces": instance.instance_id})
-    return (*creation_events(state, replacement), *deletion_events(state, instance.instance_id, DeleteReason.MOVED))
+    return (succeed(changed, plan),)
 
 
 # Planning
@@ -354,9 +356,6 @@ def _list_shorter_contexts(state: State, lost: Instance, original_tokens: int) -
 def _plan_after_failure(state: State, failed: Instance, avoided: Collection[str]) -> Plan | None:
     """Plan the replacement of a failed instance without the `avoided` nodes. Return None if nothing fits."""
     placement = failed.placement
-    if not placement.reschedule:  # `--no-reschedule` allows only the same nodes.
-        other_node_ids = state.nodes.keys() - {*failed.node_ids}
-        avoided = {*avoided, *other_node_ids}
     cordons = dict.fromkeys(avoided, Cordon()) | state.cordons  # Planning skips cordoned nodes.
     cordoned_state = replace(state, cordons=cordons)
 
@@ -376,10 +375,12 @@ def _plan_after_failure(state: State, failed: Instance, avoided: Collection[str]
     return plan if clamped_tokens == plan.context_tokens else plan_with(clamped_tokens)
 
 
-def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> Plan | PlacementBlocked:
-    """Return the plan of a replacement, or the reason to stay pending."""
+def plan_rescheduling(
+    state: State, lost: Instance, *, allow_download: bool, spec: ModelSpec | None = None
+) -> Plan | PlacementBlocked:
+    """Return the plan of a replacement, or the reason to stay pending. `spec` overrides the replica's constraints."""
     placement = lost.placement
-    plan = _plan_replacement(state, lost)
+    plan = _plan_replacement(state, lost, spec)
     if plan is None:
         reason = PendingReason.INSUFFICIENT_NODES
         missing_bytes = 0
@@ -394,11 +395,12 @@ def plan_rescheduling(state: State, lost: Instance, *, allow_download: bool) -> 
     return PlacementBlocked(placement_id=placement.placement_id, reason=reason, missing_bytes=missing_bytes)
 
 
-def _plan_replacement(state: State, lost: Instance) -> Plan | None:
-    """Return the best plan within a placement's constraints, even if it lacks memory, or None if there is none."""
+def _plan_replacement(state: State, lost: Instance, spec: ModelSpec | None = None) -> Plan | None:
+    """Return the best plan within a replica's constraints, even if it lacks memory, or None if there is none."""
     placement = lost.placement
+    spec = spec or widen_spec(state, lost)
     original_shards = placement.original_shards or lost.shards
-    if placement.layers is not None:  # `--layers` allows only the original layout.
+    if spec.layers is not None:  # `--layers` allows only the original layout.
         plan = _plan_same_layout(state, lost, original_shards)
         return plan if isinstance(plan, Plan) else None
     if placement.force:
@@ -407,11 +409,12 @@ def _plan_replacement(state: State, lost: Instance) -> Plan | None:
         plan = _plan_same_layout(state, lost, original_shards)
         if isinstance(plan, Plan) and plan.missing_bytes:
             return plan
-    allowed_ids = tuple(node_id for node_id in placement.nodes if node_id in state.nodes)
-    if placement.nodes and not allowed_ids:  # It is restricted to nodes that have all left.
+    candidate_ids = spec.nodes if spec.reschedule else lost.node_ids  # `--no-reschedule` allows only the same nodes.
+    allowed_ids = tuple(node_id for node_id in candidate_ids if node_id in state.nodes)
+    if allowed_ids != candidate_ids and not (allowed_ids and spec.reschedule):  # The nodes that it needs have left.
         return None
-    fields = {"min_nodes": placement.min_nodes, "nodes": allowed_ids, "is_default_context": lost.has_default_context}
-    command = copy_with(replacement_command(lost), fields)
+    fields = {"min_nodes": spec.min_nodes, "nodes": allowed_ids, "is_default_context": lost.has_default_context}
+    command = copy_with(replacement_command(state, lost), fields)
     plan = choose_plan(state, command, _build_file_location_hint(lost))
     return plan if isinstance(plan, Plan) else None
 
@@ -432,100 +435,13 @@ def _build_file_location_hint(lost: Instance) -> Scope:
 def _plan_same_layout(state: State, lost: Instance, shards: Sequence[Shard]) -> Plan | Rejection:
     """Plan an instance with the options of `lost`, and with the same nodes and split as `shards`."""
     strategy = lost.strategy
-    if lost.placement.is_auto:  # With `--strategy auto`, `shards` may use another strategy than `lost` does.
+    if (
+        spec_of(state, lost).strategy == AUTO_STRATEGY
+    ):  # With `--strategy auto`, `shards` may use another strategy than `lost` does.
         # A pipeline gives each rank only some of the layers. A tensor split gives each rank a slice of every layer.
         is_tensor_split = len(shards) > 1 and len(shards[0].layers) == shards[0].n_layers
         strategy = "tensor" if is_tensor_split else "pipeline"
     node_ids = tuple(shard.node_id for shard in shards)
     layers_option = split_counts(strategy, shards)  # This is the value of `--layers` that reproduces the split.
     constraints = {"strategy": strategy, "nodes": node_ids, "min_nodes": len(shards), "layers": layers_option}
-    return choose_plan(state, copy_with(replacement_command(lost), constraints), _build_file_location_hint(lost))
-
-
-class RescheduleTracker:
-    """Schedules reconciliation on the master. Its timers are not replicated, so a failover restarts them.
-
-    Each pass rebuilds the tables, so that they keep only the conditions that still hold.
-    """
-
-    def __init__(self) -> None:
-        # When each pending placement was first seen. The key is (the lost instance's ID, the time of the loss).
-        self._first_seen_by_loss: dict[tuple[str, datetime | None], float] = {}
-        # When each instance was first seen to depend on a broken network link. The key is the instance's ID.
-        self._broken_link_since: dict[str, float] = {}
-        # When each runner failure was first seen. The key is the failure's index in the event log.
-        self._failed_since: dict[int, float] = {}
-        # For each command that produced no events, the log position and reachable nodes with which it was tried.
-        self._noop_inputs: dict[ReconcilePlacement, object] = {}
-
-    def due_commands(
-        self, state: State, is_reachable: Callable[[str], bool], now: float
-    ) -> Iterator[ReconcilePlacement]:
-        """Yield the commands that would produce events, oldest first. The caller may apply each one to `state`."""
-        previous_noops = self._noop_inputs
-        self._noop_inputs = {}
-        for command in self._list_candidates(state, now):
-            reachable_state = with_reachable_nodes(state, is_reachable)
-            inputs = (state.term, state.index, tuple(reachable_state.nodes))
-            is_known_noop = previous_noops.get(command) == inputs  # The same inputs need no second dry run.
-            events = () if is_known_noop else decide_reconcile(reachable_state, command, "dry-run")
-            if events:
-                yield command
-            else:
-                self._noop_inputs[command] = inputs
-
-    def _list_recoveries(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
-        """Yield a command for each instance that needs recovery, and track how long ago it failed."""
-        previous_failed_since = self._failed_since
-        self._failed_since = {}
-        for instance in state.instances.values():
-            if not needs_recovery(state, instance):
-                continue
-            is_retry_due = False
-            if (failures := state.failures.get(instance.instance_id)) is not None:
-                failed_since = previous_failed_since.get(failures.last_index, now)
-                self._failed_since[failures.last_index] = failed_since
-                is_retry_due = now - failed_since >= count_retry_seconds(failures)
-            yield ReconcilePlacement(placement_id=instance.placement_id, is_retry_due=is_retry_due)
-
-    def _list_candidates(self, state: State, now: float) -> list[ReconcilePlacement]:
-        """Return a command for each placement that may have to be moved, recovered or rescheduled."""
-        commands = list[ReconcilePlacement]()
-        for instance in state.instances.values():
-            if _is_blocked_from_loading(state, instance):
-                commands.append(ReconcilePlacement(placement_id=instance.placement_id))
-        commands += self._list_recoveries(state, now)
-        commands += self._list_on_broken_links(state, now)
-        commands += self._update_pending_timers(state, now)
-        return commands
-
-    def _list_on_broken_links(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
-        """Yield a command for each instance that must leave a broken link, and track since when it has had to."""
-        broken_links = {*find_broken_links(state, state.nodes)}
-        previous_broken_since = self._broken_link_since
-        self._broken_link_since = {}
-        for instance_id, instance in state.instances.items():
-            if _must_leave_broken_link(instance, broken_links):
-                since = previous_broken_since.get(instance_id, now)
-                self._broken_link_since[instance_id] = since
-                allow_download = now - since >= DOWNLOAD_GRACE_SECONDS
-                yield ReconcilePlacement(placement_id=instance.placement_id, allow_download=allow_download)
-
-    def _update_pending_timers(self, state: State, now: float) -> Iterator[ReconcilePlacement]:
-        """Update the timer of each pending placement, and yield a command that says which timeouts have passed."""
-        previous_first_seen = self._first_seen_by_loss
-        self._first_seen_by_loss = {}
-        for placement_id, pending in state.pending_placements.items():
-            # Each loss of an instance gets a new timer. `pending.since` is a wall-clock time, and `now` is monotonic.
-            loss_key = (pending.instance.instance_id, pending.since)
-            first_seen = previous_first_seen.get(loss_key, now)
-            self._first_seen_by_loss[loss_key] = first_seen
-            pending_seconds = now - first_seen
-            keep_alive_seconds = pending.instance.keep_alive_seconds
-            yield ReconcilePlacement(
-                placement_id=placement_id,
-                allow_download=pending_seconds >= DOWNLOAD_GRACE_SECONDS,
-                is_expired=keep_alive_seconds is not None and pending_seconds >= keep_alive_seconds,
-                is_rejoin_overdue=pending_seconds >= REJOIN_SECONDS,
-                is_pause_over=pending_seconds >= PAUSE_SECONDS,
-            )
+    return choose_plan(state, copy_with(replacement_command(state, lost), constraints), _build_file_location_hint(lost))

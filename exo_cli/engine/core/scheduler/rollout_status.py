@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from exo_cli.engine.core.declaration import Declaration
-from exo_cli.engine.core.desired_state import count_unready, instances_of, serving_instances
+from exo_cli.engine.core.desired_state import count_unready, instances_of, serving_instances, spec_of
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.placement.command_line import format_model_table
@@ -11,9 +11,10 @@ from exo_cli.engine.core.placement.ledger import has_failed_permanently
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.scheduler.model_specs import is_misplaced
+from exo_cli.engine.core.scheduler.reverts import will_revert
 from exo_cli.engine.core.state import State, is_serving
 
-STOPPED_REMEDY, STOPPED_ADVICE = "exo apply -f FILE", "apply the previous file, or a corrected one"
+STOPPED_REMEDY, STOPPED_ADVICE = "exo apply -f FILE", "apply a corrected file, or the previous one to accept it"
 
 
 def rollout_items(state: State) -> list[rpc.Rollout]:
@@ -23,39 +24,46 @@ def rollout_items(state: State) -> list[rpc.Rollout]:
 
 def rollout_item(state: State, declaration: Declaration) -> rpc.Rollout:
     """Return a declaration's progress. Its `instance_id` is the instance that the rollout waits for, if any."""
-    rollout = declaration.rollout
-    n_unready = count_unready(state, rollout)
-    n_ready = len(rollout.wanted_ids) - n_unready
-    clauses = [f"{n_ready} of {format_count(declaration.spec.replicas, 'replica')} ready"]
-    if rollout.obsolete_ids:
-        n_kept = len({each.placement_id for each in serving_instances(state, rollout.obsolete_ids)})
+    n_unready = count_unready(state, declaration)
+    n_ready = len(declaration.wanted_ids) - n_unready
+    clauses = [f"{n_ready} of {format_count(declaration.n_replicas, 'replica')} ready"]
+    if declaration.obsolete_ids:
+        n_kept = len({each.placement_id for each in serving_instances(state, declaration.obsolete_ids)})
         clauses.append(f"{n_kept} old still serving")
-    instances = instances_of(state, rollout.placement_ids)
-    failed = [each for each in instances_of(state, rollout.replica_ids) if has_failed_permanently(state, each)]
+    instances = instances_of(state, (*declaration.placed_ids, *declaration.obsolete_ids))
+    failed = [each for each in instances_of(state, declaration.placed_ids) if has_failed_permanently(state, each)]
     starting = [each for each in instances if not is_serving(state, each) and not each.is_terminating]
     awaited = next(iter([*failed, *starting, *(each for each in instances if each.is_terminating)]), None)
-    status = "rolling" if rollout.is_running or n_unready else "ready"
+    status = "rolling" if declaration.is_rolling or n_unready else "ready"
     detail = f"{awaited.instance_id}: {instance_status(state, awaited)[1]}" if awaited else None
-    if rollout.error_message:
-        status, detail = "stopped", rollout.error_message
-    elif rollout.obstacle and not awaited:
-        status, detail = "blocked", rollout.obstacle
+    if declaration.error_message:
+        status, detail = "stopped", describe_revert(declaration)
+    elif failed and declaration.obsolete_ids and not will_revert(state, declaration):
+        status = "stopped"
+    elif declaration.obstacle and not awaited:
+        status, detail = "blocked", declaration.obstacle
     return {
         "model": declaration.model_id,
         "declaration_id": declaration.declaration_id,
         "status": status,
-        "replicas": declaration.spec.replicas,
+        "replicas": declaration.n_replicas,
         "ready_replicas": n_ready,
-        "obsolete_replicas": len(rollout.obsolete_ids),
+        "obsolete_replicas": len(declaration.obsolete_ids),
         "instance_id": awaited.instance_id if awaited else None,
         "progress": "; ".join(filter(None, (", ".join(clauses), detail))),
     }
 
 
+def describe_revert(declaration: Declaration) -> str:
+    """Say why the master has reverted a model's last change, and to what."""
+    number = declaration.revision.restores
+    return f"{declaration.error_message}; reverted to {f'revision {number}' if number else 'the old version'}"
+
+
 def rollout_faults(state: State) -> Iterator[rpc.Fault]:
     """Yield a fault for each unfinished rollout. One that only needs time is marked as `starting`."""
     for declaration in state.declarations.values():
-        if not declaration.rollout.is_running and not declaration.rollout.error_message:
+        if not declaration.is_rolling and not declaration.error_message:
             continue
         item = rollout_item(state, declaration)
         verb = {"stopped": "has stopped", "blocked": "is blocked"}.get(item["status"], "is in progress")
@@ -76,8 +84,8 @@ def rollout_faults(state: State) -> Iterator[rpc.Fault]:
 def misplaced_items(state: State) -> Iterator[rpc.MisplacedReplica]:
     """Yield each replica that runs outside its declared node constraints."""
     for model_id, declaration in state.declarations.items():
-        for instance in instances_of(state, declaration.rollout.replica_ids):
-            if is_misplaced(state, instance, declaration.spec):
+        for instance in instances_of(state, declaration.placed_ids):
+            if is_misplaced(state, instance, spec_of(state, instance)):
                 names = list(map(state.name_of, instance.node_ids))
                 yield {"instance_id": instance.instance_id, "model": model_id, "node_names": names}
 
@@ -85,8 +93,8 @@ def misplaced_items(state: State) -> Iterator[rpc.MisplacedReplica]:
 def overruled_items(state: State) -> Iterator[rpc.OverruledDeclaration]:
     """Yield each declaration that lost a partition merge, with the command that restores it."""
     for model_id, declaration in state.declarations.items():
-        if declaration.overruled:
-            header, *settings = format_model_table(declaration.overruled)
+        for spec in declaration.overruled:
+            header, *settings = format_model_table(spec)
             lines = " ".join(map(quote, (header, *settings)))
             remedy = f"printf '%s\\n' {lines} | exo apply -f -"
             yield {"model": model_id, "options": ", ".join(settings), "remedy": remedy}

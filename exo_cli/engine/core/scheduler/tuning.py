@@ -20,6 +20,7 @@ from exo_cli.engine.core.placement.speed import COPIED_FRACTION
 from exo_cli.engine.core.placement.workloads import AGENT, RequestSize, RequestTime, choose_workload
 from exo_cli.engine.core.protocol.commands import PlaceInstance, ReconfigureInstance, SaveTuning
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance
+from exo_cli.engine.core.scheduler.marks import Step
 from exo_cli.engine.core.scheduler.rescheduler import replace_in_place
 from exo_cli.engine.core.state import State
 
@@ -192,8 +193,8 @@ def drafts_new_text(instance: Instance) -> bool:
     return instance.effective_draft == "mtp" or isinstance(instance.draft, ModelCard)
 
 
-def decide_reconfigure(state: State, command: ReconfigureInstance, command_id: str) -> Decision:
-    """Return the events that load an instance again with other options; none if it has them."""
+def plan_reconfiguration(state: State, command: ReconfigureInstance) -> Step | Rejection:
+    """Replace an instance by one with other options, unless it has them."""
     if (instance := placement_status(state, command.instance_id).instance) is None:
         return Rejection("not_found", f"instance {command.instance_id!a} not found", "exo runners", ExitCode.NOT_FOUND)
     placement = instance.placement
@@ -201,7 +202,7 @@ def decide_reconfigure(state: State, command: ReconfigureInstance, command_id: s
         return ()
     new_placement = copy_with(placement, {"is_trial": command.is_trial})
     reconfigured = copy_with(instance, {**dict(command.options), "placement": new_placement})
-    return replace_in_place(state, reconfigured, command_id)
+    return replace_in_place(state, reconfigured)
 
 
 def decide_save(state: State, command: SaveTuning) -> Decision:
@@ -225,7 +226,7 @@ def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, s
         options.pop("processor", None)
     if not options:
         return command, None
-    tuned = copy_with(command, options)
+    tuned = copy_with(command, options | {"tuned_keys": tuple(options)})
     flags = TunableOptions.model_validate(options).format()
     if draft_problem := validate_draft(tuned.model_card, tuned.draft, tuned.engine):
         return command, f"not using {flags} from exo bench --tune: {draft_problem}"

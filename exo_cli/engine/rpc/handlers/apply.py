@@ -3,35 +3,37 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import cast
+from typing import NamedTuple, cast
 
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.declaration import ModelSpec
-from exo_cli.engine.core.desired_state import desired_instances, model_placements
+from exo_cli.engine.core.declaration import Declaration
+from exo_cli.engine.core.desired_state import desired_instances, iter_replicas, model_placements
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes
+from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.placement import without_instances
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import DeclareModels, PlaceInstance
 from exo_cli.engine.core.scheduler.change_preview import blame_file, list_changes, preview_declaration
 from exo_cli.engine.core.scheduler.cluster_file import format_cluster_file
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
-from exo_cli.engine.core.scheduler.model_specs import CARD_KEYS, build_spec, matches_spec
+from exo_cli.engine.core.scheduler.model_specs import build_spec, matches_spec
 from exo_cli.engine.core.scheduler.placement_request import choose_variant
+from exo_cli.engine.core.scheduler.revision_json import revision_items, select_revision
 from exo_cli.engine.core.scheduler.rollout import RolloutStep
 from exo_cli.engine.core.scheduler.rollout_status import rollout_item
-from exo_cli.engine.core.scheduler.side_placements import match_side_placements
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.adopted_models import compare_adopted
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers, cards_without_digest, describe_instance
 from exo_cli.engine.rpc.handlers.placement_resolver import PlacementResolver, ResolvedPlacement, plan_in_thread
+from exo_cli.engine.rpc.names import names_declaration, resolve_model_name
 from exo_cli.engine.store.catalogue import list_model_ids
 from exo_cli.engine.store.progress import emit_progress
 from exo_cli.engine.store.stamps import read_version
@@ -39,6 +41,15 @@ from exo_cli.engine.system.remote_server import RemoteServer
 
 _HELP_HINT = "exo apply --help"
 _TABLE_KEYS = {"name", "replicas", "unloaded"}
+
+
+class _ResolvedFile(NamedTuple):
+    """A file's command, the presets that it uses by model ID, the model IDs by name, and notes for the user."""
+
+    command: DeclareModels
+    presets: dict[str, str]
+    model_ids: dict[str, str]
+    notes: list[str]
 
 
 class ApplyHandlers:
@@ -56,11 +67,11 @@ class ApplyHandlers:
             InfeasibleError: the models do not fit together, even after all deletions.
         """
         node = self._node
-        notes = list[str]()
         with emit_progress(emit):
-            command, presets, model_ids_by_name = await self._build_command(params, notes)
+            file = await (self._recall(params) if params.get("undo") else self._resolve_file(params))
+        command, presets = file.command, file.presets
         before = node.state.copy()
-        adoptions, adopted_ids = compare_adopted(before, node.node_id, params.get("adopted", []), model_ids_by_name)
+        adoptions, adopted_ids = compare_adopted(before, node.node_id, params.get("adopted", []), file.model_ids)
         command = copy_with(command, {"adopted_ids": adopted_ids})
         preview = await trio.to_thread.run_sync(preview_declaration, before, command)
         if preview.early_deletions:  # Do not delete working instances for a download that cannot succeed.
@@ -70,27 +81,21 @@ class ApplyHandlers:
             await self._commands.wait_applied(await self._commands.submit(command, params))
             after = node.state.copy()
         model_ids = [model_id for model_id in preview.model_ids if model_id in after.declarations]
-        changes = list_changes(before, after, command, preview, is_dry_run=bool(params.get("dry_run")))
+        changes = list_changes(before, after, preview, is_dry_run=bool(params.get("dry_run")))
         for change in changes:
             if change["action"] == "created" and change["instance_id"] and change["model"] in presets:
                 record = node.store.presets.record_placement
                 await trio.to_thread.run_sync(record, presets[change["model"]], change["instance_id"])
-        side_placements, _ = match_side_placements(after, () if params.get("dry_run") else command.side_specs)
-        created_ids = {change["instance_id"] for change in changes if change["action"] == "created"}
         planned = [step.plan.to_instance("dry-run") for step in preview.steps]
         distinct = {(instance.served_card.model_id, instance.node_ids): instance for instance in planned}
         return {
             "revision": node.state.index,
             "items": changes,
-            "side_ids": [each.instance_id for each in side_placements if each.instance_id in created_ids],
             "adoptions": adoptions,
             "rollouts": [rollout_item(after, after.declarations[model_id]) for model_id in model_ids],
             "planned": [describe_instance(before, instance) for instance in distinct.values()],
-            "notes": notes,
-            "warnings": [
-                f"{model_id} cannot answer until its new version has loaded, because no node has room for both"
-                for model_id in preview.interrupted_ids
-            ],
+            "notes": file.notes,
+            "warnings": list(preview.warnings),
         }
 
     async def placement_file(self, _params: rpc.Empty, _emit: object) -> rpc.PlacementFile:
@@ -105,12 +110,36 @@ class ApplyHandlers:
                     fixed_slots[instance.instance_id] = record.has_fixed_slots
         return {"revision": state.index, "text": "\n".join(format_cluster_file(state, fixed_slots))}
 
-    async def _build_command(
-        self, params: rpc.ApplyParams, notes: list[str]
-    ) -> tuple[DeclareModels, dict[str, str], dict[str, str]]:
-        """Return the command, the presets that it uses by model ID, and the model IDs by name. Append to `notes`."""
-        specs, side_specs, n_unloaded = list[ModelSpec](), list[ModelSpec](), dict[str, int]()
-        names, presets, other_formats = dict[str, str](), dict[str, str](), dict[str, str]()
+    async def revisions(self, params: rpc.RevisionParams, _emit: object) -> rpc.ListResult[rpc.ModelRevision]:
+        """List the revisions of `model`, or of every model."""
+        state = self._node.state
+        name = params.get("model")
+        declarations = [await self._find_declaration(name)] if name else state.declarations.values()
+        return {
+            "revision": state.index,
+            "items": [item for each in declarations for item in revision_items(state, each)],
+        }
+
+    async def _find_declaration(self, name: str) -> Declaration:
+        query = await resolve_model_name(self._node, name)
+        matches = [
+            each for each in self._node.state.declarations.values() if each.revisions and names_declaration(query, each)
+        ]
+        if not matches:
+            raise NotFoundError(f"model {name!a} has no revisions", "exo apply --history")
+        return max(matches, key=lambda each: bool(each.specs))  # A catalog name can stand for two formats.
+
+    async def _recall(self, params: rpc.ApplyParams) -> _ResolvedFile:
+        """Return the command that declares an earlier revision of the model `undo` again."""
+        declaration = await self._find_declaration(params.get("undo") or "")
+        revision = select_revision(declaration, params.get("to_revision"))
+        specs = revision.specs or tuple(copy_with(spec, {"replicas": 0}) for spec in declaration.specs)
+        note = f"going back to revision {revision.number} of {declaration.model_id}"
+        return _ResolvedFile(DeclareModels(specs=specs, restores=revision.number), {}, {}, [note])
+
+    async def _resolve_file(self, params: rpc.ApplyParams) -> _ResolvedFile:
+        specs, n_unloaded, other_formats = list[ModelSpec](), dict[int, int](), list[str]()
+        names, presets, notes = dict[str, str](), dict[str, str](), list[str]()
         for model in params.get("models", []):
             name = str(model.get("name") or model.get("model"))
             try:
@@ -120,33 +149,27 @@ class ApplyHandlers:
             except InfeasibleError as error:
                 advice = Hint("exo node list", f"then change the options of {name} in the file")
                 raise blame_file(error, f"cannot apply the file: {name}", advice) from None
-            if names.get(spec.model_id) == name:
-                if model.get("unloaded"):
-                    raise BadDataError(f"--file: {name}: only a model's first table can have unloaded", _HELP_HINT)
-                side_specs.append(spec)
-                continue
-            if spec.model_id in names:
+            if names.setdefault(spec.model_id, name) != name:
                 raise BadDataError(f"--file: {names[spec.model_id]} and {name} are the same model", _HELP_HINT)
-            names[spec.model_id] = name
-            specs.append(spec)
             if model.get("unloaded"):
-                n_unloaded[spec.model_id] = model["unloaded"]
+                n_unloaded[len(specs)] = model["unloaded"]
+            specs.append(spec)
             if resolved.preset:
                 presets[spec.model_id] = resolved.preset.name
             format_ids = list_model_ids(model["model"])  # A catalog name can stand for an MLX and a GGUF model.
             if spec.model_id in format_ids:
-                other_formats |= dict.fromkeys(format_ids, spec.model_id)
+                other_formats += format_ids
             if not find_existing_instance(self._node.state, resolved.command):
                 notes += filter(None, (resolved.notes.get("format_note"), resolved.notes.get("tuning_note")))
-        unlisted = {model_id: owner for model_id, owner in other_formats.items() if model_id not in names}
+        unlisted = tuple(model_id for model_id in other_formats if model_id not in names)
         command = DeclareModels(
             specs=tuple(specs),
             prune=bool(params.get("prune")),
             other_formats=unlisted,
-            side_specs=tuple(side_specs),
             n_unloaded=n_unloaded,
         )
-        return command, presets, {names[spec.model_id]: spec.model_id for spec in specs if not spec.adapter}
+        model_ids = {names[spec.model_id]: spec.model_id for spec in specs if not spec.adapter}
+        return _ResolvedFile(command, presets, model_ids, notes)
 
     async def _resolve(self, model: JsonObject) -> tuple[ModelSpec, ResolvedPlacement]:
         node = self._node
@@ -163,23 +186,28 @@ class ApplyHandlers:
         for key, card in cards_without_digest(command).items():
             if any(_needs_digest(getattr(instance, key), card) for instance in placements):
                 command = copy_with(command, {key: await node.store.pin(card)})
-        spec = build_spec(node.state, command, n_replicas, resolved.params.keys())
+        spec = await self._build_spec(command, n_replicas, resolved)
         if not n_replicas or any(matches_spec(node.state, instance, spec) for instance in placements):
             return spec, resolved
         command = await resolver.check_models(copy_with(command, {"new": True}))
         if len(node.state.nodes) > 1 or node.has_cluster_secret:  # Peers fetch a local model by its digest.
             hashed = {key: await node.store.pin(card) for key, card in cards_without_digest(command).items()}
             command = copy_with(command, hashed)
-        return build_spec(node.state, command, n_replicas, resolved.params.keys()), resolved
+        return await self._build_spec(command, n_replicas, resolved), resolved
+
+    async def _build_spec(self, command: PlaceInstance, n_replicas: int, resolved: ResolvedPlacement) -> ModelSpec:
+        """Return a table's spec, with the names of any machines that are away."""
+        spec = build_spec(self._node.state, command, n_replicas, resolved.params.keys())
+        if self._node.state.nodes.keys() >= {*spec.nodes}:
+            return spec
+        lost_names = await self._node.discovery.known_peers.lost_peers()
+        names = (name or lost_names.get(node_id, "") for node_id, name in zip(spec.nodes, spec.node_names, strict=True))
+        return copy_with(spec, {"node_names": tuple(names)})
 
     def _list_remote_cards(self, state: State) -> list[ModelCard]:
         """Return the local models that another node has placed, and that this one lacks under their name or path."""
-        specs = (each.spec for each in state.declarations.values() if each.rollout.is_running)
-        sources = (*state.saved_placements.values(), *desired_instances(state), *specs)
-        cards = (getattr(source, key) for source in sources for key in CARD_KEYS)
-        remote = [
-            card for card in cards if isinstance(card, ModelCard) and card.origin not in {None, self._node.node_id}
-        ]
+        cards = (card for view in iter_replicas(state) for card in view.spec.cards)
+        remote = [card for card in cards if card.origin not in {None, self._node.node_id}]
         return [card for card in remote if read_version(self._node.store.locations, card) is None]
 
     async def _check_disks(self, steps: Sequence[RolloutStep]) -> None:

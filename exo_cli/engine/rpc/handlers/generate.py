@@ -51,7 +51,7 @@ from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import StartGeneration
 from exo_cli.engine.core.protocol.task_json import cache_miss_item
-from exo_cli.engine.core.scheduler.instances import replacement_command
+from exo_cli.engine.core.scheduler.model_specs import replacement_command
 from exo_cli.engine.core.scheduler.placement_advice import suggest_context
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import CAUSE_BY_ERROR_CODE, MigrationPolicy
@@ -678,7 +678,7 @@ def _overflow_hint(state: State, instance: Instance) -> str:
     changes = {"context_tokens": target_tokens, "new": False, "min_nodes": 1, "keep_alive_seconds": None}
     if instance.strategy == "pipeline":  # The default, which needs no flag.
         changes["strategy"] = None
-    command = copy_with(replacement_command(instance), changes)
+    command = copy_with(replacement_command(state, instance), changes)
     suggestion = suggest_context(state, PlacementRequest.for_command(command))
     if suggestion is None:  # Memory has no room for a context longer than the current one.
         return Hint("exo models fit", "a longer context does not fit in memory: shorten the prompt or switch models")

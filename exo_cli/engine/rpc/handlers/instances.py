@@ -7,7 +7,14 @@ from typing import TypeVar, cast
 import trio
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.desired_state import desired_instances, placement_status, unloaded_instances
+from exo_cli.engine.core.declaration import Source
+from exo_cli.engine.core.desired_state import (
+    absent_replicas,
+    desired_instances,
+    iter_replicas,
+    model_placements,
+    placement_status,
+)
 from exo_cli.engine.core.errors import (
     BadStateError,
     ExoError,
@@ -67,6 +74,7 @@ from exo_cli.engine.core.scheduler.placement_request import (
     plan_request,
     refuse_request,
 )
+from exo_cli.engine.core.scheduler.request_routing import runs_model
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.gpu_warnings import list_gpu_warnings
@@ -78,14 +86,14 @@ from exo_cli.engine.rpc.handlers.placement_resolver import (
 )
 from exo_cli.engine.rpc.names import (
     expand_alias,
+    find_absent_replica,
     find_preset,
-    find_rollouts,
+    is_name_of,
     match_runners,
     resolve_instance,
     resolve_instance_or_host,
     resolve_item,
     resolve_model_name,
-    serves_model,
 )
 from exo_cli.engine.rpc.node_json import master_link_item, no_master_error, no_quorum_error
 from exo_cli.engine.rpc.weights import wait_for_reloads
@@ -320,7 +328,7 @@ class InstanceHandlers:
         try:
             return await self._place_resolved(await resolver.resolve(params), params)
         except ExoError as error:
-            if resolver.saved and resolver.saved in unloaded_instances(self._node.state):
+            if resolver.saved and resolver.saved.replica.status == "unloaded":
                 name = quote(resolver.saved.served_card.model_id)
                 error.hints = (*error.hints, Hint(f"exo delete {name}", "forgets its saved path and options"))
             raise
@@ -389,8 +397,12 @@ class InstanceHandlers:
         if preset := resolved.preset:
             item["preset"] = preset.name
         if result.changed != "created":
-            if "keep_alive_seconds" in params or command.pin:
-                keep = SetKeepAlive(instance_id=instance.instance_id, keep_alive_seconds=command.keep_alive_seconds)
+            if resolved.states_keep_alive or (command.pin and command.source is Source.OWNER):
+                keep = SetKeepAlive(
+                    instance_id=instance.instance_id,
+                    keep_alive_seconds=command.keep_alive_seconds,
+                    is_declared=command.source is Source.OWNER,
+                )
                 result = await self.submit(keep, {"client": params.get("client"), "user": params.get("user")})
                 item |= {"keep_alive_seconds": command.keep_alive_seconds, "changed": result.changed}
             if existing and existing.is_pinned != instance.is_pinned:
@@ -477,32 +489,26 @@ class InstanceHandlers:
         if preset := await find_preset(self._node, query):
             query = await self._find_preset_instance(preset)
         items = [*instance_items(self._node.state), *deleting_instance_items(self._node.state)]
-        unloaded = self._find_unloaded(query)
         try:
             item = resolve_instance(query, self._node.state, items)
         except NotFoundError:
-            unplaced = [each for each in find_rollouts(self._node.state, query) if each.rollout.unplaced_ids]
-            if unplaced:
-                item = {"instance_id": unplaced[0].rollout.unplaced_ids[0], "model": unplaced[0].model_id}
-            elif unloaded:
-                item = {"instance_id": unloaded.instance_id, "model": unloaded.served_card.model_id}
-            else:
+            if (absent := find_absent_replica(self._node.state, query)) is None:
                 raise
+            item = {"instance_id": absent.placement_id, "model": absent.spec.model_id}
         command = DeleteInstance(
             instance_id=item["instance_id"], unload=bool(params.get("unload")), drain=bool(params.get("drain"))
         )
         return self._respond({**item, "status": "deleting"}, await self.submit(command, params))
 
-    def _find_unloaded(self, query: str) -> Instance | None:
-        unloaded = unloaded_instances(self._node.state)
-        return next((each for each in unloaded if each.instance_id == query or serves_model(each, query)), None)
-
     async def forget_model(self, name: str) -> None:
-        """Delete the saved placement of a model whose files this node has removed, if it used those files."""
-        saved = self._find_unloaded(name)
-        if saved and self._node.node_id in {*saved.node_ids, saved.served_card.origin}:
+        """Delete the declaration of an unloaded model whose files this node has removed, if it used those files."""
+        view = find_absent_replica(self._node.state, name)
+        if view is None or model_placements(self._node.state, view.spec.model_id):
+            return
+        last = view.replica.last_instance
+        if self._node.node_id in {*(last.node_ids if last else ()), view.served_card.origin}:
             with suppress(ExoError):  # The removal has succeeded, even without a master.
-                await self.submit(DeleteInstance(instance_id=saved.instance_id), {"client": "exo models rm"})
+                await self.submit(DeleteInstance(instance_id=view.placement_id), {"client": "exo models rm"})
 
     async def _find_preset_instance(self, preset: Preset) -> str:
         """Return the ID of the instance that was created by placing `preset`, rather than by placing its base model.
@@ -510,16 +516,20 @@ class InstanceHandlers:
         Raises NotFoundError if there is no such instance, and UsageError if there are several.
         """
         placement_ids = await trio.to_thread.run_sync(self._node.store.presets.placement_ids, preset.name)
-        instances = [*desired_instances(self._node.state), *unloaded_instances(self._node.state)]
+        state = self._node.state
+        ids = {view.placement_id: view.placement_id for view in absent_replicas(state)}
+        ids |= {instance.placement_id: instance.instance_id for instance in desired_instances(state)}
         own_items: list[rpc.Instance] = [
-            {"instance_id": each.instance_id, "preset": preset.name}
-            for each in instances
-            if each.placement_id in placement_ids
+            {"instance_id": instance_id, "preset": preset.name}
+            for key, instance_id in ids.items()
+            if key in placement_ids
         ]
         if own_items:  # Every item matches the name. `resolve_item` is called only to raise if there are several.
             item = resolve_item(preset.name, own_items, ("instance_id", "preset"), "instance", "exo runners")
             return item["instance_id"]
-        base_model_instance_ids = [each.instance_id for each in instances if serves_model(each, preset.served_model)]
+        base_model_instance_ids = [
+            ids[each.placement_id] for each in iter_replicas(state) if runs_model(each, preset.served_model, is_name_of)
+        ]
         raise NotFoundError(
             f"{preset.name} is a preset for {preset.model} and has no instance of its own",
             Hint(f"exo models rm {quote(preset.name)}", "deletes the preset"),

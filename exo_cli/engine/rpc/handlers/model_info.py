@@ -42,7 +42,8 @@ class ModelInfoHandlers:
         """
         name = await resolve_model_name(self._node, params.get("model") or "")
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
-        if known := instance or find_saved(self._node.state, name):
+        saved = find_saved(self._node.state, name)
+        if known := instance or (saved.spec if saved else None):
             card = known.model_card
         else:
             name = await require_stored(self._node, name)
@@ -61,7 +62,7 @@ class ModelInfoHandlers:
         item: rpc.ModelInfo = {
             **from_files,
             "format": "gguf" if card.source == "gguf" else "safetensors",
-            "pin": bool(known and known.is_pinned),
+            "pin": instance.is_pinned if instance else bool(saved and saved.spec.pin),
             "storage_bytes": card.storage_bytes,
             "bits": card.bits,
             "family": card.family,

@@ -10,7 +10,7 @@ from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
 from exo_cli.engine.core.placement.score import is_nearly_as_good
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.scheduler.instances import restore_command
+from exo_cli.engine.core.scheduler.model_specs import restore_command
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, plan_request
 from exo_cli.engine.core.state import State
 
@@ -32,7 +32,7 @@ def plan_longer_context(state: State, instance: Instance, prompt_tokens: int) ->
 
     Return None if its context is fixed, or if a longer one needs another model's memory or no longer fits on the GPUs.
     """
-    command = copy_with(restore_command(instance), {"context_tokens": instance.context_tokens, "force": False})
+    command = copy_with(restore_command(state, instance), {"context_tokens": instance.context_tokens, "force": False})
     used_tokens = max(prompt_tokens, instance.context_tokens)
     min_tokens = min(used_tokens + used_tokens // 4, instance.model_card.context_length)
     if instance.is_adopted or command.pin or min_tokens <= used_tokens:

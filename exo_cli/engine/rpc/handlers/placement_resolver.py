@@ -12,7 +12,8 @@ from pydantic import ValidationError
 
 from exo_cli.engine.core.adoption import AdoptedServer
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.desired_state import desired_instances, unloaded_instances
+from exo_cli.engine.core.declaration import Source
+from exo_cli.engine.core.desired_state import ReplicaView, desired_instances, placement_status
 from exo_cli.engine.core.diagnostics import NODE_LOST
 from exo_cli.engine.core.errors import (
     AuthError,
@@ -42,13 +43,9 @@ from exo_cli.engine.core.placement_options import (
 )
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import PlaceInstance, ReloadInstance
-from exo_cli.engine.core.scheduler.hosts import name_absent_nodes, without_retired_nodes
-from exo_cli.engine.core.scheduler.instances import (
-    find_existing_instance,
-    plan_with_evictions,
-    replacement_command,
-    restore_command,
-)
+from exo_cli.engine.core.scheduler.hosts import name_absent_nodes
+from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan_with_evictions
+from exo_cli.engine.core.scheduler.model_specs import load_command, replacement_command, restore_command
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, Variant, choose_variant, plan_request
 from exo_cli.engine.core.scheduler.tuning import apply_tuning
@@ -177,6 +174,7 @@ class ResolvedPlacement(NamedTuple):
     params: rpc.PlaceParams
     notes: rpc.PlacementNotes
     preset: Preset | None = None
+    states_keep_alive: bool = False
 
 
 def _choose_variant(state: State, request: PlacementRequest) -> Variant:
@@ -247,13 +245,19 @@ def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str |
     return f"{card.model_id} runs on llama.cpp to read images; for text alone, this is usually faster: {faster}"
 
 
+def _recall_command(state: State, view: ReplicaView) -> PlaceInstance:
+    """Return the command with the options of a replica's instance, or if it has none, of its spec."""
+    instance = placement_status(state, view.placement_id).latest_instance
+    return restore_command(state, instance) if instance else load_command(state, view)
+
+
 class PlacementResolver:
     """Resolves requests on the node that takes them."""
 
     def __init__(self, node: RpcContext, remote_cards: Collection[ModelCard] = ()) -> None:
         self._node = node
-        self.saved: Instance | None = None
-        """The saved placement that the request restores."""
+        self.saved: ReplicaView | None = None
+        """The replica whose options a request uses."""
         self._remote_cards = {format_model_argument(card): card for card in remote_cards}
         """Its models whose files are on another node, by name."""
 
@@ -266,13 +270,18 @@ class PlacementResolver:
         if preset := await find_preset(self._node, name):
             name = preset.model
             params = cast("rpc.PlaceParams", {**option_values(preset, PresetOptions), **params})
+        states_keep_alive = "keep_alive_seconds" in params
         if params.get("again"):
             self.saved = find_saved(self._node.state, preset.served_model if preset else name)
-            is_saved = name.startswith("/")  # Nothing else would remember the path.
+            is_declared = name.startswith("/") and not self.saved  # Nothing else would remember the path.
         else:  # An extra replica that is not even rescheduled is temporary.
-            is_saved = not (params.get("new") and params.get("reschedule") is False)
+            is_declared = not (params.get("new") and params.get("reschedule") is False)
+        remembered: dict[str, object] = {"source": Source.OWNER if is_declared else Source.REQUEST}
         if self.saved:
-            name, params, is_saved = await self._restore(self.saved, params)
+            saved_command = _recall_command(self._node.state, self.saved)
+            remembered |= {key: getattr(saved_command, key) for key in ("dropped_drafts", "has_float32_cache")}
+            remembered["replica_id"] = None if params.get("new") else self.saved.placement_id
+            name, params = await self._restore(self.saved, saved_command, params)
         elif params.get("stored_only"):
             name = await require_stored(self._node, name)
         resolved = await self._resolve_with_speeds(name, params)
@@ -284,51 +293,42 @@ class PlacementResolver:
         tuned_command, tuning_note = await plan_in_thread(self._node, apply_tuning, resolved.command)
         if tuning_note:
             resolved.notes["tuning_note"] = tuning_note
-        if self.saved and not find_existing_instance(self._node.state, tuned_command):
-            command_line = format_place_command(restore_command(without_retired_nodes(self._node.state, self.saved)))
-            resolved.notes["format_note"] = f"using the saved placement: {command_line}"
-        remembered: dict[str, object] = {"is_saved": is_saved}
-        if self.saved:
-            remembered |= {
-                "dropped_drafts": self.saved.dropped_drafts,
-                "has_float32_cache": self.saved.has_float32_cache,
-            }
-        return resolved._replace(command=tuned_command.model_copy(update=remembered), preset=preset)
+        if self.saved and self.saved.is_declared and not find_existing_instance(self._node.state, tuned_command):
+            resolved.notes["format_note"] = f"using the saved placement: {format_place_command(saved_command)}"
+        command = tuned_command.model_copy(update=remembered)
+        return resolved._replace(command=command, preset=preset, states_keep_alive=states_keep_alive)
 
-    async def _restore(self, saved: Instance, params: rpc.PlaceParams) -> tuple[str, rpc.PlaceParams, bool]:
-        """Fill in `params` from a saved placement. Return the model's name, those, and whether they change nothing."""
+    async def _restore(
+        self, saved: ReplicaView, command: PlaceInstance, params: rpc.PlaceParams
+    ) -> tuple[str, rpc.PlaceParams]:
+        """Return the model's name, and a request's `params` completed by the `command` of its replica."""
         state = self._node.state
-        command = restore_command(without_retired_nodes(state, saved))
         options: dict[str, Any] = place_params(command)
         options |= {"nodes": list(command.nodes), "keep_alive_seconds": command.keep_alive_seconds or 0}
         merged: dict[str, Any] = options | {key: value for key, value in params.items() if value is not None}
-        if command.context_tokens and params.get("takes_turns"):  # A request's context is only a minimum.
+        if command.context_tokens:  # A request's context is only a minimum.
             merged["context_tokens"] = max(merged["context_tokens"], command.context_tokens)
         absent_ids = [node_id for node_id in command.nodes if node_id not in state.nodes]
         if not command.layers:  # As in rescheduling, some of the candidate nodes may be away.
             merged["nodes"] = [node for node in merged["nodes"] if node not in absent_ids] or merged["nodes"]
-        if saved not in unloaded_instances(state):  # A client must not be able to pin a second copy.
+        if saved.replica.status == "placed":  # A client must not be able to pin a second copy.
             merged["pin"] = None
         elif absent_ids and absent_ids[0] in merged["nodes"]:
             host = self._node.discovery.known_peers.lost_names.get(absent_ids[0], absent_ids[0])
             message = f"{saved.served_card.model_id} was placed on {host}, which is not in contact"
             raise UnavailableError(message, NODE_LOST.fill(host=host).remedy)
-        if merged.get("context_tokens", 0) > saved.context_tokens:
+        if merged.get("context_tokens") != command.context_tokens:
             merged["force"] = params.get("force")
-        for component in saved.components:
-            card = component.model_card
+        for card in saved.spec.cards:
             if card.origin not in {None, self._node.node_id}:
                 self._remote_cards[format_model_argument(card)] = card
-        is_unchanged = all(
-            merged.get(key) == options.get(key) for key in _OPTIONS if key not in {"evict", "overcommit"}
-        )
-        name = await resolve_model_source(self._node, format_model_argument(saved.model_card))
-        return name, cast("rpc.PlaceParams", merged), is_unchanged
+        name = await resolve_model_source(self._node, format_model_argument(command.model_card))
+        return name, cast("rpc.PlaceParams", merged)
 
     async def resolve_reload(self, instance: Instance, changed: Collection[ModelCard]) -> ReloadInstance:
         """Read an instance's `changed` models again, and check them as `place` does. Raises ExoError."""
         node = self._node
-        params = place_params(replacement_command(instance)) | {"context_tokens": None}
+        params = place_params(replacement_command(node.state, instance)) | {"context_tokens": None}
         params["force"] = True  # The old instance still holds the memory. The master checks the fit.
         cards = {"model": instance.model_card, "adapter": instance.adapter, "draft": instance.draft}
         for key, card in cards.items():
@@ -461,7 +461,7 @@ class PlacementResolver:
     ) -> PlacementRequest:
         """Build the request to place one format of a model, with its adapter and the draft model in `params`."""
         card = model_format.card
-        keep_alive_seconds = self._find_default_keep_alive((adapter or card).model_id, params)
+        keep_alive_seconds = None if params.get("pin") else self._node.options.keep_alive_seconds
         nodes = await self._list_members_and_lost_nodes(params)
         command = build_place_command(params, card, engine, nodes, keep_alive_seconds)
         draft = await self._resolve_draft(params.get("draft"), engine, target=card)
@@ -474,16 +474,6 @@ class PlacementResolver:
             draft_format,
             capability=params.get("capability"),
         )
-
-    def _find_default_keep_alive(self, model_id: str, params: rpc.PlaceParams) -> int | None:
-        """Return the keep-alive for a request that gives none. A model placed again on demand inherits its last one."""
-        node_default = None if params.get("pin") else self._node.options.keep_alive_seconds
-        deletion = self._node.state.latest_tombstone(model_id) if params.get("again") else None
-        if deletion is None:
-            return node_default
-        was_deleted_by_user = deletion.reason.is_requested
-        was_told_to_unload = deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
-        return node_default if was_deleted_by_user or was_told_to_unload else deletion.keep_alive_seconds
 
     async def check_models(self, command: PlaceInstance) -> PlaceInstance:
         """Check that the mlx engine can load the model and its draft, and raise if it cannot.
@@ -549,31 +539,21 @@ class PlacementResolver:
         return await self._resolve_card(name, engine)
 
     async def _list_members_and_lost_nodes(self, params: Mapping[str, Any]) -> list[rpc.Node]:
-        """List the nodes that the `nodes` option may name: members, and lost nodes that a placement is pinned to."""
-        members = node_items(self._node)
+        """List the nodes that the `nodes` option may name: the members, and the absent nodes that it names in full."""
+        state, members = self._node.state, node_items(self._node)
         requested = params.get("nodes")
         is_saved_plan = params.get("planned_at") is not None  # A saved plan is stale once one of its nodes is lost.
         if not isinstance(requested, list) or is_saved_plan:
             return members
-        requested_names = {str(name) for name in cast("list[object]", requested)}
-        member_names = {member["name"] for member in members}
-        return members + await self._find_lost_pinned_nodes(requested_names - member_names)
-
-    async def _find_lost_pinned_nodes(self, names_or_ids: set[str]) -> list[rpc.Node]:
-        """Return those of the given nodes that are no longer members, but that a placement is still pinned to."""
-        state = self._node.state
-        names_by_id = {node_id: name or node_id for node_id, name in name_absent_nodes(state).items()}
-        lost_pinned_ids = set(names_by_id)
-        # The list of known peers, and the placements that wait for a node, may have a later name.
-        if names_or_ids - state.nodes.keys():  # Members' IDs need no lookup.
-            names_by_id |= await self._node.discovery.known_peers.lost_peers()
-        for pending in state.pending_placements.values():
-            names_by_id |= zip(pending.instance.node_ids, pending.node_names, strict=False)
-        return [
-            {"node_id": node_id, "name": name}
-            for node_id, name in names_by_id.items()
-            if node_id in lost_pinned_ids and (node_id in names_or_ids or name in names_or_ids)
-        ]
+        unknown = {str(name) for name in cast("list[object]", requested)} - {
+            *state.nodes,
+            *map(state.name_of, state.nodes),
+        }
+        if not unknown:
+            return members
+        names_by_id = name_absent_nodes(state) | await self._node.discovery.known_peers.lost_peers()
+        absent = ((node_id, name) for node_id, name in names_by_id.items() if node_id not in state.nodes)
+        return members + [{"node_id": key, "name": name or key} for key, name in absent if unknown & {key, name}]
 
     async def _resolve_card(self, name: str, engine: str, context_tokens: int | None = None) -> ModelCard:
         """Return a model's card, or a placeholder if the engine reads no model files (as the scripted one does).

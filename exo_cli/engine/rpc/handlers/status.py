@@ -5,7 +5,7 @@ from typing import cast
 
 import trio
 
-from exo_cli.engine.core.desired_state import desired_instances, model_placements, unloaded_instances
+from exo_cli.engine.core.desired_state import absent_replicas, desired_instances, model_placements
 from exo_cli.engine.core.errors import NotFoundError
 from exo_cli.engine.core.hints import format_hint_inline
 from exo_cli.engine.core.instance import Instance
@@ -224,10 +224,8 @@ class StatusHandlers:
 
 def _list_unloaded(state: State) -> list[rpc.Instance]:
     """List the models without an instance that are saved, or whose declared replicas are unplaced."""
-    ids_by_model = {each.served_card.model_id: each.instance_id for each in unloaded_instances(state)}
-    for model_id, declaration in state.declarations.items():
-        if declaration.rollout.unplaced_ids and not model_placements(state, model_id):
-            ids_by_model[model_id] = declaration.rollout.unplaced_ids[0]
+    absent = (view for view in absent_replicas(state) if not model_placements(state, view.spec.model_id))
+    ids_by_model = {view.spec.model_id: view.placement_id for view in absent}
     return [{"instance_id": instance_id, "model": model_id} for model_id, instance_id in ids_by_model.items()]
 
 

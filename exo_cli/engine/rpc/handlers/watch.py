@@ -13,7 +13,7 @@ from typing import Any, Generic, NamedTuple, NoReturn, TypeVar, cast
 
 import trio
 
-from exo_cli.engine.core.desired_state import desired_instances, placement_status
+from exo_cli.engine.core.desired_state import desired_instances, is_obsolete, placement_status
 from exo_cli.engine.core.errors import (
     BadDataError,
     BadStateError,
@@ -32,7 +32,6 @@ from exo_cli.engine.core.lib.json_values import JsonObject, get_json_path
 from exo_cli.engine.core.links import describe_blocked_port, find_blocked_hop
 from exo_cli.engine.core.placement.eligibility import is_in_use
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.protocol.instance_json import (
     deleting_instance_items,
     instance_item,
@@ -42,9 +41,11 @@ from exo_cli.engine.core.protocol.instance_json import (
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import SERVING
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
+from exo_cli.engine.core.scheduler.marks import Mark, Need
 from exo_cli.engine.core.scheduler.request_routing import instance_deleted_error
-from exo_cli.engine.core.scheduler.rescheduler import decide_reconcile
-from exo_cli.engine.core.scheduler.rollout_status import STOPPED_ADVICE, STOPPED_REMEDY, rollout_items
+from exo_cli.engine.core.scheduler.rescheduler import plan_relocation
+from exo_cli.engine.core.scheduler.reverts import will_revert
+from exo_cli.engine.core.scheduler.rollout_status import STOPPED_ADVICE, STOPPED_REMEDY, describe_revert, rollout_items
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GENERATION_TYPES, GenerationTask, TaskStatus
 from exo_cli.engine.rpc.context import RpcContext
@@ -124,12 +125,12 @@ def _instance_error(instance_id: str, state: State) -> ExoError | None:
 
 def _blocked_ring_error(state: State, instance: Instance) -> ExoError | None:
     """Return an error if a firewall blocks a link between the ranks, and the scheduler cannot move the instance."""
-    reconcile = ReconcilePlacement(placement_id=instance.placement_id, allow_download=True)
     edge = find_blocked_hop(state, instance)
     if edge is None:
         return None
-    planned_events = decide_reconcile(state, reconcile, command_id="dry-run")
-    if planned_events:  # The scheduler will act, so the wait continues.
+    if plan_relocation(
+        state, Mark(Need.RELOCATION, instance.placement_id, allow_download=True)
+    ):  # The scheduler will act, so the wait continues.
         return None
     return BadStateError(
         f"instance {instance.instance_id} cannot start: {describe_blocked_port(state, edge)}",
@@ -144,12 +145,12 @@ def _rollout_error(model_id: str, item: rpc.Rollout | None, state: State) -> Exo
     """Return the error that ends a wait for a rollout: it has stopped, or the instance that it waits for is stuck."""
     if item is None:
         return None
-    rollout = state.declarations[model_id].rollout
-    if rollout.error_message:
-        message = f"the rollout of {model_id} has stopped: {rollout.error_message}"
+    declaration = state.declarations[model_id]
+    if declaration.error_message:
+        message = f"the rollout of {model_id} has stopped: {describe_revert(declaration)}"
         return BadStateError(message, Hint(STOPPED_REMEDY, STOPPED_ADVICE), code="instance_failed")
     instance = state.instances.get(item["instance_id"] or "")
-    if instance is None or rollout.obsolete_ids or rollout.displaced:  # The master will stop it if it fails.
+    if instance is None or is_obsolete(state, instance) or will_revert(state, declaration):
         return None
     return _instance_error(instance.instance_id, state)
 

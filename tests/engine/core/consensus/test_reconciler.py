@@ -7,7 +7,7 @@ from exo_cli.engine.core.protocol.commands import ReportDownload, ReportRunner, 
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.planner import CancelDownload, KeyedBackoff
-from exo_cli.engine.core.scheduler.reconciler import STABLE_SECONDS, Reconciler
+from exo_cli.engine.core.scheduler.runner_reconciler import STABLE_SECONDS, Reconciler
 from exo_cli.engine.core.state import Ending, Failures, Runner, State
 from exo_cli.engine.core.tasks import TaskStatus
 from tests.support.builders import make_download, make_instance, make_state, make_status, make_task

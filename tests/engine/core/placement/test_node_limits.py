@@ -6,10 +6,8 @@ from exo_cli.commands.node.options import parse_max_memory
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.events import InstanceCreated, NodeDownloadProgress
 from exo_cli.engine.core.placement import plan_placement
-from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.scheduler.instances import decide_place
-from exo_cli.engine.core.scheduler.rescheduler import decide_reconcile
 from exo_cli.engine.core.topology import is_significant_change
 from tests.support.builders import (
     MIB,

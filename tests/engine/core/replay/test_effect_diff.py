@@ -8,7 +8,7 @@ from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.messages import CommandResult, ErrorResponse, Heartbeat, LogBatch
 from exo_cli.engine.core.replay.effect_diff import diff_decisions
 from exo_cli.engine.core.replay.recording import ReplyHandleIds, serialize_effects, serialize_exception
-from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.core.tasks import TaskStatus
 from tests.support.builders import wall_time
 

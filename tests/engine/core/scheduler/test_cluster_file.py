@@ -4,9 +4,9 @@ import tomllib
 
 import pytest
 
-from exo_cli.engine.core.declaration import ModelSpec
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError
 from exo_cli.engine.core.events import DeleteReason, InstanceDeleted
+from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.placement.command_line import format_model_table
 from tests.engine.core.scheduler.test_converger import Cluster, table
 from tests.sim.rollouts import find_round_trip_change

@@ -18,19 +18,13 @@ from exo_cli.engine.core.events import (
     PlacementDeleted,
     RunnerStatusUpdated,
 )
-from exo_cli.engine.core.protocol.commands import (
-    AdvanceRollouts,
-    CordonNode,
-    RebalancePlacement,
-    ReconcilePlacement,
-    UncordonNode,
-)
+from exo_cli.engine.core.protocol.commands import CordonNode, UncordonNode
 from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.partition_merge import diff_placements
 from exo_cli.engine.core.scheduler.rollout_status import rollout_faults
-from exo_cli.engine.core.state import MAX_DECLARATIONS, is_serving
+from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.node_json import _instance_faults
 from exo_cli.engine.store.catalogue import load_catalog

@@ -4,7 +4,8 @@ import pytest
 
 from exo_cli.engine.core.placement.ledger import find_overcommitments
 from exo_cli.engine.core.protocol.instance_json import instance_item
-from exo_cli.engine.core.scheduler.instances import restore_command, select_context
+from exo_cli.engine.core.scheduler.instances import select_context
+from exo_cli.engine.core.scheduler.model_specs import restore_command
 from tests.engine.core.scheduler.test_recovery import Household, make_card_pc
 from tests.support.builders import make_place_command
 from tests.support.households import make_household, make_mac, make_pc

@@ -13,12 +13,13 @@ from exo_cli.engine.core.events import (
     NodeUncordoned,
 )
 from exo_cli.engine.core.placement.eligibility import find_replacement, is_draining
-from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, MoveInstance, UncordonNode
+from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, UncordonNode
 from exo_cli.engine.core.protocol.upgrade import complete_state
 from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.scheduler.decider import decide
-from exo_cli.engine.core.scheduler.drainer import DRAIN_GRACE_SECONDS, DrainTracker, find_drain_blockers
+from exo_cli.engine.core.scheduler.drainer import find_drain_blockers
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
+from exo_cli.engine.core.scheduler.reconciler import DRAIN_GRACE_SECONDS
 from exo_cli.engine.core.state import Cordon, Failures, State
 from exo_cli.engine.core.tasks import TaskStatus
 from tests.engine.core.consensus.test_progress import deliver_heartbeats

@@ -6,7 +6,7 @@ from exo_cli.engine.core.consensus.effects import MessageReceived, Publish, Runn
 from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted
 from exo_cli.engine.core.lib.units import format_duration, parse_duration
-from exo_cli.engine.core.protocol.commands import SetKeepAlive, UnloadInstance
+from exo_cli.engine.core.protocol.commands import SetKeepAlive
 from exo_cli.engine.core.protocol.messages import PeerHeartbeat
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide

@@ -2,11 +2,11 @@
 
 import pytest
 
-from exo_cli.engine.core.events import PendingReason
+from exo_cli.engine.core.declaration import PendingPlacement, PendingReason
 from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
-from exo_cli.engine.core.state import Cordon, PendingPlacement
+from exo_cli.engine.core.state import Cordon
 from tests.support.builders import MIB, make_card, make_instance, make_node_facts, make_state, wall_time
 
 CARD = make_card("wanted", layer_bytes=400 * MIB, bits=4)

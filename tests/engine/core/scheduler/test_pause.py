@@ -1,16 +1,15 @@
 """What a pause holds on to, and when it gives way: processes, memory, context length and waiting requests."""
 
-from exo_cli.engine.core.events import DeleteReason, NodeTimedOut, PendingReason, PlacementBlocked
+from exo_cli.engine.core.declaration import PendingReason
+from exo_cli.engine.core.events import DeleteReason, NodeTimedOut, PlacementBlocked
 from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.ledger import headroom_bytes
 from exo_cli.engine.core.placement.memory import shard_bytes
-from exo_cli.engine.core.protocol.commands import ReconcilePlacement
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.pause import fits_again, pause_events
 from exo_cli.engine.core.scheduler.planner import LocalRunner
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Wait
-from exo_cli.engine.core.scheduler.rescheduler import decide_reconcile
 from exo_cli.engine.core.state import Node
 from tests.support.builders import make_card, make_instance, make_node_facts, make_record, make_state, make_status
 

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
+from exo_cli.engine.core.declaration import PendingReason
 from exo_cli.engine.core.events import (
     DeleteReason,
     InstanceCreated,
     InstanceDeleted,
     NodeTimedOut,
-    PendingReason,
     PlacementBlocked,
     PlacementDeleted,
 )

@@ -4,15 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from exo_cli.engine.core.declaration import Declaration, ModelSpec, Rollout
+from exo_cli.engine.core.declaration import Declaration, PendingPlacement, PendingReason
 from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.errors import UnavailableError
-from exo_cli.engine.core.events import DeleteReason, InstanceDeleted, PendingReason
+from exo_cli.engine.core.events import DeleteReason, InstanceDeleted
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.instance import Placement
+from exo_cli.engine.core.model_spec import ModelSpec
+from exo_cli.engine.core.protocol.rpc.items import Rollout
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.request_routing import Fail, NodeView, Place, Route, RouteRequest, Wait, decide
-from exo_cli.engine.core.state import Failures, PendingPlacement
+from exo_cli.engine.core.state import Failures
 from tests.support.builders import make_card, make_instance, make_record, make_state
 
 REQUEST = RouteRequest("completion", name="m", model="m")

@@ -10,7 +10,6 @@ from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.reducer import FAILURES_MAX, apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.partition_merge import diff_placements
-from exo_cli.engine.core.scheduler.rescheduler import RescheduleTracker
 from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, load
 from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.core.topology import Edge

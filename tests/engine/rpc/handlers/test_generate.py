@@ -7,19 +7,13 @@ import trio
 
 from exo_cli.engine.core.cache_misses import CacheMiss
 from exo_cli.engine.core.chunks import Finish, GeneratedToken, TokenChunk
+from exo_cli.engine.core.declaration import PendingPlacement, PendingReason
 from exo_cli.engine.core.errors import BadStateError, NotFoundError, UnavailableError, UsageError
-from exo_cli.engine.core.events import (
-    DeleteReason,
-    InstanceCreated,
-    InstanceDeleted,
-    PendingReason,
-    RunnerStatusUpdated,
-)
+from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted, RunnerStatusUpdated
 from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import RunnerReady
 from exo_cli.engine.core.scheduler.request_migration import Abort
-from exo_cli.engine.core.state import PendingPlacement
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route

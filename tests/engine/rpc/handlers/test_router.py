@@ -6,11 +6,13 @@ import pytest
 import trio
 
 from exo_cli.engine.core.consensus.proposals import rejected_result
-from exo_cli.engine.core.declaration import Declaration, ModelSpec, Rollout
+from exo_cli.engine.core.declaration import Declaration
 from exo_cli.engine.core.errors import ExoError, Rejection
 from exo_cli.engine.core.events import DeleteReason, InstanceDeleted, TaskCreated
 from exo_cli.engine.core.instance import Placement
+from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.protocol.messages import CommandResult
+from exo_cli.engine.core.protocol.rpc.items import Rollout
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide

@@ -23,6 +23,7 @@ QUERIES = {
     ),
     "identify_model": Call("Like `instances` with `details`, but report the progress of hashing.", ("model",)),
     "placement_file": Call("Return the cluster's models as the `text` of a placement file."),
+    "revisions": Call("List the last ten versions of what was declared for each model, or for `model`."),
     "why": Call("Explain what the planner is doing or waiting for."),
     "models": Call("List this node's stored models and presets, or only `model`.", ("model", "presets", "details")),
     "cluster_models": Call("List the stored models of every node."),

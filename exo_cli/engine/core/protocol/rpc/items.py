@@ -239,6 +239,24 @@ class Rollout(TypedDict):
     progress: str
 
 
+class ModelRevision(TypedDict):
+    """One version of a model's declaration: current, superseded or reverted. `differences` are from the one before."""
+
+    model: str
+    number: int
+    status: str
+    action: str
+    restores: int | None
+    at: str | None
+    user: str | None
+    client: str | None
+    node: str | None
+    has_answered: bool
+    why: str
+    differences: "list[Difference]"
+    error: str | None
+
+
 class OverruledDeclaration(TypedDict):
     """A model's `options` that lost to later ones when a partition healed. The command `remedy` restores them."""
 

@@ -7,7 +7,6 @@ instances and tasks are selected by ID, name or a unique prefix.
 from typing import Any, Generic, Literal, Never, NotRequired, Required, TypedDict, TypeVar
 
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.placement_options import UNLOAD_WHEN_IDLE_SECONDS as UNLOAD_WHEN_IDLE_SECONDS
 from exo_cli.engine.core.protocol.event_cursor import CURSOR_PATTERN as CURSOR_PATTERN
 from exo_cli.engine.core.protocol.rpc import items
 from exo_cli.engine.core.protocol.rpc.request import Emit as Emit
@@ -332,13 +331,16 @@ class ApplyParams(CommandMetadata, total=False):
 
     Attributes:
         models: For each, its `replicas`, how many may stay `unloaded`, and the parameters of `place`. Errors call it by
-            its `name`. A repeated name adds placements with other options.
+            its `name`. A repeated name adds a group with other options.
+        undo: Instead of `models`, the model to take back to `to_revision`, by default its previous one.
         adopted: The adopted models to compare, and to keep from `prune`. Only `exo` on a node's own machine adopts one.
         prune: Also delete every other model, and other adopted replicas.
         dry_run: Only return the changes.
     """
 
     models: list[JsonObject]
+    undo: str
+    to_revision: int | None
     adopted: list[AdoptedModel]
     prune: bool
     dry_run: bool
@@ -347,16 +349,24 @@ class ApplyParams(CommandMetadata, total=False):
 class Applied(Revision):
     """The changes that the master will make, the `rollouts` that make them, and where new replicas are `planned`.
 
-    `side_ids` are the new instances that belong to no rollout. `adoptions` has what each of `adopted` still needs.
+    `adoptions` has what each of `adopted` still needs.
     """
 
     planned: list[items.Instance]
     rollouts: list[items.Rollout]
     items: list[items.Change]
-    side_ids: list[str]
     adoptions: list[items.Change]
     notes: list[str]
     warnings: list[str]
+
+
+class RevisionParams(TypedDict, total=False):
+    """The model whose revisions to list, by default all."""
+
+    model: str | None
+
+
+UNLOAD_WHEN_IDLE_SECONDS = 1
 
 
 class PlacementFile(Revision):
@@ -407,6 +417,7 @@ identify_model = Method("identify_model", ModelParams, InstanceList, ProgressEve
 why = Method("why", WhyParams, ListResult[items.Reason], Never)
 place = Method("place", PlaceParams, Placement, ProgressEvent)
 apply = Method("apply", ApplyParams, Applied, ProgressEvent)
+revisions = Method("revisions", RevisionParams, ListResult[items.ModelRevision], Never)
 placement_file = Method("placement_file", Empty, PlacementFile, Never)
 delete = Method("delete", InstanceParams, ItemResult[items.Instance], Never)
 set_keep_alive = Method("keep", InstanceParams, ItemResult[items.Instance], Never)

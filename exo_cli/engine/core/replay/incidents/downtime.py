@@ -85,7 +85,7 @@ def measure_availability(state: State) -> dict[str, bool]:
     for pending in state.pending_placements.values():
         availability[pending.instance.served_card.model_id] = False
     for model_id, declaration in state.declarations.items():
-        if declaration.rollout.unplaced_ids and declaration.rollout.is_running:
+        if declaration.unplaced_ids and not declaration.error_message:
             availability[model_id] = False
     closed: list[Instance] = []
     for instance in state.instances.values():

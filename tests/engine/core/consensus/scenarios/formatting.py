@@ -8,7 +8,7 @@ from exo_cli.engine.core.events import Event, InstanceCreated, NodeDownloadProgr
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.log_format import decode_line
 from exo_cli.engine.core.protocol.messages import LogBatch, VoteRequest, VoteResponse
-from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.core.state import State
 
 _INSTANCE_ID = re.compile(r"\bi-[a-z0-9]{12}\b")

@@ -43,7 +43,7 @@ from exo_cli.engine.core.protocol.commands import (
 from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_record
 from exo_cli.engine.core.protocol.messages import GetLogTail, LogBatch, LogTail
 from exo_cli.engine.core.reducer import apply
-from exo_cli.engine.core.scheduler.reconciler import EndTask
+from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import TaskStatus
 from tests.engine.core.consensus.scenarios.formatting import TranscriptFormatter
