@@ -80,7 +80,8 @@ def test_unloaded_replica_returns_in_an_outage_and_outlives_the_adopted_one(home
     assert restored_id != adopted_id
     home.call("delete", instance_id=restored_id, unload=True)
     home.call("delete", instance_id=adopted_id)
-    assert home.call("state")["item"]["saved_placements"]["both"]["engine"] == native["engine"]
+    [group] = home.call("state")["item"]["declarations"]["both"]["groups"]
+    assert group["spec"]["engine"] == native["engine"]
 
 
 def test_tagged_name_works_and_a_redacted_outage_names_no_server(home, server):

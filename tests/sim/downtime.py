@@ -81,7 +81,7 @@ def _find_down_models(state: State, ready_runner_ids: set[str]) -> set[str]:
     for pending in state.pending_placements.values():
         answers.setdefault(pending.instance.served_card.model_id, [])
     for model_id, declaration in state.declarations.items():
-        if declaration.rollout.unplaced_ids and not declaration.rollout.error_message:
+        if declaration.unplaced_ids and not declaration.error_message:
             answers.setdefault(model_id, [])
     for model_id in {ending.model_id for ending in state.endings.values()}:
         ending = state.latest_tombstone(model_id)

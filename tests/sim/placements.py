@@ -5,6 +5,7 @@ from collections import Counter
 from exo_cli.engine.core.desired_state import desired_instances, placement_instances
 from exo_cli.engine.core.events import Event, InstanceCreated
 from exo_cli.engine.core.placement import Plan, plan_placement
+from exo_cli.engine.core.scheduler.model_specs import widen_spec
 from exo_cli.engine.core.state import State, is_serving
 from tests.sim.world import World
 from tests.support.builders import make_place_command
@@ -31,9 +32,11 @@ def check_fitting_placements_are_scheduled(world: World, state: State) -> None:
     """Check that `exo place` would reject each pending placement. `check_instances_settled` covers the others."""
     for placement_id, pending in state.pending_placements.items():
         lost = pending.instance
-        assert lost.placement is not None
+        spec = widen_spec(state, lost)
+        if not spec.reschedule:
+            continue
         command = make_place_command(
-            lost.model_card, engine=lost.engine, min_nodes=lost.placement.min_nodes, context_tokens=lost.context_tokens
+            lost.model_card, engine=lost.engine, min_nodes=spec.min_nodes, context_tokens=lost.context_tokens
         )
         if pending.holds_requests or isinstance(plan_placement(state, command), Plan):
             world.fail(f"placement {placement_id} fits but is pending: {pending.reason}")
@@ -57,13 +60,17 @@ def check_deleted_never_return(world: World, state: State) -> None:
 def check_options_are_kept(world: World, events: list[Event]) -> None:
     """Check that all instances of a placement differ only in identity, layout and what recovery must change."""
     first_options: dict[str, dict[str, object]] = {}
-    for instance in (event.instance for event in events if isinstance(event, InstanceCreated)):
+    auto_ids = set()
+    for event in (event for event in events if isinstance(event, InstanceCreated)):
+        instance = event.instance
+        if event.spec and event.spec.strategy == "auto":
+            auto_ids.add(instance.placement_id)
         options = instance.model_dump(exclude={"instance_id", "shards", "replaces", "placement", "is_resumed"})
         if instance.engine == "mlx" and instance.transport is None and not instance.prefers_tls:
             world.fail(f"instance {instance.instance_id} is not encrypted, although its placement did not ask for that")
         if instance.placement and (default_tokens := instance.placement.default_context_tokens):
             options["context_tokens"] = max(default_tokens, instance.context_tokens)
-        if instance.placement and instance.placement.is_auto:
+        if instance.placement_id in auto_ids:
             del options["strategy"]
         if instance.has_float32_cache:
             first_options.get(instance.placement_id, {}).pop("kv_bits", None)

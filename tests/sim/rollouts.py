@@ -14,10 +14,9 @@ from itertools import count
 import trio
 
 from exo_cli.cmdutil.placement_file import parse_placement_file
-from exo_cli.engine.core.desired_state import desired_instances, is_obsolete, serving_instances
+from exo_cli.engine.core.desired_state import desired_instances, serving_instances
 from exo_cli.engine.core.errors import ExoError, InfeasibleError
 from exo_cli.engine.core.events import InstanceTerminating
-from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, plan_placement
 from exo_cli.engine.core.placement.eligibility import is_closed, prefer_not_draining
 from exo_cli.engine.core.protocol.commands import CordonNode, UncordonNode
@@ -36,6 +35,7 @@ from tests.sim.scenario import make_world
 from tests.sim.workload import Clients
 from tests.support.builders import MIB, make_card
 from tests.support.placement_files import edit_models, format_models, list_differences
+from tests.support.reconciling import declared_specs
 from tests.support.stand_in_node import CatalogStore, StandInNode
 
 _GOOD_DIGESTS, _BAD_DIGEST = ("1" * 64, "2" * 64), "bad".ljust(64, "0")
@@ -85,24 +85,18 @@ def find_round_trip_change(state):
 
     A rollout or a misplaced replica has steps left, which the printed file must neither add to nor cancel.
     """
-    declared = [each.spec for each in state.declarations.values() if each.rollout.is_running and each.spec.replicas]
-    sources = [*state.saved_placements.values(), *desired_instances(state), *declared]
-    digests = {each.model_card.model_id: each.model_card.digest for each in sources}
-    unfinished_ids = {each.model_id for each in declared} | {item["model"] for item in misplaced_items(state)}
+    digests = {each.model_card.model_id: each.model_card.digest for each in desired_instances(state)}
+    digests |= {spec.model_card.model_id: spec.model_card.digest for spec in declared_specs(state).values()}
+    unfinished_ids = {model_id for model_id, each in state.declarations.items() if each.is_rolling}
+    unfinished_ids |= {item["model"] for item in misplaced_items(state)}
 
     placed = {(each.model_card.model_id, each.model_card.digest) for each in desired_instances(state)}
     if any(digest != digests[model_id] and model_id not in unfinished_ids for model_id, digest in placed):
         return None  # A name stands for one set of weights, so `exo diff` must report the others.
 
     def describe(state):
-        placements = {
-            each.instance_id: (
-                each.keep_alive_seconds,
-                each.placement and copy_with(each.placement, {"is_saved": True}),
-            )
-            for each in desired_instances(state)
-        }
-        return placements, [each.instance_id for each in unloaded_instances(state)]
+        placements = {each.instance_id: (each.keep_alive_seconds, each.placement) for each in desired_instances(state)}
+        return placements, {key for each in state.declarations.values() for key in each.unloaded_ids}
 
     for prune in (False, True):
         operator = Operator(state, digests)
@@ -114,11 +108,7 @@ def find_round_trip_change(state):
                 continue
             return f"the printed file is refused: {error.message}\n{text}"
         rows = [each for each in (*changes["items"], *changes["adoptions"]) if each["action"] != "unchanged"]
-        rows = [
-            row
-            for row in rows
-            if row["model"] not in unfinished_ids and not (unfinished_ids and is_obsolete(state, row["instance_id"]))
-        ]
+        rows = [row for row in rows if row["model"] not in unfinished_ids]
         if rows or describe(operator.state) != describe(state) or operator.export() != text:
             return f"the printed file changes the cluster ({prune=}): {rows}\n{text}\n---\n{operator.export()}"
     return None
@@ -323,7 +313,7 @@ class RolloutScenario:
         explained |= {item["model"] for item in misplaced_items(state)}
         for name, tables in self.candidates.items():
             own = [item | {"digest": self._find_digest(item)} for item in items if item["model"] == name]
-            if name in state.declarations and state.declarations[name].spec.pin:  # A pin survives a merge.
+            if name in declared_specs(state) and declared_specs(state)[name].pin:  # A pin survives a merge.
                 tables = [table and table | {"pin": True} for table in tables]
             differences = [list_differences(table, own) for table in tables]
             waits_for_successor = None in tables and explained
@@ -346,7 +336,7 @@ class RolloutScenario:
             item["placement_id"]: item["model"] for item in instance_items(state) if item["status"] == "failed"
         }
         failed = Counter(models_by_placement.values())
-        if any(n_failed > state.declarations[name].spec.replicas for name, n_failed in failed.items()):
+        if any(n_failed > state.declarations[name].n_replicas for name, n_failed in failed.items()):
             world.fail(f"failed instances pile up: {failed}")
 
     def _check_log(self):
@@ -358,13 +348,13 @@ class RolloutScenario:
                 self.world.fail(f"record {record.index} ends an answer")
             if isinstance(event, InstanceTerminating):
                 instance = state.instances[event.instance_id]
-                declaration = find_declaration(state, instance.placement_id)
-                is_last = serving_instances(state, declaration.rollout.placement_ids) == [instance]
-                is_wanted = declaration.spec.replicas and declaration.rollout.wanted_ids
+                declaration = state.declarations[instance.served_card.model_id]
+                is_last = serving_instances(state, (*declaration.placed_ids, *declaration.obsolete_ids)) == [instance]
+                is_wanted = declaration.wanted_ids
                 if (
                     is_last
                     and is_wanted
-                    and isinstance(plan_placement(state, spec_command(state, declaration.spec)), Plan)
+                    and isinstance(plan_placement(state, spec_command(state, declaration.specs[0])), Plan)
                 ):
                     self.world.fail(f"record {record.index} drains the last replica, although a new one had room")
             apply(state, record)

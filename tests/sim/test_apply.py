@@ -5,13 +5,15 @@ import shlex
 import pytest
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
-from exo_cli.engine.core.desired_state import desired_instances
+from exo_cli.engine.core.declaration import Source
+from exo_cli.engine.core.desired_state import desired_instances, spec_of
 from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, UncordonNode
 from exo_cli.engine.core.scheduler import converger, rebalancer
 from exo_cli.engine.core.scheduler.rollout_status import misplaced_items, overruled_items
 from tests.sim.rollouts import Operator, RolloutScenario
 from tests.sim.test_placements import Cluster
 from tests.sim.world import InvariantViolationError
+from tests.support.reconciling import declared_specs
 
 pytestmark = pytest.mark.long
 
@@ -134,7 +136,7 @@ def test_drained_replica_returns_to_its_declared_node():
     assert [item["node_names"] for item in misplaced_items(get_state(cluster))] == [["n0"]]
     cluster.submit(UncordonNode(node_id="n1"))
     [instance] = cluster.run(10) or cluster.settle()
-    assert (instance.node_ids, instance.placement.nodes) == (("n1",), ("n1",))
+    assert (instance.node_ids, spec_of(get_state(cluster), instance).nodes) == (("n1",), ("n1",))
 
 
 @pytest.mark.parametrize("later_side", [0, 1])
@@ -145,8 +147,8 @@ def test_merge_keeps_the_later_options_and_the_pin_and_names_the_others(way, lat
         apply(cluster, "[models.m]\nreplicas = 2\ncontext = 128")
     cluster.isolate("n1")
     if way == "place":
-        cluster.place("m", via=1 - later_side, context_tokens=512, pin=True, is_saved=True)
-        cluster.place("m", via=later_side, context_tokens=256, is_saved=True)
+        cluster.place("m", via=1 - later_side, context_tokens=512, pin=True, source=Source.OWNER)
+        cluster.place("m", via=later_side, context_tokens=256, source=Source.OWNER)
     else:
         apply(cluster, "[models.m]\ncontext = 512\npin = true", 1 - later_side)
         apply(cluster, "[models.m]\ncontext = 256", later_side)
@@ -175,8 +177,8 @@ def test_change_on_one_side_of_a_partition_survives_without_a_notice(side, text,
     cluster.settle()
     state = get_state(cluster)
     assert [each.context_tokens for each in desired_instances(state)] == contexts
-    assert [each.context_tokens for each in state.saved_placements.values()] == contexts
-    assert (state.declarations["m"].spec.replicas, state.declarations["m"].overruled) == (len(contexts), None)
+    assert [each.context_tokens for each in declared_specs(state).values()] == contexts
+    assert (state.declarations["m"].n_replicas, state.declarations["m"].overruled) == (len(contexts), ())
 
 
 def test_replica_that_served_through_a_partition_gets_the_pin_declared_meanwhile():

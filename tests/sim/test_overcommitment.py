@@ -3,12 +3,14 @@
 import pytest
 
 from exo_cli.engine.core.consensus.effects import FactsChanged
+from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.sim.impairments import set_impairment
 from tests.sim.test_placements import Cluster
 from tests.sim.workload import Clients, resolve_placement
 from tests.support.builders import make_place_command
 from tests.support.households import make_mac_in_use, make_pc
+from tests.support.reconciling import declared_specs
 from tests.support.tiers import sample_first
 
 
@@ -43,7 +45,9 @@ def test_consent_to_overcommit_ends_with_a_restart_of_the_node(down_seconds):
         node.deliver(FactsChanged(node.facts))
     cluster.run(5)
     master, mac = cluster.nodes
-    cluster.place(load_catalog()["qwen3-8b"].card, nodes=("n1",), context_tokens=4096, overcommit=True, is_saved=True)
+    cluster.place(
+        load_catalog()["qwen3-8b"].card, nodes=("n1",), context_tokens=4096, overcommit=True, source=Source.OWNER
+    )
     assert mac.executor.load_attempts == 1
     mac.kill()
     cluster.run(down_seconds)
@@ -51,4 +55,4 @@ def test_consent_to_overcommit_ends_with_a_restart_of_the_node(down_seconds):
     cluster.run(20)
     state = master.replica.state
     assert (state.instances, state.pending_placements, mac.executor.load_attempts) == ({}, {}, 0)
-    assert len(state.saved_placements) == 1
+    assert len(declared_specs(state)) == 1

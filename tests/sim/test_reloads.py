@@ -2,9 +2,11 @@
 
 import pytest
 
+from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.protocol.commands import DeleteInstance, ReloadInstance
 from tests.sim.test_placements import Cluster
 from tests.support.builders import make_card, make_task
+from tests.support.reconciling import declared_specs
 
 pytestmark = pytest.mark.long
 
@@ -17,7 +19,7 @@ def build_reload(instance, **fields):
 @pytest.mark.parametrize("n_layers", [12, 6])
 def test_reload_keeps_the_placement_and_happens_once(n_layers):
     cluster = Cluster(3)
-    placement_id = cluster.place(min_nodes=2, context_tokens=256, pin=True, threads=1, is_saved=True)
+    placement_id = cluster.place(min_nodes=2, context_tokens=256, pin=True, threads=1, source=Source.OWNER)
     [old] = cluster.settle()
     command = build_reload(old, n_layers=n_layers)
     cluster.world.tuned_placements.add(placement_id)
@@ -29,7 +31,7 @@ def test_reload_keeps_the_placement_and_happens_once(n_layers):
     [new] = cluster.settle()
     assert (new.model_card, new.placement_id, new.is_pinned) == (command.model_card, placement_id, True)
     assert (new.context_tokens, new.threads, len(new.shards)) == (256, 1, 2)
-    assert cluster.nodes[0].replica.state.saved_placements["good"].model_card == command.model_card
+    assert declared_specs(cluster.nodes[0].replica.state)["good"].model_card == command.model_card
 
 
 def test_reload_waits_for_running_requests():

@@ -5,16 +5,19 @@ from itertools import count
 import pytest
 
 from exo_cli.engine.core.consensus.replica import Replica
+from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.events import By
 from exo_cli.engine.core.protocol.commands import DeleteInstance, PromoteNode, Submission
 from exo_cli.engine.core.scheduler import turns
-from exo_cli.engine.core.scheduler.model_specs import restore_command
+from exo_cli.engine.core.scheduler.model_specs import load_command
 from exo_cli.engine.core.state import is_serving
+from exo_cli.engine.rpc.names import find_saved
 from tests.sim.availability import watch_availability
 from tests.sim.impairments import set_impairment
 from tests.sim.test_placements import Cluster
 from tests.sim.world import InvariantViolationError
 from tests.support.builders import make_card, make_task
+from tests.support.reconciling import declared_specs
 
 pytestmark = pytest.mark.long
 TURN_SECONDS, SWAP_SECONDS = 8, 8
@@ -43,8 +46,9 @@ class SteadyClient:
         state, new_id = self.node.replica.state, f"{self.model}-{self.node.name}-{next(self._ids)}"
         instance = next((each for each in state.instances.values() if each.model_card.model_id == self.model), None)
         if instance is None:
-            command = restore_command(state.saved_placements[self.model])
-            command = command.model_copy(update={"evict": True, "takes_turns": True})
+            view = find_saved(state, self.model)
+            command = load_command(state, view)
+            command = command.model_copy(update={"evict": True, "takes_turns": True, "replica_id": view.placement_id})
             self.node.submit(Submission(command_id=new_id, by=By(node=self.node.name), command=command), lambda _: None)
         elif is_serving(state, instance) and instance.instance_id not in state.yielding:
             self._task_id, self.instances[instance.instance_id] = new_id, instance
@@ -60,7 +64,7 @@ def cluster(monkeypatch, request):
     for name in "cba":
         layer_bytes = cluster.nodes[1].facts.memory_available_bytes // 2 // make_card().n_layers
         card = make_card(name, layer_bytes=layer_bytes)
-        cluster.place(card, nodes=("n1",), context_tokens=256, evict=True, is_saved=True)
+        cluster.place(card, nodes=("n1",), context_tokens=256, evict=True, source=Source.OWNER)
     assert len(cluster.nodes[0].replica.state.instances) == 1
     return cluster
 
@@ -91,7 +95,7 @@ def test_model_stops_yielding_to_a_client_that_left(cluster):
 
 
 def test_pinned_model_never_yields(cluster):
-    saved = cluster.nodes[0].replica.state.saved_placements["a"]
+    saved = declared_specs(cluster.nodes[0].replica.state)["a"]
     cluster.place(saved.model_card, pin=True)
     steady, other = SteadyClient(cluster, "a", 0), SteadyClient(cluster, "b", 1)
     cluster.run(2 * TURN_SECONDS)
@@ -102,7 +106,7 @@ def test_pinned_model_never_yields(cluster):
 
 def test_pin_also_stops_a_model_that_is_already_queued(cluster):
     steady, _ = SteadyClient(cluster, "a", 0), SteadyClient(cluster, "b", 1)
-    cluster.place(cluster.nodes[0].replica.state.saved_placements["a"].model_card, pin=True)
+    cluster.place(declared_specs(cluster.nodes[0].replica.state)["a"].model_card, pin=True)
     cluster.run(2 * TURN_SECONDS)
     assert steady.longest_wait < 1
 
@@ -110,9 +114,9 @@ def test_pin_also_stops_a_model_that_is_already_queued(cluster):
 @pytest.mark.parametrize("side", [0, 1])
 def test_deletion_of_an_unloaded_model_survives_a_partition(cluster, side):
     cluster.isolate("n1")
-    cluster.submit(DeleteInstance(instance_id=cluster.nodes[0].replica.state.saved_placements["b"].instance_id), side)
+    cluster.submit(DeleteInstance(instance_id=find_saved(cluster.nodes[0].replica.state, "b").placement_id), side)
     cluster.settle()
-    assert cluster.nodes[0].replica.state.saved_placements.keys() == {"a", "c"}
+    assert declared_specs(cluster.nodes[0].replica.state).keys() == {"a", "c"}
 
 
 MASTER_FAULTS = {

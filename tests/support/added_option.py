@@ -63,7 +63,7 @@ def check_node(params, folder):
 
     [created] = decide_place(make_state(), build(), "x", ())
     instance = Instance.model_validate_json(created.instance.model_dump_json())
-    assert (instance.beam_width, replacement_command(instance).beam_width) == (4, 4)
+    assert (instance.beam_width, replacement_command(make_state(), instance).beam_width) == (4, 4)
     state = make_state(instances=[instance])
     assert [len(matching_instances(state, build(beam_width=width))) for width in (None, 4, 5)] == [1, 1, 0]
     assert "beam_width" not in make_instance().model_dump()

@@ -2,7 +2,6 @@
 
 from hypothesis import strategies as st
 
-from exo_cli.engine.core.declaration import Declaration
 from exo_cli.engine.core.events import (
     DeleteReason,
     InstanceCreated,
@@ -31,8 +30,6 @@ from exo_cli.engine.core.events import (
     VotersChanged,
 )
 from exo_cli.engine.core.instance import Tuning
-from exo_cli.engine.core.model_spec import ModelSpec
-from exo_cli.engine.core.protocol.rpc.items import Rollout
 from exo_cli.engine.core.runners import TRANSITIONS
 from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.core.topology import Edge
@@ -45,6 +42,7 @@ from tests.support.builders import (
     make_status,
     make_task,
 )
+from tests.support.reconciling import make_declaration
 
 NODES, INSTANCES, TASKS, MODELS = "abc", ("i", "j"), ("t1", "t2"), ("tiny", "other")
 NODE, INSTANCE = st.sampled_from(NODES), st.sampled_from(INSTANCES)
@@ -63,12 +61,10 @@ PROGRESS = st.builds(
 TASK = st.builds(make_task, st.sampled_from(TASKS), INSTANCE, st.sampled_from(TaskStatus))
 EDGE = st.builds(Edge, source=NODE, sink=NODE, address=st.sampled_from(["x:1", "y:1"]))
 _PLACEMENT_IDS = st.lists(INSTANCE, max_size=2, unique=True).map(tuple)
-ROLLOUT = st.builds(Rollout, unplaced_ids=_PLACEMENT_IDS, obsolete_ids=_PLACEMENT_IDS)
-SPEC = st.builds(ModelSpec, model_card=st.sampled_from(MODELS).map(make_card), replicas=st.just(2))
-DECLARATION = st.builds(Declaration, declaration_id=st.just("d-1"), spec=SPEC, rollout=ROLLOUT)
+DECLARATION = st.builds(make_declaration, st.sampled_from(MODELS), _PLACEMENT_IDS)
 EVENTS = st.one_of(
-    st.builds(ModelsDeclared, declarations=st.tuples(DECLARATION)),
-    st.builds(RolloutUpdated, model_id=st.sampled_from(MODELS), rollout=ROLLOUT),
+    st.builds(ModelsDeclared, declarations=st.tuples(DECLARATION), obsolete_ids=_PLACEMENT_IDS),
+    st.builds(RolloutUpdated, model_id=st.sampled_from(MODELS), wanted_ids=_PLACEMENT_IDS, obsolete_ids=_PLACEMENT_IDS),
     st.builds(InstanceCreated, instance=PLACED_INSTANCE),
     st.builds(InstanceDeleted, instance_id=INSTANCE, reason=st.sampled_from(DeleteReason)),
     st.builds(InstancesYielding, instance_ids=st.lists(INSTANCE, max_size=2).map(tuple)),

@@ -125,7 +125,9 @@ def record_runner_failure(
     if _is_already_reported(status, sibling_failures) and not _supersedes_sibling_failure(status, previous):
         return
 
-    if status.phase in SERVING and not status.is_network_error and status.cause not in _CORRECTED_CAUSES:
+    runner = state.runners.get(runner_id)
+    was_serving = status.phase in SERVING or (runner is not None and runner.status.type in SERVING)
+    if was_serving and not status.is_network_error and status.cause not in _CORRECTED_CAUSES:
         record_trial(state, instance, has_answered=False)
     count, network_count = _count_failures(status, previous, sibling_failures, at)
     is_held = status.cause is not None

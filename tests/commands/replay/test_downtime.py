@@ -6,12 +6,9 @@ import pytest
 
 from bench.synthetic_logs import generate_events, write_segments
 from exo_cli.engine.core import events
-from exo_cli.engine.core.declaration import Declaration
-from exo_cli.engine.core.model_spec import ModelSpec
-from exo_cli.engine.core.protocol.rpc.items import Rollout
 from exo_cli.engine.core.replay.incidents import downtime
 from tests.commands.replay.test_incidents import CLUSTER, LOSS, SERVING, STOPPING, link, on_cable, place, ready, report
-from tests.support.builders import make_card
+from tests.support.reconciling import make_declaration
 
 
 def add(name, node_id):
@@ -82,8 +79,7 @@ def test_deleted_replica_is_not_taken_for_its_model(read):
 
 
 def test_declared_model_without_room_is_down_and_why_says_so(exo, read, tmp_path):
-    rollout = Rollout(unplaced_ids=("i-1",), obstacle="needs 1.0 GiB more memory")
-    declaration = Declaration(declaration_id="d-1", spec=ModelSpec(model_card=make_card("m")), rollout=rollout)
+    declaration = make_declaration("m", ["i-1"], obstacle="needs 1.0 GiB more memory")
     [period] = read([*CLUSTER, events.ModelsDeclared(declarations=(declaration,))])["downtime"]
     assert (period["model"], period["status"]) == ("m", "ongoing")
     cause, since, *_ = exo("replay", str(tmp_path / "log"), "--why", "m").out.splitlines()

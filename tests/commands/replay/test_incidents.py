@@ -16,6 +16,7 @@ from exo_cli.engine.core import events
 from exo_cli.engine.core.devices import Host
 from exo_cli.engine.core.health import Condition
 from exo_cli.engine.core.instance import Placement
+from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.replay import incidents
 from exo_cli.engine.core.tasks import Migration, TaskStatus
 from exo_cli.engine.core.topology import Edge, Endpoint
@@ -40,8 +41,10 @@ def join(node_id, incarnation=1, address="10.0.0.1:7000"):
 
 
 def place(instance_id="i-old", nodes=("n-a", "n-b"), placement_id="i-old", reschedule=True):
-    placement = Placement(placement_id=placement_id, nodes=tuple(HOSTS), reschedule=reschedule)
-    return events.InstanceCreated(instance=make_instance(instance_id, nodes, make_card(MODEL), placement=placement))
+    instance = make_instance(instance_id, nodes, make_card(MODEL), placement=Placement(placement_id=placement_id))
+    return events.InstanceCreated(
+        instance=instance, spec=ModelSpec.of(instance).amend(nodes=tuple(HOSTS), reschedule=reschedule)
+    )
 
 
 def report(runner_id, status, **fields):
@@ -563,8 +566,10 @@ def test_failed_rollout_is_no_outage_while_the_old_instance_serves(exo, write_lo
 
 @pytest.mark.parametrize(("later", "nodes"), [([], ""), ([join("n-b", 2)], " --nodes n-b")])
 def test_ended_placement_is_offered_with_its_options(exo, write_log, later, nodes):
-    placement = Placement(placement_id="i-old", nodes=("n-b",), reschedule=False, pin=True)
-    created = events.InstanceCreated(instance=make_instance("i-old", ("n-b",), make_card("m"), placement=placement))
+    instance = make_instance("i-old", ("n-b",), make_card("m"), placement=Placement(placement_id="i-old", pin=True))
+    created = events.InstanceCreated(
+        instance=instance, spec=ModelSpec.of(instance).amend(nodes=("n-b",), reschedule=False)
+    )
     *ended, incident = read_incidents(exo, write_log([*CLUSTER, created, *LOSS[2:], *later]))
     assert [item["status"] for item in ended] == ["ended"] * len(later)  # A node that is back is not to blame.
     assert (incident["kind"], incident["status"]) == ("placement_lost" if later else "node_lost", "ongoing")

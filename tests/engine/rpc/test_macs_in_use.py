@@ -21,6 +21,7 @@ from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import ModelRequest, prepare_instance
 from tests.support.households import MAC_READINGS, make_household, make_mac_in_use
+from tests.support.reconciling import declared_specs, run_reconciler
 from tests.support.stand_in_node import StandInNode
 from tests.support.tiers import sample, sample_first
 
@@ -96,7 +97,7 @@ def test_consent_is_bounded_and_not_saved(engine):
     submit(node, DeleteInstance(instance_id=instance_id, unload=True))
     assert "overcommit_offer" in refuse(node, again=True).details
     node.place(MODEL, again=True, overcommit=True)
-    assert [(each.engine, each.placement.is_saved) for each in node.state.instances.values()] == [(engine, True)]
+    assert [spec.engine for spec in declared_specs(node.state).values()] == [engine]
 
 
 @pytest.mark.long
@@ -122,7 +123,7 @@ def test_after_a_crash_only_the_user_restarts_the_model():
     [runner_id] = node.state.instances[instance_id].runner_ids
     for status in RunnerIdle(), RunnerFailed(error_message="crash", cause=FailureCause.ENGINE_ERROR):
         submit(node, ReportRunner(node_id="mac", runner_id=runner_id, status=status, attempt=1))
-    submit(node, ReconcilePlacement(placement_id=instance_id))
+    run_reconciler(node.state)
     assert node.state.failures[instance_id].terminal
     healthy = node.state.nodes["mac"]
     node.state.nodes["mac"] = make_node(is_under_pressure=True).state.nodes["mac"]

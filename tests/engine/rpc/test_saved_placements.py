@@ -15,6 +15,7 @@ from exo_cli.engine.store.adapters import card_from_adapter_config
 from tests.support import stand_in_node
 from tests.support.builders import make_state
 from tests.support.households import make_gpu, make_household, make_mac, make_pc
+from tests.support.reconciling import declared_specs
 from tests.support.stand_in_node import StandInNode
 
 MODEL = "qwen3-4b"
@@ -93,7 +94,7 @@ def test_deletion_forgets_a_placement(way):
         call(node, "delete", instance_id=MODEL)
     elif way == "files":
         trio.run(InstanceHandlers(node).forget_model, MODEL)
-    assert node.state.saved_placements == {}
+    assert declared_specs(node.state) == {}
 
 
 def test_deleting_one_replica_saves_the_other():

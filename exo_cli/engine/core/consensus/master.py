@@ -39,7 +39,7 @@ from exo_cli.engine.core.protocol.log_format import encode_record
 from exo_cli.engine.core.protocol.messages import CommandResult, LogBatch, SubmitRequest
 from exo_cli.engine.core.scheduler.decider import decide, orphan_cleanup_commands, reject_no_quorum
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance, find_retried_placement
-from exo_cli.engine.core.scheduler.reconciler import end_instances, list_marks, reconcile
+from exo_cli.engine.core.scheduler.reconciler import run_pass
 from exo_cli.engine.core.scheduler.timers import Timers
 from exo_cli.engine.core.scheduler.turns import TurnQueue
 from exo_cli.engine.core.state import Outcome, with_reachable_nodes
@@ -394,25 +394,12 @@ class MasterRole:
         return not state.is_strict or state.is_majority(state.nodes.keys() - {node_id})
 
     def _reconcile(self, now: Now, effects: Effects) -> None:
-        """Run one pass of the reconciler. Endings come first, so that a replica gets the memory freed for it."""
-        context, timers = self._context, self._timers
+        context = self._context
         if not context.term_started:
             return  # A new master decides nothing until it has proposed its `TermStarted` record.
-        state, by = context.tentative, By(node=context.node_id)
-        is_reachable = partial(self._is_heard_by_any_member, now)  # Any other node is about to time out.
-        is_stable = all(map(is_reachable, state.nodes))
-        timers.begin_pass(state, now.seconds, now.at, self._find_busy_instances(), is_stable=is_stable)
-        for events in end_instances(state, timers):
-            context.propose(events, by, now, effects)
-        for mark in list_marks(state, timers):
-            reachable_state = state if is_stable else with_reachable_nodes(state, is_reachable)
-            if not timers.is_due(reachable_state, mark):
-                continue
-            # New instance IDs derive from the step's ID. The term keeps rival masters from deriving the same ID.
-            events = reconcile(reachable_state, mark, f"reconcile-{mark.placement_id}-{state.term}-{state.index}")
-            timers.record(reachable_state, mark, has_acted=bool(events))
-            if events:
-                context.propose(events, by, now, effects)
+        self._timers.begin_pass(context.tentative, now.seconds, now.at, self._find_busy_instances())
+        for events in run_pass(context.tentative, self._timers, partial(self._is_heard_by_any_member, now)):
+            context.propose(events, By(node=context.node_id), now, effects)
 
     def _find_busy_instances(self) -> set[str]:
         """Return the IDs of the instances that may be serving requests, according to each instance's rank 0 node."""

@@ -117,6 +117,8 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
         spec, source = view.spec, view.group.source
     elif command.new and source is Source.OWNER:
         spec = _find_spec_to_extend(state, instance, spec) or spec
+    if predecessor and predecessor in evicted:
+        placement = copy_with(placement, {"original_shards": instance.shards})  # As after any replacement in place.
     instance = copy_with(instance, {"placement": placement, "replaces": predecessor and predecessor.instance_id})
     events = (*evictions, *creation_events(state, instance, spec, source))
     if predecessor and predecessor in evicted:

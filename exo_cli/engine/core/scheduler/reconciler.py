@@ -1,7 +1,6 @@
 """The reconciler: creates and ends the instances that make the cluster match its declarations.
 
-Policies only mark replicas, and plan for them. `reconcile` turns a mark into events, and `end_instances` ends what is
-no longer needed. All progress is in the log, so any master can take the next step.
+Policies only mark replicas, and plan for them. All progress is in the log, so any master can take the next step.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -36,7 +35,7 @@ from exo_cli.engine.core.scheduler.instances import (
 from exo_cli.engine.core.scheduler.marks import FirstInstance, Mark, Need, Replacement, Resumption, Step
 from exo_cli.engine.core.scheduler.model_specs import is_broken, spec_command
 from exo_cli.engine.core.scheduler.timers import Timers
-from exo_cli.engine.core.state import State
+from exo_cli.engine.core.state import State, with_reachable_nodes
 
 DRAIN_GRACE_SECONDS = 2.0
 """How long an unneeded instance must be idle before deletion, so that every node learns of its replacement."""
@@ -60,12 +59,27 @@ _RULES: Final = {
 }
 
 
-def list_marks(state: State, timers: Timers) -> Iterator[Mark]:
-    """Yield every mark, most urgent first. The caller may apply the events of each to `state`."""
+def run_pass(state: State, timers: Timers, is_reachable: Callable[[str], bool]) -> Iterator[tuple[Event, ...]]:
+    """Yield the events of each step that is due. The caller must apply them to `state` before it takes the next."""
+    yield from _end_instances(state, timers)  # This comes first, so that a replica gets the memory freed for it.
+    is_stable = all(map(is_reachable, state.nodes))  # An unreachable node is about to time out, and gets no instance.
+    for mark in _list_marks(state, timers, is_stable=is_stable):
+        reachable_state = state if is_stable else with_reachable_nodes(state, is_reachable)
+        if not timers.is_due(reachable_state, mark):
+            continue
+        # The term keeps rival masters from deriving the same instance IDs.
+        events = reconcile(reachable_state, mark, f"reconcile-{mark.placement_id}-{state.term}-{state.index}")
+        timers.record(reachable_state, mark, has_acted=bool(events))
+        if events:
+            yield events
+
+
+def _list_marks(state: State, timers: Timers, *, is_stable: bool) -> Iterator[Mark]:
+    """Yield every mark, most urgent first. Each policy sees what the marks of the earlier ones have led to."""
     yield from list(rescheduler.mark_replicas(state, timers))
     yield from list(resizing.mark_replicas(state, timers))
     yield from list(drainer.mark_replicas(state))
-    if timers.is_stable:  # Otherwise a node's replicas only seem to serve, and its memory to be free.
+    if is_stable:  # Otherwise a node's replicas only seem to serve, and its memory to be free.
         yield from converger.mark_rollouts(state)
         yield from rebalancer.mark_replicas(state, timers)
 
@@ -111,7 +125,7 @@ def _carry_out(state: State, step: Step, step_id: str, *, loads_first: bool) -> 
 
 
 def _replace(state: State, instance_id: str, successor: Instance, *, loads_first: bool) -> tuple[Event, ...]:
-    """Create first, so that the replica never ends. After a torn write, `end_instances` deletes the old instance."""
+    """Create first, so that the replica never ends. After a torn write, `_end_instances` deletes the old instance."""
     if (old := state.instances.get(instance_id)) is None:
         return creation_events(state, successor)
     created = creation_events(state, copy_with(successor, {"replaces": instance_id}))
@@ -133,8 +147,8 @@ def _build_first(state: State, placement_id: str, spec: ModelSpec, plan: Plan) -
     return copy_with(instance, {"instance_id": instance_id, "shards": shards, "placement": placement})
 
 
-def end_instances(state: State, timers: Timers) -> Iterator[tuple[Event, ...]]:
-    """Yield the events that end each unneeded instance or pending replica. The caller may apply them to `state`."""
+def _end_instances(state: State, timers: Timers) -> Iterator[tuple[Event, ...]]:
+    """Yield the events that end each unneeded instance or pending replica."""
     for instance in list(state.instances.values()):
         if reason := _find_end_reason(state, instance, timers):
             yield deletion_events(state, instance.instance_id, reason)

@@ -21,14 +21,12 @@ class Timers:
     Attributes:
         at: The master's wall clock.
         busy: The instances whose nodes report running requests, which may not be in the log yet.
-        is_stable: Whether every member is reachable.
         moved_ids: The replicas that have moved to a better place. Each does so once for each membership.
     """
 
     def __init__(self) -> None:
         self.at = datetime.min.replace(tzinfo=UTC)
         self.busy: Collection[str] = ()
-        self.is_stable = True
         self.moved_ids = set[str]()
         self._now = 0.0
         self._since, self._earlier_since = dict[Hashable, float](), dict[Hashable, float]()
@@ -38,9 +36,9 @@ class Timers:
         self._returns = dict[str, tuple[float, float]]()  # When each node last returned, and how long it had to settle.
         self._changed_at = 0.0
 
-    def begin_pass(self, state: State, now: float, at: datetime, busy: Collection[str], *, is_stable: bool) -> None:
+    def begin_pass(self, state: State, now: float, at: datetime, busy: Collection[str]) -> None:
         """Advance the clocks. `now` is monotonic. What the last pass did not ask about is forgotten."""
-        self._now, self.at, self.busy, self.is_stable = now, at, busy, is_stable
+        self._now, self.at, self.busy = now, at, busy
         self._earlier_since, self._since = self._since, {}
         self._earlier_futile, self._futile = self._futile, {}
         self._track_members(state)

@@ -8,6 +8,7 @@ from exo_cli.engine.core.events import InstanceCreated, NodeDownloadProgress
 from exo_cli.engine.core.placement import plan_placement
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.scheduler.instances import decide_place
+from exo_cli.engine.core.scheduler.marks import Need
 from exo_cli.engine.core.topology import is_significant_change
 from tests.support.builders import (
     MIB,
@@ -18,6 +19,7 @@ from tests.support.builders import (
     make_state,
     node_memory,
 )
+from tests.support.reconciling import step
 
 CARD = make_card()  # 12 layers of 10 MiB
 
@@ -49,7 +51,7 @@ def test_instance_moves_off_a_full_disk_if_another_has_room(other_mib, expected)
     failure = make_download("a", CARD.model_id, "Failed", permanent=True, missing_disk_bytes=MIB)
     for event in (created, NodeDownloadProgress(download_progress=failure)):
         fold_event(state, event, 0, None)
-    events = decide_reconcile(state, ReconcilePlacement(placement_id=created.instance.placement_id), "y")
+    events = step(state, Need.RELOCATION, created.instance.placement_id)
     assert [event.instance.node_ids for event in events if isinstance(event, InstanceCreated)] == expected
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from exo_cli.engine.core.instance import Placement
 from exo_cli.engine.core.placement import plan_placement
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from tests.support.builders import make_node_facts, make_place_command, make_state
+from tests.support.reconciling import declare
 
 
 @pytest.mark.parametrize(
@@ -14,6 +14,5 @@ from tests.support.builders import make_node_facts, make_place_command, make_sta
 def test_tls_reuses_only_an_encrypted_placement(is_auto, transport, is_reused):
     state = make_state(nodes={name: make_node_facts(name) for name in "ab"})
     instance = plan_placement(state, make_place_command(min_nodes=2, transport=transport)).to_instance("x")
-    placement = Placement(placement_id="x", is_auto=is_auto)
-    state.instances[instance.instance_id] = instance.model_copy(update={"placement": placement})
+    declare(state, instance, strategy="auto" if is_auto else None)
     assert bool(find_existing_instance(state, make_place_command(transport="tls"))) == is_reused

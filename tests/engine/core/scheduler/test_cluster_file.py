@@ -11,6 +11,7 @@ from exo_cli.engine.core.placement.command_line import format_model_table
 from tests.engine.core.scheduler.test_converger import Cluster, table
 from tests.sim.rollouts import find_round_trip_change
 from tests.support.builders import make_card
+from tests.support.reconciling import declared_specs
 
 
 def check_round_trip(cluster, **n_replicas):
@@ -34,7 +35,6 @@ def test_empty_cluster():
     ("params", "expected"),
     [
         ({}, {}),
-        ({"again": True, "takes_turns": True}, {}),
         ({"context_tokens": 256, "threads": 2, "pin": True}, {"context": 256, "cpu-threads": 2, "pin": True}),
         ({"keep_alive_seconds": 90, "reschedule": False}, {"keep-alive": "90s", "reschedule": False}),
         ({"nodes": ["b", "a"], "layers": [4, 8]}, {"nodes": ["b", "a"], "layers": [4, 8]}),
@@ -43,33 +43,41 @@ def test_empty_cluster():
         ({"engine": "scripted"}, {"engine": "scripted"}),
     ],
 )
-@pytest.mark.parametrize("is_declared", [True, False], ids=["declared", "older log"])
-def test_placement(params, expected, is_declared):
+def test_placement(params, expected):
     cluster = Cluster(a=2, b=2)
     cluster.place("m", **params)
     cluster.settle()
-    if not is_declared:
-        cluster.state.declarations.clear()
     assert check_round_trip(cluster, a=2, b=2) == {"m": {"replicas": 1, **expected}}
 
 
-@pytest.mark.parametrize("is_declared", [True, False], ids=["declared", "older log"])
 @pytest.mark.parametrize("contexts", [(128, 256), (None, 256), (256, None), (128, 128, 256)])
-def test_placements_of_one_model_with_different_options(contexts, is_declared):
+def test_placements_of_one_model_with_different_options(contexts):
     cluster = Cluster(a=4)
     for context in contexts:
         cluster.place("m", context_tokens=context, pin=context == 256 or None, new=True)
     cluster.settle()
-    if not is_declared:
-        cluster.state.declarations.clear()
     tables = check_round_trip(cluster, a=4)["m"]
     assert {each.get("context"): each["replicas"] for each in tables} == {n: contexts.count(n) for n in contexts}
+
+
+def test_model_that_only_a_request_has_loaded_is_left_out():
+    cluster = Cluster(a=1)
+    cluster.place("m", again=True, takes_turns=True)
+    assert cluster.export() == "[models]"
+
+
+def test_further_table_is_rolled_out_and_may_stay_unloaded():
+    cluster = Cluster(a=2)
+    cluster.settle("[[models.m]]\ncontext = 128\n[[models.m]]\ncontext = 256")
+    text = "[[models.m]]\ncontext = 128\n[[models.m]]\ncontext = 512\n[[models.m]]\ncontext = 64\nunloaded = 1"
+    assert cluster.settle(text) == ["m:128@a", "m:512@a"]
+    assert [each.get("unloaded") for each in check_round_trip(cluster, a=2)["m"]] == [None, None, 1]
 
 
 def test_further_table_that_does_not_fit_changes_nothing():
     cluster = Cluster(a=1)
     cluster.settle(table(128))
-    with pytest.raises(InfeasibleError, match="further table of m"):
+    with pytest.raises(InfeasibleError, match="no room for a model"):
         cluster.apply("[[models.m]]\ncontext = 128\n[[models.m]]\ncontext = 256")
     assert cluster.settle() == ["m:128@a"]
 
@@ -85,13 +93,11 @@ def test_unloaded_models_stay_unloaded_and_keep_their_options():
     text = table(512, name="x", extra="unloaded = 1")
     assert cluster.changes(text) == [("changed", "context 128 -> 512")]
     assert cluster.settle(text) == ["m:256@a"]
-    assert cluster.state.saved_placements["x"].context_tokens == 512
+    assert declared_specs(cluster.state)["x"].context_tokens == 512
     assert cluster.changes(table(256, extra="unloaded = 1")) == [("unchanged", None)]
 
 
-@pytest.mark.parametrize(
-    "text", ["[models.m]\nunloaded = 2", "[models.m]\nunloaded = -1", "[[models.m]]\n[[models.m]]\nunloaded = 1"]
-)
+@pytest.mark.parametrize("text", ["[models.m]\nunloaded = 2", "[models.m]\nunloaded = -1"])
 def test_invalid_unloaded(text):
     with pytest.raises(BadDataError, match="unloaded"):
         Cluster(a=2).apply(text)

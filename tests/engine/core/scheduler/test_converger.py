@@ -22,15 +22,18 @@ from exo_cli.engine.core.protocol.commands import CordonNode, UncordonNode
 from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
+from exo_cli.engine.core.scheduler.marks import Need
 from exo_cli.engine.core.scheduler.partition_merge import diff_placements
 from exo_cli.engine.core.scheduler.rollout_status import rollout_faults
-from exo_cli.engine.core.state import is_serving
+from exo_cli.engine.core.state import MAX_DELETED_DECLARATIONS, is_serving
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.node_json import _instance_faults
 from exo_cli.engine.store.catalogue import load_catalog
 from tests.sim.rollouts import Operator
+from tests.support import reconciling
 from tests.support.builders import MIB, make_record, make_state, make_status
 from tests.support.machines import make_machine
+from tests.support.reconciling import declared_specs
 from tests.support.stand_in_node import CatalogStore
 
 REPLICA_BYTES = 700 * MIB
@@ -53,14 +56,19 @@ class Cluster(Operator):
         self.log(*events)
         return events
 
+    def reconcile(self, need, placement_id="", **flags):
+        events = reconciling.step(self.state, need, placement_id, **flags)
+        self.log(*events)
+        return events
+
     def step(self):
         """Take every step that needs no load to end, and delete the drained instances."""
         while True:
             for instance in [each for each in self.state.instances.values() if each.is_terminating]:
                 self.log(InstanceDeleted(instance_id=instance.instance_id, reason=DeleteReason.DRAINED))
             for placement_id in [*self.state.pending_placements]:
-                self.command(ReconcilePlacement(placement_id=placement_id))
-            if not self.command(AdvanceRollouts()):
+                self.reconcile(Need.INSTANCE, placement_id)
+            if not self.reconcile(Need.ROLLOUT):
                 return self.summarize()
 
     def load(self, failing_context=None):
@@ -118,8 +126,8 @@ def test_repeated_apply_leaves_the_last_serving_replica():
     index = cluster.state.index
     cluster.apply(table(256, 2))
     assert (cluster.step(), cluster.state.index) == (["m:128@b", "m:256@a?"], index)
+    assert "0 of 2 replicas ready, 1 old still serving" in next(rollout_faults(cluster.state))["what"]
     assert cluster.load() == ["m:256@a", "m:256@b?"]
-    assert "1 of 2 replicas ready" in next(rollout_faults(cluster.state))["what"]
     assert (cluster.load(), [*rollout_faults(cluster.state)]) == (["m:256@a", "m:256@b"], [])
 
 
@@ -165,7 +173,7 @@ def test_version_that_cannot_load_stops_and_leaves_the_old_one(room):
         assert cluster.settle() == old
         [fault] = rollout_faults(cluster.state)
         assert (fault["fatal"], "no such tensor" in fault["what"]) == (True, True)
-        assert cluster.state.saved_placements["m"].context_tokens == 128
+        assert declared_specs(cluster.state)["m"].context_tokens == 128
     assert {action for action, _ in cluster.changes(table(128, len(room)))} == {"unchanged"}
     assert (cluster.settle(table(128, len(room))), [*rollout_faults(cluster.state)]) == (old, [])
 
@@ -214,13 +222,13 @@ def test_replica_that_idles_out_before_the_old_one_has_drained_stays_saved(text)
     cluster.settle(table(128, 2))
     cluster.apply(text)
     cluster.step()
-    [replica_id] = cluster.state.declarations["m"].rollout.replica_ids
+    [replica_id] = cluster.state.declarations["m"].placed_ids
     cluster.log(InstanceDeleted(instance_id=replica_id, reason=DeleteReason.IDLE))
     assert cluster.settle() == []
-    assert cluster.state.saved_placements["m"].placement_id == replica_id
+    assert cluster.state.declarations["m"].unloaded_ids == (replica_id,)
     cluster.place("m", again=True, takes_turns=True)
     declaration = cluster.state.declarations["m"]
-    assert (declaration.spec.replicas, declaration.rollout.replica_ids) == (1, tuple(cluster.state.instances))
+    assert (declaration.n_replicas, declaration.placed_ids) == (1, tuple(cluster.state.instances))
 
 
 @pytest.mark.parametrize("reason", [DeleteReason.REQUESTED, DeleteReason.NODE_LOST])
@@ -229,9 +237,9 @@ def test_forgetting_an_unloaded_model_withdraws_its_declaration(reason):
     cluster.settle(table(128))
     [instance_id] = cluster.state.instances
     cluster.log(InstanceDeleted(instance_id=instance_id, reason=DeleteReason.IDLE))
-    assert cluster.state.declarations["m"].n_unloaded == 1
+    assert cluster.state.declarations["m"].unloaded_ids == (instance_id,)
     cluster.log(PlacementDeleted(placement_id=instance_id, reason=reason))
-    assert (cluster.state.declarations["m"].spec.replicas, cluster.state.saved_placements) == (0, {})
+    assert cluster.state.declarations["m"].groups == ()
 
 
 def test_pruned_model_stays_until_its_successor_serves():
@@ -240,7 +248,7 @@ def test_pruned_model_stays_until_its_successor_serves():
     assert len(cluster.changes(table(128))) == 1
     cluster.apply(table(128), prune=True)
     assert cluster.step() == ["m:128@a?", "old:128@a"]
-    assert (cluster.load(), [*cluster.state.saved_placements]) == (["m:128@a"], ["m"])
+    assert (cluster.load(), [*declared_specs(cluster.state)]) == (["m:128@a"], ["m"])
 
 
 def test_adopted_replica_is_deleted_only_by_prune():
@@ -249,7 +257,7 @@ def test_adopted_replica_is_deleted_only_by_prune():
     [native] = cluster.state.instances.values()
     card = native.model_card.model_copy(update={"server": {"kind": "ollama"}})
     shards = (native.shards[0].model_copy(update={"runner_id": "adopted-0"}),)
-    placement = native.placement.model_copy(update={"placement_id": "adopted", "is_saved": False})
+    placement = native.placement.model_copy(update={"placement_id": "adopted"})
     fields = {"instance_id": "adopted", "model_card": card, "shards": shards, "placement": placement}
     cluster.log(InstanceCreated(instance=native.model_copy(update=fields)))
     text = table(128, extra="keep-alive = '1h'")
@@ -260,17 +268,20 @@ def test_adopted_replica_is_deleted_only_by_prune():
 def test_place_and_delete_change_the_declaration():
     cluster = Cluster(a=3)
     ids = [cluster.place("m", context_tokens=128, new=True)["item"]["instance_id"] for _ in range(2)]
-    assert cluster.state.declarations["m"].spec.replicas == 2
+    assert cluster.state.declarations["m"].n_replicas == 2
     assert [action for action, _ in cluster.changes(table(128, 2))] == ["unchanged"] * 2
     cluster.delete(ids[0])
-    assert (cluster.state.declarations["m"].spec.replicas, cluster.settle()) == (1, ["m:128@a"])
+    assert (cluster.state.declarations["m"].n_replicas, cluster.settle()) == (1, ["m:128@a"])
     cluster.place("m", pin=True)
-    assert (cluster.state.declarations["m"].spec.pin, cluster.state.declarations["m"].spec.context_tokens) == (
+    assert (cluster.state.declarations["m"].specs[0].pin, cluster.state.declarations["m"].specs[0].context_tokens) == (
         True,
         128,
     )
     cluster.place("m", context_tokens=256)
-    assert (cluster.state.declarations["m"].spec.context_tokens, cluster.settle()) == (256, ["m:128@a", "m:256@a"])
+    assert ([spec.context_tokens for spec in cluster.state.declarations["m"].specs], cluster.settle()) == (
+        [128, 256],
+        ["m:128@a", "m:256@a"],
+    )
 
 
 def test_deleting_the_new_replica_cancels_the_rollout():
@@ -324,7 +335,7 @@ def test_catalog_name_replaces_its_other_format_unless_that_is_listed(is_listed)
     cluster.settle(f"[models.'{entry.gguf}']\ncontext = 128")
     text = "[models.smollm2]\nengine = 'mlx'\ncontext = 128\n" + is_listed * f"[models.'{entry.gguf}']"
     cluster.settle(text)
-    assert {*cluster.state.saved_placements} == {entry.repository, *[entry.gguf] * is_listed}
+    assert {*declared_specs(cluster.state)} == {entry.repository, *[entry.gguf] * is_listed}
     assert len(cluster.state.instances) == 1 + is_listed
     with pytest.raises(BadDataError, match="are the same model"):
         cluster.apply(f"[models.smollm2]\nengine = 'mlx'\n[models.'{entry.repository}']")
@@ -349,15 +360,15 @@ def test_request_gives_a_blocked_rollout_its_turn():
     cluster.settle(table(128))
     [old_id] = cluster.state.instances
     cluster.apply(table(256))
-    while cluster.command(AdvanceRollouts()):
+    while cluster.reconcile(Need.ROLLOUT):
         pass
     cluster.log(InstanceDeleted(instance_id=old_id, reason=DeleteReason.DRAINED))
     cluster.place("x", again=True, takes_turns=True, context_tokens=128)
     assert cluster.settle() == ["x:128@a"]
     cluster.place("m", again=True, takes_turns=True, evict=True)
     assert (cluster.settle(), [*rollout_faults(cluster.state)]) == (["m:256@a"], [])
-    assert cluster.state.saved_placements["m"].context_tokens == 256
-    assert cluster.state.declarations["m"].n_unloaded == 0
+    assert declared_specs(cluster.state)["m"].context_tokens == 256
+    assert cluster.state.declarations["m"].unloaded_ids == ()
 
 
 def test_spreading_is_no_fault():
@@ -365,7 +376,7 @@ def test_spreading_is_no_fault():
     cluster.command(CordonNode(node_id="b"))
     cluster.settle(table(128, 2))
     cluster.command(UncordonNode(node_id="b"))
-    assert cluster.command(RebalancePlacement(placement_id=next(iter(cluster.state.instances)), allow_download=True))
+    assert cluster.reconcile(Need.SPREAD, next(iter(cluster.state.instances)), allow_download=True)
     assert [*_instance_faults(cluster, instance_items(cluster.state))] == []
     cluster.command(CordonNode(node_id="a"))
     assert [fault["starting"] for fault in _instance_faults(cluster, instance_items(cluster.state))] == [True]
@@ -397,7 +408,7 @@ def test_merge_keeps_a_new_model_when_the_declarations_are_full():
     cluster.settle(table(128, name="gone"))
     cluster.delete("gone")
     [tombstone] = cluster.state.declarations.values()
-    cluster.state.declarations |= {f"gone-{number}": tombstone for number in range(MAX_DECLARATIONS)}
+    cluster.state.declarations |= {f"gone-{number}": tombstone for number in range(MAX_DELETED_DECLARATIONS)}
     other = cluster.split()
     other.settle(table(128))
     assert cluster.merge(other) == ["m:128@a"]

@@ -20,6 +20,7 @@ from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.drainer import find_drain_blockers
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
 from exo_cli.engine.core.scheduler.reconciler import DRAIN_GRACE_SECONDS
+from exo_cli.engine.core.scheduler.timers import Timers
 from exo_cli.engine.core.state import Cordon, Failures, State
 from exo_cli.engine.core.tasks import TaskStatus
 from tests.engine.core.consensus.test_progress import deliver_heartbeats
@@ -36,11 +37,11 @@ from tests.support.builders import (
     wall_time,
 )
 from tests.support.machines import list_options
+from tests.support.reconciling import declare, run_reconciler
 from tests.support.replica_harness import ReplicaHarness
 
 ORIGINAL = make_instance("i", ("a",), keep_alive_seconds=600)
 REPLACEMENT = make_instance("j", ("b",), replaces="i")
-MIGRATE = MoveInstance(instance_id="i", at=wall_time(0))
 
 
 def make_cordoned_state(*instances, cordoned=("a",), ends_after_seconds=None, **overrides) -> State:
@@ -115,7 +116,7 @@ def test_existing_instance_lookup_prefers_replacement():
 
 def test_replacement_inherits_original_settings():
     state = make_cordoned_state(ORIGINAL, runners={"i-0": "Ready"})
-    (event,) = decide(state, MIGRATE, "c")
+    (event,) = run_reconciler(state)
     assert isinstance(event, InstanceCreated)
     replacement = event.instance
     assert (replacement.replaces, replacement.node_ids, replacement.keep_alive_seconds, replacement.context_tokens) == (
@@ -128,7 +129,7 @@ def test_replacement_inherits_original_settings():
 
 def test_replacement_may_use_fewer_nodes():
     state = make_cordoned_state(make_instance("i", ("a", "b")), nodes="ab")
-    (event,) = decide(state, MIGRATE, "c")
+    (event,) = run_reconciler(state)
     assert event.instance.node_ids == ("b",)
 
 
@@ -145,32 +146,34 @@ def test_replacement_may_use_fewer_nodes():
 def test_original_is_deleted_once_idle_and_replacement_is_ready(replacement_status, busy, tasks, is_deleted):
     state = make_cordoned_state(ORIGINAL, REPLACEMENT, runners={"i-0": "Ready", "j-0": replacement_status}, tasks=tasks)
     deletion = InstanceDeleted(instance_id="i", reason=DeleteReason.MOVED)
-    assert decide(state, MIGRATE, "c", busy) == ((deletion,) if is_deleted else ())
+    timers = Timers()
+    assert run_reconciler(state, timers, 0, busy) == []
+    assert run_reconciler(state, timers, DRAIN_GRACE_SECONDS, busy) == [deletion] * is_deleted
 
 
 def test_drain_is_blocked_without_capacity_on_other_nodes():
     card = make_card(layer_bytes=500 * MIB)
     nodes = {"a": make_node_facts("a"), "b": make_node_facts("b", memory_bytes=1024 * MIB)}
     state = make_cordoned_state(make_instance("i", ("a",), card), nodes=nodes, runners={"i-0": "Ready"})
-    assert isinstance(decide(state, MIGRATE, "c"), Rejection)
     (blocker,) = find_drain_blockers(state, "a")
     assert blocker.is_permanent
     assert "no capacity on other nodes" in blocker.reason
-    assert list(DrainTracker().due_commands(state, tuple, 0.0, wall_time(0))) == []
+    assert run_reconciler(state) == []
 
 
 def test_busy_instance_is_evicted_at_drain_deadline():
     state = make_cordoned_state(ORIGINAL, runners={"i-0": "Ready"}, ends_after_seconds=30)
-    at_deadline = MoveInstance(instance_id="i", at=wall_time(30))
-    assert isinstance(decide(state, MIGRATE, "c", {"i"})[0], InstanceCreated)
-    assert decide(state, at_deadline, "c", {"i"}) == (InstanceDeleted(instance_id="i", reason=DeleteReason.EVICTED),)
+    assert isinstance(run_reconciler(state, busy={"i"})[0], InstanceCreated)
+    assert run_reconciler(state, seconds=30, busy={"i"}) == [
+        InstanceDeleted(instance_id="i", reason=DeleteReason.EVICTED)
+    ]
 
 
 def test_terminally_failed_instance_does_not_block_drain():
     state = make_cordoned_state(ORIGINAL, runners={"i-0": make_status("Failed")})
     state.failures["i"] = Failures(count=5, last_index=0, runner_id="i-0", terminal=True)
     assert find_drain_blockers(state, "a") == []
-    assert list(DrainTracker().due_commands(state, tuple, 0.0, wall_time(0))) == []
+    assert run_reconciler(state) == []
 
 
 @pytest.mark.parametrize(("replacement_status", "remaining"), [("Loading", ["i"]), ("Ready", ["i", "j"])])
@@ -181,25 +184,20 @@ def test_uncordon_cancels_migration_unless_replacement_is_ready(replacement_stat
     assert is_draining(state, ORIGINAL) == (len(remaining) == 2)
 
 
-def test_migration_tracker_waits_for_replacement_and_idle_grace_period():
-    tracker, state = DrainTracker(), make_cordoned_state(ORIGINAL, runners={"i-0": "Ready"})
+def test_drain_waits_for_replacement_and_idle_grace_period():
+    timers, state = Timers(), make_cordoned_state(ORIGINAL, runners={"i-0": "Ready"})
 
-    def poll_due_instances(seconds, busy=()):
-        return [
-            command.instance_id for command in tracker.due_commands(state, lambda: busy, seconds, wall_time(seconds))
-        ]
+    def poll(seconds, busy=()):
+        return [event.type for event in run_reconciler(state, timers, seconds, busy)]
 
-    assert poll_due_instances(0) == ["i"]
-    assert poll_due_instances(1) == [], "no retry while the state is unchanged"
-    state = apply_command(state, MIGRATE)
-    replacement = find_replacement(state, "i")
-    assert poll_due_instances(2) == []
-    state.runners[replacement.runner_ids[0]] = make_state(runners={"x": "Ready"}).runners["x"]
-    assert poll_due_instances(3, {"i"}) == []
-    assert poll_due_instances(4) == []
-    assert poll_due_instances(4.5, {"i"}) == [], "a late request reached the original instance"
-    assert poll_due_instances(5) == []
-    assert poll_due_instances(5 + DRAIN_GRACE_SECONDS) == ["i"]
+    assert poll(0) == ["InstanceCreated"]
+    assert poll(2) == []
+    state.runners[find_replacement(state, "i").runner_ids[0]] = make_state(runners={"x": "Ready"}).runners["x"]
+    assert poll(3, {"i"}) == []
+    assert poll(4) == []
+    assert poll(4.5, {"i"}) == [], "a late request reached the original instance"
+    assert poll(5) == []
+    assert poll(5 + DRAIN_GRACE_SECONDS) == ["InstanceDeleted"]
 
 
 # Failover
@@ -208,7 +206,7 @@ def test_migration_tracker_waits_for_replacement_and_idle_grace_period():
 def test_migration_continues_after_master_restart():
     state = make_state(nodes=("a", "b"))
     state.voters, state.master = ("a",), "a"
-    state.instances = {"i": make_instance("i", ("b",))}
+    declare(state, make_instance("i", ("b",)))
     state.runners = make_state(runners={"i-0": "Ready"}).runners
     node = ReplicaHarness("a", (), state).start()
     for _ in range(4):

@@ -25,6 +25,7 @@ from tests.support.builders import (
     wall_time,
 )
 from tests.support.machines import plan_with_advice
+from tests.support.reconciling import run_reconciler
 from tests.support.replica_harness import ReplicaHarness
 
 KEEP_ALIVE_INSTANCE = make_instance("i", ("a",), keep_alive_seconds=600)
@@ -32,7 +33,7 @@ UNLOAD = InstanceDeleted(instance_id="i", reason=DeleteReason.IDLE)
 
 
 def decide_unload(state, seconds, busy=()):
-    return decide(state, UnloadInstance(instance_id="i", at=wall_time(seconds)), "c", busy)
+    return tuple(run_reconciler(state.copy(), seconds=seconds, busy=busy))
 
 
 # Keep-alive
@@ -151,10 +152,8 @@ def test_replayed_state_yields_same_expiry_time():
     for record in node.log:
         apply(replayed, record)
     assert replayed.used_at == node.replica.state.used_at
-    command = UnloadInstance(instance_id=instance_id, at=wall_time(89))
-    assert decide(replayed, command, "c") == decide(node.replica.state, command, "c") == ()
-    command = UnloadInstance(instance_id=instance_id, at=wall_time(90))
-    assert decide(replayed, command, "c") == decide(node.replica.state, command, "c") != ()
+    assert decide_unload(replayed, 89) == decide_unload(node.replica.state, 89) == ()
+    assert decide_unload(replayed, 90) == decide_unload(node.replica.state, 90) != ()
 
 
 def test_remote_instance_is_assumed_busy_until_heartbeat_reports_idle():

@@ -2,12 +2,12 @@
 
 import pytest
 
-from exo_cli.engine.core.declaration import PendingPlacement, PendingReason
-from exo_cli.engine.core.instance import Placement
+from exo_cli.engine.core.declaration import PendingReason
 from exo_cli.engine.core.memory_limits import MemoryLimit
 from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
 from exo_cli.engine.core.state import Cordon
 from tests.support.builders import MIB, make_card, make_instance, make_node_facts, make_state, wall_time
+from tests.support.reconciling import lose
 
 CARD = make_card("wanted", layer_bytes=400 * MIB, bits=4)
 SMALL = {"memory_bytes": 256 * MIB}
@@ -19,9 +19,10 @@ def diagnose(nodes, *, cordoned="", absent=None, others=(), limits=(), **constra
     state.cordons = dict.fromkeys(cordoned, Cordon(since=wall_time(0)))
     state.memory_limits = limits
     allowed = constraints.pop("allowed", ())
-    lost = make_instance("i", "z", CARD, placement=Placement(placement_id="i", nodes=allowed, **constraints))
-    pending = PendingPlacement(instance=lost, node_names=("mini",), reason=PendingReason.INSUFFICIENT_NODES)
-    return diagnose_pending(state, pending, absent or {})
+    lose(
+        state, make_instance("i", "z", CARD), PendingReason.INSUFFICIENT_NODES, ("mini",), nodes=allowed, **constraints
+    )
+    return diagnose_pending(state, state.pending_placements["i"], absent or {})
 
 
 def test_only_the_cordon_that_matters_is_named():

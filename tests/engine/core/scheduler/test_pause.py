@@ -7,11 +7,13 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.ledger import headroom_bytes
 from exo_cli.engine.core.placement.memory import shard_bytes
 from exo_cli.engine.core.reducer import apply
+from exo_cli.engine.core.scheduler.marks import Need
 from exo_cli.engine.core.scheduler.pause import fits_again, pause_events
 from exo_cli.engine.core.scheduler.planner import LocalRunner
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Wait
 from exo_cli.engine.core.state import Node
 from tests.support.builders import make_card, make_instance, make_node_facts, make_record, make_state, make_status
+from tests.support.reconciling import step
 
 CARD = make_card(context_length=8192)
 PLACEMENT = Placement(placement_id="i", default_context_tokens=8192)
@@ -72,13 +74,12 @@ def test_context_is_shortened_only_when_the_pause_is_over():
     apply_events(state, NodeTimedOut(node_id="b"))
     unsplit = make_instance("r", "a", CARD, context_tokens=6144)
     set_usable_memory(state, "a", shard_bytes(unsplit, unsplit.shards[0]))
-    command = ReconcilePlacement(placement_id="i", allow_download=True)
 
-    apply_events(state, *decide_reconcile(state, command, "during"))
+    apply_events(state, *step(state, Need.INSTANCE, "i", allow_download=True))
     pending = state.pending_placements["i"]
     assert (pending.is_paused, pending.reason) == (True, PendingReason.INSUFFICIENT_MEMORY)
 
-    apply_events(state, *decide_reconcile(state, copy_with(command, {"is_pause_over": True}), "after"))
+    apply_events(state, *step(state, Need.INSTANCE, "i", allow_download=True, is_pause_over=True))
     [replacement] = state.instances.values()
     assert (replacement.node_ids, replacement.context_tokens) == (("a",), 6144)
 

@@ -4,18 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from exo_cli.engine.core.declaration import Declaration, PendingPlacement, PendingReason
+from exo_cli.engine.core.declaration import PendingReason
 from exo_cli.engine.core.diagnostics import Diagnostic
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.events import DeleteReason, InstanceDeleted
 from exo_cli.engine.core.failure_causes import FailureCause
 from exo_cli.engine.core.instance import Placement
-from exo_cli.engine.core.model_spec import ModelSpec
-from exo_cli.engine.core.protocol.rpc.items import Rollout
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.request_routing import Fail, NodeView, Place, Route, RouteRequest, Wait, decide
 from exo_cli.engine.core.state import Failures
 from tests.support.builders import make_card, make_instance, make_record, make_state
+from tests.support.reconciling import lose, make_declaration
 
 REQUEST = RouteRequest("completion", name="m", model="m")
 VIEW = NodeView(
@@ -50,8 +49,7 @@ def failing(**fields):
 
 
 def pending(reason):
-    placement = PendingPlacement(instance=placed(i="Ready").instances["i"], node_names=("a",), reason=reason)
-    return replace(placed(), pending_placements={"i": placement})
+    return lose(placed(), placed(i="Ready").instances["i"], reason)
 
 
 def deleted(reason):
@@ -62,8 +60,7 @@ def deleted(reason):
 
 
 def declared(**fields):
-    rollout = Rollout(unplaced_ids=("j",), **fields)
-    declaration = Declaration(declaration_id="d", spec=ModelSpec(model_card=make_card("org/m")), rollout=rollout)
+    declaration = make_declaration("org/m", ["j"], **fields)
     return replace(deleted(DeleteReason.DRAINED), declarations={"org/m": declaration})
 
 
@@ -119,7 +116,7 @@ def summarize(decision):
         (declared(), {"name": "other", "model": "other"}, {}, "fail no_instance"),
         (declared(obstacle="no room"), {}, {}, "fail placement_pending"),
         (declared(obstacle="no room"), AWAITS, {}, "place m"),
-        (declared(error_message="failed"), {}, {}, "fail no_instance"),
+        (declared(error_message="failed"), {}, {}, "waiting for the rollout of org/m"),
     ],
 )
 def test_decision(state, request_fields, view_fields, expected):

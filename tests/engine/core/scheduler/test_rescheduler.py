@@ -2,6 +2,7 @@
 
 import pytest
 
+from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.desired_state import DOWNLOAD_GRACE_SECONDS, placement_status
 from exo_cli.engine.core.errors import Rejection
 from exo_cli.engine.core.events import DeleteReason, RunnerStatusUpdated, TopologyEdgeCreated
@@ -10,6 +11,7 @@ from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.reducer import FAILURES_MAX, apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.partition_merge import diff_placements
+from exo_cli.engine.core.scheduler.timers import Timers
 from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, load
 from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.core.topology import Edge
@@ -23,8 +25,8 @@ from tests.support.builders import (
     make_state,
     make_status,
     make_task,
-    wall_time,
 )
+from tests.support.reconciling import run_reconciler
 
 LARGE = make_card(n_layers=8, layer_bytes=600 * MIB)
 NEEDS_TWO_NODES = make_card(n_layers=8, layer_bytes=1200 * MIB)
@@ -32,7 +34,7 @@ NEEDS_TWO_NODES = make_card(n_layers=8, layer_bytes=1200 * MIB)
 
 class Master:
     def __init__(self, nodes="abc"):
-        self.state, self.tracker = make_state(nodes=nodes), RescheduleTracker()
+        self.state, self.timers = make_state(nodes=nodes), Timers()
 
     def append(self, *events):
         for event in events:
@@ -49,8 +51,8 @@ class Master:
         return self.submit(make_place_command(card, **{"reschedule": True} | options))[-1].instance
 
     def tick(self, now=0.0):
-        for command in self.tracker.due_commands(self.state, lambda _: True, now):
-            self.submit(command)
+        run_reconciler(self.state, self.timers, now, busy=[*self.state.instances])
+        assert load(self.state.dump()) == self.state
 
     def lose(self, node_id):
         self.submit(commands.ReportNodeLost(node_id=node_id))
@@ -62,7 +64,7 @@ class Master:
 
     def drain(self, node_id):
         self.submit(commands.CordonNode(node_id=node_id))
-        self.submit(commands.MoveInstance(instance_id=self.instance.instance_id, at=wall_time(0)))
+        self.tick()
 
     def report(self, status, ranks=(0, 1), **fields):
         for rank in ranks:
@@ -222,6 +224,16 @@ def test_ended_placement_does_not_return(options, reason):
         master.submit(commands.DeleteInstance(instance_id=lost.instance_id))
     master.join("b")
     assert (instance_items(master.state), placement_status(master.state, lost.instance_id).ended) == ([], reason)
+
+
+def test_fixed_replica_of_the_owner_waits_for_its_own_machine():
+    master = Master("ab")
+    lost = master.place(nodes=["b", "a"], reschedule=False, source=Source.OWNER)
+    master.lose("b")
+    master.tick(DOWNLOAD_GRACE_SECONDS)
+    assert (master.pending_reason, master.state.declarations["tiny"].n_replicas) == ("insufficient_nodes", 1)
+    master.join("b")
+    assert (master.instance.node_ids, master.instance.placement_id) == (("b",), lost.placement_id)
 
 
 def test_eviction_ends_a_placement():

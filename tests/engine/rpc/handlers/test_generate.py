@@ -7,7 +7,7 @@ import trio
 
 from exo_cli.engine.core.cache_misses import CacheMiss
 from exo_cli.engine.core.chunks import Finish, GeneratedToken, TokenChunk
-from exo_cli.engine.core.declaration import PendingPlacement, PendingReason
+from exo_cli.engine.core.declaration import PendingReason
 from exo_cli.engine.core.errors import BadStateError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted, RunnerStatusUpdated
 from exo_cli.engine.core.prompt_checksums import checksum_prompt
@@ -27,6 +27,7 @@ from tests.support.builders import (
     make_record,
     make_state,
 )
+from tests.support.reconciling import lose
 
 CHAT_PARAMS = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}]}
 DELETED = Finish(task_id="t", sequence=9, reason="error", error="instance i was deleted", code="instance_deleted")
@@ -200,9 +201,7 @@ async def test_refused_attempt_does_not_hide_the_lost_node(monkeypatch):
 
 async def test_deferred_download_suggests_starting_it():
     node = FakeNode("Ready", streams=[])
-    node.state.pending_placements["i"] = PendingPlacement(
-        instance=node.state.instances.pop("i"), node_names=("a",), reason=PendingReason.DOWNLOAD_DEFERRED
-    )
+    lose(node.state, node.state.instances["i"], PendingReason.DOWNLOAD_DEFERRED)
     with pytest.raises(UnavailableError) as raised:
         await GenerationHandlers(node).chat(CHAT_PARAMS, discard_event)
     assert raised.value.hints[0].startswith("exo runners restart i ")

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.errors import ConflictError
 from exo_cli.engine.core.placement import evictions
 from exo_cli.engine.core.protocol.messages import CommandResult
@@ -38,7 +39,7 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
             apply(state, make_record(event, state.index + 1))
 
     async def submit(command, _params):
-        commit(decide_place(state, make_place_command(card, context_tokens=16_384, is_saved=True), "rival", ()))
+        commit(decide_place(state, make_place_command(card, context_tokens=16_384, source=Source.OWNER), "rival", ()))
         commit(events := decide_place(state, command, "x", ()))
         changed = "created" if events else "unchanged"
         return CommandResult(command_id="x", status="committed", subject=[*state.instances][-1], changed=changed)

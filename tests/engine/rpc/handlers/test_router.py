@@ -6,13 +6,10 @@ import pytest
 import trio
 
 from exo_cli.engine.core.consensus.proposals import rejected_result
-from exo_cli.engine.core.declaration import Declaration
 from exo_cli.engine.core.errors import ExoError, Rejection
-from exo_cli.engine.core.events import DeleteReason, InstanceDeleted, TaskCreated
+from exo_cli.engine.core.events import DeleteReason, InstanceDeleted, ModelsDeclared, TaskCreated
 from exo_cli.engine.core.instance import Placement
-from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.protocol.messages import CommandResult
-from exo_cli.engine.core.protocol.rpc.items import Rollout
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.decider import decide
@@ -27,6 +24,7 @@ from tests.support.builders import (
     make_state,
     make_task,
 )
+from tests.support.reconciling import make_declaration
 
 LAYER_MIB = 600  # At this layer size, only one model fits on the node.
 PLACING = {"may_place": True, "place_options": {"client": "me"}}
@@ -205,8 +203,10 @@ async def test_closed_instance_answers_without_a_master(is_terminating):
 async def test_request_waits_for_a_declared_successor_only(is_declared, autojump_clock):
     node = make_closing_node(is_terminating=True)
     if is_declared:
-        spec, rollout = ModelSpec(model_card=make_card("m")), Rollout(unplaced_ids=("j",), obsolete_ids=("i",))
-        node.state.declarations["m"] = Declaration(declaration_id="d", spec=spec, rollout=rollout)
+        apply(
+            node.state,
+            make_record(ModelsDeclared(declarations=(make_declaration("m", ["j"]),), obsolete_ids=("i",)), 98),
+        )
 
     async def wait_changed(_seconds):
         await trio.sleep(1)
