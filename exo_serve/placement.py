@@ -1,7 +1,6 @@
 """Let Ollama clients load, resize and unload models. Without `--auto-place`, nothing here changes the cluster.
 
-An instance is a loaded copy of a model, and to place a model is to create one. A retiring instance has the idle timeout
-`UNLOAD_WHEN_IDLE_SECONDS`, so it unloads as soon as its running requests finish.
+An instance is a loaded copy of a model, and to place a model is to create one.
 """
 
 from collections.abc import AsyncIterator
@@ -16,8 +15,6 @@ from exo_serve.generation import CLIENT_NAME, Generation
 from exo_serve.http import Exchange
 from exo_serve.instances import is_adopted, select_matches
 from exo_serve.validation import drop_none, warn_ignored
-
-_INHERITED_OPTIONS = ("strategy", "kv_bits", "draft", "transport")
 
 
 async def find_instances(context: ServerContext, name: str) -> list[rpc.Instance]:
@@ -43,9 +40,8 @@ async def open_inference(
     """Yield an unstarted generation for any API's body, and apply Ollama's options to the model's instances.
 
     `keep_alive` sets the idle timeout: negative means forever, and 0 unloads the model after the block. `num_ctx` is a
-    minimum context length: a larger instance is reused, and the node may give a new one more. If all instances are
-    smaller, the node places a new one, and the old ones are retired after the block if the new one is ready.
-    The node does the same for a prompt that outgrows the context. A pinned model keeps its context.
+    minimum context length, which the node provides, as it does for a prompt that outgrows the context. A pinned model
+    keeps its context.
     """
     request = context.build_node_request(body).with_params(_identify_client(context, exchange, body))
     is_ollama = "keep_alive" in type(body).model_fields
@@ -65,26 +61,21 @@ async def open_inference(
 
     instances = await _find_managed_instances(context, body.model)
     min_context_tokens = await _clamp_context(context, body.model, instances, body.num_ctx) if body.num_ctx else 0
-    too_small = [item for item in instances if item["context_tokens"] < min_context_tokens]
-    large_enough = [item for item in instances if item not in too_small]
-    needs_replacement = bool(too_small) and not any(item["status"] == "ready" for item in large_enough)
-    options = _inherit_options(too_small)
-    options["context_is_minimum"] = True
+    options: JsonObject = {"context_is_minimum": True}
     if min_context_tokens:
         options["context_tokens"] = min_context_tokens
     if keep_alive_seconds := settings.get("keep_alive"):
         options["keep_alive_seconds"] = max(0, keep_alive_seconds)  # For the node, 0 means forever.
-        await _set_keep_alive(context, _prefer_non_retiring(large_enough), options["keep_alive_seconds"])
+        large_enough = [item for item in instances if item["context_tokens"] >= min_context_tokens]
+        await _set_keep_alive(context, large_enough, options["keep_alive_seconds"])
     request = request.with_params(rpc.RoutingParams(placement=options))
     try:
         with context.open_generation(id_prefix, request) as generation:
             yield generation
     finally:
-        with suppress(ExoError):  # The response is complete, and the node may be gone.
-            if keep_alive_seconds == 0:
-                await _set_keep_alive(context, await find_instances(context, body.model), rpc.UNLOAD_WHEN_IDLE_SECONDS)
-            elif needs_replacement:
-                await _retire_replaced_instances(context, body.model, min_context_tokens)
+        if keep_alive_seconds == 0:
+            with suppress(ExoError):  # The response is complete, and the node may be gone.
+                await _set_keep_alive(context, await find_instances(context, body.model), rpc.MIN_KEEP_ALIVE_SECONDS)
 
 
 def _identify_client(context: ServerContext, exchange: Exchange, body: object) -> rpc.RoutingParams:
@@ -117,34 +108,6 @@ async def _clamp_context(context: ServerContext, name: str, instances: list[rpc.
     return min(context_tokens, info.get("context_length", context_tokens))
 
 
-def _is_retiring(instance: rpc.Instance) -> bool:
-    return instance["keep_alive_seconds"] == rpc.UNLOAD_WHEN_IDLE_SECONDS
-
-
-def _prefer_non_retiring(instances: list[rpc.Instance]) -> list[rpc.Instance]:
-    return [item for item in instances if not _is_retiring(item)] or instances
-
-
-def _inherit_options(instances: list[rpc.Instance]) -> JsonObject:
-    """Return the placement options that a replacement takes over from the largest of these instances."""
-    if not instances:
-        return {}
-    largest = max(_prefer_non_retiring(instances), key=lambda item: item["context_tokens"])
-    options: JsonObject = {key: largest.get(key) for key in _INHERITED_OPTIONS if largest.get(key) is not None}
-    options["engine"] = largest["engine"]
-    if not _is_retiring(largest):  # The idle timeout of a retiring instance only serves to remove it.
-        options["keep_alive_seconds"] = largest["keep_alive_seconds"] or 0
-    return options
-
-
-async def _retire_replaced_instances(context: ServerContext, name: str, min_tokens: int) -> None:
-    """Make the instances with a context below `min_tokens` unload when idle, provided that a larger one is ready."""
-    instances = await _find_managed_instances(context, name)
-    too_small = [item for item in instances if item["context_tokens"] < min_tokens]
-    if any(item["status"] == "ready" and item not in too_small for item in instances):
-        await _set_keep_alive(context, too_small, rpc.UNLOAD_WHEN_IDLE_SECONDS)
-
-
 async def unload_model(context: ServerContext, name: str, author: str) -> None:
     """Unload a model's idle instances, and make the busy ones unload once their requests finish."""
     tasks = (await context.node.call(rpc.tasks()))["items"]
@@ -154,7 +117,7 @@ async def unload_model(context: ServerContext, name: str, author: str) -> None:
         raise ConflictError(f"cannot unload {name}: it is pinned", f"exo place {quote(instances[0]['model'])} --no-pin")
     for item in instances:
         if item["instance_id"] in busy_ids:
-            await _set_keep_alive(context, [item], rpc.UNLOAD_WHEN_IDLE_SECONDS)
+            await _set_keep_alive(context, [item], rpc.MIN_KEEP_ALIVE_SECONDS)
         else:
             with suppress(NotFoundError):
                 await context.node.call(

@@ -84,4 +84,4 @@ def spread_replicas(host: Host, client: Client, model: str, cleanup: ExitStack) 
 
 def _unload_when_idle(host: Host, instance_id: str) -> None:
     with suppress(ExoError):  # Deleting the replica would abort other clients' requests.
-        host.call(rpc.set_keep_alive(instance_id=instance_id, keep_alive_seconds=rpc.UNLOAD_WHEN_IDLE_SECONDS))
+        host.call(rpc.set_keep_alive(instance_id=instance_id, keep_alive_seconds=rpc.MIN_KEEP_ALIVE_SECONDS))

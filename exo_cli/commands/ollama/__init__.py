@@ -131,7 +131,7 @@ def _translate_keep_alive(duration: str) -> str:
     if duration.startswith("-"):
         return "forever"
     if duration.rstrip("smh") == "0":
-        return f"{rpc.UNLOAD_WHEN_IDLE_SECONDS}s"
+        return f"{rpc.MIN_KEEP_ALIVE_SECONDS}s"
     return duration
 
 

@@ -7,7 +7,7 @@ import itertools
 import math
 import os
 from collections.abc import AsyncIterator, Mapping
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from typing import cast
@@ -72,7 +72,6 @@ from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.context_fit import estimate_tokens, fit_conversation
-from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.on_demand_context import plan_longer_context
 from exo_cli.engine.rpc.handlers.placement_resolver import plan_in_thread
 from exo_cli.engine.rpc.handlers.presets import warning_field
@@ -295,22 +294,16 @@ class _Generation:
         n_tokens = await self._count_tokens(self._router.route_to(instance), self._request)
         if n_tokens == math.inf:  # A runner does not tokenize a prompt that is far too long.
             n_tokens = estimate_tokens(self._request)
-        longer = await plan_in_thread(self._node, plan_longer_context, instance, int(n_tokens))
-        if longer is None:
+        longer_context = await plan_in_thread(self._node, plan_longer_context, instance, int(n_tokens))
+        if longer_context is None:
             return None
-        self._min_context = longer["context_tokens"]
-        self._place_options = {**longer, **options, "context_tokens": self._min_context}
+        self._min_context = longer_context
+        self._place_options = {**options, "context_tokens": longer_context}
         try:
-            route = await self._route()
+            return await self._route()
         except InfeasibleError:  # Another placement has taken the memory.
             self._place_options, self._min_context = options, min_context
             return None
-        retirement = rpc.InstanceParams(
-            instance_id=instance.instance_id, keep_alive_seconds=rpc.UNLOAD_WHEN_IDLE_SECONDS, client=self._client
-        )
-        with suppress(ExoError):  # The new instance may have evicted it.
-            await InstanceHandlers(self._node).set_keep_alive(retirement, discard_event)
-        return route
 
     async def _count_tokens(self, route: Route, request: ChatParams) -> float:
         """Ask a runner for a prompt's token count. Return infinity if it overflows, and 0 after any other error."""

@@ -1,16 +1,11 @@
 """The context length of an instance that is placed for one request's minimum, but that all clients then share."""
 
-from typing import cast
-
 from exo_cli.engine.core.instance import Instance
-from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import without_instances
-from exo_cli.engine.core.placement.command_line import place_params
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
 from exo_cli.engine.core.placement.score import is_nearly_as_good
-from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.scheduler.instances import restore_command
+from exo_cli.engine.core.scheduler.instances import replacement_command
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, plan_request
 from exo_cli.engine.core.state import State
 
@@ -27,27 +22,22 @@ def select_shared_context(state: State, request: PlacementRequest, min_tokens: i
     return _round_up_context(state, request, min_tokens, max_tokens)
 
 
-def plan_longer_context(state: State, instance: Instance, prompt_tokens: int) -> rpc.PlaceParams | None:
-    """Return the options that replace an instance with one that has room for a prompt and its answer.
+def plan_longer_context(state: State, instance: Instance, prompt_tokens: int) -> int | None:
+    """Return a context length that is longer than an instance's, and has room for a prompt and its answer.
 
     Return None if its context is fixed, or if a longer one needs another model's memory or no longer fits on the GPUs.
     """
-    command = copy_with(restore_command(instance), {"context_tokens": instance.context_tokens, "force": False})
     used_tokens = max(prompt_tokens, instance.context_tokens)
     min_tokens = min(used_tokens + used_tokens // 4, instance.model_card.context_length)
-    if instance.is_adopted or command.pin or min_tokens <= used_tokens:
+    if instance.is_adopted or instance.is_pinned or min_tokens <= used_tokens:
         return None
+    request = PlacementRequest.for_command(replacement_command(instance))
     state = without_instances(state, [instance])
-    request = PlacementRequest.for_command(command)
     current = plan_request(state, request)
     longer = plan_request(state, request.amend(context_tokens=min_tokens))
     if not longer or not is_nearly_as_good(longer, current or longer):
         return None
-    options = place_params(command) | {"context_tokens": min_tokens}
-    options.pop("adapter", None)  # The request names it.
-    is_retiring = instance.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
-    options["keep_alive_seconds"] = None if is_retiring else instance.keep_alive_seconds or 0
-    return cast("rpc.PlaceParams", options)
+    return min_tokens
 
 
 def _round_up_context(state: State, request: PlacementRequest, min_tokens: int, max_tokens: int) -> int:

@@ -35,6 +35,7 @@ from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
 from exo_cli.engine.core.placement.score import reads_gguf_natively
 from exo_cli.engine.core.placement_options import (
     DRAFT_KEYWORDS,
+    UNLOAD_WHEN_IDLE_SECONDS,
     PlacementOptions,
     PresetOptions,
     option_values,
@@ -482,7 +483,7 @@ class PlacementResolver:
         if deletion is None:
             return node_default
         was_deleted_by_user = deletion.reason.is_requested
-        was_told_to_unload = deletion.keep_alive_seconds == rpc.UNLOAD_WHEN_IDLE_SECONDS
+        was_told_to_unload = deletion.keep_alive_seconds == UNLOAD_WHEN_IDLE_SECONDS
         return node_default if was_deleted_by_user or was_told_to_unload else deletion.keep_alive_seconds
 
     async def check_models(self, command: PlaceInstance) -> PlaceInstance:

@@ -7,7 +7,6 @@ instances and tasks are selected by ID, name or a unique prefix.
 from typing import Any, Generic, Literal, Never, NotRequired, Required, TypedDict, TypeVar
 
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.placement_options import UNLOAD_WHEN_IDLE_SECONDS as UNLOAD_WHEN_IDLE_SECONDS
 from exo_cli.engine.core.protocol.event_cursor import CURSOR_PATTERN as CURSOR_PATTERN
 from exo_cli.engine.core.protocol.rpc import items
 from exo_cli.engine.core.protocol.rpc.request import Emit as Emit
@@ -15,6 +14,8 @@ from exo_cli.engine.core.protocol.rpc.request import Method as Method
 from exo_cli.engine.core.protocol.rpc.request import Request as Request
 
 _ItemT = TypeVar("_ItemT")
+MIN_KEEP_ALIVE_SECONDS = 1
+"""The shortest idle timeout, since 0 means forever."""
 
 
 class Hello(TypedDict, total=False):
