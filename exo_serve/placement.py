@@ -50,32 +50,32 @@ async def open_inference(
         request = request.with_params(rpc.RoutingParams(stored_only=True))
         if settings.pop("keep_alive", None) is not None:
             warn_ignored("a guest's setting", "keep_alive")
-    if is_ollama and context.may_place(body.model):
-        request = request.with_params(rpc.RoutingParams(placement={"context_is_minimum": True}))
-    if not settings or not context.may_place(body.model):
+    if not context.may_place(body.model):
         for name in settings:
             warn_ignored("a setting that needs --auto-place:", name)
-        with context.open_generation(id_prefix, request) as generation:
-            yield generation
-        return
-
-    instances = await _find_managed_instances(context, body.model)
-    min_context_tokens = await _clamp_context(context, body.model, instances, body.num_ctx) if body.num_ctx else 0
-    options: JsonObject = {"context_is_minimum": True}
-    if min_context_tokens:
-        options["context_tokens"] = min_context_tokens
-    if keep_alive_seconds := settings.get("keep_alive"):
-        options["keep_alive_seconds"] = max(0, keep_alive_seconds)  # For the node, 0 means forever.
-        large_enough = [item for item in instances if item["context_tokens"] >= min_context_tokens]
-        await _set_keep_alive(context, large_enough, options["keep_alive_seconds"])
-    request = request.with_params(rpc.RoutingParams(placement=options))
+        settings = {}
+    elif is_ollama:
+        options = await _apply_settings(context, body.model, **settings) if settings else {}
+        request = request.with_params(rpc.RoutingParams(placement={**options, "context_is_minimum": True}))
     try:
         with context.open_generation(id_prefix, request) as generation:
             yield generation
     finally:
-        if keep_alive_seconds == 0:
+        if settings.get("keep_alive") == 0:
             with suppress(ExoError):  # The response is complete, and the node may be gone.
                 await _set_keep_alive(context, await find_instances(context, body.model), rpc.MIN_KEEP_ALIVE_SECONDS)
+
+
+async def _apply_settings(context: ServerContext, name: str, keep_alive: int = 0, num_ctx: int = 0) -> JsonObject:
+    """Set the keep-alive of a model's instances, and return the options for a new one."""
+    instances = await _find_managed_instances(context, name)
+    options: JsonObject = {}
+    if num_ctx and (min_tokens := await _clamp_context(context, name, instances, num_ctx)):
+        options["context_tokens"] = min_tokens
+    if keep_alive:
+        options["keep_alive_seconds"] = max(0, keep_alive)  # For the node, 0 means forever.
+        await _set_keep_alive(context, instances, options["keep_alive_seconds"])
+    return options
 
 
 def _identify_client(context: ServerContext, exchange: Exchange, body: object) -> rpc.RoutingParams:

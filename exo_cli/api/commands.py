@@ -367,13 +367,8 @@ class Host(OutputPrinter):
         self.console.note("The model keeps its RAM, even while idle, until it is unloaded.")
         return self.console.ask("Load it anyway? [y/N]").strip().lower() in {"y", "yes"}
 
-    def plan(self, client: Client, params: rpc.PlaceParams) -> rpc.Instance:
-        """Return the instance that `place` would create or reuse, without changing anything."""
-        request: rpc.PlaceParams = {**params, "dry_run": True}
-        return client.call(rpc.place(**request))["item"]
-
     def send_place(self, client: Client, request: rpc.Request[rpc.Placement, rpc.ProgressEvent]) -> rpc.Placement:
-        """Send a `place` request and return its reply. Show its progress, and any chosen format or tuned options."""
+        """Send `place` or `ensure` and return the reply. Show its progress, and any chosen format or tuned options."""
         reply = self.follow(client.stream(request))
         item = reply.get("item", {})
         for note in filter(None, (item.get("format_note"), item.get("tuning_note"))):
@@ -384,6 +379,18 @@ class Host(OutputPrinter):
         """Place a model, report the placement on stderr and return the instance, which may not be ready yet."""
         request: rpc.PlaceParams = {**self.command_metadata(), **params}
         instance = self.send_place(client, rpc.place(**request))["item"]
+        self._report_placement(instance)
+        return instance
+
+    def ensure(self, client: Client, params: rpc.EnsureParams) -> rpc.Instance:
+        """Like `place`, but for requests: reuse any suitable instance, and change nothing that the owner declared."""
+        request: rpc.EnsureParams = {**self.command_metadata(), **params, "wait": False}
+        instance = self.send_place(client, cast("Any", rpc.ensure(**request)))["item"]
+        if instance.get("changed") != "unchanged":
+            self._report_placement(instance)
+        return instance
+
+    def _report_placement(self, instance: rpc.Instance) -> None:
         for instance_id in instance.get("evicted") or ():
             self.console.info(f"evicting idle instance {instance_id}")
         warnings = instance.get("prefix_warning"), instance.get("conversion_warning"), instance.get("mmap_warning")
@@ -392,7 +399,6 @@ class Host(OutputPrinter):
         for line in views.format_hardware_warnings(instance):
             self.console.info(line)
         self.console.step(views.format_placement(self.with_names(instance)))
-        return instance
 
     # -- waiting ------------------------------------------------------------------------------------------------------
 

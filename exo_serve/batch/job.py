@@ -273,11 +273,8 @@ class Job:
             return place_model(self._host, client, name, "completion", self._options)  # The texts can still run.
 
     def _accepts_images(self, client: Client, name: str) -> bool:
-        instances = _list_instances(client, name)
-        if not instances:
-            self._place(client, name, "vision")  # Its reply has no capabilities.
-            instances = _list_instances(client, name)
-        return not instances or any("vision" in item.get("capabilities", ()) for item in instances)
+        instances = _list_instances(client, name) or [self._place(client, name, "vision")]
+        return any("vision" in item.get("capabilities", ()) for item in instances)
 
     def _skip_pictures(self, model: str) -> None:
         count = format_count(len(self._optional_pictures), "picture")

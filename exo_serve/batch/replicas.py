@@ -28,8 +28,7 @@ def place_model(host: Host, client: Client, name: str, capability: str, options:
     try:
         if not options.place:
             raise NotFoundError(f"{name} is not placed", f"exo place {quote(name)}", code="no_instance")
-        # `again` reuses the keep-alive of the model's last instance.
-        return host.place(client, {"model": name, "evict": True, "again": True, "capability": capability})
+        return host.ensure(client, {"model": name, "capability": capability})
     except ExoError as error:
         if not options.has_model:
             hint = Hint.advice(f"the input names {name}; add -m MODEL to use another model")

@@ -141,10 +141,10 @@ def _run_session(host: Host, request: ModelRequest) -> int:
         instance = prepare_instance(host, client, replace(request, model=model), instances)
         context_tokens = instance["context_tokens"]
         # The agent's requests name the model by `alias`, and the server maps `alias` back to `model`.
-        alias = _choose_alias(model, instance)
+        alias = _choose_alias(model, instance, instances)
         backend = _describe_backend(host, alias, context_tokens, _fetch_model_info(client, model, instance))
-        # The server places the model again with these options if it is evicted during the session.
-        placement = {"context_tokens": min(context_tokens, request.wanted_tokens), "kv_bits": get_kv_bits(instance)}
+        # Every request asks for what the agent was told, since an idle model may be evicted or get a shorter context.
+        placement = {"context_tokens": context_tokens, "kv_bits": get_kv_bits(instance)}
         key = secrets.token_hex()
         policy = AccessPolicy(owner_key=key, admits_guests=False)
         server_state = SessionContext(host.async_client(), policy, {alias: model}, model=alias, placement=placement)
@@ -157,10 +157,9 @@ def _run_session(host: Host, request: ModelRequest) -> int:
         return exit_code
 
 
-def _choose_alias(model: str, instance: rpc.Instance) -> str:
-    """Return the model name for the agent: `model` if `instance` lists it as a preset or short name, else the ID."""
-    # The reply to a placement has the one `preset` that was placed. A listing has all such names in `presets`.
-    is_preset = model == instance.get("preset") or model in instance.get("presets", ())
+def _choose_alias(model: str, instance: rpc.Instance, listed: list[rpc.Instance]) -> str:
+    """Return the model name for the agent: `model` if it is a preset or a `listed` short name, else the ID."""
+    is_preset = model == instance.get("preset") or any(model in item.get("presets", ()) for item in listed)
     return model if is_preset else instance["model"]
 
 

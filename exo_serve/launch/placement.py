@@ -1,4 +1,4 @@
-"""Find or place (load on the cluster) an instance of a model with enough context for an agent.
+"""Ask the node for an instance with enough context for an agent, and word its offers and refusals.
 
 A limit is a context length and a KV cache precision (`kv_bits`, None if unquantized). When a placement does not fit,
 the node reports the limits that would, most precise cache first.
@@ -6,7 +6,7 @@ the node reports the limits that would, most precise cache first.
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple, cast
+from typing import cast
 
 from exo_cli.api import (
     Client,
@@ -26,10 +26,6 @@ from exo_serve.launch.settings import Agent
 
 DEFAULT_CONTEXT_TOKENS = 65_536
 _FIT_HINT = "exo models fit agent"
-_MIN_GAIN = 1.125
-"""How much longer a context must be to justify a quantized cache, or loading a placed model again."""
-_MIN_AUTO_KV_BITS = 8
-"""Four bits cost enough accuracy that the user should ask for them."""
 _OFFERS = {
     "split": "Split the model? It then needs both machines. [y/N]",
     "replica": "Load a replica on the second machine too? [y/N]",
@@ -44,7 +40,6 @@ class ModelRequest:
         context_tokens: The minimum context length from `--context`, if given.
         other_options: The command-line options that do not affect placement, for suggested commands to repeat.
         arguments: The arguments for the agent.
-        overcommit: Whether the user has agreed to take memory from other programs.
     """
 
     agent: Agent
@@ -53,7 +48,10 @@ class ModelRequest:
     kv_bits: int | None = None
     other_options: tuple[str, ...] = ()
     arguments: tuple[str, ...] = ()
-    overcommit: bool = False
+
+    @property
+    def min_tokens(self) -> int:
+        return max(self.context_tokens or 0, self.agent.min_context_tokens)
 
     @property
     def wanted_tokens(self) -> int:
@@ -76,8 +74,7 @@ class ModelRequest:
 
     def select_instance(self, instances: Sequence[rpc.Instance]) -> rpc.Instance | None:
         """Return the instance with the longest context that meets the minimum and `--kv-bits`, or None."""
-        min_tokens = max(self.context_tokens or 0, self.agent.min_context_tokens)
-        usable = [item for item in instances if item["context_tokens"] >= min_tokens]
+        usable = [item for item in instances if item["context_tokens"] >= self.min_tokens]
         if self.kv_bits is not None:
             usable = [item for item in usable if get_kv_bits(item) == self.kv_bits]
         return max(usable, key=lambda item: item["context_tokens"], default=None)
@@ -141,7 +138,7 @@ def find_instances(client: Client, request: ModelRequest) -> tuple[str, list[rpc
     """Return the model to use, by default the only placed one, and its instances."""
     if model := request.model:
         return model, select_matches(client.call(rpc.instances(model=model)))
-    instances = [item for item in client.list_default_instances() if _can_chat(item)]
+    instances = [item for item in client.list_default_instances() if "completion" in item["capabilities"]]
     names = sorted({item["model"] for item in instances})
     if not names:
         raise no_model_error(request)
@@ -154,175 +151,72 @@ def find_instances(client: Client, request: ModelRequest) -> tuple[str, list[rpc
 def prepare_instance(
     host: Host, client: Client, request: ModelRequest, instances: Sequence[rpc.Instance]
 ) -> rpc.Instance:
-    """Reuse one of `instances` that has the wanted context, or else place the model. Wait until the instance is ready.
+    """Have the node find or load an instance for the agent, and wait until it is ready. `instances` are the model's.
 
     Raises ExoError if the model does not suit the agent or cannot be placed.
     """
-    instance = request.select_instance(instances)
-    if instances and all(map(is_adopted, instances)):  # exo cannot resize it.
-        if instance is None:
-            min_tokens = max(request.context_tokens or 0, request.agent.min_context_tokens)
-            problem = "takes no --kv-bits" if request.kv_bits else f"has under {min_tokens} tokens of context"
-            hint = f"exo adopt URL NAME --context {request.wanted_tokens}"
-            raise UsageError(f"the adopted model {request.model} {problem}", hint)
-    elif instance is None or instance["context_tokens"] < request.wanted_tokens:
-        if request.has_short_context:  # Reject a `--context` below the agent's minimum, which the node would accept.
-            request.check_context(max_tokens=find_context_length(host, request.model))
-        instance = _place_best(host, client, request, existing=instance)
-    if not _can_chat(instance):
-        raise UsageError(f"{request.model} is not a chat model", _FIT_HINT)
+    is_served = request.select_instance(instances) is not None
+    if not is_served and instances and all(map(is_adopted, instances)):  # exo cannot resize it.
+        problem = "takes no --kv-bits" if request.kv_bits else f"has under {request.min_tokens} tokens of context"
+        hint = f"exo adopt URL NAME --context {request.wanted_tokens}"
+        raise UsageError(f"the adopted model {request.model} {problem}", hint)
+    if not is_served and request.has_short_context:
+        request.check_context(max_tokens=find_context_length(host, request.model))
+    params = rpc.EnsureParams(
+        model=request.model,
+        context_tokens=request.min_tokens,
+        preferred_context_tokens=None if request.context_tokens else request.wanted_tokens,
+        kv_bits=request.kv_bits,
+        offer_second_machine=host.is_interactive and not instances,
+    )
+    try:
+        instance = _ensure_with_offers(host, client, params)
+    except InfeasibleError as error:
+        raise _explain_refusal(error, request) from None
+    except UsageError as error:
+        if "capabilities" in error.details:
+            raise UsageError(f"{request.model} is not a chat model", _FIT_HINT) from None
+        if max_tokens := error.details.get("context_length"):
+            request.check_context(cast("int", max_tokens))
+        raise
     if instance.get("status") == "ready":
         return instance
     return host.wait_until_ready(client, instance, None)
 
 
-def _can_chat(item: rpc.Instance) -> bool:
-    return "completion" in item.get("capabilities", ["completion"])
-
-
-def _place_best(host: Host, client: Client, request: ModelRequest, existing: rpc.Instance | None) -> rpc.Instance:
-    """Place the model with the wanted limit (a context length and a KV cache precision), or with a smaller one.
-
-    When the node refuses a limit, it reports the limits that would fit. The best of those is tried next, unless the
-    user gave `--context`. If no limit is left to try, the user may overcommit, or else the node's error is raised.
-
-    `existing` is a placed instance that is usable but has less context than wanted. After a refusal, `existing` is
-    returned instead, unless the next limit has a much longer context.
-    """
-    has_explicit_context = bool(request.context_tokens)
-    limit: rpc.ContextLimit = {"context_tokens": request.wanted_tokens, "kv_bits": request.kv_bits}
-    while True:  # Each refusal shortens the context or shrinks the cache.
-        try:
-            params = _build_params(request, _shrink_to_fit_gpu(host, client, request, limit))
-            return _place_with_offer(host, client, params)
-        except (UsageError, InfeasibleError) as error:
-            refusal = _parse_refusal(error, request, limit)
-            if refusal is None:  # The error is not about the context length.
-                raise
-
-        other_limits = [other for other in refusal.feasible_limits if other != limit]
-        next_limit = None if has_explicit_context else _choose_limit(request, other_limits)
-        if existing and not _is_worth_reloading(existing, next_limit):
-            existing_label = f"{existing['instance_id']}, with {existing['context_tokens']}"
-            host.console.info(f"warning: {refusal.cause}; using {existing_label}")
-            return existing
-        if next_limit is None and host.offer_overcommit(refusal.error):
-            request = replace(request, overcommit=True)
-            continue
-        if next_limit is None and not has_explicit_context:  # A smaller limit may get that offer.
-            overcommit_limits = cast("list[rpc.ContextLimit]", refusal.error.details.get("overcommit_contexts", []))
-            next_limit = _choose_limit(request, [other for other in overcommit_limits if other != limit])
-        if next_limit is None:
-            raise _explain_refusal(refusal.error, request, refusal.feasible_limits)
-        _warn_of_limit(host, refusal.cause, next_limit)
-        limit = next_limit
-
-
-def _place_with_offer(host: Host, client: Client, params: rpc.PlaceParams) -> rpc.Instance:
-    """Place a model. At a terminal, first offer a split or a second replica, if it should be faster."""
-    if not host.is_interactive:
-        return host.place(client, params)
-    planned = host.plan(client, params)
-    for use in planned.get("second_machine", ()):
-        if not use["is_faster"]:
-            continue
+def _ensure_with_offers(host: Host, client: Client, params: rpc.EnsureParams) -> rpc.Instance:
+    """Ask the node for an instance, and put its offers to the user: to overcommit, or to use a second machine."""
+    try:
+        return host.ensure(client, params)
+    except ExoError as error:
+        if host.offer_overcommit(error):
+            return host.ensure(client, {**params, "overcommit": True})
+        if error.code != "second_machine":
+            raise
+        offer = cast("JsonObject", error.details)
+    planned = offer["params"]
+    for use in offer["uses"]:
         host.console.note(f"By exo's estimate, {use['summary']}.")
         if host.console.ask(_OFFERS[use["kind"]]).strip().lower() not in {"y", "yes"}:
             continue
-        params = {**params, "engine": planned["engine"], "evict": False}
         if use["kind"] == "split":
-            return host.place(client, {**params, "min_nodes": 2})
-        instance = host.place(client, params)
+            return host.ensure(client, planned | {"min_nodes": 2})
+        instance = host.ensure(client, planned)
         try:
-            host.place(client, {**params, "new": True})
+            host.place(client, planned | {"again": True, "new": True})
         except ExoError as error:
             host.console.info(f"warning: continuing without a second replica: {error.message}")
         return instance
-    return host.place(client, params)
+    return host.ensure(client, planned)
 
 
-class _Refusal(NamedTuple):
-    """The node's error for a placement, its cause in words, and the limits that would fit instead."""
-
-    error: ExoError
-    cause: str
-    feasible_limits: list[rpc.ContextLimit]
-
-
-def _parse_refusal(error: ExoError, request: ModelRequest, refused: rpc.ContextLimit) -> _Refusal | None:
-    """Describe why the node refused a context length: it exceeds the model's maximum, or does not fit in memory.
-
-    Return None for an unrelated usage error. Raises UsageError if the model's maximum is too short for the agent.
-    """
-    if isinstance(error, UsageError):
-        max_tokens = error.details.get("context_length")  # Present only if the model's maximum was exceeded.
-        if not isinstance(max_tokens, int):
-            return None
-        if max_tokens < request.agent.min_context_tokens:
-            raise _too_small_error(request, max_tokens) from None
-        cause = f"{request.model} supports only {max_tokens} tokens of context"
-        return _Refusal(error, cause, feasible_limits=[{"context_tokens": max_tokens, "kv_bits": refused["kv_bits"]}])
-    cause = f"{refused['context_tokens']} tokens of context do not fit in memory"
-    nearest_fits = cast("rpc.Nearest", error.details.get("nearest") or {})
-    return _Refusal(error, cause, feasible_limits=nearest_fits.get("contexts", []))
-
-
-def _is_worth_reloading(existing: rpc.Instance, limit: rpc.ContextLimit | None) -> bool:
-    return limit is not None and limit["context_tokens"] >= _MIN_GAIN * existing["context_tokens"]
-
-
-def _build_params(request: ModelRequest, limit: rpc.ContextLimit) -> rpc.PlaceParams:
-    params: rpc.PlaceParams = {"model": request.model, "context_tokens": limit["context_tokens"]}
-    params |= {"evict": True, "again": True}
-    if request.overcommit:
-        params["overcommit"] = True
-    if limit["kv_bits"]:  # An explicit None would override a preset's `kv_bits`.
-        params["kv_bits"] = limit["kv_bits"]
-    return params
-
-
-def _shrink_to_fit_gpu(host: Host, client: Client, request: ModelRequest, limit: rpc.ContextLimit) -> rpc.ContextLimit:
-    """Return a smaller limit that keeps the model on the GPU, if `limit` would move it to a CPU.
-
-    Return `limit` itself if the user gave `--context`, or if no smaller limit suits the agent.
-    """
-    if request.context_tokens:
-        return limit
-    planned = host.plan(client, _build_params(request, limit))
-    gpu_limits = planned.get("gpu_alternative", {}).get("contexts", [])
-    best = _choose_limit(request, gpu_limits)
-    if best is None:
-        return limit
-    _warn_of_limit(host, f"{limit['context_tokens']} tokens of context do not fit the GPU", best)
-    return best
-
-
-def _warn_of_limit(host: Host, cause: str, limit: rpc.ContextLimit) -> None:
-    cache = f" with the KV cache quantized to {limit['kv_bits']} bits" if limit["kv_bits"] else ""
-    host.console.info(f"warning: {cause}; using {limit['context_tokens']} tokens{cache}")
-
-
-def _choose_limit(request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> rpc.ContextLimit | None:
-    """Return the best of `limits` that has enough context for the agent, or None.
-
-    `limits` has the most precise KV cache first. A less precise one wins only with `_MIN_GAIN` times the context.
-    """
-    # With `--kv-bits`, only that precision is allowed. Without it, an unquantized or 8-bit cache is.
-    allowed_kv_bits: list[int | None] = [None, _MIN_AUTO_KV_BITS] if request.kv_bits is None else [request.kv_bits]
-    best = None
-    for limit in limits:
-        min_tokens = _MIN_GAIN * best["context_tokens"] if best else request.agent.min_context_tokens
-        if limit["kv_bits"] in allowed_kv_bits and limit["context_tokens"] >= min_tokens:
-            best = limit
-    return best
-
-
-def _explain_refusal(error: ExoError, request: ModelRequest, limits: Sequence[rpc.ContextLimit]) -> ExoError:
+def _explain_refusal(error: ExoError, request: ModelRequest) -> ExoError:
     """Rebuild the node's placement error, with hints that suggest `exo launch` commands that would fit.
 
-    Each of `limits` is the longest context that fits with one KV cache precision. The most precise cache comes first,
+    Each of its limits is the longest context that fits with one KV cache precision. The most precise cache comes first,
     so the contexts go from shortest to longest. If all are too short for the agent, suggest another agent or model.
     """
+    limits = cast("rpc.Nearest", error.details.get("nearest") or {}).get("contexts")
     if not limits:
         return error
     agent = request.agent

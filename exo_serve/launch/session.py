@@ -40,7 +40,7 @@ class _DeferredErrors(logging.Handler):
 
 @dataclass(slots=True, kw_only=True)
 class SessionContext(ServerContext):
-    """Server state that loads the session's model on demand, in case it was evicted while idle, and no other model."""
+    """Server state that loads the session's model, and no other, on demand and with the session's context."""
 
     model: str
     placement: Mapping[str, object]

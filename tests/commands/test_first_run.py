@@ -10,7 +10,7 @@ from exo_cli.cmdutil.hardware_checks import check_peer_gpus
 from exo_cli.commands import cluster
 from exo_cli.commands.engine import installer
 from exo_cli.commands.engine.first_run import GpuSetup
-from exo_cli.engine.core.errors import ExitCode, FailedError
+from exo_cli.engine.core.errors import ExitCode, FailedError, NotFoundError
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.protocol.instance_json import instance_item
 from exo_cli.engine.core.topology import LlamaRpcFacts
@@ -59,9 +59,10 @@ class Household:
             recommend_models=respond(lambda p: trio.run(ModelSearchHandlers(self.master).recommend_models, p, None)),
             instances=respond(self.list_instances),
             place=respond(self.place),
+            ensure=respond(self.ensure),
             wait=reply_with({"item": {"status": "ready"}}),
             models=reply_with({"items": []}),
-            chat=reply_with_chat("Hello."),
+            chat=self.chat,
             invite=reply_with({"item": {"code": "k7mr-3xwt", "addresses": ["127.0.0.1"], "seconds_left": 600}}),
         )
 
@@ -84,6 +85,16 @@ class Household:
         reply = self.master.place(**params)
         self.placed += self.state.instances.values()
         return reply
+
+    def ensure(self, params):
+        reply = self.master.ensure(params)
+        self.placed += self.state.instances.values()
+        return reply
+
+    def chat(self, params):
+        if not self.state.instances:
+            raise NotFoundError("no model is placed", code="no_instance")
+        return (yield from reply_with_chat("Hello.")(params))
 
     def ask(self, question):
         self.questions.append((self.name, question))

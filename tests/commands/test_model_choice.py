@@ -33,7 +33,7 @@ def idle_node(node):
         recommend_models=reply_with({"items": [BIG]}),
         models=list_models,
         chat=reply_with_chat("Hello."),
-        place=fail_with(InfeasibleError("refused by the test")),
+        ensure=fail_with(InfeasibleError("refused by the test")),
     )
 
 
@@ -73,7 +73,7 @@ def test_deleted_last_model_is_not_downloaded_again_unasked(idle_node, terminal,
     chat = terminal("chat")
     chat.wait_for_output(QUESTION)
     chat.press(keys, "no model was chosen")
-    assert (chat.process.wait(60), sent(idle_node, "place"), sent(idle_node, "chat")) == (1, [], [])
+    assert (chat.process.wait(60), sent(idle_node, "ensure"), sent(idle_node, "chat")) == (1, [], [])
 
 
 def test_stored_last_model_and_scripts_are_not_asked(idle_node, terminal, home, exo):
@@ -102,7 +102,7 @@ def test_launch_places_the_choice_with_its_options(idle_node, terminal, tmp_path
     assert "smollm2" not in launch.output
     launch.press("1\n", "refused by the test")
     assert sent(idle_node, "recommend_models") == [{"purpose": "agent", "measure_speeds": True}]
-    assert sent(idle_node, "place")[0].items() >= {"model": "big", "context_tokens": 40960, "kv_bits": 8}.items()
+    assert sent(idle_node, "ensure")[0].items() >= {"model": "big", "context_tokens": 40960, "kv_bits": 8}.items()
 
 
 def test_fit_recommends_on_a_terminal_and_in_a_pipe(idle_node, terminal, exo):
@@ -164,6 +164,6 @@ def test_chat_offers_to_overcommit_unless_its_output_is_json(node, terminal, opt
     node(
         instances=reply_with({"items": []}),
         chat=fail_with(NotFoundError("not placed", code="no_instance")),
-        place=fail_with(InfeasibleError("refused", details={"overcommit_offer": "Too big."})),
+        ensure=fail_with(InfeasibleError("refused", details={"overcommit_offer": "Too big."})),
     )
     terminal("chat", "-m", "big", *options, "hi").wait_for_output(expected)

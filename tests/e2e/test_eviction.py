@@ -90,10 +90,10 @@ def test_chat_queues_until_busy_instance_can_be_evicted(home, models):
     red, green, _ = models
     blocking_chat, runner = start_suspended_chat(home, red)
     home.exo("chat", "-m", green, "hello", "--timeout", 6).failed(
-        6, "could not place ", "within 6 s: memory is in use by i-"
+        6, "timed out waiting for a ready instance", "is queued: waiting for the turn of i-"
     )
     chat = home.spawn("chat", "-m", green, "hello", "--max-tokens", 2, "--seed", 0)
-    wait_until(lambda: "waiting to place " in chat.err and "in use by i-" in chat.err, "the queue message")
+    wait_until(lambda: "is queued: waiting for the turn of i-" in chat.err, "the queue message")
     runner.resume()
     blocking_chat.process.terminate()
     chat.wait().ok()

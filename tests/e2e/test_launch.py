@@ -51,6 +51,10 @@ def test_launch_places_the_model_and_runs_the_agent(new_home, script, tmp_path):
     assert result.out.startswith("hello"), "the model must be placed again"
     assert "--save-prefixes" not in result.err
     assert [item["context_tokens"] for item in home.call("instances")["items"]] == [65536]
+    home.exo("delete", "coder").ok()
+    home.exo("place", "coder", "--context", 81_920).ok()
+    assert home.exo("launch", "claude", "--", "--delete", home.program, PATH=path).out.startswith("hello 81920")
+    assert [item["context_tokens"] for item in home.call("instances")["items"]] == [81_920], "as the agent was told"
 
 
 PROGRAM = """\

@@ -97,7 +97,7 @@ async def test_resizing_and_stopping_pass_over_an_adopted_replica(fake, api):
     await api.request("POST", "/api/generate", {"model": "smollm2", "options": {"num_ctx": 8192}})
     await api.request("POST", "/api/generate", {"model": "smollm2", "keep_alive": 0})
     (_, chat), (_, delete) = list_changes(fake)
-    assert (chat["placement"]["engine"], delete["instance_id"]) == ("mlx", "i-1")
+    assert (chat["placement"]["context_tokens"], delete["instance_id"]) == (8192, "i-1")
 
 
 async def test_load_waits_for_the_model_and_sets_its_keep_alive(fake, api):
@@ -107,43 +107,10 @@ async def test_load_waits_for_the_model_and_sets_its_keep_alive(fake, api):
     assert (chat["place"], chat["count_only"], chat["placement"]["keep_alive_seconds"]) == (True, True, 3600)
 
 
-@pytest.mark.parametrize("fits", [True, False])
-async def test_larger_num_ctx_replaces_the_instance_only_if_it_can_be_placed(fake, api, fits):
-    def chat(params):
-        if not fits:
-            raise UsageError("no memory")
-        larger = INSTANCE | {"instance_id": "i-2", "context_tokens": 8192}
-        fake.methods["instances"] = reply_with({"items": [INSTANCE, larger]})
-        return (yield from reply_with_chat("x")(params))
-
-    fake.methods["chat"] = chat
+async def test_larger_num_ctx_is_only_the_requests_minimum(fake, api):
     await api.request("POST", "/api/generate", {"model": "smollm2", "options": {"num_ctx": 10**6}})
-    (_, params), *others = list_changes(fake)
-    assert params["placement"] == {
-        "context_tokens": 8192, "engine": "mlx", "strategy": "pipeline", "kv_bits": 8, "keep_alive_seconds": 0,
-        "context_is_minimum": True,
-    }  # fmt: skip
-    assert [(keep["instance_id"], keep["keep_alive_seconds"]) for _, keep in others] == [("i-1", 1)] * fits
-
-
-@pytest.mark.parametrize("others", [[], [{"instance_id": "i-2", "context_tokens": 4096, "keep_alive_seconds": 600}]])
-async def test_replacement_does_not_inherit_the_timeout_of_a_retiring_instance(fake, api, others):
-    fake.methods["instances"] = reply_with(
-        {"items": [INSTANCE | each for each in ({"keep_alive_seconds": 1}, *others)]}
-    )
-    await api.request("POST", "/api/generate", {"model": "smollm2", "options": {"num_ctx": 5000}})
-    [(_, params)] = list_changes(fake)
-    assert params["placement"].get("keep_alive_seconds") == (600 if others else None)
-
-
-async def test_request_that_an_instance_can_serve_neither_retires_nor_revives_others(fake, api):
-    instances = [{"keep_alive_seconds": 1}, {"instance_id": "i-2", "context_tokens": 4096, "keep_alive_seconds": 600}]
-    fake.methods["instances"] = reply_with({"items": [INSTANCE | each for each in instances]})
-    for num_ctx in (1000, 3000):
-        await api.request(
-            "POST", "/api/generate", {"model": "smollm2", "keep_alive": 600, "options": {"num_ctx": num_ctx}}
-        )
-    assert [method for method, _ in list_changes(fake)] == ["chat"] * 2
+    [(method, params)] = list_changes(fake)
+    assert (method, params["placement"]) == ("chat", {"context_tokens": 8192, "context_is_minimum": True})
 
 
 async def test_pull_streams_progress(fake, api):

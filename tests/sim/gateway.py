@@ -202,11 +202,14 @@ class Gateway:
         """Run `exo launch -m MODEL --context N` with an agent that chats once."""
         host = SimpleNamespace(
             is_interactive=False,
-            place=lambda _client, params: self.call(rpc.place(**params))["item"],
+            ensure=lambda _client, params: self._ensure(params),
             offer_overcommit=lambda _error: False,
-            wait_until_ready=lambda _client, item, _timeout_seconds: item,  # The chat waits instead.
         )
         request = ModelRequest(Agent("agent", None, "", min_context_tokens=1), model, context_tokens=n_tokens)
         _, instances = find_instances(self, request)
-        prepare_instance(host, self, request, instances)
-        self.chat(model)
+        instance = prepare_instance(host, self, request, instances)
+        placement = {"context_tokens": instance["context_tokens"]}
+        self.call(rpc.chat(model=model, messages=[{"role": "user", "content": "Hi"}], place=True, placement=placement))
+
+    def _ensure(self, params):
+        return self.call(rpc.ensure(**{key: value for key, value in params.items() if value is not None}))["item"]

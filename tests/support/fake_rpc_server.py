@@ -102,7 +102,11 @@ TOOL_USE_EVENTS: list[Message] = [
     TOOL_CALL_EVENT,
 ]
 """A response with reasoning, text and a tool call."""
-_ONE_PLACED_MODEL = reply_with({"items": [{"instance_id": "i-1", "model": "m", "capabilities": ["completion"]}]})
+_PLACED = {"instance_id": "i-1", "model": "m", "capabilities": ["completion"]}
+_DEFAULTS = {
+    "instances": reply_with({"items": [_PLACED]}),
+    "ensure": reply_with({"item": _PLACED | {"changed": "unchanged"}}),
+}
 
 
 class FakeNode:
@@ -175,7 +179,7 @@ class FakeNode:
             for line in lines:
                 frame = json.loads(line)
                 # On a terminal, `exo chat` first asks what is placed. Most of its tests are not about that.
-                if frame.get("method") != "instances" or self._find_method("instances"):
+                if frame.get("method") not in _DEFAULTS or self._find_method(frame["method"]):
                     self.requests.append(frame)
                 if "method" in frame:
                     threading.Thread(target=self._handle_request, args=(connection, frame), daemon=True).start()
@@ -195,7 +199,7 @@ class FakeNode:
 
     def _handle_request(self, connection: socket.socket, frame: Message) -> None:
         with contextlib.suppress(OSError):
-            default = _ONE_PLACED_MODEL if frame["method"] == "instances" else fail_with(UsageError("unknown method"))
+            default = _DEFAULTS.get(frame["method"], fail_with(UsageError("unknown method")))
             events = (self._find_method(frame["method"]) or default)(frame.get("params") or {})
             try:
                 while True:

@@ -91,6 +91,18 @@ class StandInNode:
         with _keep_estimates_on_llamacpp():
             return trio.run(InstanceHandlers(self).place, params, None)
 
+    def ensure(self, params, on_event=print):
+        """Return the response of the `ensure` RPC, without waiting for the instance."""
+        from exo_cli.engine.rpc.handlers.ensure import EnsureHandlers  # Older commits lack it.
+        from exo_cli.engine.rpc.handlers.router import RequestRouter
+
+        async def emit(event):
+            on_event(event)
+
+        self.replica.follower.link.phase = "following"  # The router refuses to place while a node seeks a master.
+        params = {key: value for key, value in params.items() if value is not None} | {"wait": False}
+        return trio.run(EnsureHandlers(self, RequestRouter(self)).ensure, params, emit)
+
     def fit_models(self, words=""):
         """Return the response of the `fit_models` RPC."""
         return trio.run(ModelSearchHandlers(self).fit_models, {"words": words}, None)
@@ -102,6 +114,9 @@ class StandInNode:
 
     def start_speed_probe(self):
         return False
+
+    def list_conditions(self):
+        return []
 
     async def request_peer(self, address, message, seconds):
         raise UnavailableError(f"a stand-in node cannot reach {address}")

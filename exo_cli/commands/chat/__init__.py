@@ -36,8 +36,8 @@ from exo_cli.commands.chat.request import (
 from exo_cli.commands.chat.session import (
     Conversation,
     attach_named_images,
+    choose_model,
     load_last_model,
-    preload_model,
     require_model,
     set_keep_alive,
     stream_response,
@@ -352,7 +352,7 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
         if host.is_interactive:  # An installation does not count toward --timeout.
             conversation.start_turn()
         try:
-            preload_model(host, client, conversation)
+            choose_model(host, client, conversation)
             attach_named_images(host, client, conversation, typed_text)
             stream_response(host, client, conversation)
         except (KeyboardInterrupt, BrokenPipeError):  # The reader of a pipe may leave early, as head does.
@@ -399,10 +399,10 @@ def _connect_session(host: Host, conversation: Conversation, start: bool) -> Ite
             "--tools requires a prompt and no session, which cannot return tool results", "exo chat --help"
         )
     with host.connect_and_set_up("chat", start=start, timeout_seconds=conversation.timeout_seconds) as client:
-        was_placed_by_preload = preload_model(host, client, conversation)
-        if conversation.model is not None and not was_placed_by_preload:
-            instances = require_model(host, client, conversation)  # This places a missing model, or raises.
-            if conversation.keep_alive_seconds is not None and instances:
-                set_keep_alive(host, client, instances[0]["instance_id"], conversation.keep_alive_seconds)
+        choose_model(host, client, conversation)
+        if conversation.model is not None:
+            instance = require_model(host, client, conversation)  # This places a missing model, or raises.
+            if conversation.keep_alive_seconds is not None:
+                set_keep_alive(host, client, instance["instance_id"], conversation.keep_alive_seconds)
         yield client
         _warn_if_keep_alive_is_cut(host, client, conversation)

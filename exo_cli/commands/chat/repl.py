@@ -36,7 +36,6 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import CONNECT_TIMEOUT_SECONDS
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.units import format_count
-from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.store.parameters import find_parameter, parse_sampling_parameter
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.ui.console import sanitize, should_use_color
@@ -349,21 +348,23 @@ def _show_or_switch_model(repl: Repl, argument: str) -> str:
         return conversation.model or conversation.served_model or "the model is selected at the first prompt"
     name = normalize_model_name(argument)
     switched = replace(conversation, model=name, requested_model=name)  # a copy, in case the switch fails
-    instances = _place_if_needed(repl, switched)  # This may change `switched.model` to the full ID.
-    if switched.has_images and not any("vision" in instance.get("capabilities", ()) for instance in instances):
-        raise UsageError(f"{argument} cannot see the images in this conversation", "/clear")
+    _place_if_needed(repl, switched)  # This may change `switched.model` to the full ID.
     conversation.model = switched.model
     conversation.requested_model = switched.requested_model
     conversation.n_omitted = 0  # This model may have a longer context.
     return f"now chatting with {argument}"
 
 
-def _place_if_needed(repl: Repl, conversation: Conversation) -> list[rpc.Instance]:
-    """Return the instances of the conversation's model, placing the model first if it has none."""
+def _place_if_needed(repl: Repl, conversation: Conversation) -> None:
+    """Place the conversation's model if it has no instance."""
     conversation.start_turn()  # Restart the --timeout clock, which also limits the wait for the model.
     default_interrupt_message = repl.host.interrupt_message  # The wait changes it to "is still being placed".
     try:
-        return require_model(repl.host, repl.client, conversation)
+        require_model(repl.host, repl.client, conversation)
+    except UsageError as error:
+        if error.code == "missing_capability" and conversation.has_images:
+            raise UsageError(f"{conversation.model} cannot see the images in this conversation", "/clear") from None
+        raise
     except KeyboardInterrupt:
         repl.host.console.info(repl.host.interrupt_message)
         # The interrupted request may have stopped mid-frame.

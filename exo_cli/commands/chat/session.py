@@ -16,7 +16,6 @@ from exo_cli.api import (
     BadStateError,
     ExoError,
     Host,
-    InfeasibleError,
     NotFoundError,
     UsageError,
     WaitTimeoutError,
@@ -132,80 +131,71 @@ class Conversation:
 
 DEFAULT_MODEL = "smollm2"
 """A small model that is downloaded on first use."""
-PLACEMENT_RETRY_SECONDS = 1.0
+_NO_MODEL_CODES = frozenset({"no_instance", "several_models"})
 _MAX_MODEL_NAME_BYTES = 4096
 _MAX_MESSAGES_BYTES = MAX_REQUEST_BYTES - (1 << 20)
 """This leaves room for a request's other fields."""
 
 
-def preload_model(host: Host, client: Client, conversation: Conversation) -> bool:
-    """Let the user choose a model if none is named. On a new solo node, also load it. Return whether it was loaded."""
-    if not conversation.auto_place:
-        return False
-    if conversation.model is None:
-        purpose = "vision" if conversation.has_images else "chat"
-        if choice := host.offer_model(client, purpose, load_last_model(host)):
-            conversation.model = choice.name  # Placing the model replaces this with the full ID.
-            conversation.requested_model = choice.name  # This keeps the name that the user chose.
-            conversation.start_turn()  # Restart the --timeout clock, so that the time spent choosing does not count.
-    if not client.hello.get("solo"):
-        return False  # The model is placed later, and only if it is missing.
-    model = conversation.model or load_last_model(host) or DEFAULT_MODEL
-    if not client.call(rpc.instances())["items"]:
-        _place_and_wait(host, client, conversation, model)
-        return True
-    if conversation.model is None and not any(map(_can_chat, client.list_default_instances())):
-        conversation.requested_model = conversation.model = model  # Otherwise the node would choose a leftover.
-    return False
+def choose_model(host: Host, client: Client, conversation: Conversation) -> None:
+    """Let the user choose a model if none is named. On a solo node without a model, name the default one."""
+    if not conversation.auto_place or conversation.model is not None:
+        return
+    purpose = "vision" if conversation.has_images else "chat"
+    if choice := host.offer_model(client, purpose, load_last_model(host)):
+        conversation.requested_model = conversation.model = choice.name
+        conversation.start_turn()  # Restart the --timeout clock, so that the time spent choosing does not count.
+    elif client.hello.get("solo"):
+        placed = [item for item in client.list_default_instances() if "completion" in item["capabilities"]]
+        if not placed:  # Without a name, the node would choose a leftover.
+            conversation.requested_model = conversation.model = load_last_model(host) or DEFAULT_MODEL
 
 
-def require_model(host: Host, client: Client, conversation: Conversation) -> list[rpc.Instance]:
-    """Return the instances that would serve the conversation, preferring ready ones. Place its model if there is none.
-
-    Return [] if the choice is ambiguous: several models are placed, and none is named or was last used.
+def require_model(host: Host, client: Client, conversation: Conversation) -> rpc.Instance:
+    """Return an instance of the conversation's model: by default the only placed one, or else the last used one.
 
     Raises:
-        ExoError: the model is unknown, cannot be placed or cannot chat.
+        ExoError: the model is ambiguous, unknown, cannot be placed or cannot chat.
     """
-    instances = _find_instances(client, conversation.model)
-    if not instances:
-        model = conversation.model or load_last_model(host) or DEFAULT_MODEL
-        if not conversation.auto_place:
-            raise NotFoundError(f"{model} is not placed", f"exo place {quote(model)}", code="no_instance")
-        _place_and_wait(host, client, conversation, model)
-        return _find_instances(client, conversation.model)
-
-    ready = [instance for instance in instances if instance.get("status") == "ready"]
-    candidates = ready or instances
-    if conversation.model is not None:
-        return candidates
-    placed_models = {instance.get("model") for instance in candidates}
-    if len(placed_models) == 1:
-        return candidates
-
-    # Several models are placed and none is named, so start over with the last used one.
-    last_model = load_last_model(host)
-    if last_model is None:
-        return []  # The node will reject the request as ambiguous.
-    conversation.requested_model = conversation.model = last_model
-    return require_model(host, client, conversation)
+    try:
+        return _ensure_model(host, client, conversation, conversation.model)
+    except ExoError as rejection:
+        default_model = load_last_model(host) or (DEFAULT_MODEL if rejection.code == "no_instance" else None)
+        if conversation.model or rejection.code not in _NO_MODEL_CODES or default_model is None:
+            raise
+    return _ensure_model(host, client, conversation, default_model)
 
 
-def _find_instances(client: Client, model: str | None) -> list[rpc.Instance]:
-    reply = client.call(rpc.instances(model=model))
-    chat_instances = [item for item in reply["items"] if _can_chat(item)]
-    if model is None:
-        return chat_instances
-    matching_ids = reply.get("matches", ())
-    return [item for item in chat_instances if item["instance_id"] in matching_ids or model in _list_names(item)]
-
-
-def _can_chat(instance: rpc.Instance) -> bool:
-    return "completion" in instance["capabilities"]
-
-
-def _list_names(item: rpc.Instance) -> list[str | None]:
-    return [item.get("model"), *item.get("presets", ())]
+def _ensure_model(
+    host: Host, client: Client, conversation: Conversation, model: str | None, *, overcommit: bool = False
+) -> rpc.Instance:
+    """Have the node find or load `model`, and make the conversation use it. Wait until a new instance is ready."""
+    params = rpc.EnsureParams(
+        model=model,
+        capability="vision" if conversation.has_images else "completion",
+        place=conversation.auto_place,
+        overcommit=overcommit,
+        keep_alive_seconds=conversation.keep_alive_seconds,
+        timeout_seconds=conversation.remaining_seconds,
+    )
+    try:
+        instance = host.ensure(client, params)
+    except ExoError as error:
+        if error.code == "no_instance" and model:  # Only with --no-place.
+            raise NotFoundError(f"{model} is not placed", f"exo place {quote(model)}", code=error.code) from None
+        if not host.offer_overcommit(error):
+            raise _suggest_other_command(error, model) from None
+        conversation.start_turn()  # The time spent answering does not count against --timeout.
+        return _ensure_model(host, client, conversation, model, overcommit=True)
+    if model != conversation.model:
+        conversation.requested_model = conversation.model = model
+    if instance.get("changed") == "unchanged":
+        return instance
+    # Requests name the full model ID. If `model` is a preset (a model with default settings), they name the preset.
+    conversation.model = str(instance.get("preset") or instance["model"])
+    if instance.get("status") != "ready":
+        host.wait_until_ready(client, instance, conversation.remaining_seconds)
+    return instance
 
 
 def attach_named_images(host: Host, client: Client, conversation: Conversation, text: str) -> None:
@@ -216,9 +206,8 @@ def attach_named_images(host: Host, client: Client, conversation: Conversation, 
     if not new_images:
         return
     if not attached_images:  # Otherwise the request needs a vision model anyway.
-        instances = require_model(host, client, conversation)
-        has_vision = any("vision" in instance.get("capabilities", ()) for instance in instances)
-        if not has_vision:
+        instance = require_model(host, client, conversation)
+        if "vision" not in instance.get("capabilities", ()):
             model = conversation.requested_model or "the model"
             host.console.warning(f"{model} cannot see images; only the name of {', '.join(new_images)} is sent")
             return
@@ -237,82 +226,6 @@ def _read_named_images(host: Host, text: str) -> dict[str, JsonObject]:
         except ExoError as error:
             host.console.note(f"{error.message}; only its name is sent")
     return images_by_path
-
-
-def recover_from_rejection(host: Host, client: Client, conversation: Conversation, rejection: ExoError) -> None:
-    """Select or place a model so that a rejected request can be retried. Raise an error if that is not possible."""
-    model = conversation.model or load_last_model(host)
-    if rejection.code == "several_models" and model is not None:
-        conversation.requested_model = conversation.model = model
-    elif rejection.code == "no_instance":
-        model = model or DEFAULT_MODEL
-        conversation.requested_model = model
-        if not conversation.auto_place:
-            raise NotFoundError(f"{model} is not placed", f"exo place {quote(model)}", code=rejection.code)
-        _place_and_wait(host, client, conversation, model)
-    else:
-        raise rejection
-
-
-def _place_and_wait(host: Host, client: Client, conversation: Conversation, model: str) -> None:
-    """Place `model`, make the conversation use it, report the placement and wait until the instance is ready."""
-    instance = _request_placement(host, client, conversation, model)
-    conversation.requested_model = model  # the name as given, for placing the model again
-    # Requests name the full model ID. If `model` is a preset (a model with default settings), they name the preset.
-    conversation.model = str(instance.get("preset") or instance["model"])
-    for instance_id in instance.get("evicted") or ():
-        host.console.info(f"evicting idle instance {instance_id}")
-    for line in views.format_hardware_warnings(instance):
-        host.console.info(line)
-    host.console.info(views.format_placement(host.with_names(instance)))
-    if instance.get("status") != "ready":
-        host.wait_until_ready(client, instance, conversation.remaining_seconds)
-
-
-def _request_placement(host: Host, client: Client, conversation: Conversation, model: str) -> rpc.Instance:
-    """Place the model and return its instance, retrying while busy models hold the memory it needs."""
-    overcommit = False
-    while True:
-        try:
-            instance = _call_place_once(host, client, conversation, model, overcommit=overcommit)
-        except (UsageError, NotFoundError) as error:
-            raise _suggest_other_command(error, model) from None
-        except InfeasibleError as rejection:
-            if host.offer_overcommit(rejection):
-                overcommit = True
-                conversation.start_turn()  # The time spent answering does not count against --timeout.
-                continue
-            busy_models = rejection.details.get("in_use")
-            if not isinstance(busy_models, list):  # Busy models are not the cause, so waiting cannot help.
-                raise
-            obstacle = "memory is in use by " + ", ".join(map(str, cast("list[object]", busy_models)))
-            if conversation.remaining_seconds == 0:
-                message = f"could not place {model} within {conversation.timeout_seconds:g} s: {obstacle}"
-                raise WaitTimeoutError(message, "exo runners", *rejection.hints) from None
-            host.console.progress(f"waiting to place {model}: {obstacle}")
-            _sleep_before_retry(conversation.remaining_seconds)
-        else:
-            host.console.end_progress()
-            return instance
-
-
-def _call_place_once(
-    host: Host, client: Client, conversation: Conversation, model: str, *, overcommit: bool
-) -> rpc.Instance:
-    capability = "vision" if conversation.has_images else "completion"
-    request = rpc.place(
-        model=model, evict=True, again=True, takes_turns=True, capability=capability, **host.command_metadata()
-    )
-    if overcommit:
-        request.params["overcommit"] = True
-    # "Unload when idle" is left out here, and set after the response instead.
-    if conversation.keep_alive_seconds not in {None, rpc.UNLOAD_WHEN_IDLE_SECONDS}:
-        request.params["keep_alive_seconds"] = conversation.keep_alive_seconds
-    return host.send_place(client, request)["item"]
-
-
-def _sleep_before_retry(max_seconds: float | None) -> None:
-    time.sleep(PLACEMENT_RETRY_SECONDS if max_seconds is None else min(PLACEMENT_RETRY_SECONDS, max_seconds))
 
 
 def _suggest_other_command(error: ExoError, model: str | None) -> ExoError:
@@ -353,23 +266,18 @@ def save_last_model(host: Host, model: str) -> None:
             _last_model_path(host).write_text(f"{model}\n")
 
 
-_MAX_ATTEMPTS = 4
-"""Under contention, a newly placed model can be evicted before the request starts."""
-
-
 def stream_response(host: Host, client: Client, conversation: Conversation) -> str:
     """Stream one response to the console and return its text, placing the model first if needed.
 
     If the response fails, its partial output remains and ends with a newline.
     """
-    for _ in range(_MAX_ATTEMPTS - 1):
-        try:
-            return _stream_response_once(host, client, conversation)
-        except ExoError as error:
-            if error.details.get("begun"):  # Part of the response is already printed.
-                raise
-            recover_from_rejection(host, client, conversation, error)
-    return _stream_response_once(host, client, conversation)
+    try:
+        return _stream_response_once(host, client, conversation, may_place=False)
+    except ExoError as rejection:
+        if rejection.code not in _NO_MODEL_CODES or rejection.details.get("begun"):
+            raise
+    require_model(host, client, conversation)  # A request could place it too, but without notes, prompts or bars.
+    return _stream_response_once(host, client, conversation, may_place=conversation.auto_place)
 
 
 def _select_messages(host: Host, conversation: Conversation) -> list[JsonObject]:
@@ -397,7 +305,7 @@ def _omit_messages(host: Host, conversation: Conversation, count: int, reason: s
         host.console.note(f"{reason}: the model no longer sees the first {format_count(count, 'message')}")
 
 
-def _stream_response_once(host: Host, client: Client, conversation: Conversation) -> str:
+def _stream_response_once(host: Host, client: Client, conversation: Conversation, *, may_place: bool) -> str:
     """Send the chat request, print the response as it streams, and return its text."""
     remaining_seconds = conversation.remaining_seconds
     truncation: JsonObject = {"truncate": True} if len(conversation.dialogue) > 1 else {}
@@ -408,6 +316,7 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
             sampling=conversation.sampling,
             stop=conversation.stop,
             timeout_seconds=remaining_seconds,
+            place=may_place,
             client=PRODUCT,
             user_id=f"session {os.getsid(0)}",  # Fair scheduling treats all commands of a terminal as one user.
             report_progress=host.console.can_redraw or None,

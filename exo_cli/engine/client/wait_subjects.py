@@ -11,7 +11,7 @@ from exo_cli.engine.system.waits import waiting_for
 _SUBJECTS = {
     method.name: subject
     for subject, methods in {
-        "the node to inspect the model and plan its placement": (rpc.place, rpc.apply),
+        "the node to inspect the model and plan its placement": (rpc.place, rpc.ensure, rpc.apply),
         "the master to accept the change": (rpc.delete, rpc.restart, rpc.forget, rpc.set_keep_alive, rpc.uncordon),
         "the model to be looked up": (rpc.pull_model, rpc.convert_model, rpc.add_preset, rpc.model_info),
         "the model files to be read": (rpc.models, rpc.verify_model, rpc.import_model, rpc.identify_model),

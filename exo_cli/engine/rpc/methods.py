@@ -11,6 +11,7 @@ from exo_cli.engine.rpc.handlers.benchmark import BenchmarkHandlers
 from exo_cli.engine.rpc.handlers.cluster import DrainHandlers, LeadershipHandlers, MembershipHandlers
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
 from exo_cli.engine.rpc.handlers.completion import CompletionHandlers
+from exo_cli.engine.rpc.handlers.ensure import EnsureHandlers
 from exo_cli.engine.rpc.handlers.event_log import EventLogHandlers
 from exo_cli.engine.rpc.handlers.finished_tasks import FinishedTaskHandlers
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
@@ -66,6 +67,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.runner_logs, logs.runner_logs),
         **bind(rpc.log_page, logs.local_lines),
         **bind(rpc.place, instances.place),
+        **bind(rpc.ensure, EnsureHandlers(node, generation.router).ensure),
         **bind(rpc.apply, ApplyHandlers(node).apply),
         **bind(rpc.placement_file, ApplyHandlers(node).placement_file),
         **bind(rpc.delete, instances.delete),

@@ -11,7 +11,6 @@ from contextlib import suppress
 import pytest
 
 from exo_cli.api import PRODUCT
-from exo_cli.commands.chat import session
 from exo_cli.engine.core.errors import BadStateError, InfeasibleError, NotFoundError, UsageError, WaitTimeoutError
 from exo_cli.engine.core.sampling import DEFAULT_SAMPLING
 from exo_cli.engine.store.name_suggestions import unknown_model_error
@@ -38,6 +37,7 @@ def test_chat_writes_only_the_response_to_stdout(exo, node):
     )
     assert (outcome.code, outcome.out, outcome.err) == (0, "Hello\nworld\n", "smollm2 is busy\n")
     assert requests[0]["params"] == {
+        "place": False,
         "model": "smollm2",
         "messages": [{"role": "user", "content": "hi"}],
         "sampling": {"temperature": 0.0, "max_tokens": 5},
@@ -312,15 +312,16 @@ NONE_PLACED = NotFoundError("no model is placed", "exo place smollm2", code="no_
 
 @pytest.mark.parametrize(("model_args", "model"), [((), "smollm2"), (("-m", "other"), "other")])
 def test_no_place_error_suggests_place_command(exo, node, model_args, model):
-    node(chat=fail_with(NONE_PLACED))
+    node(chat=fail_with(NONE_PLACED), ensure=fail_with(NONE_PLACED))
     outcome = exo("chat", "hi", *model_args, "--no-place")
     assert (outcome.code, outcome.err) == (3, f"error: {model} is not placed\nhint: exo place {model}\n")
 
 
 def test_chat_places_default_model_when_none_is_placed(exo, node):
     fake_node = node(**with_placement_methods(chat=fail_first(NONE_PLACED, then=reply_with_chat("x"))))
+    fake_node.methods["ensure"] = fail_first(NONE_PLACED, then=fake_node.methods["ensure"])
     assert exo("chat", "hi").out == "x\n"
-    assert list_requests(fake_node) == [("chat", None), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
+    assert list_requests(fake_node)[2:] == [("ensure", "smollm2"), ("wait", None), ("chat", "smollm2")]
 
 
 def test_node_validation_error_names_the_cli_option(exo, node):
@@ -398,9 +399,9 @@ def test_chat_reuses_existing_solo_node_and_waits_for_model(exo, node):
     loading = {"instance_id": "i-abc", "model": "smollm2", "status": "loading", "progress": "3 of 30 layers"}
     fake_node = node(
         instances=reply_with({"revision": 1, "items": []}),
-        place=reply_with({"revision": 2, "item": {**PLACED, **loading, "changed": "created"}}),
+        ensure=reply_with({"revision": 2, "item": {**PLACED, **loading, "changed": "created"}}),
         wait=reply_with_events({"type": "progress", "item": loading}, outcome={"item": {**loading, "status": "ready"}}),
-        chat=reply_with_chat("x"),
+        chat=fail_first(NOT_PLACED, then=reply_with_chat("x")),
     )
     fake_node.hello = {**HELLO, "solo": True}
     outcome = exo("chat", "hi")
@@ -408,7 +409,8 @@ def test_chat_reuses_existing_solo_node_and_waits_for_model(exo, node):
     assert outcome.err.splitlines()[1] == "smollm2: loading, 3 of 30 layers"
     assert [request["method"] for request in fake_node.requests if "method" in request] == [
         "instances",
-        "place",
+        "chat",
+        "ensure",
         "wait",
         "chat",
     ]
@@ -429,9 +431,9 @@ def fail_first(*errors, then):
 
 
 def with_placement_methods(**methods):
-    """Add successful `place` and `wait` handlers to the given RPC methods."""
+    """Add successful `ensure` and `wait` handlers to the given RPC methods."""
     return {
-        "place": reply_with({"revision": 2, "item": {**PLACED, "status": "pending", "changed": "created"}}),
+        "ensure": reply_with({"revision": 2, "item": {**PLACED, "status": "pending", "changed": "created"}}),
         "wait": reply_with_events(
             {"type": "progress", "item": PLACED | {"status": "loading"}}, outcome={"item": {"status": "ready"}}
         ),
@@ -451,7 +453,7 @@ def test_chat_places_an_unplaced_model(exo, node):
     outcome = exo("chat", "hi", "-m", "smollm2")
     assert (outcome.code, outcome.out) == (0, "x\n")
     assert outcome.err.splitlines()[:2] == ["smollm2: on n-a, 512 tokens of context", "smollm2: loading"]
-    assert list_requests(fake_node) == [("chat", "smollm2"), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
+    assert list_requests(fake_node) == [("chat", "smollm2"), ("ensure", "smollm2"), ("wait", None), ("chat", "smollm2")]
 
 
 def test_instance_deleted_while_waiting_is_not_placed_again(exo, node):
@@ -468,75 +470,51 @@ def test_instance_lost_while_waiting_is_placed_again_with_same_options(exo, node
     remaining = [lost, reply_with_chat("x")]
     fake_node = node(**with_placement_methods(chat=lambda params: remaining.pop(0)(params)))
     assert exo("chat", "hi", "-m", "smollm2").out == "x\n"
-    assert list_requests(fake_node) == [("chat", "smollm2"), ("place", "smollm2"), ("wait", None), ("chat", "smollm2")]
-    assert fake_node.requests[1]["params"]["again"] is True
+    assert list_requests(fake_node) == [("chat", "smollm2"), ("ensure", "smollm2"), ("wait", None), ("chat", "smollm2")]
+    assert fake_node.requests[3]["params"]["place"] is True, "the model may be evicted again before the request"
 
 
 def test_no_place_disables_automatic_placement(exo, node):
-    fake_node = node(**with_placement_methods(chat=fail_with(NOT_PLACED)))
+    fake_node = node(chat=fail_with(NOT_PLACED), ensure=fail_with(NOT_PLACED))
     outcome = exo("chat", "hi", "-m", "smollm2", "--no-place")
     assert (outcome.code, outcome.out) == (3, "")
     assert outcome.err == "error: smollm2 is not placed\nhint: exo place smollm2\n"
-    assert list_requests(fake_node) == [("chat", "smollm2")]
+    assert [request["params"]["place"] for request in fake_node.requests] == [False, False]
 
 
 def test_chat_exits_9_when_model_does_not_fit(exo, node):
     reject = fail_with(InfeasibleError("smollm2 needs 5.1 GiB", "exo delete i-x"))
-    node(**with_placement_methods(chat=fail_with(NOT_PLACED), place=reject))
+    node(**with_placement_methods(chat=fail_with(NOT_PLACED), ensure=reject))
     assert exo("chat", "hi", "-m", "smollm2").code == 9
-
-
-IN_USE = InfeasibleError("smollm2 needs 5.1 GiB", "exo delete i-x", details={"in_use": ["i-x"]})
-
-
-def test_placement_retries_while_memory_is_in_use(exo, node, monkeypatch):
-    monkeypatch.setattr(session, "PLACEMENT_RETRY_SECONDS", 0.01)
-    fake_node = node(**with_placement_methods(chat=fail_first(NOT_PLACED, then=reply_with_chat("x"))))
-    fake_node.methods["place"] = fail_first(IN_USE, IN_USE, then=fake_node.methods["place"])
-    outcome = exo("chat", "hi", "-m", "smollm2")
-    assert (outcome.code, outcome.out) == (0, "x\n")
-    assert outcome.err.splitlines()[0] == "waiting to place smollm2: memory is in use by i-x"
-    command_ids = [
-        request["params"]["command_id"] for request in fake_node.requests if request.get("method") == "place"
-    ]
-    assert len(set(command_ids)) == 3, "each retry needs a new command ID because rejections are cached"
-
-
-def test_placement_times_out_while_memory_is_in_use(exo, node):
-    node(**with_placement_methods(chat=fail_with(NOT_PLACED), place=fail_with(IN_USE)))
-    for seconds in TIMEOUTS_SECONDS:
-        outcome = exo("chat", "hi", "-m", "smollm2", "--timeout", str(seconds))
-        if "memory is in use" in outcome.err:
-            break
-    assert outcome.code == 6
-    assert f"could not place smollm2 within {seconds} s: memory is in use by i-x" in outcome.err
-    assert outcome.err.endswith("hint: exo delete i-x\n")
 
 
 def test_chat_timeout_also_covers_placement(exo, node):
     fake_node = node(**with_placement_methods(chat=fail_first(NOT_PLACED, then=reply_with_chat("x"))))
     assert exo("chat", "hi", "-m", "smollm2", "--timeout", "100").code == 0
     timeouts = [
-        item["params"]["timeout_seconds"] for item in fake_node.requests if item.get("method") in {"wait", "chat"}
+        item["params"]["timeout_seconds"]
+        for item in fake_node.requests
+        if item.get("method") in {"ensure", "wait", "chat"}
     ]
-    assert len(timeouts) == 3
+    assert len(timeouts) == 4
     assert all(90 < item <= 100 for item in timeouts)
 
 
 def test_chat_defaults_to_last_used_model(exo, node, home):
     fake_node = node(**with_placement_methods(chat=fail_with(MULTIPLE_MODELS)))
+    fake_node.methods["ensure"] = fail_first(MULTIPLE_MODELS, MULTIPLE_MODELS, then=fake_node.methods["ensure"])
     outcome = exo("chat", "hi")
     assert (outcome.code, outcome.err) == (2, "error: multiple models are placed: a, b\nhint: exo chat hi --model a\n")
     fake_node.methods["chat"] = reply_with_chat("x")
     assert exo("chat", "hi", "-m", "b").code == 0
     assert (home / "state/last-model").read_text() == "b\n"
     fake_node.requests.clear()
-    fake_node.methods["chat"] = fail_first(MULTIPLE_MODELS, NOT_PLACED, then=reply_with_chat("x"))
+    fake_node.methods["chat"] = fail_first(MULTIPLE_MODELS, then=reply_with_chat("x"))
     assert exo("chat", "hi").out == "x\n"
     assert list_requests(fake_node) == [
         ("chat", None),
-        ("chat", "b"),
-        ("place", "b"),
+        ("ensure", None),
+        ("ensure", "b"),
         ("wait", None),
         ("chat", "smollm2"),
     ]
@@ -612,6 +590,6 @@ def test_typed_option_overrides_a_setting_that_it_contradicts(exo, node):
 
 def test_misspelled_model_leads_to_the_same_chat(exo, node):
     unknown = unknown_model_error("smolm2", ["smollm2"])
-    node(chat=fail_with(NotFoundError("not placed", code="no_instance")), place=fail_with(unknown))
+    node(chat=fail_with(NotFoundError("not placed", code="no_instance")), ensure=fail_with(unknown))
     outcome = exo("chat", "-m", "smolm2", "--seed", "1", "hi")
     assert (outcome.code, outcome.err.splitlines()[-1]) == (3, "hint: exo chat hi -m smollm2 --seed 1")

@@ -3,10 +3,10 @@
 import pytest
 
 from exo_cli.commands.chat.images import find_image_paths
-from exo_cli.engine.core.errors import NotFoundError
+from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.system.home.paths import find_paths
 from tests.commands.chat.test_session import start_session  # noqa: F401 - a fixture
-from tests.support.fake_rpc_server import fail_with, reply_with, reply_with_chat
+from tests.support.fake_rpc_server import reply_with, reply_with_chat
 
 PNG = b"\x89PNG\r\n\x1a\n"
 
@@ -17,8 +17,17 @@ def cluster(node, tmp_path, monkeypatch):
     (tmp_path / "blue.png").write_bytes(PNG)
     capabilities = {"text": ["completion"], "eyes": ["completion", "vision"]}
     items = [{"instance_id": f"i-{name}", "model": name, "capabilities": each} for name, each in capabilities.items()]
-    unknown = fail_with(NotFoundError("unknown model", "exo models search"))
-    return node(instances=reply_with({"items": items}), place=unknown, chat=reply_with_chat("Hello."))
+
+    def ensure(params):
+        yield from ()
+        item = next((item for item in items if item["model"] == params["model"]), None)
+        if item is None:
+            raise NotFoundError("unknown model", "exo models search")
+        if params["capability"] not in item["capabilities"]:
+            raise UsageError("no image input", code="missing_capability")
+        return {"item": item | {"changed": "unchanged"}}
+
+    return node(instances=reply_with({"items": items}), ensure=ensure, chat=reply_with_chat("Hello."))
 
 
 def get_last_request(cluster):

@@ -34,7 +34,7 @@ def endpoint(tmp_path):
         (lambda client: client.call(rpc.stop(node_id="lap")), "'node_id'.*takes no keywords"),
         (lambda client: client.call(rpc.apply(models=[{"replica": 2}])), "'models.replica'"),
         (lambda client: client.call("add_preset", nodes=["a"]), "'nodes'"),
-        (lambda client: Host(Console()).plan(client, {"model": "m", "dryrun": 1}), "'dryrun'.*mean 'dry_run'"),
+        (lambda client: Host(Console()).place(client, {"model": "m", "dryrun": 1}), "'dryrun'.*mean 'dry_run'"),
         (lambda client: client.call(rpc.place(model="m", context=1, context_tokens=2)), "differ"),
         (lambda client: client.call(rpc.chat(), model="m"), "'model' to the request itself"),
         (lambda client: list(ReconnectingClient(client, print).stream(rpc.chat(), model="m")), "'model'"),

@@ -16,6 +16,7 @@ from exo_serve.launch.placement import ModelRequest, prepare_instance
 from tests.support import stand_in_node
 from tests.support.builders import make_state
 from tests.support.households import HOUSEHOLDS, WIFI, make_gpu, make_household, make_mac, make_pc, with_speed
+from tests.support.launch_host import make_launch_host
 from tests.support.stand_in_node import StandInNode
 from tests.support.tiers import sample, sample_first
 
@@ -182,21 +183,11 @@ def test_manual_lists_every_criterion_in_order(pytestconfig):
 
 
 def test_launch_shrinks_the_cache_rather_than_leave_the_gpu():
-    node, warnings = StandInNode(make_household(make_pc("pc", 64, make_gpu(12, runs_mlx=True)))), []
-
-    class Host:
-        is_interactive = False
-        console = type("Console", (), {"info": warnings.append})
-
-        def plan(self, _client, params):
-            return node.place(**params, dry_run=True)["item"]
-
-        def place(self, _client, params):
-            return node.place(**params)["item"] | {"status": "ready"}
-
-    item = prepare_instance(Host(), None, ModelRequest(AGENTS["claude"], "llama3.2-3b-8bit"), [])
+    node = StandInNode(make_household(make_pc("pc", 64, make_gpu(12, runs_mlx=True))))
+    host = make_launch_host(node)
+    item = prepare_instance(host, None, ModelRequest(AGENTS["claude"], "llama3.2-3b-8bit"), [])
     assert (item["engine"], len(list_gpu_layers(item))) == ("mlx", 1)
-    assert warnings[0].startswith("warning: 65536 tokens of context do not fit the GPU; using")
+    assert host.warnings[0].startswith("65536 tokens of context do not fit the GPU; using")
 
 
 # Other models

@@ -1,7 +1,5 @@
 """A Mac with a published memory reading gets a useful model, or learns that other programs are in the way."""
 
-from types import SimpleNamespace
-
 import pytest
 import trio
 
@@ -21,6 +19,7 @@ from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import ModelRequest, prepare_instance
 from tests.support.households import MAC_READINGS, make_household, make_mac_in_use
+from tests.support.launch_host import make_launch_host
 from tests.support.stand_in_node import StandInNode
 from tests.support.tiers import sample, sample_first
 
@@ -64,12 +63,8 @@ def test_the_recommended_chat_model_loads_as_advertised(reading):
 def test_launch_asks_once_for_the_recommended_model(reading):
     node, offers = make_node(reading), []
     best = recommend(node, "agent")["items"][0]
-    host = SimpleNamespace(
-        place=lambda _, params: node.place(**params)["item"] | {"status": "ready"},
-        plan=lambda _, params: node.place(**params, dry_run=True)["item"],
-        is_interactive=False,
-        offer_overcommit=lambda error: "overcommit_offer" in error.details and not offers.append(error),
-        console=SimpleNamespace(info=print),
+    host = make_launch_host(
+        node, offer_overcommit=lambda error: "overcommit_offer" in error.details and not offers.append(error)
     )
     placed = prepare_instance(host, None, ModelRequest(AGENTS["claude"], best["name"]), [])
     assert placed["context_tokens"] >= AGENTS["claude"].min_context_tokens

@@ -1,39 +1,31 @@
 """The context that `exo launch` chooses, against the real planner."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from exo_cli.api import ExoError
-from exo_cli.engine.core.errors import Rejection, rejection_to_error
-from exo_cli.engine.rpc.handlers.placement_resolver import build_place_command
 from exo_serve.launch import _NodeReport
 from exo_serve.launch.agents import AGENTS
 from exo_serve.launch.placement import ModelRequest, prepare_instance
 from tests.engine.core.placement.test_context_limits import CARD, make_cluster
-from tests.support.machines import plan_with_advice
+from tests.support.builders import make_state
+from tests.support.launch_host import make_launch_host
+from tests.support.stand_in_node import StandInNode
 
 
 def launch(agent, fitting_tokens, *, placed_tokens=None, max_tokens=131_072, **options):
     """Return the context and the cache bits of the chosen instance, and the warnings."""
-    card, warnings = CARD.model_copy(update={"context_length": max_tokens}), []
+    node = StandInNode(make_cluster(fitting_tokens))
 
-    def place(_client, params):
-        plan = plan_with_advice(make_cluster(fitting_tokens), build_place_command(params, card, "mlx", []))
-        if isinstance(plan, Rejection):
-            raise rejection_to_error(plan)
-        return {**params, "status": "ready"}
+    async def resolve(_name):
+        return CARD.model_copy(update={"model_id": "llama", "context_length": max_tokens, "commit": "0" * 40})
 
-    host = SimpleNamespace(
-        is_interactive=False,
-        place=place,
-        plan=place,
-        offer_overcommit=lambda _: False,
-        console=SimpleNamespace(info=warnings.append),
-    )
-    instances = [{"instance_id": "i", "context_tokens": placed_tokens, "status": "ready"}] if placed_tokens else []
+    node.store.resolve, node.has_cluster_secret = resolve, False
+    instances = [node.place("llama", context_tokens=placed_tokens)["item"]] if placed_tokens else []
+    for item in instances:
+        node.state.runners |= make_state(runners=dict.fromkeys(item["runners"], "Ready")).runners
+    host = make_launch_host(node)
     item = prepare_instance(host, None, ModelRequest(AGENTS[agent], "llama", **options), instances)
-    return item["context_tokens"], item.get("kv_bits"), "\n".join(warnings)
+    return item["context_tokens"], item.get("kv_bits"), "\n".join(host.warnings)
 
 
 @pytest.mark.parametrize(
@@ -44,8 +36,8 @@ def launch(agent, fitting_tokens, *, placed_tokens=None, max_tokens=131_072, **o
         (44_032, {}, (65_536, 8), "using 65536 tokens with the KV cache quantized to 8 bits"),
         (65_536, {"max_tokens": 49_152}, (49_152, None), "supports only 49152"),
         (32_768, {"max_tokens": 49_152}, (49_152, 8), "49152 tokens of context do not fit"),
-        (61_440, {"placed_tokens": 60_416}, (60_416, None), "using i, with 60416"),
-        (1024, {"placed_tokens": 44_032}, (44_032, None), "using i, with 44032"),
+        (61_440, {"placed_tokens": 60_416}, (60_416, None), "using 60416 tokens"),
+        (44_032, {"placed_tokens": 44_032, "max_tokens": 48_128}, (44_032, None), "using 44032 tokens"),
         (65_536, {"placed_tokens": 32_768}, (65_536, None), ""),
         (65_536, {"placed_tokens": 65_536, "kv_bits": 4}, (65_536, 4), ""),
     ],

@@ -1,7 +1,6 @@
 """What `exo models fit` says of a second machine and `exo launch` offers, against the real planner."""
 
 import re
-from types import SimpleNamespace
 
 import pytest
 
@@ -17,6 +16,7 @@ from tests.support.households import (
     make_neighbor,
     make_pc,
 )
+from tests.support.launch_host import make_launch_host
 from tests.support.stand_in_node import StandInNode
 from tests.support.tiers import sample_first
 
@@ -45,13 +45,7 @@ def test_launch_offers_only_what_is_faster(other, link, answers, expected_nodes)
         questions.append(question.split()[0])
         return answers[questions[-1]]
 
-    host = SimpleNamespace(
-        is_interactive=True,
-        plan=lambda _, params: node.place(**params, dry_run=True)["item"],
-        place=lambda _, params: node.place(**params)["item"] | {"status": "ready"},
-        console=SimpleNamespace(ask=ask, note=print),
-    )
-    prepare_instance(host, None, ModelRequest(AGENTS["claude"], "qwen3.8-27b"), [])
+    prepare_instance(make_launch_host(node, ask=ask), None, ModelRequest(AGENTS["claude"], "qwen3.8-27b"), [])
     assert questions == list(answers)
     assert [sorted(instance.node_ids) for instance in node.state.instances.values()] == expected_nodes
 

@@ -39,6 +39,7 @@ class RouteRequest:
         context_tokens: The minimum context size.
         may_place: Whether the request may place a missing model.
         awaited_id: The instance that the request last waited for.
+        kv_bits: The cache precision that an instance must have. None accepts any.
     """
 
     capability: Capability
@@ -48,6 +49,7 @@ class RouteRequest:
     may_place: bool = False
     awaited_id: str = ""
     awaited_placement_id: str = ""
+    kv_bits: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +158,8 @@ def find_candidates(state: State, request: RouteRequest, is_name_of: NameMatcher
                 return False  # The owner's own replica can return instead.
         is_capable = request.capability in instance_capabilities(state, instance)
         has_context = instance.context_tokens >= (request.context_tokens or 1)
-        return is_capable and has_context and runs_model(instance, request.model, is_name_of)
+        has_precision = request.kv_bits in {None, instance.kv_bits}
+        return is_capable and has_context and has_precision and runs_model(instance, request.model, is_name_of)
 
     instances = [instance for instance in state.instances.values() if can_serve(instance)]
     pending = [placement for placement in state.pending_placements.values() if can_serve(placement.instance)]

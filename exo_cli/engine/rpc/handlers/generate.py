@@ -33,7 +33,6 @@ from exo_cli.engine.core.errors import (
     InfeasibleError,
     UnavailableError,
     UsageError,
-    WaitTimeoutError,
 )
 from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, ClientId
@@ -93,7 +92,7 @@ class GenerationHandlers:
 
     def __init__(self, node: RpcContext) -> None:
         self._node = node
-        self._router = RequestRouter(node)
+        self.router = RequestRouter(node)
         self._client_salt = os.urandom(32)
 
     async def chat(
@@ -145,10 +144,10 @@ class GenerationHandlers:
         """Generate a chat completion on the given instance, and emit its output. An interruption is not retried."""
         progress = RequestProgress(self._node, emit)
         generation = _Generation(
-            self._node, self._router, request, params={"client": client}, preset=None, progress=progress
+            self._node, self.router, request, params={"client": client}, preset=None, progress=progress
         )
         response = ResponseTracker(request, trio.current_time())
-        return await generation.stream_task(_new_task_id(), self._router.route_to(instance), response)
+        return await generation.stream_task(_new_task_id(), self.router.route_to(instance), response)
 
     async def _generate(
         self, request: GenerationParams, params: rpc.RoutingParams, emit: rpc.Emit[rpc.GenerationEvent]
@@ -169,7 +168,7 @@ class GenerationHandlers:
         check_generation(request)
         client_id = _derive_client_id(params, self._client_salt)
         request = request.model_copy(update={"client_id": client_id, "cache_salt": _derive_cache_salt(params)})
-        return await _Generation(self._node, self._router, request, params, preset, progress).run()
+        return await _Generation(self._node, self.router, request, params, preset, progress).run()
 
 
 class _Generation:
@@ -398,18 +397,16 @@ class _Generation:
         )
 
     async def _route(self) -> Route:
-        with self._deadline.cancel_scope():
-            return await self._router.route(
-                self._model,
-                self._request,
-                self._emit,
-                self._preset,
-                context_tokens=self._min_context,
-                may_place=self._may_place,
-                place_options=self._place_options,
-                deadline=self._deadline,
-            )
-        raise WaitTimeoutError("timed out waiting for a ready instance", "exo runners")
+        return await self._router.route(
+            self._model,
+            self._request,
+            self._emit,
+            self._preset,
+            context_tokens=self._min_context,
+            may_place=self._may_place,
+            place_options=self._place_options,
+            deadline=self._deadline,
+        )
 
     async def _recover(self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker) -> Route:
         """Return the route for the next attempt after `error`, or raise the error that ends the request."""

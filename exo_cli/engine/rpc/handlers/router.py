@@ -10,14 +10,12 @@ from typing import NamedTuple, cast
 import trio
 
 from exo_cli.engine.core.conversations import ConversationHistory
-from exo_cli.engine.core.errors import (
-    InfeasibleError,
-)
+from exo_cli.engine.core.errors import InfeasibleError, WaitTimeoutError
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.models.capabilities import Capability
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
-from exo_cli.engine.core.placement.eligibility import prefer_not_draining
+from exo_cli.engine.core.placement.eligibility import is_closed, prefer_not_draining
 from exo_cli.engine.core.placement.model_kind import missing_capability_error
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.scheduler import request_routing
@@ -35,7 +33,7 @@ from exo_cli.engine.core.scheduler.request_routing import (
 from exo_cli.engine.core.scheduler.routing import prefer_capable, prefer_unimpaired
 from exo_cli.engine.core.scheduler.transfers import can_exchange
 from exo_cli.engine.core.stable_prompts import PromptStabilizer
-from exo_cli.engine.core.state import is_serving
+from exo_cli.engine.core.state import State, is_serving
 from exo_cli.engine.core.tasks import (
     ChatParams,
     GenerationParams,
@@ -67,6 +65,13 @@ class Route:
     routing: Routing | None = None
 
 
+class Found(NamedTuple):
+    """The instances that can serve a request, and the reply to its placement, if it needed one."""
+
+    instances: Sequence[Instance]
+    placed: rpc.Instance | None
+
+
 class _Postponed(NamedTuple):
     """The reason why a model cannot be placed yet."""
 
@@ -95,41 +100,55 @@ class RequestRouter:
         place_options: rpc.PlaceParams | None = None,
         deadline: WaitDeadline | None = None,
     ) -> Route:
-        """Route a request to a ready instance, emitting `waiting` events while one is starting.
+        """Route a request to a ready instance. `context_tokens` is a minimum, and overrides the preset's."""
+        query = apply_preset(RouteRequest(request.capability, model, model, context_tokens, may_place), preset)
+        found = await self.find_instances(query, preset, place_options or {}, emit, deadline or WaitDeadline({}))
+        return self._choose_replica(found.instances, request)
 
-        `context_tokens` is the minimum context size and overrides the preset's. With `may_place`, a missing model is
-        placed with `place_options`. The caller enforces `deadline`; progress extends it.
+    async def find_instances(
+        self,
+        query: RouteRequest,
+        preset: Preset | None,
+        options: rpc.PlaceParams,
+        emit: rpc.Emit[rpc.GenerationEvent],
+        deadline: WaitDeadline,
+        *,
+        accepts_loading: bool = False,
+    ) -> Found:
+        """Wait for instances that can serve a query, and emit `waiting` events. Place a missing model with `options`.
 
         Raises:
-            ExoError: no instance can become ready.
+            ExoError: no instance can become ready, or none has by the deadline, which progress extends.
         """
-        options = place_options or {}
-        query = RouteRequest(request.capability, model, model, context_tokens, may_place)
-        if preset:
-            query = replace(query, model=preset.served_model, context_tokens=context_tokens or preset.context_tokens)
+        placed: rpc.Instance | None = None
         last_reason = ""
-        while True:
-            view = await self._read_view(query)
-            match decide(self._node.state, query, view):
-                case request_routing.Route(ready):
-                    return self._choose_replica(ready, request)
-                case Fail(error):
-                    raise error
-                case Wait(query, reason, starting):
-                    if deadline is not None:
-                        deadline.observe(self._node.state, starting)
-                case Place(query, name):
-                    with listen_to_progress(partial(_forward_progress, emit, deadline)):
-                        outcome = await self._place_on_demand(name, request, options)
-                    if not isinstance(outcome, _Postponed):
-                        self._require_capability(outcome["instance_id"], request.capability)
-                        query = _await_new_instance(query, outcome, options, preset)
-                        continue
-                    reason = outcome.reason
-            if reason and reason != last_reason:
-                last_reason = reason
-                await emit({"type": "waiting", "text": reason, "instance_id": query.awaited_id})
-            await self._node.wait_changed(PLACEMENT_RETRY_SECONDS)
+        with deadline.cancel_scope():
+            while True:
+                view = await self._read_view(query)
+                state = self._node.state
+                match decide(state, query, view):
+                    case request_routing.Route(ready):
+                        return Found(ready, placed)
+                    case Fail(error):
+                        raise error
+                    case Wait(query, reason, starting):
+                        if accepts_loading and (loading := _select_loading(state, starting, view)):
+                            return Found(loading, placed)
+                        deadline.observe(state, starting)
+                    case Place(query, name):
+                        with listen_to_progress(partial(_forward_progress, emit, deadline)):
+                            outcome = await self._place_on_demand(name, query.capability, options)
+                        if not isinstance(outcome, _Postponed):
+                            placed = outcome
+                            self._require_capability(placed["instance_id"], query.capability)
+                            query = _await_new_instance(query, placed, options, preset)
+                            continue
+                        reason = outcome.reason
+                if reason and reason != last_reason:
+                    last_reason = reason
+                    await emit({"type": "waiting", "text": reason, "instance_id": query.awaited_id})
+                await self._node.wait_changed(PLACEMENT_RETRY_SECONDS)
+        raise WaitTimeoutError(f"timed out waiting for a ready instance\n{last_reason}".strip(), "exo runners")
 
     async def _read_view(self, query: RouteRequest) -> NodeView:
         """Gather what `decide` needs besides the state, and have the candidates with changed files reloaded."""
@@ -183,7 +202,7 @@ class RequestRouter:
         return min((size for size in context_sizes if size > current.context_tokens), default=None)
 
     async def _place_on_demand(
-        self, model: str, request: GenerationParams, options: rpc.PlaceParams
+        self, model: str, capability: Capability, options: rpc.PlaceParams
     ) -> rpc.Instance | _Postponed:
         """Place a missing model, evicting idle instances if needed. Return the instance or the reason to wait."""
         if queued := self._queued.get(model):  # Planning is costly, so the requests for a model share their retries.
@@ -197,7 +216,7 @@ class RequestRouter:
             "evict": True,
             "again": True,
             "takes_turns": True,
-            "capability": request.capability,
+            "capability": capability,
         }
         accepts_longer_context = params.pop("context_is_minimum", False)  # `place` does not handle this option.
         try:
@@ -265,10 +284,21 @@ class RequestRouter:
         return Route(instance, address, routing)
 
 
-async def _forward_progress(emit: rpc.Emit[rpc.GenerationEvent], deadline: WaitDeadline | None, text: str) -> None:
+def apply_preset(query: RouteRequest, preset: Preset | None) -> RouteRequest:
+    """Return a query for a preset's model, and for its context length unless the query has one."""
+    if preset is None:
+        return query
+    return replace(query, model=preset.served_model, context_tokens=query.context_tokens or preset.context_tokens)
+
+
+def _select_loading(state: State, starting: Sequence[Instance], view: NodeView) -> list[Instance]:
+    """Return the instances that will become ready themselves, instead of being deleted or reloaded."""
+    return [each for each in starting if not is_closed(state, each) and each.instance_id not in view.stale]
+
+
+async def _forward_progress(emit: rpc.Emit[rpc.GenerationEvent], deadline: WaitDeadline, text: str) -> None:
     """Tell a request's client how far the placement of its model is. New progress extends the deadline."""
-    if deadline is not None:
-        deadline.observe_progress(text)
+    deadline.observe_progress(text)
     await emit({"type": "waiting", "text": text})
 
 
@@ -276,7 +306,7 @@ def _await_new_instance(
     query: RouteRequest, instance: rpc.Instance, options: rpc.PlaceParams, preset: Preset | None
 ) -> RouteRequest:
     """Return a query that awaits the instance just placed with `options`, and requires no more than it offers."""
-    query = replace(query, awaited_id=instance["instance_id"], awaited_placement_id="")
+    query = replace(query, awaited_id=instance["instance_id"], awaited_placement_id="", kv_bits=None)
     requested_tokens = options.get("context_tokens")
     # If more tokens were requested than the model supports, the instance has only the model's maximum.
     min_tokens = min(requested_tokens, instance["context_tokens"]) if requested_tokens else None

@@ -79,6 +79,9 @@ CHANGES = {
     "self_test_baseline": Call("Time mlx-lm on this node, for the self-test."),
     "self_test_llamacpp": Call("Run the self-test's llama.cpp trials on this node."),
     "place": Call("Place a model, and return its instance without waiting until it is ready."),
+    "ensure": Call(
+        "Return a ready instance that can serve a request. Load the model, or lengthen its context, if needed."
+    ),
     "delete": Call(
         "Begin to delete an instance. `unload` keeps its saved placement, and `drain` lets its requests finish.",
         ("instance_id", "unload", "drain"),

@@ -317,6 +317,34 @@ class Placement(Revision, total=False):
     unmeasured_nodes: list[str]
 
 
+class EnsureParams(CommandMetadata, Timeouts, total=False):
+    """What a client needs of an instance. The options of `place` apply only if the model has to be loaded.
+
+    Attributes:
+        context_tokens: The minimum context length.
+        preferred_context_tokens: The length to load, if the model, its memory and its GPU allow. Otherwise the node
+            takes the most that they do, with an 8-bit cache if that helps, and emits a `warning`.
+        kv_bits: The cache precision that the instance must have.
+        offer_second_machine: If a split or a second replica would be faster, fail with the code `second_machine`. The
+            details have those `uses`, and the `params` that were chosen.
+        place: If false, fail instead of loading the model.
+        wait: If false, return an instance that is still loading.
+    """
+
+    model: str | None
+    capability: str
+    context_tokens: int | None
+    preferred_context_tokens: int | None
+    kv_bits: int | None
+    engine: str | None
+    min_nodes: int
+    overcommit: bool
+    keep_alive_seconds: int | None
+    offer_second_machine: bool
+    place: bool
+    wait: bool
+
+
 class AdoptedModel(TypedDict):
     """A server's `model`, with the `name` that it has in the cluster. Null matches any value."""
 
@@ -407,6 +435,7 @@ instances = Method("instances", ModelParams, InstanceList, Never)
 identify_model = Method("identify_model", ModelParams, InstanceList, ProgressEvent)
 why = Method("why", WhyParams, ListResult[items.Reason], Never)
 place = Method("place", PlaceParams, Placement, ProgressEvent)
+ensure = Method("ensure", EnsureParams, ItemResult[items.Instance], ProgressEvent)
 apply = Method("apply", ApplyParams, Applied, ProgressEvent)
 placement_file = Method("placement_file", Empty, PlacementFile, Never)
 delete = Method("delete", InstanceParams, ItemResult[items.Instance], Never)
