@@ -24,6 +24,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from exo_cli import __version__
 from exo_cli.api import EndpointOption, FieldsOption, HeadersOption, Host, OutputOption, PluginInfo
+from exo_cli.cmdutil.option_flags import parse_token_count
 from exo_cli.commands import ALIASES, COMMANDS
 from exo_cli.config.settings import (
     CONFIG_EXEMPT_COMMANDS,
@@ -95,8 +96,8 @@ def _parse_number(value_type: type[int] | type[float], raw: Any, parameter: Any)
     """Parse a number, duration or token count. Return `DEFER_TO_TYPER` if it is out of range, for typer's message."""
     if parameter.metavar == "TIME":
         return _parse_seconds(str(raw))
-    if parameter.metavar == "TOKENS" and (match := re.fullmatch(r"([0-9]{1,9})[kK]", str(raw))):
-        raw = int(match[1]) * 1024
+    if parameter.metavar == "TOKENS":
+        raw = parse_token_count(raw)
     try:
         number = value_type(raw)
     except (TypeError, ValueError):

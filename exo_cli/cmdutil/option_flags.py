@@ -16,26 +16,29 @@ def parse_option_flags(flags: Mapping[str, Any]) -> JsonObject:
     """Convert the values of option flags to RPC parameters, omitting unset ones. Raises UsageError."""
     params: JsonObject = {}
     for key, option in options_of(PlacementOptions).items():
-        value: Any = flags.get(key)
-        if not option.is_set(value):
-            continue
-        if option.metavar == "NODE=N,...":
-            params |= parse_layer_split(value)
-        elif option.metavar == "NODE,NODE":
-            params[key] = parse_node_list(value)
-        else:
-            params[key] = parse_option_text(option, value)
+        if option.is_set(flags.get(key)):
+            params |= parse_option(key, option, flags[key])
     return params
 
 
-def parse_option_text(option: Option, value: Any) -> Any:
-    """Parse an option's value if it is a duration or a model name, and return any other value unchanged."""
+def parse_option(key: str, option: Option, value: Any) -> JsonObject:
+    """Convert the value of a flag, or of a placement file's key, to RPC parameters. Raises UsageError."""
+    if option.metavar == "NODE=N,...":
+        return parse_layer_split(value)
+    if option.metavar == "NODE,NODE":
+        return {key: parse_node_list(value) if value else []}
     if option.metavar == "TIME":
-        return parse_keep_alive(value)
+        return {key: parse_keep_alive(value)}
     # Keywords, as in `--draft mtp`, are kept: normalizing one could turn it into the path of a directory of that name.
     if option.metavar == "MODEL" and value not in {*option.keywords, ""}:
-        return normalize_model_name(value)
-    return value
+        return {key: normalize_model_name(value)}
+    return {key: value}
+
+
+def parse_token_count(value: Any) -> Any:
+    """Convert a text such as `8192` or `32k` to a number. Return any other value unchanged."""
+    match = re.fullmatch(r"([0-9]{1,9})([kK]?)", str(value))
+    return int(match[1]) * (1024 if match[2] else 1) if match else value
 
 
 def parse_node_list(nodes: str) -> list[str]:

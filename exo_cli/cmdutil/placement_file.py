@@ -7,7 +7,7 @@ import typer
 
 from exo_cli.api import BadDataError, Client, Host, UsageError, normalize_model_name
 from exo_cli.cmdutil.adopted_tables import ADOPTED_KEY_TYPES, AdoptedTable, parse_adopted_table, reconcile_adopted
-from exo_cli.cmdutil.option_flags import parse_option_text
+from exo_cli.cmdutil.option_flags import parse_option, parse_token_count
 from exo_cli.config.input_files import load_toml
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
@@ -21,15 +21,9 @@ FILE_OPTIONS = {
     if option.in_files
 }
 """The RPC parameter and the option for each key of a model's table."""
-_KEY_TYPES: Mapping[str, type] = (
-    {"replicas": int}
-    | {
-        key: list if option.value_type is tuple else str if option.metavar == "TIME" else option.value_type
-        for key, (_, option) in FILE_OPTIONS.items()
-    }
-    | {"unloaded": int}
-)
-_TYPE_NAMES = {int: "a number", str: "a string", list: "a list", bool: "true or false"}
+_OPTION_TYPES = {key: option.value_type for key, (_, option) in FILE_OPTIONS.items()}
+_KEY_TYPES = {"replicas": int, **_OPTION_TYPES, "unloaded": int, "nodes": str, "layers": str, "keep-alive": str}
+_TYPE_NAMES = {int: "a number", str: "a string", bool: "true or false"}
 
 FILE_OPTION = typer.Option("--file", "-f", metavar="FILE", help="TOML placement file; - reads stdin.")
 PruneOption = Annotated[bool, typer.Option("--prune", help="Also delete unlisted models, adopted ones included.")]
@@ -80,6 +74,7 @@ def parse_placement_file(document: JsonObject) -> PlacementFile:
 
 def _parse_adopted(number: int, table: dict[str, Any]) -> AdoptedTable:
     subject = f"[[adopted]] table {number}"
+    table = _to_flag_values(subject, table)
     for key, value in table.items():
         _check_table_entry(subject, key, value, ADOPTED_KEY_TYPES)
     try:
@@ -92,25 +87,41 @@ def _parse_model_spec(name: str, raw: object) -> JsonObject:
     """Validate the table `[models.NAME]` and convert it to a spec. Raises BadDataError."""
     if not isinstance(raw, dict):
         raise _file_error(f"{name!a} must be a table: [models.{name}]")
-    table = cast("dict[str, Any]", raw)
+    table = _to_flag_values(name, cast("dict[str, Any]", raw))
     for key, value in table.items():
         _check_table_entry(name, key, value, _KEY_TYPES)
     replicas = table.get("replicas", 1)
     if not 0 <= replicas <= 1000:
         raise _file_error(f"{name}: replicas must be between 0 and 1000")
-    if "layers" in table and not 0 < len(table["layers"]) == len(table.get("nodes", ())):
-        raise _file_error(f"{name}: layers must have one count for each of nodes")
+    if "layers" in table and "nodes" in table:
+        raise _file_error(f"{name}: nodes cannot be used with layers that name their nodes")
+    params: JsonObject = {}
     try:
-        params = {
-            param: parse_option_text(option, table[key])
-            for key, (param, option) in FILE_OPTIONS.items()
-            if key in table
-        }
+        for key, (param, option) in FILE_OPTIONS.items():
+            if key in table:
+                params |= parse_option(param, option, table[key])
     except UsageError as error:
         raise _file_error(f"{name}: {error.message.removeprefix('--')}") from None
     if "unloaded" in table:
         params["unloaded"] = table["unloaded"]
     return {"name": name, "replicas": replicas, "model": normalize_model_name(name), **params}
+
+
+def _to_flag_values(name: str, table: dict[str, Any]) -> dict[str, Any]:
+    """Return a table with its values as their flags have them: lists and durations as text, and `32k` as a number."""
+    table = dict(table)
+    if isinstance(counts := table.get("layers"), list):
+        nodes = table.pop("nodes", None)
+        if not isinstance(nodes, list) or not 0 < len(counts) == len(nodes):
+            raise _file_error(f"{name}: layers must have one count for each of nodes")
+        table["layers"] = ",".join(f"{node}={count}" for node, count in zip(nodes, counts, strict=True))
+    if isinstance(table.get("nodes"), list):
+        table["nodes"] = ",".join(map(str, table["nodes"]))
+    if type(table.get("keep-alive")) is int:
+        table["keep-alive"] = str(table["keep-alive"])
+    if "context" in table:
+        table["context"] = parse_token_count(table["context"])
+    return table
 
 
 def _check_table_entry(name: str, key: str, value: object, key_types: Mapping[str, type]) -> None:

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from exo_cli.engine.core.errors import WaitTimeoutError
+from exo_cli.engine.core.errors import NotFoundError, WaitTimeoutError
 from tests.support.fake_rpc_server import fail_with, reply_with
 
 
@@ -20,7 +20,10 @@ from tests.support.fake_rpc_server import fail_with, reply_with
         ("[models.a]\nreplicas = true", "a: replicas must be a number"),
         ("[models.a]\nreplicas = -1", "between 0 and 1000"),
         ("[models.a]\nkeep-alive = 'soon'", "a: keep-alive: invalid duration 'soon'"),
-        ("[models.a]\nnodes = 'a'", "a: nodes must be a list"),
+        ("[models.a]\nnodes = ['b', 'node/b']", "a: nodes: 'b' is listed twice"),
+        ("[models.a]\nnodes = ['b']\nlayers = [0]", "a: layers: 'b=0' is not NODE=LAYERS"),
+        ("[models.a]\nnodes = 'b'\nlayers = 'b=2'", "a: nodes cannot be used with layers"),
+        ("[models.a]\ncontext = 'long'", "a: context must be a number"),
         ("[models.a]\nlayers = [4]", "a: layers must have one count for each of nodes"),
         ("[adopted]\nurl = 'pc'", "in double brackets"),
         ("[[adopted]]\nurl = 'pc'", "table 1: url and model are required"),
@@ -35,6 +38,28 @@ def test_invalid_placement_file_exits_12_without_contacting_node(exo, text, mess
         assert (outcome.code, outcome.out) == (12, "")
         assert message in outcome.err
         assert "secret" not in outcome.err
+
+
+@pytest.mark.parametrize(
+    ("keys", "flags"),
+    [
+        ("context = '32k'", "--context 32k"),
+        ("context = 8192\nkeep-alive = 90", "--context 8192 --keep-alive 90"),
+        ("keep-alive = 'forever'\npin = false", "--keep-alive forever --no-pin"),
+        ("nodes = 'a, node/b'", "--nodes a,b"),
+        ("nodes = ['a', 'node/b']", "--nodes a,b"),
+        ("layers = 'a=2,b=38'", "--layers a=2,b=38"),
+        ("nodes = ['a', 'b']\nlayers = [2, 38]", "--layers a=2,b=38"),
+    ],
+)
+def test_keys_mean_what_their_flags_do(exo, node, keys, flags):
+    refuse = fail_with(NotFoundError("enough"))
+    fake = node(place=refuse, apply=refuse)
+    exo("place", "m", *flags.split())
+    exo("apply", "-f", "-", stdin=f"[models.m]\n{keys}")
+    placed, applied = (frame["params"] for frame in fake.requests if frame.get("method") in {"place", "apply"})
+    options = {key: value for key, value in placed.items() if key not in {"dry_run", "command_id", "client", "user"}}
+    assert applied["models"] == [{"name": "m", "replicas": 1, **options}]
 
 
 def test_missing_placement_file_exits_3(exo):
