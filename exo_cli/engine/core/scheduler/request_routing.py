@@ -39,7 +39,7 @@ class RouteRequest:
         context_tokens: The minimum context size.
         may_place: Whether the request may place a missing model.
         awaited_id: The instance that the request last waited for.
-        kv_bits: The cache precision that an instance must have. None accepts any.
+        options: The names and values of further options that an instance must have.
     """
 
     capability: Capability
@@ -49,7 +49,7 @@ class RouteRequest:
     may_place: bool = False
     awaited_id: str = ""
     awaited_placement_id: str = ""
-    kv_bits: int | None = None
+    options: tuple[tuple[str, object], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,8 +158,8 @@ def find_candidates(state: State, request: RouteRequest, is_name_of: NameMatcher
                 return False  # The owner's own replica can return instead.
         is_capable = request.capability in instance_capabilities(state, instance)
         has_context = instance.context_tokens >= (request.context_tokens or 1)
-        has_precision = request.kv_bits in {None, instance.kv_bits}
-        return is_capable and has_context and has_precision and runs_model(instance, request.model, is_name_of)
+        has_options = all(getattr(instance, key) == value for key, value in request.options)
+        return is_capable and has_context and has_options and runs_model(instance, request.model, is_name_of)
 
     instances = [instance for instance in state.instances.values() if can_serve(instance)]
     pending = [placement for placement in state.pending_placements.values() if can_serve(placement.instance)]

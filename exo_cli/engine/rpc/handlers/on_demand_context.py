@@ -1,63 +1,13 @@
 """The context length of an instance that is placed for one request's minimum, but that all clients then share."""
 
-from typing import NamedTuple
-
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement import without_instances
 from exo_cli.engine.core.placement.context_length import default_context_plan
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
-from exo_cli.engine.core.placement.reports import Nearest
 from exo_cli.engine.core.placement.score import is_nearly_as_good
 from exo_cli.engine.core.scheduler.instances import replacement_command
-from exo_cli.engine.core.scheduler.placement_advice import suggest_context, suggest_gpu_context
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, plan_request
 from exo_cli.engine.core.state import State
-
-MIN_GAIN = 1.125
-"""How much longer a context must be to justify a quantized cache, or loading a placed model again."""
-_AUTO_KV_BITS = 8
-"""Four bits cost enough accuracy that the user should ask for them."""
-
-
-class ContextChoice(NamedTuple):
-    """A context length and cache precision. `cause` says why they are not the preferred ones."""
-
-    context_tokens: int
-    kv_bits: int | None
-    cause: str = ""
-
-    def describe(self) -> str:
-        cache = f" with the KV cache quantized to {self.kv_bits} bits" if self.kv_bits else ""
-        return f"{self.cause}; using {self.context_tokens} tokens{cache}"
-
-
-def fit_context(state: State, request: PlacementRequest, min_tokens: int, may_quantize: bool) -> ContextChoice | None:
-    """Return the request's context, or else the best from `min_tokens` up that fits: on a GPU, or else in memory."""
-    command = request.command
-    allowed_bits = {command.kv_bits, _AUTO_KV_BITS} if may_quantize else {command.kv_bits}
-
-    def select(nearest: Nearest | None, cause: str) -> ContextChoice | None:
-        best = None
-        for limit in nearest.contexts if nearest else ():  # The most precise cache comes first.
-            required_tokens = MIN_GAIN * best.context_tokens if best else min_tokens
-            if limit.kv_bits in allowed_bits and limit.context_tokens >= required_tokens:
-                best = ContextChoice(limit.context_tokens, limit.kv_bits, cause)
-        return best
-
-    choice = ContextChoice(command.context_tokens or min_tokens, command.kv_bits)
-    plan = plan_request(state, request)
-    if plan is None and not command.force:
-        cause = f"{choice.context_tokens} tokens of context do not fit in memory"
-        shorter = select(suggest_context(state, request), cause)
-        if shorter is None:
-            return None
-        choice = shorter
-        request = request.amend(context_tokens=choice.context_tokens, kv_bits=choice.kv_bits)
-        plan = plan_request(state, request)
-    if plan is None or plan.uses_gpu:
-        return choice
-    cause = f"{choice.context_tokens} tokens of context do not fit the GPU"
-    return select(suggest_gpu_context(state, request), cause) or choice
 
 
 def select_shared_context(state: State, request: PlacementRequest, min_tokens: int) -> int:

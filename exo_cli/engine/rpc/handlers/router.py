@@ -33,7 +33,7 @@ from exo_cli.engine.core.scheduler.request_routing import (
 from exo_cli.engine.core.scheduler.routing import prefer_capable, prefer_unimpaired
 from exo_cli.engine.core.scheduler.transfers import can_exchange
 from exo_cli.engine.core.stable_prompts import PromptStabilizer
-from exo_cli.engine.core.state import State, is_serving
+from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.core.tasks import (
     ChatParams,
     GenerationParams,
@@ -132,7 +132,8 @@ class RequestRouter:
                     case Fail(error):
                         raise error
                     case Wait(query, reason, starting):
-                        if accepts_loading and (loading := _select_loading(state, starting, view)):
+                        current = [each for each in starting if each.instance_id not in view.stale]
+                        if accepts_loading and (loading := [each for each in current if not is_closed(state, each)]):
                             return Found(loading, placed)
                         deadline.observe(state, starting)
                     case Place(query, name):
@@ -291,11 +292,6 @@ def apply_preset(query: RouteRequest, preset: Preset | None) -> RouteRequest:
     return replace(query, model=preset.served_model, context_tokens=query.context_tokens or preset.context_tokens)
 
 
-def _select_loading(state: State, starting: Sequence[Instance], view: NodeView) -> list[Instance]:
-    """Return the instances that will become ready themselves, instead of being deleted or reloaded."""
-    return [each for each in starting if not is_closed(state, each) and each.instance_id not in view.stale]
-
-
 async def _forward_progress(emit: rpc.Emit[rpc.GenerationEvent], deadline: WaitDeadline, text: str) -> None:
     """Tell a request's client how far the placement of its model is. New progress extends the deadline."""
     deadline.observe_progress(text)
@@ -306,7 +302,7 @@ def _await_new_instance(
     query: RouteRequest, instance: rpc.Instance, options: rpc.PlaceParams, preset: Preset | None
 ) -> RouteRequest:
     """Return a query that awaits the instance just placed with `options`, and requires no more than it offers."""
-    query = replace(query, awaited_id=instance["instance_id"], awaited_placement_id="", kv_bits=None)
+    query = replace(query, awaited_id=instance["instance_id"], awaited_placement_id="", options=())
     requested_tokens = options.get("context_tokens")
     # If more tokens were requested than the model supports, the instance has only the model's maximum.
     min_tokens = min(requested_tokens, instance["context_tokens"]) if requested_tokens else None
