@@ -28,8 +28,7 @@ def place_model(host: Host, client: Client, name: str, capability: str, options:
     try:
         if not options.place:
             raise NotFoundError(f"{name} is not placed", f"exo place {quote(name)}", code="no_instance")
-        # `again` reuses the keep-alive of the model's last instance.
-        return host.place(client, {"model": name, "evict": True, "again": True, "capability": capability})
+        return host.ensure(client, {"model": name, "capability": capability})
     except ExoError as error:
         if not options.has_model:
             hint = Hint.advice(f"the input names {name}; add -m MODEL to use another model")
@@ -84,4 +83,4 @@ def spread_replicas(host: Host, client: Client, model: str, cleanup: ExitStack) 
 
 def _unload_when_idle(host: Host, instance_id: str) -> None:
     with suppress(ExoError):  # Deleting the replica would abort other clients' requests.
-        host.call(rpc.set_keep_alive(instance_id=instance_id, keep_alive_seconds=rpc.UNLOAD_WHEN_IDLE_SECONDS))
+        host.call(rpc.set_keep_alive(instance_id=instance_id, keep_alive_seconds=rpc.MIN_KEEP_ALIVE_SECONDS))

@@ -41,6 +41,7 @@ class RouteRequest:
         context_tokens: The minimum context size.
         may_place: Whether the request may place a missing model.
         awaited_id: The instance that the request last waited for.
+        options: The names and values of further options that an instance must have.
     """
 
     capability: Capability
@@ -50,6 +51,7 @@ class RouteRequest:
     may_place: bool = False
     awaited_id: str = ""
     awaited_placement_id: str = ""
+    options: tuple[tuple[str, object], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +162,8 @@ def find_candidates(state: State, request: RouteRequest, is_name_of: NameMatcher
                 return False  # The owner's own replica can return instead.
         is_capable = request.capability in instance_capabilities(state, instance)
         has_context = instance.context_tokens >= (request.context_tokens or 1)
-        return is_capable and has_context and runs_model(instance, request.model, is_name_of)
+        has_options = all(getattr(instance, key) == value for key, value in request.options)
+        return is_capable and has_context and has_options and runs_model(instance, request.model, is_name_of)
 
     instances = [instance for instance in state.instances.values() if can_serve(instance)]
     pending = [placement for placement in state.pending_placements.values() if can_serve(placement.instance)]

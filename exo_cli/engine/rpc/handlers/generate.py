@@ -7,7 +7,7 @@ import itertools
 import math
 import os
 from collections.abc import AsyncIterator, Mapping
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from typing import cast
@@ -33,7 +33,6 @@ from exo_cli.engine.core.errors import (
     InfeasibleError,
     UnavailableError,
     UsageError,
-    WaitTimeoutError,
 )
 from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.fair_share import BACKGROUND_ACCOUNT, ClientId
@@ -72,7 +71,6 @@ from exo_cli.engine.dataplane.response import ResponseTracker
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.deadline import WaitDeadline
 from exo_cli.engine.rpc.handlers.context_fit import estimate_tokens, fit_conversation
-from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.handlers.on_demand_context import plan_longer_context
 from exo_cli.engine.rpc.handlers.placement_resolver import plan_in_thread
 from exo_cli.engine.rpc.handlers.presets import warning_field
@@ -94,7 +92,7 @@ class GenerationHandlers:
 
     def __init__(self, node: RpcContext) -> None:
         self._node = node
-        self._router = RequestRouter(node)
+        self.router = RequestRouter(node)
         self._client_salt = os.urandom(32)
 
     async def chat(
@@ -146,10 +144,10 @@ class GenerationHandlers:
         """Generate a chat completion on the given instance, and emit its output. An interruption is not retried."""
         progress = RequestProgress(self._node, emit)
         generation = _Generation(
-            self._node, self._router, request, params={"client": client}, preset=None, progress=progress
+            self._node, self.router, request, params={"client": client}, preset=None, progress=progress
         )
         response = ResponseTracker(request, trio.current_time())
-        return await generation.stream_task(_new_task_id(), self._router.route_to(instance), response)
+        return await generation.stream_task(_new_task_id(), self.router.route_to(instance), response)
 
     async def _generate(
         self, request: GenerationParams, params: rpc.RoutingParams, emit: rpc.Emit[rpc.GenerationEvent]
@@ -170,7 +168,7 @@ class GenerationHandlers:
         check_generation(request)
         client_id = _derive_client_id(params, self._client_salt)
         request = request.model_copy(update={"client_id": client_id, "cache_salt": _derive_cache_salt(params)})
-        return await _Generation(self._node, self._router, request, params, preset, progress).run()
+        return await _Generation(self._node, self.router, request, params, preset, progress).run()
 
 
 class _Generation:
@@ -295,22 +293,16 @@ class _Generation:
         n_tokens = await self._count_tokens(self._router.route_to(instance), self._request)
         if n_tokens == math.inf:  # A runner does not tokenize a prompt that is far too long.
             n_tokens = estimate_tokens(self._request)
-        longer = await plan_in_thread(self._node, plan_longer_context, instance, int(n_tokens))
-        if longer is None:
+        longer_context = await plan_in_thread(self._node, plan_longer_context, instance, int(n_tokens))
+        if longer_context is None:
             return None
-        self._min_context = longer["context_tokens"]
-        self._place_options = {**longer, **options, "context_tokens": self._min_context}
+        self._min_context = longer_context
+        self._place_options = {**options, "context_tokens": longer_context}
         try:
-            route = await self._route()
+            return await self._route()
         except InfeasibleError:  # Another placement has taken the memory.
             self._place_options, self._min_context = options, min_context
             return None
-        retirement = rpc.InstanceParams(
-            instance_id=instance.instance_id, keep_alive_seconds=rpc.UNLOAD_WHEN_IDLE_SECONDS, client=self._client
-        )
-        with suppress(ExoError):  # The new instance may have evicted it.
-            await InstanceHandlers(self._node).set_keep_alive(retirement, discard_event)
-        return route
 
     async def _count_tokens(self, route: Route, request: ChatParams) -> float:
         """Ask a runner for a prompt's token count. Return infinity if it overflows, and 0 after any other error."""
@@ -405,18 +397,16 @@ class _Generation:
         )
 
     async def _route(self) -> Route:
-        with self._deadline.cancel_scope():
-            return await self._router.route(
-                self._model,
-                self._request,
-                self._emit,
-                self._preset,
-                context_tokens=self._min_context,
-                may_place=self._may_place,
-                place_options=self._place_options,
-                deadline=self._deadline,
-            )
-        raise WaitTimeoutError("timed out waiting for a ready instance", "exo runners")
+        return await self._router.route(
+            self._model,
+            self._request,
+            self._emit,
+            self._preset,
+            context_tokens=self._min_context,
+            may_place=self._may_place,
+            place_options=self._place_options,
+            deadline=self._deadline,
+        )
 
     async def _recover(self, error: ExoError, policy: MigrationPolicy, response: ResponseTracker) -> Route:
         """Return the route for the next attempt after `error`, or raise the error that ends the request."""
