@@ -50,7 +50,7 @@ Otherwise the cluster rolls it out by itself, and this command only watches. An 
 ones are ready, or earlier if one of them needs its memory. A warning says if that leaves a model without a replica.
 
 If the new version cannot load, the cluster goes back to the old one and the exit code is 7. It is 11 if another file
-has replaced this one meanwhile.
+has replaced this one meanwhile. The cluster also goes back if the version crashes three times before its first answer.
 
 The cluster keeps the last ten revisions of each model. --history lists them, and --undo goes back.
 """

@@ -18,7 +18,12 @@ RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8 = [
     for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d", "b0655c3a", "590ee9dd")
 ]
 RELEASE = V0_1
-DROPPED_FIELD = re.compile(r"\.(defaults_to_tls|llama_rpc\.has_secret|endings(\.[^.]+)?\.(since|path))\b")
+DROPPED_FIELD = re.compile(
+    r"\.(defaults_to_tls|llama_rpc\.has_secret|endings(\.[^.]+)?\.(since|path|keep_alive_seconds))\b"
+    # The declarations now hold these, or decide them.
+    r"|\.placement\.(min_nodes|nodes|node_names|layers|reschedule|is_auto|is_saved)\b"
+    r"|^(state)?\.((pending|saved|ended)_placements|declarations)\b"
+)
 PLUGIN_ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).with_name("plugin"))}
 EXO = Path(sys.executable).with_name("exo")
 

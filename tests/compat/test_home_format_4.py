@@ -6,6 +6,8 @@ from contextlib import closing
 
 import pytest
 
+from exo_cli.engine.core.desired_state import find_replica
+from exo_cli.engine.core.state import load
 from exo_cli.ui.line_editor import InputHistory
 from tests.compat.fixtures import (
     PLUGIN_ENVIRONMENT,
@@ -42,9 +44,9 @@ def home(tmp_path_factory):
 @pytest.mark.long
 def test_log_ends_with_a_paused_placement():
     state = run_exo_json("replay", V0_3 / "home")["item"]["state"]
-    pending = state["pending_placements"][IDS["paused_id"]]
-    assert pending["incarnations"] == [1, 1]  # set only while paused
-    assert pending["instance"]["placement"]["layers"] == [3, 1]
+    view = find_replica(load(state), IDS["paused_id"])
+    assert view.replica.pending.incarnations == (1, 1)  # set only while paused
+    assert view.spec.layers == (3, 1)
 
 
 @pytest.mark.long

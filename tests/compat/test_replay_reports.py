@@ -3,9 +3,14 @@
 Nothing here depends on a released state hash or on the wording of a message.
 """
 
+from collections import Counter
+
 import pytest
 import zstandard
 
+from exo_cli.engine.core.desired_state import find_replica, iter_replicas
+from exo_cli.engine.core.protocol.upgrade import complete_state
+from exo_cli.engine.core.state import load
 from tests.compat.fixtures import V0_8, assert_keeps_values, read_fixture, run_exo_json
 
 REPLAYS = read_fixture("replays.json.zst", V0_8)
@@ -36,6 +41,43 @@ def describe_instances(state):
     }
 
 
+def describe_replicas(state):
+    """Return what a node would run, if it continued from the state of a format 9 log."""
+    state = load(state)
+    complete_state(state, 9)
+    return Counter(
+        (
+            view.spec.model_id,
+            view.replica.status,
+            view.replica.is_obsolete,
+            view.is_declared,
+            view.spec.nodes,
+            view.spec.context_tokens,
+            view.spec.keep_alive_seconds,
+            bool(view.spec.pin),
+        )
+        for view in iter_replicas(state)
+    )
+
+
+def assert_keeps_placements(state, released):
+    """Assert that each running, pending or saved placement has a replica, with its status and constraints."""
+    state = load(state)
+    pending = [each["instance"] for each in released.get("pending_placements", {}).values()]
+    placed = [*released["instances"].values(), *pending]
+    placed_models = {each["model_card"]["model_id"] for each in placed}
+    saved = [each for key, each in released.get("saved_placements", {}).items() if key not in placed_models]
+    for instance in (each for each in placed + saved if each.get("placement")):
+        placement = instance["placement"]
+        view = find_replica(state, placement["placement_id"])
+        assert view.replica.status == ("placed" if instance in placed else "unloaded")
+        assert (view.replica.pending is not None) == (instance in pending)
+        assert set(view.spec.nodes) <= set(placement.get("nodes", ()))  # A drain used to add its target.
+        assert bool(view.spec.nodes) == bool(placement.get("nodes"))
+        assert view.spec.layers == (placement.get("layers") and tuple(placement["layers"]))
+        assert view.spec.reschedule == placement.get("reschedule", True)
+
+
 @pytest.mark.parametrize("log", REPLAYS)
 def test_log_keeps_its_records_incidents_and_findings(log):
     released, check = REPLAYS[log]["replay"], REPLAYS[log]["check"]
@@ -47,6 +89,7 @@ def test_log_keeps_its_records_incidents_and_findings(log):
     assert_same_entries(item["findings"], check["findings"])
     assert describe_instances(item["state"]) == describe_instances(released["state"])
     assert_keeps_values(item["state"], released["state"])
+    assert_keeps_placements(item["state"], released["state"])
 
 
 @pytest.mark.parametrize(("log", "moment"), MOMENTS)
@@ -55,9 +98,11 @@ def test_records_and_snapshot_give_the_released_instances(log, moment):
     index = moment["index"]
     [segment] = (V0_8 / log).rglob(f"{index + 1:020}.log*")
     folded, snapshot = (run_exo_json("replay", each, "--at", str(index))["item"] for each in (V0_8 / log, segment))
-    assert folded["state_hash"] == snapshot["state_hash"]  # Or else nodes that rotated elsewhere would diverge.
+    assert describe_replicas(folded["state"]) == describe_replicas(snapshot["state"])
+    assert_keeps_values(folded["state"], moment["state"])
     assert describe_instances(snapshot["state"]) == describe_instances(moment["state"])
     assert_keeps_values(snapshot["state"], moment["state"])
+    assert_keeps_placements(snapshot["state"], moment["state"])
 
 
 def test_bug_report_keeps_its_incidents(tmp_path):

@@ -6,9 +6,10 @@ import pytest
 
 from exo_cli.engine.core.consensus import handlers
 from exo_cli.engine.core.consensus.effects import FactsChanged
-from exo_cli.engine.core.events import By, InstanceCreated
+from exo_cli.engine.core.events import By, InstanceCreated, PlacementRestored
 from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, MergePlacements, Submission, UncordonNode
-from exo_cli.engine.core.scheduler import partition_merge, planner, rescheduler
+from exo_cli.engine.core.scheduler import partition_merge, planner, reconciler, rescheduler
+from exo_cli.engine.core.scheduler.marks import Need
 from exo_cli.engine.store.adapters import card_from_adapter_config
 from tests.sim.invariants import check_all
 from tests.sim.scenario import make_world
@@ -127,26 +128,24 @@ def test_network_errors_are_retried_without_limit():
 
 
 def never_retry_blocked_placements(patch):
-    original = rescheduler.decide_reconcile
+    def plan_once(state, mark):
+        is_blocked = state.pending_placements[mark.placement_id].reason != "rescheduling"
+        return () if is_blocked else rescheduler.plan_pending(state, mark)
 
-    def decide_once(state, command, command_id):
-        is_blocked = state.pending_placements[command.placement_id].reason != "rescheduling"
-        return () if is_blocked else original(state, command, command_id)
-
-    patch.setattr(rescheduler, "decide_reconcile", decide_once)
+    patch.setitem(reconciler._RULES, Need.INSTANCE, reconciler._Rule(plan_once))
 
 
 def keep_instances_of_both_sides(patch):
     def diff(local, snapshot, **_):
         known = snapshot.instances.keys() | snapshot.past_instances.keys()
-        missing = tuple(instance for key, instance in local.instances.items() if key not in known)
+        missing = tuple(PlacementRestored(instance=each) for key, each in local.instances.items() if key not in known)
         return MergePlacements(restored=missing) if missing else None
 
     patch.setattr(handlers, "diff_placements", diff)
     patch.setattr(
         partition_merge,
         "decide_merge",
-        lambda _, merge, _id: tuple(InstanceCreated(instance=i) for i in merge.restored),
+        lambda _, merge, _id: tuple(InstanceCreated(instance=each.instance) for each in merge.restored),
     )
 
 

@@ -96,7 +96,7 @@ def test_model_stops_yielding_to_a_client_that_left(cluster):
 
 def test_pinned_model_never_yields(cluster):
     saved = declared_specs(cluster.nodes[0].replica.state)["a"]
-    cluster.place(saved.model_card, pin=True)
+    cluster.place(saved.model_card, pin=True, source="owner")
     steady, other = SteadyClient(cluster, "a", 0), SteadyClient(cluster, "b", 1)
     cluster.run(2 * TURN_SECONDS)
     steady.is_active = False
@@ -106,7 +106,7 @@ def test_pinned_model_never_yields(cluster):
 
 def test_pin_also_stops_a_model_that_is_already_queued(cluster):
     steady, _ = SteadyClient(cluster, "a", 0), SteadyClient(cluster, "b", 1)
-    cluster.place(declared_specs(cluster.nodes[0].replica.state)["a"].model_card, pin=True)
+    cluster.place(declared_specs(cluster.nodes[0].replica.state)["a"].model_card, pin=True, source="owner")
     cluster.run(2 * TURN_SECONDS)
     assert steady.longest_wait < 1
 

@@ -106,14 +106,14 @@ def _check_options(ctx: typer.Context, node_selector: str | None, cli_options: J
 
 
 def _warn_of_unmovable_models(host: Host, client: Client, node_selector: str | None) -> None:
-    """Name the placements that end unless they can load on the restarted node again."""
+    """Name the placements that stop serving unless they can load on the restarted node again."""
     with suppress(NotFoundError):  # The restart itself explains an unknown node.
         for instance in client.call(rpc.instances())["items"]:
             if instance.get("reschedule", True):
                 continue
             if client.call(rpc.node(node_id=node_selector))["item"]["node_id"] in instance["nodes"]:
                 host.console.info(
-                    f"warning: {sanitize(instance['model'])} was placed with --no-reschedule, so it is deleted "
+                    f"warning: {sanitize(instance['model'])} was placed with --no-reschedule, so it stops serving "
                     "if it no longer fits on the node, or if the node does not rejoin in time"
                 )
 

@@ -92,8 +92,9 @@ def _revise(previous: Declaration, declaration: Declaration, revision: Revision)
     history = list(previous.revisions)
     if history and revision.action == history[-1].action == "delete":
         history.pop()
-    error_message = None
-    if revision.action == "revert" and (error_message := declaration.error_message) and history:
+    error_message = declaration.error_message if revision.action == "revert" else None
+    is_merged = revision.node_id is not None  # What it reverts is then in the other side's history.
+    if error_message and history and not is_merged:
         history[-1] = copy_with(history[-1], {"error_message": error_message})
     has_same_versions = all(has_version(previous.specs, spec) for spec in declaration.specs)
     has_answered = revision.has_answered or (previous.revision.has_answered and has_same_versions)

@@ -397,9 +397,9 @@ def test_restarts_that_healed_are_not_called_useless():
 
 
 def test_replaced_local_file_is_placed_again():
-    instance = place().instance
-    card = instance.model_card.model_copy(update={"path": "/my models/m.gguf"})
-    placed = events.InstanceCreated(instance=instance.model_copy(update={"model_card": card}))
+    placed = place()
+    card = placed.instance.model_card.model_copy(update={"path": "/my models/m.gguf"})
+    placed = placed.model_copy(update={"instance": placed.instance.model_copy(update={"model_card": card})})
     progress = make_download("n-b", MODEL, "Failed", error_message="differs", cause="file_changed", path=card.path)
     killed = report("i-old-1", "Failed", error_message="killed by signal 9", cause="signal")
     [incident] = replay(

@@ -34,7 +34,6 @@ from tests.support.builders import (
     make_place_command,
     make_record,
     make_state,
-    wall_time,
 )
 from tests.support.hypothesis_strategies import (
     EVENTS,
@@ -62,12 +61,8 @@ COMMANDS = st.one_of(
     ),
     st.builds(protocol_commands.DeleteInstance, instance_id=INSTANCE),
     st.builds(protocol_commands.SetKeepAlive, instance_id=INSTANCE, keep_alive_seconds=st.sampled_from([None, 60])),
-    st.builds(protocol_commands.UnloadInstance, instance_id=INSTANCE, at=st.just(wall_time(2000))),
     st.builds(protocol_commands.CordonNode, node_id=NODE, ends_after_seconds=st.sampled_from([None, 30.0])),
     st.builds(protocol_commands.UncordonNode, node_id=NODE),
-    st.builds(
-        protocol_commands.MoveInstance, instance_id=INSTANCE, at=st.sampled_from([wall_time(0), wall_time(2000)])
-    ),
     st.builds(protocol_commands.PromoteNode, node_id=NODE),
     st.builds(protocol_commands.RestartInstance, instance_id=INSTANCE),
     st.builds(protocol_commands.ForgetRunner, runner_id=RUNNER),
@@ -255,10 +250,7 @@ def test_repeated_command_produces_no_events(records, command, pick):
     command = retarget_command(state, command, pick)
     if isinstance(
         command,
-        protocol_commands.PlaceInstance
-        | protocol_commands.ReportTask
-        | protocol_commands.RestartInstance
-        | protocol_commands.MoveInstance,
+        protocol_commands.PlaceInstance | protocol_commands.ReportTask | protocol_commands.RestartInstance,
     ):
         return  # deduplicated by command ID instead
     decision = decide(state, command, "c")

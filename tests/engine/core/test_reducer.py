@@ -201,13 +201,13 @@ def test_past_instances_are_bounded():
     assert "i0" not in state.past_instances
 
 
-def test_tombstones_keep_recent_delete_reasons_and_options():
+def test_tombstones_keep_recent_delete_reasons():
     state = State()
     for number in range(MAX_TOMBSTONES + 5):
-        instance = make_instance(f"i{number}", keep_alive_seconds=number + 1)
+        instance = make_instance(f"i{number}")
         fold(state, InstanceCreated(instance=instance), InstanceDeleted(instance_id=f"i{number}", reason="idle"))
     assert len(state.endings) == MAX_TOMBSTONES
-    assert state.latest_tombstone(instance.model_card.model_id).keep_alive_seconds == MAX_TOMBSTONES + 5
+    assert state.latest_tombstone(instance.model_card.model_id).placement_id == instance.placement_id
     assert state.latest_tombstone("other") is None
     assert (state.was_deleted_automatically(instance.instance_id), state.was_deleted_automatically("i0")) == (
         True,

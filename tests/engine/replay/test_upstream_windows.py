@@ -6,6 +6,7 @@ import pytest
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.replay.fold import UpstreamFold
+from exo_cli.engine.core.state import load
 from exo_cli.engine.replay import replay
 from exo_cli.engine.replay.debug_modes import load_log
 from exo_cli.engine.replay.export import export_log
@@ -258,8 +259,8 @@ def test_deletion_keeps_its_reason_and_time(tmp_path):
 )
 def test_lost_deployment_waits_as_a_placement(tmp_path, events, reason):
     path = save(tmp_path, [*DEPLOYED, TIMED_OUT, deletion("NodeLost"), *events])
-    pending = replay(path, strict=True)["item"]["state"].get("pending_placements", {})
-    assert pending.get("d1", {}).get("reason") == reason
+    pending = load(replay(path, strict=True)["item"]["state"]).pending_placements.get("d1")
+    assert (pending and pending.reason) == reason
 
 
 def test_placed_deployment_names_its_instance(tmp_path):

@@ -47,6 +47,8 @@ def _upgrade_declaration(old: JsonObject, saved: Sequence[JsonObject]) -> JsonOb
     model_id = _name_model(spec)
     replicas = [{"placement_id": key} for key in rollout.get("replica_ids", ())]
     replicas += [{"placement_id": key, "status": "unplaced"} for key in rollout.get("unplaced_ids", ())]
+    if rollout.get("bridge_id") in rollout.get("obsolete_ids", ()):
+        replicas.append({"placement_id": rollout["bridge_id"], "is_obsolete": True})
     saved_ids = (each["placement"]["placement_id"] for each in saved if _name_model(each) == model_id)
     replicas += [{"placement_id": key, "status": "unloaded"} for key in saved_ids]
     return {
@@ -92,7 +94,7 @@ def upgrade_event(event: JsonObject) -> None:
 
 def upgrade_snapshot(snapshot: JsonObject) -> None:
     """Rebuild a snapshot's declarations from the events that would have led to its tables."""
-    if snapshot.get("declarations", {}) and "pending_placements" not in snapshot:
+    if any("spec" not in each for each in snapshot.get("declarations", {}).values()):
         return  # It is already in the current format.
     state = State()
     saved = {each["placement"]["placement_id"]: each for each in snapshot.pop("saved_placements", {}).values()}

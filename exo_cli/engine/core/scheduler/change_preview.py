@@ -59,11 +59,13 @@ class EarlyDeletion(NamedTuple):
 class Preview(NamedTuple):
     """The `state` once a command is declared, the models that it covers, and the course of their rollouts.
 
+    `model_ids` also has the models that the file drops, and `listed_ids` does not.
     `absent_hosts` has, by model ID, the machines without which a model's replicas do not all fit.
     """
 
     state: State
     model_ids: list[str]
+    listed_ids: list[str]
     steps: Sequence[RolloutStep]
     early_deletions: Sequence[EarlyDeletion]
     absent_hosts: Mapping[str, Sequence[str]]
@@ -84,13 +86,12 @@ def preview_declaration(state: State, command: DeclareModels) -> Preview:
     for event in decide_declare(state, command, "dry-run"):
         fold_event(state, event, state.index, None)
     dropped_ids = [key for key, each in state.declarations.items() if each.obsolete_ids]
-    model_ids = [spec.model_id for spec in command.specs if spec.model_id in state.declarations]
-    model_ids = list(
-        dict.fromkeys(model_ids + [key for key in dropped_ids if command.prune or key in command.other_formats])
-    )
+    dropped_ids = [key for key in dropped_ids if command.prune or key in command.other_formats]
+    listed_ids = [spec.model_id for spec in command.specs if spec.model_id in state.declarations]
+    model_ids = list(dict.fromkeys(listed_ids + dropped_ids))
     steps, absent_hosts = _plan_replicas(state, [state.declarations[model_id] for model_id in model_ids])
     early_deletions = predict_early_deletions(state) if any(step.evicted for step in steps) else []
-    return Preview(state, model_ids, steps, early_deletions, absent_hosts)
+    return Preview(state, model_ids, listed_ids, steps, early_deletions, absent_hosts)
 
 
 def _plan_replicas(state: State, declarations: Sequence[Declaration]) -> tuple[list[RolloutStep], dict[str, list[str]]]:
@@ -174,7 +175,9 @@ def list_changes(before: State, after: State, preview: Preview, *, is_dry_run: b
             instance = placements.get(placement_id)
             if instance is None or placement_id in declaration.wanted_ids:
                 continue
-            reason, differences = _explain_deletion(before, instance, declaration)
+            reason, differences = "not in the file", list[rpc.Difference]()
+            if model_id in preview.listed_ids and not instance.is_adopted:
+                reason, differences = _explain_deletion(before, instance, declaration)
             if placement_id in beneficiaries:
                 reason += f"; deleted first to make room for {beneficiaries[placement_id]}"
             changes.append(_change("deleted", instance, reason, differences))
@@ -234,11 +237,9 @@ def _list_amendments(state: State, instance: Instance, spec: ModelSpec) -> list[
 
 
 def _explain_deletion(state: State, instance: Instance, declaration: Declaration) -> tuple[str, list[rpc.Difference]]:
-    if instance.is_adopted or not declaration.specs:
-        return "not in the file", []
     if instance.is_terminating:
         return "is finishing its requests", []
-    if not any(matches_spec(state, instance, spec) for spec in declaration.specs):
+    if declaration.specs and not any(matches_spec(state, instance, spec) for spec in declaration.specs):
         differences = min((list_differences(state, instance, spec) for spec in declaration.specs), key=len)
         return format_differences(differences) or "runs outside its nodes", differences
     if has_failed_permanently(state, instance):

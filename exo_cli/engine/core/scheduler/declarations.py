@@ -76,9 +76,8 @@ def redeclare(
     remaining.pop(previous.bridge_id or "", None)
     retained_by_position = dict[int, list[Instance]]()
     n_optional = dict(enumerate(n_unloaded))
-    for position, spec in sorted(
-        enumerate(specs), key=lambda pair: -len(pair[1].stated)
-    ):  # An omitted key matches any.
+    # An omitted key matches any value, so the spec that states the most chooses first.
+    for position, spec in sorted(enumerate(specs), key=lambda pair: -len(pair[1].stated)):
         matches = [each for each in remaining.values() if matches_spec(state, each, spec)]
         usable = [each for each in matches if n_optional.get(position) or not is_broken(state, each)]
         retained_by_position[position] = _select_retained(state, usable, spec.replicas, previous.placed_ids)
@@ -230,6 +229,7 @@ def merge_declaration(state: State, theirs: Declaration, command_id: str) -> Cha
         listed_ids = {key for each in (ours, theirs) for key in (*each.placed_ids, *each.obsolete_ids)}
         obsolete_ids = tuple(key for key in obsolete_ids if key in listed_ids)
     ancestor_ids = dict.fromkeys((*winner.ancestor_ids, *(loser.lineage[-MAX_ANCESTORS // 2 :] if loser else ())))
-    updates = {key: getattr(winner, key) for key in ("declaration_id", "since", "is_exclusive", "revision")}
+    inherited_keys = ("declaration_id", "since", "is_exclusive", "revision", "error_message")
+    updates = {key: getattr(winner, key) for key in inherited_keys}
     updates |= {"ancestor_ids": tuple(ancestor_ids)[-MAX_ANCESTORS:], "overruled": overruled}
     return Change(copy_with(declaration, updates), obsolete_ids)

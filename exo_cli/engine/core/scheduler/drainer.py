@@ -78,20 +78,13 @@ def mark_replicas(state: State) -> Iterator[Mark]:
 def plan_drain(state: State, mark: Mark) -> Step:
     """Replace a replica's newest instance if it is on a cordoned node."""
     instance = placement_instances(state, mark.placement_id)[-1]
-    if (
-        instance.is_terminating
-        or has_failed_permanently(state, instance)
-        or state.cordons.keys().isdisjoint(instance.node_ids)
-    ):
+    is_leaving = instance.is_terminating or find_replacement(state, instance.instance_id)
+    if is_leaving or has_failed_permanently(state, instance) or state.cordons.keys().isdisjoint(instance.node_ids):
         return ()
     if isinstance(plan := plan_replacement(state, instance), Rejection):
         return ()
-    reset = {
-        "force": False,
-        "original_shards": None,
-        "failed_plans": (),
-        "is_trial": False,
-    }  # The node may never return.
+    # The node may never return, so what was learned or allowed there no longer applies.
+    reset = {"force": False, "original_shards": None, "failed_plans": (), "is_trial": False}
     return (Replacement(copy_with(instance, {"placement": copy_with(instance.placement, reset)}), plan),)
 
 

@@ -53,7 +53,7 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
 from exo_cli.engine.core.scheduler.hosts import follow_hosts
-from exo_cli.engine.core.scheduler.model_specs import describe_command, matches_spec
+from exo_cli.engine.core.scheduler.model_specs import describe_command, has_same_size, matches_spec
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
 
@@ -112,8 +112,7 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
     spec, source = describe_command(state, command), command.source
     view = find_replica(state, command.replica_id or "")
     if view and (predecessor or view.replica.status != "placed"):
-        is_resized = (spec.context_tokens, spec.kv_bits) != (view.spec.context_tokens, view.spec.kv_bits)
-        placement = copy_with(placement, {"is_resized": is_resized and view.is_declared})
+        placement = copy_with(placement, {"is_resized": view.is_declared and not has_same_size(spec, view.spec)})
         spec, source = view.spec, view.group.source
     elif command.new and source is Source.OWNER:
         spec = _find_spec_to_extend(state, instance, spec) or spec

@@ -126,6 +126,11 @@ def load_command(state: State, view: ReplicaView) -> PlaceInstance:
     return copy_with(command, learned)
 
 
+def has_same_size(one: ModelSpec | Instance, other: ModelSpec | Instance) -> bool:
+    """Return whether the options that a request may resize are equal."""
+    return (one.context_tokens, one.kv_bits) == (other.context_tokens, other.kv_bits)
+
+
 def undo_resize(state: State, instance: Instance) -> Instance:
     """Return a resized instance with the context and cache of its spec. If that states no context, it may shrink."""
     spec = spec_of(state, instance)

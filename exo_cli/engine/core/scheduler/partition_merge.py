@@ -112,14 +112,10 @@ def _find_missing_instances(local: State, snapshot: State) -> tuple[list[Instanc
         if not _outlasts_nodes(local, instance):
             continue
         view = replica_of(local, instance)
-        is_listed = (
-            view is not None and (view.is_declared or view.replica.is_obsolete) and view.declaration.declaration_id
-        )
+        is_listed = view and (view.is_declared or view.replica.is_obsolete) and view.declaration.declaration_id
         if replica_of(snapshot, instance):  # The winning side has yet to place this replica.
             missing.append(instance)
-        elif (
-            view and is_listed and is_known(snapshot, view.declaration)
-        ):  # The winning side carries it out in its own way.
+        elif view and is_listed and is_known(snapshot, view.declaration):  # The winning side does it in its own way.
             duplicate_ids.append(instance.placement_id)
         elif instance.served_card.model_id in unpaired_snapshot_models:
             unpaired_snapshot_models.remove(instance.served_card.model_id)

@@ -10,7 +10,7 @@ from exo_cli.engine.core.placement import Plan, without_instances
 from exo_cli.engine.core.placement.eligibility import idle_since, is_idle
 from exo_cli.engine.core.scheduler.instances import select_context
 from exo_cli.engine.core.scheduler.marks import Mark, Need, Step
-from exo_cli.engine.core.scheduler.model_specs import is_broken, restore_command, undo_resize
+from exo_cli.engine.core.scheduler.model_specs import has_same_size, is_broken, restore_command, undo_resize
 from exo_cli.engine.core.scheduler.rescheduler import plan_to_fit, succeed
 from exo_cli.engine.core.scheduler.timers import Timers
 from exo_cli.engine.core.state import State
@@ -36,8 +36,7 @@ def plan_return(state: State, mark: Mark) -> Step:
         return ()
     [instance] = instances
     declared = undo_resize(state, instance)
-    is_as_declared = (declared.context_tokens, declared.kv_bits) == (instance.context_tokens, instance.kv_bits)
-    if is_as_declared and not is_broken(state, instance):
+    if has_same_size(declared, instance) and not is_broken(state, instance):
         return (PlacementAdopted(instance_id=instance.instance_id, placement=declared.placement),)
     vacated_state = without_instances(state, [instance])
     if not spec_of(state, instance).context_tokens:

@@ -330,7 +330,7 @@ class InstanceHandlers:
         except ExoError as error:
             if resolver.saved and resolver.saved.replica.status == "unloaded":
                 name = quote(resolver.saved.served_card.model_id)
-                error.hints = (*error.hints, Hint(f"exo delete {name}", "forgets its saved path and options"))
+                error.hints = (*error.hints, Hint(f"exo delete {name}", "forgets its path and options"))
             raise
 
     async def _place_resolved(self, resolved: ResolvedPlacement, params: rpc.PlaceParams) -> rpc.Placement:

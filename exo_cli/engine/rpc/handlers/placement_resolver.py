@@ -294,7 +294,7 @@ class PlacementResolver:
         if tuning_note:
             resolved.notes["tuning_note"] = tuning_note
         if self.saved and self.saved.is_declared and not find_existing_instance(self._node.state, tuned_command):
-            resolved.notes["format_note"] = f"using the saved placement: {format_place_command(saved_command)}"
+            resolved.notes["format_note"] = f"using the declared options: {format_place_command(saved_command)}"
         command = tuned_command.model_copy(update=remembered)
         return resolved._replace(command=command, preset=preset, states_keep_alive=states_keep_alive)
 

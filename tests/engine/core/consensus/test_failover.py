@@ -12,6 +12,7 @@ from exo_cli.engine.core.consensus.effects import (
 from exo_cli.engine.core.consensus.election import CAMPAIGN_TIMEOUT_SECONDS
 from exo_cli.engine.core.consensus.failure_detector import LOST_SECONDS
 from exo_cli.engine.core.consensus.terms import next_epoch_term, term_epoch
+from exo_cli.engine.core.declaration import Source
 from exo_cli.engine.core.events import NodeDownloadProgress
 from exo_cli.engine.core.protocol.messages import (
     GetLogTail,
@@ -27,6 +28,7 @@ from exo_cli.engine.core.protocol.messages import (
     Welcome,
 )
 from tests.support.builders import make_download, make_instance, make_node_facts, make_state
+from tests.support.reconciling import declare
 from tests.support.replica_harness import (
     ReplicaHarness,
     make_master_and_follower,
@@ -172,9 +174,10 @@ def test_candidate_ignores_votes_after_log_term_advances():
 
 def test_rollback_journal_lists_instance_created_without_client_command():
     """A migration creates such instances, and a later `place` may have returned the ID to a client."""
-    lost = make_instance("i-lost", ("a",), placement={"placement_id": "i-lost", "reschedule": False})
+    lost = make_instance("i-lost", ("a",), placement={"placement_id": "i-lost"})
     kept = make_instance("i-kept", ("a",))
-    state, master_state = make_state(instances=(lost, kept)), make_state(instances=(kept,))
+    state, master_state = make_state(instances=(kept,)), make_state(instances=(kept,))
+    declare(state, lost, Source.REQUEST, reschedule=False)  # No merge restores a temporary replica.
     node = ReplicaHarness("b", ("a:7101",), state).start()
     node.tick()
     master_state.term = nth_term(2)

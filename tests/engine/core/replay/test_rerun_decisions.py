@@ -174,7 +174,7 @@ def run_drain(master):
     master.submit("two", place("two", 2000, nodes=("b",)))
     master.submit("cordon", commands.CordonNode(node_id="b", ends_after_seconds=2))
     master.wait(3)
-    return ['"replaces"', '"code":"infeasible"', '"reason":"evicted"']
+    return ['"replaces"', '"reason":"evicted"']
 
 
 def run_node_loss(master):

@@ -67,7 +67,7 @@ def test_first_crash_drops_the_head_for_good(options, fields):
     assert home.fail("engine_error", error_message="abort", **fields) == "replace"
     assert (home.instance.effective_draft, home.instance.failed_plans) == ("lookup", ())
     assert home.fail("engine_error") == "restart"
-    command = restore_command(home.instance)
+    command = restore_command(home.state, home.instance)
     home.delete()
     home.submit(command)
     assert home.instance.effective_draft == "lookup"

@@ -19,9 +19,9 @@ def diagnose(nodes, *, cordoned="", absent=None, others=(), limits=(), **constra
     state.cordons = dict.fromkeys(cordoned, Cordon(since=wall_time(0)))
     state.memory_limits = limits
     allowed = constraints.pop("allowed", ())
-    lose(
-        state, make_instance("i", "z", CARD), PendingReason.INSUFFICIENT_NODES, ("mini",), nodes=allowed, **constraints
-    )
+    placement = {"placement_id": "i", "pin": constraints.get("pin", False)}
+    lost = make_instance("i", "zy"[: constraints.get("min_nodes", 1)], CARD, placement=placement)
+    lose(state, lost, PendingReason.INSUFFICIENT_NODES, ("mini",), nodes=allowed, **constraints)
     return diagnose_pending(state, state.pending_placements["i"], absent or {})
 
 
@@ -74,5 +74,5 @@ def test_former_node_that_became_a_client_is_named():
 
 
 def test_remedy_keeps_the_other_options():
-    command = diagnose({"a": {}}, allowed=("z",), pin=True, is_auto=True).command
+    command = diagnose({"a": {}}, allowed=("z",), pin=True, strategy="auto").command
     assert command == "exo place wanted --strategy auto --context 512 --new --pin && exo delete i"

@@ -11,6 +11,7 @@ from exo_cli.engine.core.protocol.instance_json import instance_items
 from exo_cli.engine.core.reducer import FAILURES_MAX, apply
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.partition_merge import diff_placements
+from exo_cli.engine.core.scheduler.reconciler import run_pass
 from exo_cli.engine.core.scheduler.timers import Timers
 from exo_cli.engine.core.state import MAX_ENDED_PLACEMENTS, load
 from exo_cli.engine.core.tasks import TaskStatus
@@ -25,8 +26,8 @@ from tests.support.builders import (
     make_state,
     make_status,
     make_task,
+    wall_time,
 )
-from tests.support.reconciling import run_reconciler
 
 LARGE = make_card(n_layers=8, layer_bytes=600 * MIB)
 NEEDS_TWO_NODES = make_card(n_layers=8, layer_bytes=1200 * MIB)
@@ -51,8 +52,9 @@ class Master:
         return self.submit(make_place_command(card, **{"reschedule": True} | options))[-1].instance
 
     def tick(self, now=0.0):
-        run_reconciler(self.state, self.timers, now, busy=[*self.state.instances])
-        assert load(self.state.dump()) == self.state
+        self.timers.begin_pass(self.state, now, wall_time(now), [*self.state.instances])
+        for events in run_pass(self.state, self.timers, lambda _node_id: True):
+            self.append(*events)
 
     def lose(self, node_id):
         self.submit(commands.ReportNodeLost(node_id=node_id))

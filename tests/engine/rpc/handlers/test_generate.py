@@ -86,7 +86,7 @@ async def test_waiting_request_distinguishes_user_deletion_from_unload(reason):
     """Clients may place a model again after `no_instance`, but not after `instance_deleted`."""
     node = FakeNode("Loading", InstanceDeleted(instance_id="i", reason=reason))
     code = "instance_deleted" if reason in {DeleteReason.REQUESTED, DeleteReason.DRAINED} else "no_instance"
-    assert await run_chat(node) == (["waiting"], code)
+    assert await run_chat(node) == (["waiting"], "not_ready" if reason is DeleteReason.FAILED else code)
 
 
 @pytest.mark.parametrize("reason", AUTOMATIC_DELETE_REASONS)

@@ -153,7 +153,7 @@ async def test_truncated_conversation_keeps_the_rendering(agent, monkeypatch):
         return request.model_copy(update={"messages": request.messages[-1:]})
 
     monkeypatch.setattr(generate, "fit_conversation", keep_last_message)
-    agent.handlers._router.next_larger_context = lambda _: None
+    agent.handlers.router.next_larger_context = lambda _: None
     first = await agent.send(truncate=True)
     assert len(first.messages) == 1
     assert (await agent.send(truncate=True)).prompt_time == first.prompt_time
@@ -164,10 +164,10 @@ async def test_another_attempt_keeps_the_rendering(agent):
     crash = CONTEXT_OVERFLOW.model_copy(update={"code": "runner_failed"})
 
     async def resume_on_same_instance(policy, *_):
-        agent.handlers._router.stabilizer = stable_prompts.PromptStabilizer()
-        return agent.handlers._router.route_to(policy.instance)
+        agent.handlers.router.stabilizer = stable_prompts.PromptStabilizer()
+        return agent.handlers.router.route_to(policy.instance)
 
-    agent.handlers._router.reroute = resume_on_same_instance
+    agent.handlers.router.reroute = resume_on_same_instance
     request = await agent.send((), failures=[crash])
     assert agent.migration.cause == "runner_failed"
     assert (request.listed_tools, request.prompt_time) == ((EDIT, READ), first.prompt_time)

@@ -84,7 +84,7 @@ CHANGES = {
         "Return a ready instance that can serve a request. Load the model, or lengthen its context, if needed."
     ),
     "delete": Call(
-        "Begin to delete an instance. `unload` keeps its saved placement, and `drain` lets its requests finish.",
+        "Begin to delete an instance. `unload` keeps its replica declared, and `drain` lets its requests finish.",
         ("instance_id", "unload", "drain"),
     ),
     "keep": Call("Set an instance's idle timeout, or remove it with 0.", ("instance_id", "keep_alive_seconds")),

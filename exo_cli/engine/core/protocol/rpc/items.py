@@ -764,7 +764,7 @@ class ModelInfo(Residency, total=False):
     """A model's size and capabilities. `parameters` is an estimate.
 
     A placed model adds its reserved memory, the part of that on GPUs, and the time at which it expires if idle.
-    `pin` also covers a saved placement. `template`, `license` and the default `sampling` come from the model's files.
+    `pin` also covers an unloaded replica. `template`, `license` and the default `sampling` come from the model's files.
     `efforts` are its reasoning levels, fastest first, and `default_effort` serves requests that name none.
     """
 

@@ -248,7 +248,7 @@ class ModelParams(TypedDict, total=False):
 class InstanceList(ListResult[items.Instance]):
     """All instances. `matches` has the IDs of those that would serve a request for `model`, if that was given.
 
-    `unloaded` has the `model` and last `instance_id` of each saved placement whose model has no instance.
+    `unloaded` has the `model` and last `instance_id` of each unloaded replica whose model has no instance.
     With `details`, `weights` has an identifier for each distinct set of weights among the matches, and `sources`
     describes each match. `adopted_digests` has what the tag of each match on a reachable Ollama now points to.
     """
@@ -265,7 +265,7 @@ class PlaceParams(CommandMetadata, total=False):
 
     Attributes:
         context: Another name for `context_tokens`.
-        again: Default to the model's saved placement, instead of replacing it.
+        again: Load or resize a replica for a request, and leave the declaration as it is.
         takes_turns: The client repeats the call while instances in use block it, so they must eventually yield.
         stored_only: Refuse a model that would have to be downloaded from the hub.
         context_is_minimum: Only for a placement on demand; see `RoutingParams`.
@@ -415,7 +415,7 @@ check_weights = Method("check_weights", WeightsParams, ListResult[items.Fault], 
 class InstanceParams(CommandMetadata, total=False):
     """An instance or runner. A `keep_alive_seconds` of 0 removes the idle timeout.
 
-    A deletion with `unload` keeps the saved placement, and one with `drain` lets running requests finish first.
+    A deletion with `unload` keeps the replica declared, and one with `drain` lets running requests finish first.
     """
 
     instance_id: str | None
