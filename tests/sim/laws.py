@@ -87,6 +87,7 @@ class LawScenario:
     Attributes:
         working: The last applied version without a fault.
         suspects: The crashing versions that were applied since, which need not have been reverted yet.
+        unloadable: The versions applied since that cannot load. One stands only while there is no room to try it.
     """
 
     def __init__(self, seed=0, room=(3, 3), gateway="n0"):
@@ -100,7 +101,7 @@ class LawScenario:
             node.start()
         self._advance(5)
         self.gateway = Gateway(world.nodes[gateway])
-        self.working, self.suspects, self.violations = None, [], []
+        self.working, self.suspects, self.unloadable, self.violations = None, [], [], []
         self._has_answered = False
 
     def check(self, law):
@@ -161,14 +162,17 @@ class LawScenario:
         send()
         self._settle()
         after = self.gateway.export()
-        may_revert = read_declared(before) in [read_declared(each.format()) for each in self.suspects]
+        may_revert = read_declared(before) in [
+            read_declared(each.format()) for each in (*self.suspects, *self.unloadable)
+        ]
         if read_declared(after) != read_declared(before) and not may_revert:
             self._report(RequestChangedDeclarationError, f"a request changed\n{before}\nto\n{after}")
         self._check_export()
 
     def _check_export(self):
         exported = self.gateway.export()
-        allowed = [each.format() for each in (self.working, *self.suspects)]
+        untried = self.unloadable if self._is_blocked() else []
+        allowed = [each.format() for each in (self.working, *self.suspects, *untried)]
         if read_declared(exported) not in map(read_declared, allowed):
             self._report(ExportDiffersError, f"the export is\n{exported}\ninstead of\n{allowed[-1]}")
 
@@ -190,9 +194,11 @@ class LawScenario:
             if not isinstance(error, InfeasibleError):
                 self._report(ExportDiffersError, f"a valid file is refused: {error.message}")
         elif version.fault is None:
-            self.working, self.suspects = version, []
+            self.working, self.suspects, self.unloadable = version, [], []
         elif version.fault == "crashes":
             self.suspects.append(version)
+        else:
+            self.unloadable.append(version)
         return error is None
 
     def _report(self, law, reason):
@@ -217,6 +223,10 @@ class LawScenario:
 
     def _advance(self, seconds):
         self.world.run(self.world.now + seconds)
+
+    def _is_blocked(self):
+        declaration = self.gateway.node.replica.state.declarations[MODEL]
+        return declaration.obstacle and not declaration.placed_ids
 
     def _count_ready(self):
         return sum(item["status"] == "ready" for item in self.gateway.list_instances())

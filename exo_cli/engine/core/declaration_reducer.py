@@ -130,8 +130,8 @@ def record_trial(state: State, instance: Instance, *, has_answered: bool) -> Non
     declaration = state.declarations.get(instance.served_card.model_id)
     if declaration is None or declaration.revision.has_answered or instance.placement_id not in declaration.placed_ids:
         return
-    if not has_answered and (instance.placement.is_resized or instance.placement.is_trial):
-        return  # It does not run the owner's options.
+    if not has_answered and instance.placement.is_trial:
+        return  # Recovery is trying other options than the owner's.
     n_crashes = 0 if has_answered else declaration.revision.n_crashes + 1
     revision = copy_with(declaration.revision, {"has_answered": has_answered, "n_crashes": n_crashes})
     state.declarations[declaration.model_id] = copy_with(declaration, {"revision": revision})

@@ -34,6 +34,7 @@ from exo_cli.engine.core.scheduler.instances import (
 )
 from exo_cli.engine.core.scheduler.marks import FirstInstance, Mark, Need, Replacement, Resumption, Step
 from exo_cli.engine.core.scheduler.model_specs import is_broken, spec_command
+from exo_cli.engine.core.scheduler.reverts import is_condemned
 from exo_cli.engine.core.scheduler.timers import Timers
 from exo_cli.engine.core.state import State, with_reachable_nodes
 
@@ -165,6 +166,8 @@ def _find_end_reason(state: State, instance: Instance, timers: Timers) -> Delete
         return DeleteReason.EVICTED
     if instance.replaces and has_failed_permanently(state, instance) and is_rebalancing(state, instance):
         return DeleteReason.FAILED if instance.placement.is_resized else DeleteReason.EVICTED  # The move is given up.
+    if is_condemned(state, instance) and not is_in_use(state, instance, timers.busy):
+        return DeleteReason.DRAINED
     is_unused = is_unneeded(state, instance) and not is_in_use(state, instance, timers.busy)
     if is_unused and timers.count_seconds("unused", instance.instance_id) >= DRAIN_GRACE_SECONDS:
         return DeleteReason.DRAINED if instance.is_terminating else DeleteReason.MOVED

@@ -44,9 +44,10 @@ class Resume:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Decide again later."""
+    """Decide again later. Meanwhile, the node places `model_to_load`."""
 
     reason: str
+    model_to_load: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +86,7 @@ class MigrationPolicy:
         self._waiting_since: float | None = None
         self._load_step_times = dict[str, float]()
         self._crashed_placement: str | None = None
+        self._first_placement = instance.placement_id
         self.instance = instance
         self.start(state, instance)
 
@@ -232,6 +234,9 @@ class MigrationPolicy:
         declaration = state.declarations.get(self.instance.served_card.model_id)
         if declaration and not declaration.obstacle and (declaration.unplaced_ids or will_revert(state, declaration)):
             return Wait(f"waiting for the rollout of {declaration.model_id}")
+        was_replaced = state.ended_placements.get(self._first_placement) is DeleteReason.MOVED
+        if was_replaced and declaration and declaration.unloaded_ids and not declaration.placed_ids:
+            return Wait(f"loading {declaration.model_id} again", declaration.model_id)  # Its successor has idled out.
         # A paused placement waits for a lost node. That node may never return, so the request's timeout applies.
         paused = next((placement for placement in pending if placement.is_paused), None)
         if paused and waited_seconds < self._timeout_seconds:

@@ -133,8 +133,8 @@ def decide(state: State, request: RouteRequest, view: NodeView) -> Route | Wait 
         return _wait_for_instance(state, request, view, starting, pending)
     if decision := _wait_for_rollout(state, request, view):
         return decision
-    if instances:
-        return Fail(_failed_instance_error(state, instances[0]))
+    if failed := [each for each in instances if not each.is_terminating]:
+        return Fail(_failed_instance_error(state, failed[0]))
     return _place_missing_model(state, request, view)
 
 

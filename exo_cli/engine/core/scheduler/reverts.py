@@ -3,8 +3,9 @@
 from collections.abc import Sequence
 
 from exo_cli.engine.core.declaration import Declaration, Revision, has_version
-from exo_cli.engine.core.desired_state import instances_of, model_placements, placement_instances
+from exo_cli.engine.core.desired_state import instances_of, model_placements, placement_instances, replica_of
 from exo_cli.engine.core.events import ModelsDeclared
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.protocol.instance_json import instance_status
@@ -58,6 +59,15 @@ def will_revert(state: State, declaration: Declaration) -> bool:
     """Return whether the master's next step is to revert a model."""
     is_on_trial = declaration.history and not declaration.revision.has_answered and declaration.specs
     return bool(is_on_trial and describe_failure(state, declaration) and find_fallback(declaration))
+
+
+def is_condemned(state: State, instance: Instance) -> bool:
+    """Return whether an instance runs a version that was reverted for its crashes, and so should take no request."""
+    view = replica_of(state, instance)
+    if view is None or not view.replica.is_obsolete:
+        return False
+    latest = next((each for each in reversed(view.declaration.revisions) if has_version(each.specs, view.spec)), None)
+    return latest is not None and latest.error_message is not None and latest.n_crashes >= MAX_CRASHES
 
 
 def list_awaited(state: State, declaration: Declaration) -> list[Declaration]:

@@ -181,6 +181,8 @@ class RequestRouter:
             require_enabled(self._node)
             if isinstance(decision, Abort):
                 return decision
+            if decision.model_to_load:
+                await self._place_on_demand(decision.model_to_load, request.capability, {})
             # Emit nothing for a deleted instance: the local state will soon show why it was deleted.
             if decision.reason != last_reason and policy.cause != "instance_deleted":
                 last_reason = decision.reason
