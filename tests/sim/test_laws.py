@@ -2,6 +2,7 @@
 
 import pytest
 
+from exo_cli.engine.core.scheduler.resizing import RETURN_SECONDS
 from tests.sim.laws import (
     LawError,
     LawScenario,
@@ -39,6 +40,20 @@ def test_request_for_a_longer_context_leaves_the_declaration_alone(way):
     scenario = start_with(Version(replicas=2))
     scenario.ask_for_longer_context(way, 1024)
     scenario.check(LawError)
+
+
+@pytest.mark.parametrize("way", ["chat_with_num_ctx", "chat_with_long_prompt", "launch"])
+def test_one_replica_gets_the_longer_context_until_it_has_been_idle(way):
+    scenario = start_with(Version(replicas=2, context=256))
+
+    def list_contexts():
+        return sorted(item["context_tokens"] for item in scenario.gateway.list_instances())
+
+    scenario.ask_for_longer_context(way, 1024)
+    declared, resized = list_contexts()
+    assert (declared, resized >= 1024) == (256, True)
+    scenario.world.run(scenario.world.now + RETURN_SECONDS + 15)
+    assert list_contexts() == [256, 256]
 
 
 def test_request_that_wakes_a_model_while_a_node_is_absent_leaves_the_declaration_alone():

@@ -1,0 +1,133 @@
+"""A model's history, going back in it, and the reverts that the master makes by itself."""
+
+import pytest
+import trio
+
+from exo_cli.engine.core.declaration import MAX_REVISIONS
+from exo_cli.engine.core.errors import NotFoundError
+from exo_cli.engine.core.events import (
+    DeleteReason,
+    InstanceDeleted,
+    RunnerStatusUpdated,
+    TaskCreated,
+    TaskStatusUpdated,
+)
+from exo_cli.engine.core.scheduler.reverts import MAX_CRASHES
+from exo_cli.engine.core.scheduler.revision_json import revision_items
+from exo_cli.engine.core.scheduler.rollout_status import rollout_faults
+from exo_cli.engine.core.state import MAX_DELETED_DECLARATIONS
+from exo_cli.engine.core.tasks import TaskStatus
+from exo_cli.engine.rpc.handlers.apply import ApplyHandlers
+from tests.engine.core.scheduler.test_converger import Cluster, table
+from tests.support.builders import make_status, make_task
+from tests.support.reconciling import run_reconciler
+
+
+def history(cluster):
+    items = revision_items(cluster.state, cluster.state.declarations["m"])
+    return [(item["number"], item["action"], item["status"], item["why"]) for item in items]
+
+
+def undo(cluster, **params):
+    trio.run(ApplyHandlers(cluster).apply, {"undo": "m", **params}, None)
+    return cluster.settle()
+
+
+def answer(cluster):
+    [instance] = cluster.state.instances.values()
+    task = make_task(f"t{cluster.state.index}", instance.instance_id)
+    cluster.log(TaskCreated(task_id=task.task_id, task=task))
+    cluster.log(TaskStatusUpdated(task_id=task.task_id, task_status=TaskStatus.COMPLETE, tokens=3))
+
+
+def crash(cluster, n_times):
+    [instance] = cluster.state.instances.values()
+    for _ in range(n_times):
+        for status in (make_status("Ready"), make_status("Failed", error_message="abort"), make_status("Shutdown")):
+            cluster.log(RunnerStatusUpdated(runner_id=instance.runner_ids[0], runner_status=status))
+
+
+def unload(cluster):
+    cluster.log(*(InstanceDeleted(instance_id=key, reason=DeleteReason.IDLE) for key in cluster.state.instances))
+
+
+def test_history_says_what_each_revision_changed():
+    cluster = Cluster(a=2)
+    for text in (table(128), table(256), table(256), table(256, 2)):
+        cluster.settle(text)
+    assert history(cluster)[1:] == [
+        (2, "apply", "superseded", "context 128 -> 256"),
+        (3, "apply", "current", "replicas 1 -> 2"),
+    ]
+
+
+def test_undo_goes_back_and_forth_or_to_a_number():
+    cluster = Cluster(a=2)
+    for context in (128, 256, 512):
+        cluster.settle(table(context))
+    assert undo(cluster) == ["m:256@a"]
+    assert undo(cluster) == ["m:512@a"]
+    assert undo(cluster, to_revision=1) == ["m:128@a"]
+    with pytest.raises(NotFoundError, match="m has no revision 9"):
+        undo(cluster, to_revision=9)
+
+
+def test_undo_brings_back_a_deleted_model():
+    cluster = Cluster(a=1)
+    cluster.settle(table(128))
+    cluster.delete("m")
+    assert (cluster.settle(), undo(cluster)) == ([], ["m:128@a"])
+
+
+def test_full_history_keeps_the_revision_that_answered():
+    cluster = Cluster(a=2)
+    cluster.settle(table(64))
+    answer(cluster)
+    for context in range(128, 128 + 2 * MAX_REVISIONS):
+        cluster.settle(table(context))
+    numbers = [number for number, *_ in history(cluster)]
+    assert (len(numbers), numbers[0], numbers[-1]) == (MAX_REVISIONS, 1, 2 * MAX_REVISIONS + 1)
+
+
+def test_unloaded_model_survives_a_version_that_cannot_load():
+    cluster = Cluster(a=1)
+    cluster.settle(table(128))
+    unload(cluster)
+    cluster.apply(table(256))
+    cluster.step()
+    cluster.load(failing_context=256)
+    assert cluster.settle() == ["m:128@a"]
+    assert [entry[1:3] for entry in history(cluster)[1:]] == [("apply", "reverted"), ("revert", "current")]
+    assert "reverted to revision 1" in next(rollout_faults(cluster.state))["what"]
+
+
+@pytest.mark.parametrize(
+    ("has_answered", "n_crashes", "context"), [(False, MAX_CRASHES, 128), (False, MAX_CRASHES - 1, 256), (True, 4, 256)]
+)
+def test_version_is_reverted_only_if_it_keeps_crashing_before_its_first_answer(has_answered, n_crashes, context):
+    cluster = Cluster(a=2)
+    cluster.settle(table(128))
+    cluster.settle(table(256))
+    if has_answered:
+        answer(cluster)
+    crash(cluster, n_crashes)
+    cluster.step()
+    run_reconciler(cluster.state)  # A reverted version ends at once, so that it loses no further request.
+    assert [each.context_tokens for each in cluster.state.instances.values()] == [context]
+
+
+def test_prune_is_reverted_if_the_successor_cannot_load():
+    cluster = Cluster(a=2)
+    cluster.settle(table(128))
+    cluster.apply(table(256, name="x"), prune=True)
+    cluster.step()
+    cluster.load(failing_context=256)
+    assert "m:128@a" in cluster.settle()
+    assert not cluster.state.declarations["m"].is_rolling
+
+
+def test_no_limit_forgets_an_unloaded_model():
+    cluster = Cluster(a=1)
+    names = [f"m{number}" for number in range(MAX_DELETED_DECLARATIONS + 5)]
+    cluster.apply("".join(table(128, name=name, extra="unloaded = 1") for name in names))
+    assert [key for key, each in cluster.state.declarations.items() if each.unloaded_ids] == names
