@@ -13,7 +13,7 @@ from exo_cli.completion.table import load_command_table
 from exo_cli.engine.core.errors import AuthError, ExoError, NotFoundError, UnavailableError
 from exo_cli.engine.core.hints import Hint, quote, split_hint
 
-_COMMANDS_WITH_COMPLETE_HINTS = {"place", "launch", "replay", "node restart", "cluster join"}
+_COMMANDS_WITH_COMPLETE_HINTS = {"place", "apply", "launch", "replay", "node restart", "cluster join"}
 _CONSENT_OPTIONS = ("--yes", "--force", "--overcommit")
 """Never copied to a hint: the user approved the typed command, not the suggested one."""
 _PLACEHOLDER = re.compile("[A-Z]+")

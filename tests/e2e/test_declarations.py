@@ -173,12 +173,6 @@ def test_keep_alive_of_a_client_unloads_but_is_not_declared(home, ask_ollama):
     assert export(home) == {"kept": declared | {"unloaded": 1}}
 
 
-def test_stop_deletes_the_declaration_of_an_unloaded_model(home):
-    apply(home, "[models.stopped]\nunloaded = 1").ok()
-    home.exo("stop", "stopped").ok()
-    assert "stopped" not in export(home)
-
-
 def test_drain_waits_for_a_rollout_and_replicas_wait_for_their_machine(new_home, script, version):
     engine, desk, lap = script("token x"), new_home(), new_home()
     desk.start("--max-memory", "60MB", engine=engine, name="desk")

@@ -58,9 +58,10 @@ class Version:
     keep_alive: str = "forever"
     nodes: tuple[str, ...] = ("n0", "n1")
     fault: Literal["cannot load", "crashes"] | None = None
+    is_terse: bool = False
 
     def format(self):
-        """Return the file. It states every option that varies, because an omitted one would accept any value."""
+        """Return the file. Unless terse, it states every option that varies: an omitted one accepts any value."""
         table = {
             "replicas": self.replicas,
             "context": self.context,
@@ -69,6 +70,8 @@ class Version:
             "kv-bits": _UNLOADABLE_KV_BITS if self.fault == "cannot load" else 8,
             "draft": _CRASHING_DRAFT if self.fault == "crashes" else "none",
         }
+        if self.is_terse and not self.fault:
+            del table["kv-bits"]
         return "\n".join([f'[models."{MODEL}"]', *(f"{key} = {json.dumps(value)}" for key, value in table.items())])
 
 

@@ -85,6 +85,13 @@ def test_idle_model_survives_a_version_that_cannot_load():
     scenario.check(LawError)
 
 
+def test_revert_drops_a_key_that_the_good_version_omitted():
+    scenario = start_with(Version(is_terse=True))
+    scenario.apply(Version(fault="cannot load"))
+    scenario.chat()
+    scenario.check(LawError)
+
+
 def test_model_survives_a_version_that_loads_and_then_crashes():
     scenario = start_with(Version(replicas=2))
     scenario.apply(Version(replicas=2, fault="crashes"))

@@ -11,7 +11,7 @@ from exo_cli.engine.core.protocol.commands import DeleteInstance, PromoteNode, S
 from exo_cli.engine.core.scheduler import turns
 from exo_cli.engine.core.scheduler.model_specs import load_command
 from exo_cli.engine.core.state import is_serving
-from exo_cli.engine.rpc.names import find_saved
+from exo_cli.engine.rpc.names import find_named_replica
 from tests.sim.availability import watch_availability
 from tests.sim.impairments import set_impairment
 from tests.sim.test_placements import Cluster
@@ -46,7 +46,7 @@ class SteadyClient:
         state, new_id = self.node.replica.state, f"{self.model}-{self.node.name}-{next(self._ids)}"
         instance = next((each for each in state.instances.values() if each.model_card.model_id == self.model), None)
         if instance is None:
-            view = find_saved(state, self.model)
+            view = find_named_replica(state, self.model)
             command = load_command(state, view)
             command = command.model_copy(update={"evict": True, "takes_turns": True, "replica_id": view.placement_id})
             self.node.submit(Submission(command_id=new_id, by=By(node=self.node.name), command=command), lambda _: None)
@@ -114,7 +114,9 @@ def test_pin_also_stops_a_model_that_is_already_queued(cluster):
 @pytest.mark.parametrize("side", [0, 1])
 def test_deletion_of_an_unloaded_model_survives_a_partition(cluster, side):
     cluster.isolate("n1")
-    cluster.submit(DeleteInstance(instance_id=find_saved(cluster.nodes[0].replica.state, "b").placement_id), side)
+    cluster.submit(
+        DeleteInstance(instance_id=find_named_replica(cluster.nodes[0].replica.state, "b").placement_id), side
+    )
     cluster.settle()
     assert declared_specs(cluster.nodes[0].replica.state).keys() == {"a", "c"}
 

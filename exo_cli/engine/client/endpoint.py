@@ -56,7 +56,8 @@ def local_endpoint() -> Endpoint:
 
 def default_deadline(method_name: str) -> float:
     """Return the seconds that `call` waits for a result, unless its caller sets a deadline."""
-    return PLACE_TIMEOUT_SECONDS if method_name in {rpc.place.name, rpc.apply.name} else RESPONSE_TIMEOUT_SECONDS
+    may_place = method_name in {rpc.place.name, rpc.ensure.name, rpc.apply.name}
+    return PLACE_TIMEOUT_SECONDS if may_place else RESPONSE_TIMEOUT_SECONDS
 
 
 def decode_error(payload: JsonObject) -> ExoError:

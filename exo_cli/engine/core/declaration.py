@@ -108,7 +108,7 @@ class Revision(FrozenModel):
         restores: The number of the revision that an `undo` or `revert` went back to.
         node_id: With `client` and `user`, who made it. The reducer fills these in, and `since`.
         n_crashes: How often its runners have crashed before its first answer.
-        error_message: Why it was reverted.
+        error_message: Why it was reverted. The event of a `revert` has the message for the revision before it.
     """
 
     number: int = 0

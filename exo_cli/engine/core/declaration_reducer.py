@@ -92,17 +92,16 @@ def _revise(previous: Declaration, declaration: Declaration, revision: Revision)
     history = list(previous.revisions)
     if history and revision.action == history[-1].action == "delete":
         history.pop()
-    error_message = declaration.error_message if revision.action == "revert" else None
-    is_merged = revision.node_id is not None  # What it reverts is then in the other side's history.
-    if error_message and history and not is_merged:
-        history[-1] = copy_with(history[-1], {"error_message": error_message})
+    if revision.error_message and history:
+        history[-1] = copy_with(history[-1], {"error_message": revision.error_message})
     has_same_versions = all(has_version(previous.specs, spec) for spec in declaration.specs)
     has_answered = revision.has_answered or (previous.revision.has_answered and has_same_versions)
     number = history[-1].number + 1 if history else 1
     if len(history) >= MAX_REVISIONS:  # The latest one that has answered stays, so that a revert can reach it.
         is_only_answer = history[0].has_answered and not any(each.has_answered for each in (*history[1:], revision))
         del history[1 if is_only_answer else 0]
-    current = copy_with(revision, {"number": number, "has_answered": has_answered})
+    current = copy_with(revision, {"number": number, "has_answered": has_answered, "error_message": None})
+    error_message = declaration.error_message if revision.action == "revert" else None
     return {"revision": current, "history": tuple(history), "error_message": error_message}
 
 
@@ -130,8 +129,8 @@ def record_trial(state: State, instance: Instance, *, has_answered: bool) -> Non
     declaration = state.declarations.get(instance.served_card.model_id)
     if declaration is None or declaration.revision.has_answered or instance.placement_id not in declaration.placed_ids:
         return
-    if not has_answered and instance.placement.is_trial:
-        return  # Recovery is trying other options than the owner's.
+    if not has_answered and (instance.placement.is_resized or instance.placement.is_trial):
+        return  # It does not run the owner's options.
     n_crashes = 0 if has_answered else declaration.revision.n_crashes + 1
     revision = copy_with(declaration.revision, {"has_answered": has_answered, "n_crashes": n_crashes})
     state.declarations[declaration.model_id] = copy_with(declaration, {"revision": revision})
@@ -199,6 +198,9 @@ def _join(declaration: Declaration, replica: Replica, spec: ModelSpec, source: S
 
 def _add_replica(declaration: Declaration, replica: Replica, spec: ModelSpec, source: Source) -> Declaration:
     """Add a placed replica. The owner's takes the place of an absent one, or with a new spec, of all absent ones."""
+    requested = (each for group, each in declaration.iter_replicas() if group.source is Source.REQUEST)
+    stale_ids = [each.placement_id for each in requested if each.status == "unloaded"]
+    declaration = declaration.without(stale_ids)
     absent_ids = list[str]()
     if source is Source.OWNER and not spec.is_adopted and not replica.is_obsolete:
         absent_ids = [*declaration.unplaced_ids, *declaration.unloaded_ids]
@@ -236,9 +238,8 @@ def _follow_files(state: State, instance: Instance) -> None:
     _store(state, copy_with(view.declaration, {"groups": groups}))
 
 
-def _amend_spec(view: ReplicaView, source: Source, values: Mapping[str, object]) -> Declaration:
-    """Return the declaration in which a replica has moved to the group with these values."""
-    spec = view.spec.amend(**values)
+def _move_replica(view: ReplicaView, source: Source, spec: ModelSpec) -> Declaration:
+    """Return the declaration in which a replica has moved to the group with this source and spec."""
     if view.replica.is_obsolete or (source is view.group.source and spec.has_same_options(view.spec)):
         return view.declaration
     add = _join if source is view.group.source else _add_replica
@@ -287,7 +288,7 @@ def on_keep_alive_changed(state: State, event: KeepAliveChanged, index: int, at:
     update_instance(state, event.instance_id, updates)
     instance = _find_latest_instance(state, event.instance_id)
     if event.is_declared and instance and (view := replica_of(state, instance)):
-        _store_placed(state, _amend_spec(view, view.group.source, updates), index, at)
+        _store_placed(state, _move_replica(view, view.group.source, view.spec.amend(**updates)), index, at)
 
 
 def on_placement_adopted(state: State, event: PlacementAdopted, index: int, at: datetime | None) -> None:
@@ -300,12 +301,13 @@ def on_placement_adopted(state: State, event: PlacementAdopted, index: int, at: 
         values["pin"] = event.placement.pin
     if (view := replica_of(state, old)) is None:
         return
+    spec = (event.spec or view.spec).amend(**values)
     if event.placement.placement_id == old.placement_id:
-        _store_placed(state, _amend_spec(view, event.source or view.group.source, values), index, at)
+        _store_placed(state, _move_replica(view, event.source or view.group.source, spec), index, at)
         return
     _store(state, view.declaration.without([old.placement_id]))  # Upstream exo names a deployment after its instance.
     adopted = copy_with(old, {"placement": event.placement})
-    _store(state, _place_replica(state, adopted, view.spec.amend(**values), view.group.source))
+    _store(state, _place_replica(state, adopted, spec, view.group.source))
 
 
 def on_instance_deleted(state: State, event: InstanceDeleted, index: int, at: datetime | None) -> None:
@@ -351,7 +353,7 @@ def _describe_loss(
 
 
 def _end_replica(state: State, placement_id: str, reason: DeleteReason, last: Instance | None = None) -> None:
-    """Unload the owner's replica if it was idle or evicted. Otherwise remove it, so that one fewer is wanted."""
+    """Remove a replica. If it was idle or evicted, only unload it if it is the owner's, or alone knows a path."""
     view = find_replica(state, placement_id)
     if view and view.replica.is_obsolete and (reason is DeleteReason.DRAINED or not view.declaration.specs):
         reason = DeleteReason.MOVED  # The declaration says what became of the model, also across a partition.
@@ -359,7 +361,9 @@ def _end_replica(state: State, placement_id: str, reason: DeleteReason, last: In
     evict_oldest(state.ended_placements, MAX_ENDED_PLACEMENTS)
     if view is None:
         return
-    if view.is_declared and reason in {DeleteReason.IDLE, DeleteReason.EVICTED}:
+    is_only_replica = len([*view.declaration.iter_replicas()]) == 1
+    holds_path = is_only_replica and view.served_card.path and view.spec.reschedule and not view.replica.is_obsolete
+    if (view.is_declared or holds_path) and reason in {DeleteReason.IDLE, DeleteReason.EVICTED}:
         last = last or (view.replica.pending.instance if view.replica.pending else view.replica.last_instance)
         _store(
             state, view.declaration.update_replicas([placement_id], status="unloaded", pending=None, last_instance=last)
@@ -370,7 +374,8 @@ def _end_replica(state: State, placement_id: str, reason: DeleteReason, last: In
         each.status == "placed" and not group.spec.is_adopted for group, each in declaration.iter_replicas()
     )
     is_replaced_anyway = reason is DeleteReason.DRAINED and declaration.unplaced_ids
-    if reason.is_requested and not (has_others or is_replaced_anyway or view.spec.is_adopted):
+    is_owners = view.group.source is Source.OWNER and not view.spec.is_adopted
+    if reason.is_requested and is_owners and not (has_others or is_replaced_anyway):
         declaration = declaration.without([*declaration.unplaced_ids, *declaration.unloaded_ids])
     if view.declaration.specs and not declaration.specs:  # This also cancels a rollout, so the old version stays.
         leaving_ids = {each.placement_id for each in state.instances.values() if each.is_terminating}

@@ -97,12 +97,13 @@ class InstanceTerminating(FrozenModel):
 
 
 class PlacementAdopted(FrozenModel):
-    """An instance was amended, as by a later `place`. Its group gets any new pin, `constraints` and `source`."""
+    """An instance was amended, as by a later `place`. Its group gets any new pin, `spec` and `source`."""
 
     type: Literal["PlacementAdopted"] = "PlacementAdopted"
     instance_id: Identifier
     placement: Placement
     constraints: Constraints | None = None
+    spec: ModelSpec | None = None
     source: Source | None = None
 
 

@@ -91,6 +91,10 @@ class ModelSpec(ResolvedOptions, PlacementOptions):
         has_same_weights = not any(has_other_weights(getattr(self, key), getattr(other, key)) for key in CARD_KEYS)
         return has_same_weights and self._list_values(_SCHEDULING_KEYS) == other._list_values(_SCHEDULING_KEYS)
 
+    def can_stand_for(self, other: Self) -> bool:
+        """Return whether a replica of this spec has no option that `other` leaves to its default."""
+        return self.is_same_version(other) or {*self.stated} - _SCHEDULING_KEYS <= {*other.stated}
+
     def _list_values(self, ignored: frozenset[str] = frozenset()) -> list[object]:
         return [display_value(getattr(self, key)) for key in ("model_card", *OPTION_KEYS) if key not in ignored]
 

@@ -128,7 +128,7 @@ class ModelServer:
             if card and not card.commit:
                 card = await trio.to_thread.run_sync(stamp_card, self._store.locations, card, self._node_id)
                 with listen_to_progress(record_progress), trio.move_on_after(CARD_WAIT_SECONDS) as scope:
-                    card = await self._store.pin(card)
+                    card = await self._store.add_digest(card)
                 if scope.cancelled_caught:
                     return ModelCardResponse(hashing=progress)
         except (ExoError, OSError) as error:

@@ -165,8 +165,8 @@ class SharingStore(ModelStore):
 
     # Integrity
 
-    async def pin(self, card: ModelCard) -> ModelCard:
-        card = await super().pin(card)
+    async def add_digest(self, card: ModelCard) -> ModelCard:
+        card = await super().add_digest(card)
         if card.digest:
             self._server.offer(card)
         return card

@@ -34,7 +34,7 @@ _OBSERVER_METHODS = frozenset(
 )
 _LASTING_METHODS = frozenset(method.name for method in (rpc.place, rpc.apply, rpc.tune, rpc.drain))
 """The methods whose result a user expects to outlast the node."""
-_PLACING_METHODS = frozenset(method.name for method in (rpc.place, rpc.chat, rpc.embed, rpc.image))
+_PLACING_METHODS = frozenset(method.name for method in (rpc.place, rpc.ensure, rpc.chat, rpc.embed, rpc.image))
 
 
 class SoloLifetime:

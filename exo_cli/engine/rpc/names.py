@@ -165,7 +165,7 @@ async def resolve_model_source(node: ModelHost, name: str) -> str:
     """
     name = await resolve_request_target(node, name)
     placed = (each for each in desired_instances(node.state) if serves_model(each, name) and not each.is_adopted)
-    instance = next(placed, None) or find_saved(node.state, name)
+    instance = next(placed, None) or find_named_replica(node.state, name)
     if instance is None:
         return name
     card = instance.served_card
@@ -177,7 +177,7 @@ async def resolve_model_source(node: ModelHost, name: str) -> str:
     return name if name in await trio.to_thread.run_sync(node.store.names) else card.path
 
 
-def find_saved(state: State, name: str) -> ReplicaView | None:
+def find_named_replica(state: State, name: str) -> ReplicaView | None:
     """Return the replica whose options a request for a model's name or path uses."""
     return find_replica_for_request(state, lambda view: runs_model(view, name, is_name_of))
 

@@ -122,7 +122,7 @@ async def identify_weights(node: RpcContext, instance: Instance) -> str:
     for card in filter(None, (instance.model_card, instance.adapter)):
         digest = card.digest
         if card.origin == node.node_id:  # A node without peers places a local model without hashing it.
-            digest = (await node.store.pin(card)).digest
+            digest = (await node.store.add_digest(card)).digest
         parts.append(digest or f"{card.model_id}@{card.commit or ''}")
         if card.preset:
             parts.append(hashlib.sha256(card.preset.encode()).hexdigest())

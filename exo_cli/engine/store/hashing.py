@@ -1,4 +1,4 @@
-"""Hash a model's files, to pin a local model and to find damage before a model loads.
+"""Hash a model's files, to identify a local model and to find damage before a model loads.
 
 A model that has no hub commit is *pinned* by a digest of its files in its card. An *original* is a copy with that
 digest that this machine already had, and a *replica* is one that peers transferred.
@@ -24,7 +24,7 @@ from exo_cli.engine.system.filesystem.files import quote_path
 _LOG = logging.getLogger(__name__)
 
 
-async def pin(lookup: ModelLookup, card: ModelCard) -> ModelCard:
+async def add_digest(lookup: ModelLookup, card: ModelCard) -> ModelCard:
     """Hash a local model's files and return its card with their digest. A card that has a revision is unchanged.
 
     If the call is cancelled, hashing continues in the background.

@@ -256,8 +256,8 @@ class ModelStore(ModelLibrary):
         if problem := await trio.to_thread.run_sync(find_problem):
             raise BadDataError(f"{card.model_id} {problem}", "exo models import PATH NEW_NAME", details=PERMANENT)
 
-    async def pin(self, card: ModelCard) -> ModelCard:
-        return await hashing.pin(self, card)
+    async def add_digest(self, card: ModelCard) -> ModelCard:
+        return await hashing.add_digest(self, card)
 
     async def check_files(
         self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None

@@ -63,7 +63,7 @@ class OfflineCluster(Cluster):
 
     async def place_path(self, path, nodes="ab"):
         card = await self.nodes["a"].resolve(str(path))
-        self.place(card := await self.nodes["a"].pin(card.model_copy(update={"origin": "a"})), nodes)
+        self.place(card := await self.nodes["a"].add_digest(card.model_copy(update={"origin": "a"})), nodes)
         return card
 
     async def load(self, node_id, local_path=None):

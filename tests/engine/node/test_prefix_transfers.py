@@ -16,7 +16,7 @@ from tests.support.builders import make_card, make_instance, make_state, wall_ti
 
 @pytest.mark.parametrize(("hash_seconds", "error"), [(40, None), (2 * HANDOFF_SECONDS, "timed out")])
 def test_handoff_waits_until_a_large_local_model_is_hashed(hash_seconds, error):
-    async def pin(card):
+    async def add_digest(card):
         await trio.sleep(hash_seconds)
         return card.model_copy(update={"digest": "digest"})
 
@@ -29,7 +29,7 @@ def test_handoff_waits_until_a_large_local_model_is_hashed(hash_seconds, error):
         node_id="a",
         state=make_state(nodes="a", instances=[instance]),
         now=lambda: Now(0, wall_time(0)),
-        store=SimpleNamespace(pin=pin, locations=()),
+        store=SimpleNamespace(add_digest=add_digest, locations=()),
     )
     transfers = PrefixTransfers(node, SimpleNamespace(transfer=transfer), enqueue=None, send=None, nursery=None)
     request = TransferRequest(

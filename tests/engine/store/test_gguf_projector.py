@@ -110,9 +110,9 @@ async def test_folder_is_shared_with_its_projector(tmp_path):
         cluster.join(node_id, EXO_OFFLINE="1")
     a, b = cluster.nodes.values()
     model = write_file(tmp_path / "vl/tiny.gguf", MODEL)
-    text_card = await a.pin(await a.resolve(str(model.parent)))
+    text_card = await a.add_digest(await a.resolve(str(model.parent)))
     projector = write_file(tmp_path / "vl/mmproj-F16.gguf", PROJECTOR)
-    card = await a.pin(await a.resolve(str(model.parent)))
+    card = await a.add_digest(await a.resolve(str(model.parent)))
     assert (card.projector_bytes, card.storage_bytes) == (len(PROJECTOR), text_card.storage_bytes)
     assert a.find(text_card) == a.find(card) == model
     assert [served_capabilities(card, engine, ()) for engine in ("mlx", "llamacpp")] == [

@@ -130,8 +130,8 @@ def complete_state(state: State, log_format: int) -> None:
     """
     for model_id, declaration in list(state.declarations.items()):
         del state.declarations[model_id]
-        if declaration.groups:
-            state.declarations[model_id] = complete_declaration(state, declaration, log_format)
+        if (completed := complete_declaration(state, declaration, log_format)).groups:
+            state.declarations[model_id] = completed
 
     # The roster began in format 7, and its tags became smaller in format 9.
     known_ids = sorted(state.roster or {*state.nodes, *state.voters})

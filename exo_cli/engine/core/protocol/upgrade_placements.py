@@ -6,8 +6,9 @@ Only format 9 had declarations, with one spec each and lists of placement IDs.
 
 from collections.abc import Sequence
 
-from exo_cli.engine.core.declaration import Declaration, Group, PendingPlacement, Revision, Source
+from exo_cli.engine.core.declaration import Declaration, Group, PendingPlacement, Replica, Revision, Source
 from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted, ModelsDeclared
+from exo_cli.engine.core.ids import derive_id
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -126,6 +127,11 @@ def upgrade_snapshot(snapshot: JsonObject) -> None:
     snapshot["declarations"] = state.dump()["declarations"]
 
 
+def _build_unloaded_group(spec: ModelSpec) -> Group:
+    placement_ids = (derive_id("i", spec.model_dump_json(), str(number)) for number in range(spec.replicas))
+    return Group(spec=spec, replicas=tuple(Replica(placement_id=key, status="unloaded") for key in placement_ids))
+
+
 def complete_declaration(state: State, declaration: Declaration, log_format: int) -> Declaration:
     """Return the declaration with which a node continues from an older log.
 
@@ -137,6 +143,12 @@ def complete_declaration(state: State, declaration: Declaration, log_format: int
         leaving_ids = {each.placement_id for each in state.instances.values() if each.is_terminating}
         declaration = declaration.without(declaration.unplaced_ids)
         declaration = declaration.update_replicas({*declaration.obsolete_ids} - leaving_ids, is_obsolete=False)
+    tombstone = state.latest_tombstone(declaration.model_id)
+    is_unloaded = tombstone and not state.ended_placements.get(tombstone.placement_id, tombstone.reason).is_requested
+    if declaration.error_message and not declaration.groups and is_unloaded:
+        earlier = [each for each in declaration.history if each.specs]
+        specs = max(reversed(earlier), key=lambda each: each.has_answered).specs if earlier else ()
+        declaration = copy_with(declaration, {"groups": tuple(map(_build_unloaded_group, specs))})
     groups = list[Group]()
     for group in declaration.groups:
         spec = group.spec

@@ -32,7 +32,7 @@ from exo_cli.engine.core.protocol.commands import DeclareModels
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.runners import RunnerReady
 from exo_cli.engine.core.scheduler.converger import build_request
-from exo_cli.engine.core.scheduler.declarations import decide_declare
+from exo_cli.engine.core.scheduler.declarations import decide_declare, list_amended_keys
 from exo_cli.engine.core.scheduler.hosts import name_absent_hosts
 from exo_cli.engine.core.scheduler.marks import Mark, Need
 from exo_cli.engine.core.scheduler.model_specs import matches_spec
@@ -204,7 +204,7 @@ def _list_group_changes(
             differences = _compare_counts(before, declaration)
             reason = format_differences(differences) or f"{n_existing} of {spec.replicas} replicas match the file"
             yield build_change("created", instance_id, model_id, reason, differences)
-        elif differences := _list_amendments(before, old, spec):
+        elif differences := _list_amendments(before, old, declaration, spec):
             yield _change("changed", old, format_differences(differences), differences)
         else:
             yield _change("unchanged", old, None)
@@ -227,11 +227,13 @@ def _compare_counts(state: State, declaration: Declaration) -> list[rpc.Differen
     return [] if n_old == declaration.n_replicas else [{"key": "replicas", "old": n_old, "new": declaration.n_replicas}]
 
 
-def _list_amendments(state: State, instance: Instance, spec: ModelSpec) -> list[rpc.Difference]:
+def _list_amendments(
+    state: State, instance: Instance, declaration: Declaration, spec: ModelSpec
+) -> list[rpc.Difference]:
     """Return what changes for a retained instance, which needs no reload."""
     old = spec_of(state, instance)
     keys = {"reschedule", "nodes", "min_nodes", "layers", "strategy"}.intersection((*spec.stated, *old.stated))
-    keys |= {"keep_alive_seconds", "pin"}.intersection(spec.stated)
+    keys |= list_amended_keys(declaration, old, spec)
     in_force = copy_with(old, {"keep_alive_seconds": instance.keep_alive_seconds, "pin": instance.is_pinned})
     return compare_options(state, in_force, spec, keys)
 

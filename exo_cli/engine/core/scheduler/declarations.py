@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import MAX_ANCESTORS, Declaration, Group, Replica, Revision
-from exo_cli.engine.core.desired_state import desired_instances, model_placements
+from exo_cli.engine.core.desired_state import desired_instances, model_placements, spec_of
 from exo_cli.engine.core.events import DeleteReason, Event, KeepAliveChanged, ModelsDeclared, PlacementAdopted
 from exo_cli.engine.core.ids import derive_id
 from exo_cli.engine.core.instance import Instance
@@ -18,7 +18,7 @@ from exo_cli.engine.core.model_spec import CARD_KEYS, ModelSpec
 from exo_cli.engine.core.placement.command_line import format_model_table
 from exo_cli.engine.core.protocol.commands import DeclareModels
 from exo_cli.engine.core.scheduler.hosts import follow_hosts
-from exo_cli.engine.core.scheduler.model_specs import is_broken, matches_spec
+from exo_cli.engine.core.scheduler.model_specs import is_broken, matches_spec, undo_resize
 from exo_cli.engine.core.state import MAX_DELETED_DECLARATIONS, State, is_serving
 
 
@@ -49,7 +49,7 @@ def decide_declare(state: State, command: DeclareModels, command_id: str) -> tup
             continue  # It has only adopted replicas that stay.
         specs = [command.specs[position] for position in positions]
         n_unloaded = [command.n_unloaded.get(position, 0) for position in positions]
-        change = redeclare(state, model_id, specs, placements, command_id, n_unloaded)
+        change = redeclare(state, model_id, specs, placements, command_id, n_unloaded, is_exact=bool(command.restores))
         declaration = copy_with(change.declaration, {"revision": revision, "is_exclusive": True})
         changes.append(change._replace(declaration=declaration))
     amendments = [event for change in changes for event in amend_replicas(state, change.declaration)]
@@ -65,10 +65,13 @@ def redeclare(
     placements: Mapping[str, Instance],
     command_id: str,
     n_unloaded: Sequence[int] = (),
+    *,
+    is_exact: bool = False,
 ) -> Change:
     """Return a declaration that keeps the best of the `placements` that match `specs`, and replaces the others.
 
     Up to `n_unloaded` replicas of each spec need not run. One that runs is kept or replaced; a failed one is kept.
+    With `is_exact`, as for going back, an omitted key means its default.
     """
     previous = state.declarations.get(model_id) or Declaration(model_id=model_id)
     pending = state.pending_placements
@@ -78,7 +81,9 @@ def redeclare(
     n_optional = dict(enumerate(n_unloaded))
     # An omitted key matches any value, so the spec that states the most chooses first.
     for position, spec in sorted(enumerate(specs), key=lambda pair: -len(pair[1].stated)):
-        matches = [each for each in remaining.values() if matches_spec(state, each, spec)]
+        matches = [each for each in remaining.values() if _implements(state, each, spec)]
+        if is_exact:
+            matches = [each for each in matches if spec_of(state, each).can_stand_for(spec)]
         usable = [each for each in matches if n_optional.get(position) or not is_broken(state, each)]
         retained_by_position[position] = _select_retained(state, usable, spec.replicas, previous.placed_ids)
         for instance in retained_by_position[position]:
@@ -103,6 +108,12 @@ def redeclare(
         term=state.term,
     )
     return Change(declaration, tuple(key for key in placements if key not in declaration.placed_ids))
+
+
+def _implements(state: State, instance: Instance, spec: ModelSpec) -> bool:
+    """Return whether an instance matches a spec, now or once a request no longer needs its longer context."""
+    will_match = instance.placement.is_resized and matches_spec(state, undo_resize(state, instance), spec)
+    return will_match or matches_spec(state, instance, spec)
 
 
 def _build_group(spec: ModelSpec, retained: Sequence[Instance], new_ids: Iterable[str]) -> Group:
@@ -158,16 +169,25 @@ def amend_replicas(state: State, declaration: Declaration) -> Iterator[Event]:
     for instance in desired_instances(state):
         if (spec := specs.get(instance.placement_id)) is None:
             continue
-        updates: dict[str, object] = {"is_resized": False}
-        if "pin" in spec.stated:
+        keys = list_amended_keys(declaration, spec_of(state, instance), spec)
+        updates = dict[str, object]()
+        if spec.context_tokens and matches_spec(state, instance, spec):
+            updates["is_resized"] = False
+        if "pin" in keys:
             updates["pin"] = bool(spec.pin)
         if "context_tokens" in spec.stated:
             updates["default_context_tokens"] = None  # No replacement may shorten it.
         placement = copy_with(instance.placement, updates)
         if placement != instance.placement:
             yield PlacementAdopted(instance_id=instance.instance_id, placement=placement)
-        if "keep_alive_seconds" in spec.stated and instance.keep_alive_seconds != spec.keep_alive_seconds:
+        if "keep_alive_seconds" in keys and instance.keep_alive_seconds != spec.keep_alive_seconds:
             yield KeepAliveChanged(instance_id=instance.instance_id, keep_alive_seconds=spec.keep_alive_seconds)
+
+
+def list_amended_keys(declaration: Declaration, old: ModelSpec, new: ModelSpec) -> set[str]:
+    """Return the options that a retained instance takes from `new`. Going back also resets those that `old` states."""
+    stated = {*new.stated, *old.stated} if declaration.revision.restores else {*new.stated}
+    return stated & {"keep_alive_seconds", "pin"}
 
 
 # Partition merges

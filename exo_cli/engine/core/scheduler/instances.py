@@ -53,7 +53,7 @@ from exo_cli.engine.core.protocol.commands import (
 )
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, RunnerShuttingDown
 from exo_cli.engine.core.scheduler.hosts import follow_hosts
-from exo_cli.engine.core.scheduler.model_specs import describe_command, has_same_size, matches_spec
+from exo_cli.engine.core.scheduler.model_specs import describe_command, has_same_size, matches_spec, resize_spec
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
 
@@ -155,23 +155,39 @@ def build_placement(command: PlaceInstance, instance: Instance, placement_id: st
 
 
 def _amendment_events(state: State, instance: Instance, command: PlaceInstance) -> tuple[Event, ...]:
-    """Return any event that makes a reused instance the owner's, pins it, or raises its minimum context length.
+    """Return the events that make a reused instance the owner's, pin it, or raise its minimum context length.
 
     If exo chose the instance's context length, then a replacement may get a shorter one, but never below this minimum.
     """
     placement = instance.placement
     updates = dict[str, object]()
-    is_owner = command.source is Source.OWNER
-    if is_owner and command.pin is not None:
-        updates["pin"] = command.pin
     if placement.default_context_tokens and command.context_tokens and not command.is_default_context:
         updates["min_context_tokens"] = max(command.context_tokens, placement.min_context_tokens)
+    spec = None
+    if command.source is Source.OWNER:
+        if command.pin is not None:
+            updates["pin"] = command.pin
+        if spec := _find_adopted_spec(state, instance, command):
+            updates["is_resized"] = not has_same_size(spec, ModelSpec.of(instance))
     updated = copy_with(placement, updates)
+    events = list[Event]()
+    if spec and spec.keep_alive_seconds != instance.keep_alive_seconds:
+        events.append(KeepAliveChanged(instance_id=instance.instance_id, keep_alive_seconds=spec.keep_alive_seconds))
+    if spec or updated != placement:
+        source = Source.OWNER if spec else None
+        events.append(PlacementAdopted(instance_id=instance.instance_id, placement=updated, spec=spec, source=source))
+    return tuple(events)
+
+
+def _find_adopted_spec(state: State, instance: Instance, command: PlaceInstance) -> ModelSpec | None:
+    """Return what the owner declares by placing an instance that a request has shaped, or None for another."""
     view = replica_of(state, instance)
-    source = Source.OWNER if is_owner and view and view.group.source is Source.REQUEST else None
-    if updated == placement and source is None:
-        return ()
-    return (PlacementAdopted(instance_id=instance.instance_id, placement=updated, source=source),)
+    if view is None or instance.is_adopted:
+        return None
+    own = describe_command(state, command)
+    if view.group.source is Source.REQUEST:
+        return copy_with(own, {key: getattr(instance, key) for key in ("model_card", "engine")})
+    return resize_spec(view.spec, own) if instance.placement.is_resized else None
 
 
 def find_retried_placement(state: State, command: PlaceInstance, command_id: str) -> str | None:

@@ -131,8 +131,14 @@ def has_same_size(one: ModelSpec | Instance, other: ModelSpec | Instance) -> boo
     return (one.context_tokens, one.kv_bits) == (other.context_tokens, other.kv_bits)
 
 
+def resize_spec(spec: ModelSpec, wanted: ModelSpec) -> ModelSpec | None:
+    """Return a spec with the context and cache that `wanted` states, or None if that changes nothing."""
+    resized = spec.amend(**{key: getattr(wanted, key) for key in ("context_tokens", "kv_bits") if key in wanted.stated})
+    return None if resized == spec else resized
+
+
 def undo_resize(state: State, instance: Instance) -> Instance:
-    """Return a resized instance with the context and cache of its spec. If that states no context, it may shrink."""
+    """Return a resized instance with its spec's context, cache and keep-alive. Without a context, it may shrink."""
     spec = spec_of(state, instance)
     default_tokens = None if spec.context_tokens else instance.context_tokens
     learned = {
@@ -146,6 +152,7 @@ def undo_resize(state: State, instance: Instance) -> Instance:
         {
             "context_tokens": spec.context_tokens or instance.context_tokens,
             "kv_bits": None if instance.has_float32_cache else spec.kv_bits,
+            "keep_alive_seconds": spec.keep_alive_seconds,
             "placement": copy_with(instance.placement, learned),
         },
     )

@@ -33,8 +33,8 @@ from exo_cli.engine.core.scheduler.instances import (
     deletion_events,
 )
 from exo_cli.engine.core.scheduler.marks import FirstInstance, Mark, Need, Replacement, Resumption, Step
-from exo_cli.engine.core.scheduler.model_specs import is_broken, spec_command
-from exo_cli.engine.core.scheduler.reverts import is_condemned
+from exo_cli.engine.core.scheduler.model_specs import spec_command
+from exo_cli.engine.core.scheduler.reverts import has_failed_resize, is_condemned
 from exo_cli.engine.core.scheduler.timers import Timers
 from exo_cli.engine.core.state import State, with_reachable_nodes
 
@@ -132,10 +132,8 @@ def _replace(state: State, instance_id: str, successor: Instance, *, loads_first
     created = creation_events(state, copy_with(successor, {"replaces": instance_id}))
     if loads_first:
         return created
-    has_failed_request = old.placement.is_resized and is_broken(state, old)
-    return *created, *deletion_events(
-        state, instance_id, DeleteReason.FAILED if has_failed_request else DeleteReason.MOVED
-    )
+    reason = DeleteReason.FAILED if has_failed_resize(state, old) else DeleteReason.MOVED
+    return *created, *deletion_events(state, instance_id, reason)
 
 
 def _build_first(state: State, placement_id: str, spec: ModelSpec, plan: Plan) -> Instance:

@@ -242,7 +242,7 @@ class MigrationPolicy:
         if paused and waited_seconds < self._timeout_seconds:
             return Wait(f"waiting for {paused.instance.instance_id}: {describe_pending(state, paused)}")
         reason = describe_pending(state, pending[0]) if pending else "no other instance can take over"
-        if self._may_have_caused_crash:
+        if self._may_have_caused_crash and not was_replaced:
             return Abort(reason)  # `is_unplaced` would let the request start over and crash a healthy replica.
         return Abort(reason, is_unplaced=self.instance.instance_id not in state.instances)
 

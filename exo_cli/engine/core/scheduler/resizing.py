@@ -12,6 +12,7 @@ from exo_cli.engine.core.scheduler.instances import select_context
 from exo_cli.engine.core.scheduler.marks import Mark, Need, Step
 from exo_cli.engine.core.scheduler.model_specs import has_same_size, is_broken, restore_command, undo_resize
 from exo_cli.engine.core.scheduler.rescheduler import plan_to_fit, succeed
+from exo_cli.engine.core.scheduler.reverts import has_failed_resize
 from exo_cli.engine.core.scheduler.timers import Timers
 from exo_cli.engine.core.state import State
 
@@ -25,7 +26,7 @@ def mark_replicas(state: State, timers: Timers) -> Iterator[Mark]:
         if not instance.placement.is_resized:
             continue
         since = idle_since(state, instance) if is_idle(state, instance, timers.busy) else None
-        if is_broken(state, instance) or (since and (timers.at - since).total_seconds() >= RETURN_SECONDS):
+        if has_failed_resize(state, instance) or (since and (timers.at - since).total_seconds() >= RETURN_SECONDS):
             yield Mark(Need.SPEC, instance.placement_id)
 
 
@@ -36,11 +37,11 @@ def plan_return(state: State, mark: Mark) -> Step:
         return ()
     [instance] = instances
     declared = undo_resize(state, instance)
-    if has_same_size(declared, instance) and not is_broken(state, instance):
-        return (PlacementAdopted(instance_id=instance.instance_id, placement=declared.placement),)
     vacated_state = without_instances(state, [instance])
     if not spec_of(state, instance).context_tokens:
         declared = _shorten_to_default(vacated_state, declared)
+    if has_same_size(declared, instance) and not is_broken(state, instance):
+        return (PlacementAdopted(instance_id=instance.instance_id, placement=declared.placement),)
     plan = plan_to_fit(vacated_state, declared, allow_download=False, may_shorten_context=True)
     return (succeed(declared, plan),) if isinstance(plan, Plan) else ()
 

@@ -3,13 +3,19 @@
 from collections.abc import Sequence
 
 from exo_cli.engine.core.declaration import Declaration, Revision, has_version
-from exo_cli.engine.core.desired_state import instances_of, model_placements, placement_instances, replica_of
-from exo_cli.engine.core.events import ModelsDeclared
+from exo_cli.engine.core.desired_state import (
+    instances_of,
+    model_placements,
+    placement_instances,
+    replica_of,
+    serving_instances,
+)
+from exo_cli.engine.core.failure_causes import Defect
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.protocol.instance_json import instance_status
-from exo_cli.engine.core.scheduler.declarations import Change, declaration_event, redeclare
+from exo_cli.engine.core.scheduler.declarations import Change, amend_replicas, declaration_event, redeclare
 from exo_cli.engine.core.scheduler.marks import Step
 from exo_cli.engine.core.scheduler.model_specs import is_broken
 from exo_cli.engine.core.state import State
@@ -45,14 +51,34 @@ def describe_failure(state: State, declaration: Declaration) -> str | None:
     instances = [
         each for each in instances if not (each.is_terminating or each.placement.is_resized or each.placement.is_trial)
     ]
-    for instance in instances:
-        if is_broken(state, instance) and len(placement_instances(state, instance.placement_id)) == 1:
-            return f"{instance.instance_id} {instance_status(state, instance)[1]}"
+    submitted = (each for each in state.declarations.values() if each.declaration_id == declaration.declaration_id)
+    has_arrived = serving_instances(state, declaration.placed_ids) and not any(each.is_rolling for each in submitted)
+    unloadable = [each for each in instances if _cannot_load(state, each)]
+    if unloadable and not has_arrived:
+        return f"{unloadable[0].instance_id} {instance_status(state, unloadable[0])[1]}"
     if declaration.revision.n_crashes < MAX_CRASHES:
         return None
     failures = [state.failures[each.instance_id] for each in instances if each.instance_id in state.failures]
     cause = next((f": {each.last_error}" for each in failures if each.last_error), "")
     return f"it crashed {declaration.revision.n_crashes} times before its first answer{cause}"
+
+
+def _cannot_load(state: State, instance: Instance) -> bool:
+    failures = state.failures.get(instance.instance_id)
+    if failures and failures.defect is Defect.PACKAGE_CHANGED:  # No version would load.
+        return False
+    return is_broken(state, instance) and len(placement_instances(state, instance.placement_id)) == 1
+
+
+def has_failed_resize(state: State, instance: Instance) -> bool:
+    """Return whether a resized instance is given up. While its version may be reverted, one failure is enough.
+
+    Only the owner's options can condemn a version, so they must get their turn.
+    """
+    if not instance.placement.is_resized:
+        return False
+    is_on_trial = find_fallback(state.declarations[instance.served_card.model_id]) is not None
+    return is_broken(state, instance) or (is_on_trial and instance.instance_id in state.failures)
 
 
 def will_revert(state: State, declaration: Declaration) -> bool:
@@ -86,20 +112,26 @@ def plan_revert(state: State) -> Step:
         waiting = [each for each in dropped if each.declaration_id == declaration.declaration_id]
         fallbacks = [(each, revision) for each in (declaration, *waiting) if (revision := find_fallback(each))]
         if fallbacks and (error_message := describe_failure(state, declaration)):
-            return (_revert(state, fallbacks, error_message),)
+            return _revert(state, fallbacks, error_message)
     return ()
 
 
-def _revert(state: State, fallbacks: Sequence[tuple[Declaration, Revision]], error_message: str) -> ModelsDeclared:
+def _revert(state: State, fallbacks: Sequence[tuple[Declaration, Revision]], error_message: str) -> Step:
     step_id = f"revert-{state.index}"
     changes = list[Change]()
     for current, fallback in fallbacks:
-        change = redeclare(state, current.model_id, fallback.specs, model_placements(state, current.model_id), step_id)
+        placements = model_placements(state, current.model_id)
+        change = redeclare(state, current.model_id, fallback.specs, placements, step_id, is_exact=True)
         # The count of crashes goes on, so that several untried versions in a row do not each cost as many requests.
         n_crashes = 0 if fallback.has_answered else min(current.revision.n_crashes, MAX_CRASHES - 1)
         revision = Revision(
-            action="revert", restores=fallback.number, has_answered=fallback.has_answered, n_crashes=n_crashes
+            action="revert",
+            restores=fallback.number,
+            has_answered=fallback.has_answered,
+            n_crashes=n_crashes,
+            error_message=error_message,
         )
         updates = {"revision": revision, "error_message": error_message if current.specs else None}
         changes.append(change._replace(declaration=copy_with(change.declaration, updates)))
-    return declaration_event(changes)
+    amendments = (event for change in changes for event in amend_replicas(state, change.declaration))
+    return declaration_event(changes), *amendments

@@ -59,5 +59,5 @@ def select_revision(declaration: Declaration, number: int | None) -> Revision:
         is_alternative = not revision.error_message and not has_same_specs(revision.specs, declaration.specs)
         if revision.number == number or (number is None and is_alternative):
             return revision
-    missing = "no earlier revision" if number is None else f"no revision {number}"
+    missing = "no revision to go back to" if number is None else f"no revision {number}"
     raise NotFoundError(f"{declaration.model_id} has {missing}", "exo apply --history")

@@ -76,7 +76,11 @@ def rollout_faults(state: State) -> Iterator[rpc.Fault]:
         if item["status"] == "stopped":
             yield {**fault, "remedy": STOPPED_REMEDY, "advice": STOPPED_ADVICE}
         elif item["status"] == "blocked":
-            yield {**fault, "remedy": "exo node list", "advice": "make room, or apply a file that needs less"}
+            yield {
+                **fault,
+                "remedy": "exo node list",
+                "advice": "make room, or change the file",
+            }
         else:
             yield {**fault, "starting": True}
 

@@ -68,7 +68,7 @@ class ApplyHandlers:
         """
         node = self._node
         with emit_progress(emit):
-            file = await (self._recall(params) if params.get("undo") else self._resolve_file(params))
+            file = await (self._recall(params) if "undo" in params else self._resolve_file(params))
         command, presets = file.command, file.presets
         before = node.state.copy()
         adoptions, adopted_ids = compare_adopted(before, node.node_id, params.get("adopted", []), file.model_ids)
@@ -185,13 +185,13 @@ class ApplyHandlers:
         placements = model_placements(node.state, (command.adapter or command.model_card).model_id).values()
         for key, card in cards_without_digest(command).items():
             if any(_needs_digest(getattr(instance, key), card) for instance in placements):
-                command = copy_with(command, {key: await node.store.pin(card)})
+                command = copy_with(command, {key: await node.store.add_digest(card)})
         spec = await self._build_spec(command, n_replicas, resolved)
         if not n_replicas or any(matches_spec(node.state, instance, spec) for instance in placements):
             return spec, resolved
         command = await resolver.check_models(copy_with(command, {"new": True}))
         if len(node.state.nodes) > 1 or node.has_cluster_secret:  # Peers fetch a local model by its digest.
-            hashed = {key: await node.store.pin(card) for key, card in cards_without_digest(command).items()}
+            hashed = {key: await node.store.add_digest(card) for key, card in cards_without_digest(command).items()}
             command = copy_with(command, hashed)
         return await self._build_spec(command, n_replicas, resolved), resolved
 

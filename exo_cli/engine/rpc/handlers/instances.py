@@ -328,8 +328,8 @@ class InstanceHandlers:
         try:
             return await self._place_resolved(await resolver.resolve(params), params)
         except ExoError as error:
-            if resolver.saved and resolver.saved.replica.status == "unloaded":
-                name = quote(resolver.saved.served_card.model_id)
+            if resolver.view and resolver.view.replica.status == "unloaded":
+                name = quote(resolver.view.served_card.model_id)
                 error.hints = (*error.hints, Hint(f"exo delete {name}", "forgets its path and options"))
             raise
 
@@ -438,7 +438,7 @@ class InstanceHandlers:
             return command
 
         async def add_digests() -> PlaceInstance:
-            hashed_cards = {key: await self._node.store.pin(card) for key, card in unhashed_cards.items()}
+            hashed_cards = {key: await self._node.store.add_digest(card) for key, card in unhashed_cards.items()}
             return command.model_copy(update=hashed_cards)
 
         with trio.move_on_after(_QUICK_HASH_SECONDS):

@@ -20,7 +20,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.rpc.catalog_names import require_stored
 from exo_cli.engine.rpc.context import RpcContext
-from exo_cli.engine.rpc.names import find_saved, resolve_model_name, serves_model
+from exo_cli.engine.rpc.names import find_named_replica, resolve_model_name, serves_model
 from exo_cli.engine.rpc.peers import call_peer, peer_address
 from exo_cli.engine.runner.launch import RUNNER_ARGV
 from exo_cli.engine.system.hardware import PROBE_TIMEOUT_SECONDS
@@ -42,7 +42,7 @@ class ModelInfoHandlers:
         """
         name = await resolve_model_name(self._node, params.get("model") or "")
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
-        saved = find_saved(self._node.state, name)
+        saved = find_named_replica(self._node.state, name)
         if known := instance or (saved.spec if saved else None):
             card = known.model_card
         else:

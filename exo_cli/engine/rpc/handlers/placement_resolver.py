@@ -62,7 +62,13 @@ from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.adapters import resolve_adapter
 from exo_cli.engine.rpc.handlers.presets import warning_field
 from exo_cli.engine.rpc.handlers.speed import WAIT_SECONDS, SpeedHandlers, list_unmeasured_nodes
-from exo_cli.engine.rpc.names import find_preset, find_saved, resolve_model_name, resolve_model_source, resolve_node
+from exo_cli.engine.rpc.names import (
+    find_named_replica,
+    find_preset,
+    resolve_model_name,
+    resolve_model_source,
+    resolve_node,
+)
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.store.catalogue import resolve_short_name
 from exo_cli.engine.store.ollama_files import check_gguf_format
@@ -256,7 +262,7 @@ class PlacementResolver:
 
     def __init__(self, node: RpcContext, remote_cards: Collection[ModelCard] = ()) -> None:
         self._node = node
-        self.saved: ReplicaView | None = None
+        self.view: ReplicaView | None = None
         """The replica whose options a request uses."""
         self._remote_cards = {format_model_argument(card): card for card in remote_cards}
         """Its models whose files are on another node, by name."""
@@ -272,16 +278,15 @@ class PlacementResolver:
             params = cast("rpc.PlaceParams", {**option_values(preset, PresetOptions), **params})
         states_keep_alive = "keep_alive_seconds" in params
         if params.get("again"):
-            self.saved = find_saved(self._node.state, preset.served_model if preset else name)
-            is_declared = name.startswith("/") and not self.saved  # Nothing else would remember the path.
-        else:  # An extra replica that is not even rescheduled is temporary.
-            is_declared = not (params.get("new") and params.get("reschedule") is False)
+            self.view = find_named_replica(self._node.state, preset.served_model if preset else name)
+        is_temporary = params.get("new") and params.get("reschedule") is False  # An extra replica, as of a batch.
+        is_declared = not (params.get("again") or is_temporary)
         remembered: dict[str, object] = {"source": Source.OWNER if is_declared else Source.REQUEST}
-        if self.saved:
-            saved_command = _recall_command(self._node.state, self.saved)
-            remembered |= {key: getattr(saved_command, key) for key in ("dropped_drafts", "has_float32_cache")}
-            remembered["replica_id"] = None if params.get("new") else self.saved.placement_id
-            name, params = await self._restore(self.saved, saved_command, params)
+        if self.view:
+            replica_command = _recall_command(self._node.state, self.view)
+            remembered |= {key: getattr(replica_command, key) for key in ("dropped_drafts", "has_float32_cache")}
+            remembered["replica_id"] = None if params.get("new") else self.view.placement_id
+            name, params = await self._restore(self.view, replica_command, params)
         elif params.get("stored_only"):
             name = await require_stored(self._node, name)
         resolved = await self._resolve_with_speeds(name, params)
@@ -293,13 +298,14 @@ class PlacementResolver:
         tuned_command, tuning_note = await plan_in_thread(self._node, apply_tuning, resolved.command)
         if tuning_note:
             resolved.notes["tuning_note"] = tuning_note
-        if self.saved and self.saved.is_declared and not find_existing_instance(self._node.state, tuned_command):
-            resolved.notes["format_note"] = f"using the declared options: {format_place_command(saved_command)}"
+        if self.view and self.view.is_declared and not find_existing_instance(self._node.state, tuned_command):
+            declared = format_place_command(load_command(self._node.state, self.view))
+            resolved.notes["format_note"] = f"using the declared options: {declared}"
         command = tuned_command.model_copy(update=remembered)
         return resolved._replace(command=command, preset=preset, states_keep_alive=states_keep_alive)
 
     async def _restore(
-        self, saved: ReplicaView, command: PlaceInstance, params: rpc.PlaceParams
+        self, view: ReplicaView, command: PlaceInstance, params: rpc.PlaceParams
     ) -> tuple[str, rpc.PlaceParams]:
         """Return the model's name, and a request's `params` completed by the `command` of its replica."""
         state = self._node.state
@@ -311,15 +317,15 @@ class PlacementResolver:
         absent_ids = [node_id for node_id in command.nodes if node_id not in state.nodes]
         if not command.layers:  # As in rescheduling, some of the candidate nodes may be away.
             merged["nodes"] = [node for node in merged["nodes"] if node not in absent_ids] or merged["nodes"]
-        if saved.replica.status == "placed":  # A client must not be able to pin a second copy.
+        if view.replica.status == "placed":  # A client must not be able to pin a second copy.
             merged["pin"] = None
         elif absent_ids and absent_ids[0] in merged["nodes"]:
             host = self._node.discovery.known_peers.lost_names.get(absent_ids[0], absent_ids[0])
-            message = f"{saved.served_card.model_id} was placed on {host}, which is not in contact"
+            message = f"{view.served_card.model_id} was placed on {host}, which is not in contact"
             raise UnavailableError(message, NODE_LOST.fill(host=host).remedy)
         if merged.get("context_tokens") != command.context_tokens:
             merged["force"] = params.get("force")
-        for card in saved.spec.cards:
+        for card in view.spec.cards:
             if card.origin not in {None, self._node.node_id}:
                 self._remote_cards[format_model_argument(card)] = card
         name = await resolve_model_source(self._node, format_model_argument(command.model_card))
@@ -345,7 +351,7 @@ class PlacementResolver:
         async def renew(old: _T, new: _T) -> _T:
             if not isinstance(old, ModelCard) or not isinstance(new, ModelCard) or old not in changed:
                 return old
-            card = await node.store.pin(new) if len(node.state.nodes) > 1 else new
+            card = await node.store.add_digest(new) if len(node.state.nodes) > 1 else new
             return cast("_T", card.model_copy(update={"model_id": old.model_id}))
 
         return ReloadInstance(
@@ -439,7 +445,7 @@ class PlacementResolver:
         file_problem = warning_field(card)
         notes: rpc.PlacementNotes = {"warning": file_problem["warning"]} if file_problem else {}
         request = await self._build_request(model_format, adapter, engine_or_auto, params)
-        if params.get("stored_only") and not self.saved and (adapter or request.command.draft):
+        if params.get("stored_only") and not self.view and (adapter or request.command.draft):
             for component in (card, adapter, request.command.draft):
                 if isinstance(component, ModelCard) and component.commit:
                     await require_stored(self._node, component.model_id)

@@ -18,6 +18,7 @@ from exo_cli.engine.core.scheduler.rollout_status import rollout_faults
 from exo_cli.engine.core.state import MAX_DELETED_DECLARATIONS
 from exo_cli.engine.core.tasks import TaskStatus
 from exo_cli.engine.rpc.handlers.apply import ApplyHandlers
+from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from tests.engine.core.scheduler.test_converger import Cluster, table
 from tests.support.builders import make_status, make_task
 from tests.support.reconciling import run_reconciler
@@ -131,3 +132,57 @@ def test_no_limit_forgets_an_unloaded_model():
     names = [f"m{number}" for number in range(MAX_DELETED_DECLARATIONS + 5)]
     cluster.apply("".join(table(128, name=name, extra="unloaded = 1") for name in names))
     assert [key for key, each in cluster.state.declarations.items() if each.unloaded_ids] == names
+
+
+def test_going_back_resets_the_keys_that_the_earlier_revision_omitted():
+    cluster = Cluster(a=2)
+    cluster.settle(table(128))
+    for extra in ("draft = 'lookup'", "keep-alive = '1h'"):
+        cluster.settle(table(128, extra=extra))
+        undo(cluster)
+        [instance] = cluster.state.instances.values()
+        assert (instance.draft, instance.keep_alive_seconds) == (None, None)
+
+
+def test_failure_of_one_replica_does_not_revert_a_finished_rollout():
+    cluster = Cluster(a=2, b=2)
+    cluster.settle(table(128, 2))
+    cluster.settle(table(256, 2))
+    status = make_status("Failed", error_message="no such device", is_permanent=True)
+    first, _ = cluster.state.instances.values()
+    cluster.log(RunnerStatusUpdated(runner_id=first.runner_ids[0], runner_status=status))
+    cluster.step()
+    assert history(cluster)[-1][:3] == (2, "apply", "current")
+
+
+def request(cluster, **params):
+    trio.run(InstanceHandlers(cluster).place_model, {"model": "m", "again": True, **params})
+    cluster.settle()
+
+
+def test_placing_a_model_that_a_request_loaded_declares_only_the_owners_options():
+    cluster = Cluster(a=2)
+    request(cluster, context_tokens=256, keep_alive_seconds=300)
+    assert cluster.export() == "[models]"
+    request(cluster, again=False)
+    [spec], [instance] = cluster.state.declarations["m"].specs, cluster.state.instances.values()
+    assert (spec.context_tokens, spec.keep_alive_seconds, instance.keep_alive_seconds) == (None, None, None)
+
+
+def test_placing_a_resized_replica_declares_its_context():
+    cluster = Cluster(a=2)
+    cluster.settle(table(128))
+    request(cluster, context_tokens=256)
+    request(cluster, again=False, context_tokens=256)
+    assert "context = 256" in cluster.export()
+    assert not any(each.placement.is_resized for each in cluster.state.instances.values() if each.replaces)
+
+
+def test_deleting_a_temporary_replica_keeps_the_declaration():
+    cluster = Cluster(a=2)
+    cluster.settle(table(128))
+    unload(cluster)
+    exported = cluster.export()
+    request(cluster, again=False, new=True, reschedule=False)
+    cluster.delete(*cluster.state.instances)
+    assert cluster.export() == exported

@@ -174,7 +174,9 @@ class TrialRunner:
         """
         node = self._node
         card = await node.store.resolve(str(self._folder / f"{MODEL_PREFIX}{model}"))
-        card = await node.store.pin(await trio.to_thread.run_sync(stamp_card, node.store.locations, card, node.node_id))
+        card = await node.store.add_digest(
+            await trio.to_thread.run_sync(stamp_card, node.store.locations, card, node.node_id)
+        )
         for node_id in {*node_ids} - {node.node_id}:
             self._replicas[node_id].add(stored_name(card))
         options = {
