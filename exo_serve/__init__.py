@@ -63,7 +63,7 @@ def serve(
         bool | None,
         typer.Option(
             "--start/--no-start",
-            help="Start a temporary node if none is running.",
+            help="Start a node on demand if none is running.",
             show_default="unless the node is a service",
         ),
     ] = None,
@@ -102,7 +102,7 @@ def serve(
     create_tls_context, hints = None, list[str]()
     if address.scheme == "https":
         create_tls_context, hints = load_certificates(directory, address.host, tls_cert, tls_key)
-    if start is None:  # At boot, the server may come before the node's service, whose place a temporary one would take.
+    if start is None:  # At boot, the server may come before the node's service, which would then have to take over.
         start = not host.has_node_service()
     if start and not supervised and host.selected_endpoint is None:
         # Beside a running node, the server may be a background job, so it must not ask about the GPU.

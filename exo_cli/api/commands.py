@@ -8,7 +8,7 @@ error exported here, exo reports it like any built-in command's.
 import os
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol, cast
 
@@ -134,7 +134,6 @@ __all__ = [
     "write_error",
 ]  # fmt: skip
 
-_NODE_START_TIMEOUT_SECONDS = 60.0
 _PLAN_KEYS = frozenset(
     {"memory", "reservations", "shares", "links", "encrypted", "max_concurrent_requests", "tokens_per_second"}
 )
@@ -255,8 +254,8 @@ class Host(OutputPrinter):
     def connect_or_start(self, purpose: str, *, start: bool = True, timeout_seconds: float | None = None) -> Client:
         """Connect to the node. If none is running, no endpoint was selected and `start` is true, start one first.
 
-        That temporary (solo) node stays while the client is open, and for a while longer. One that has other options or
-        another version is replaced, unless it is in use. `purpose`, such as `chat`, appears in the notice.
+        That node stays while the client is open, and for a while longer. One that has other options or another version
+        is replaced, unless it is in use. A `purpose`, such as `chat`, appears in a notice.
         """
         may_start = start and self.endpoint.source is None
         while True:
@@ -265,36 +264,76 @@ class Host(OutputPrinter):
             except UnavailableError as error:
                 if not may_start or error.details.get("reason") not in {"absent", "lost"}:
                     raise
-                from exo_cli.engine.client.daemon import start_solo
+                from exo_cli.engine.client.daemon import start_on_demand
+                from exo_cli.engine.client.on_demand import build_environment
 
-                self.console.info(f"no node is running: starting one for this {purpose}")
-                log = self.paths.output(solo=True)
-                client = start_solo(log, self.endpoint, self._compute_fingerprint(), _NODE_START_TIMEOUT_SECONDS)
+                if purpose:
+                    self.console.info(f"no node is running: starting one for this {purpose}")
+                client = start_on_demand(self.paths.output, build_environment(self.read_start_options()))
             with ExitStack() as stack:
                 stack.enter_context(client)
-                if not client.hello.get("solo") or self._claim(client, may_replace=may_start):
+                if "on_demand" not in client.hello or self._claim(client, may_replace=may_start):
                     stack.pop_all()
                     return client
-            from exo_cli.engine.client.daemon import wait_for_solo_exit
+            from exo_cli.engine.client.daemon import wait_for_exit
 
-            wait_for_solo_exit(client)
+            wait_for_exit(client)
 
     def _claim(self, client: Client, *, may_replace: bool) -> bool:
-        """Keep a solo node running for `client`. Return False if it is stopping instead."""
-        from exo_cli.engine.client.solo import claim_node
+        """Keep an on-demand node running for `client`. Return False if it is stopping instead.
 
-        claim = claim_node(client, self._compute_fingerprint() if may_replace else None)
-        if claim["is_outdated"] and claim["is_stopping"]:
-            self.console.info("stopping the temporary node, whose version or options are outdated")
-        elif claim["is_outdated"]:
-            self.console.info("warning: the temporary node is in use, so it keeps its earlier version and options")
-        return not claim["is_stopping"]
+        Raises ConflictError if it is in use, and would take models from elsewhere than this command's variables say.
+        """
+        from exo_cli.engine.client.on_demand import claim_node, list_changed_settings
+        from exo_cli.engine.system.node_environment import is_source_variable
 
-    def _compute_fingerprint(self) -> str:
+        changed = list_changed_settings(client.hello["on_demand"], self.read_start_options()) if may_replace else []
+        is_staying = claim_node(client, replace=bool(changed))
+        if changed and not is_staying:
+            self.console.info(f"restarting the idle node for its new settings: {', '.join(changed)}")
+        elif ignored := [name for name in changed if is_source_variable(name) and os.environ.get(name)]:
+            message = f"another command is using the node, which was started with another {', '.join(ignored)}"
+            raise ConflictError(message, Hint("exo node stop", "also ends that command's requests"))
+        elif changed:
+            self.console.info(f"warning: the node is in use, so it keeps its earlier settings: {', '.join(changed)}")
+        return is_staying
+
+    def read_start_options(self, typed: JsonObject | None = None, *, reset: bool = False) -> JsonObject:
+        """Return the options that `exo node start` would have with these arguments."""
         from exo_cli.config.settings import Settings
-        from exo_cli.engine.client.solo import compute_fingerprint
+        from exo_cli.engine.client.on_demand import read_start_options
 
-        return compute_fingerprint(self.paths, Settings().find)
+        return read_start_options(self.paths, Settings().find, typed or {}, reset=reset)
+
+    def connect_as_owner(self) -> Client:
+        """Connect to the node that has the declarations. Start it on demand, unless it belongs to a cluster."""
+        from exo_cli.engine.client.on_demand import is_cluster_member, separate_node_error
+
+        client = self.connect_or_start("", start=not is_cluster_member(self.paths))
+        if "on_demand" in client.hello and client.hello["on_demand"]["is_separate"]:
+            client.close()
+            raise separate_node_error()
+        return client
+
+    def keep_node(self, client: Client, dry_run: rpc.Request[Any, Any]) -> None:
+        """Make an on-demand node last, as if it had been started by hand, unless it refuses the `dry_run`.
+
+        If that takes other options, another node takes over, and `client` connects to it.
+        """
+        if "on_demand" not in client.hello or self.selected_endpoint is not None:
+            return
+        from exo_cli.engine.client.daemon import keep_or_start
+        from exo_cli.engine.client.on_demand import needs_restart
+
+        if self.has_node_service():  # A node outside the service would keep that from starting.
+            raise UnavailableError("the node's service is not running", "exo node restart")
+        options = self.read_start_options()
+        if not needs_restart(client.hello["on_demand"], options):  # Other options may allow what this node refuses.
+            with suppress(InfeasibleError) if self.is_interactive else nullcontext():  # There may be an offer.
+                self.follow(client.stream(dry_run))
+        keep_or_start(self.paths.output, options)
+        client.reconnect()
+        self.console.info("the node now keeps running; exo node stop ends it")
 
     def connect_and_set_up(self, purpose: str, *, start: bool = True, timeout_seconds: float | None = None) -> Client:
         """Like `connect_or_start`. On a terminal, while no model is placed, first offer to put an idle GPU to use."""
@@ -420,7 +459,7 @@ class Host(OutputPrinter):
         """
         instance_id = item["instance_id"]
         previous_message = self.interrupt_message
-        if not client.hello.get("solo"):  # A solo node exits instead of finishing the load.
+        if "on_demand" not in client.hello:  # Such a node exits instead of finishing the load.
             notice = f"{instance_id} is still being placed (exo delete {instance_id} cancels it)"
             self.interrupt_message = f"interrupted; {notice}"
         started_at = time.monotonic()
@@ -507,23 +546,32 @@ class Host(OutputPrinter):
 
 def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
     """Call a model RPC on the node. If no node is running and no endpoint was selected, run the handler in process."""
-    client = _connect_for_models(host, is_removal=request.method is rpc.remove_model)
-    if client is None:
-        # Lazy: this import takes a second and is unnecessary when a node is running.
-        from exo_cli.engine.rpc.handlers import models as handlers_models
+    if client := _connect_for_models(host):
+        from exo_cli.engine.client.daemon import stop_unused_node
 
         try:
-            return handlers_models.call_without_node(request, host.show_progress)
-        finally:
-            host.console.end_progress()
-    with client:
-        if request.method.is_streaming:
-            return host.follow(client.stream(request))
-        return client.call(request, deadline_seconds=60)
+            with client:
+                if request.method.is_streaming:
+                    return host.follow(client.stream(request))
+                return client.call(request, deadline_seconds=60)
+        except ConflictError as error:
+            if "full_name" not in error.details or "on_demand" not in client.hello or host.selected_endpoint:
+                raise
+            try:  # The model to remove may only remain from a finished command.
+                stop_unused_node()
+            except ConflictError:
+                raise error from None
+    # Lazy: this import takes a second and is unnecessary when a node is running.
+    from exo_cli.engine.rpc.handlers import models as handlers_models
+
+    try:
+        return handlers_models.call_without_node(request, host.show_progress)
+    finally:
+        host.console.end_progress()
 
 
-def _connect_for_models(host: Host, *, is_removal: bool) -> Client | None:
-    """Connect to the node, unless the default one is absent, or is a solo node that would be in the way."""
+def _connect_for_models(host: Host) -> Client | None:
+    """Connect to the node, unless the default one is absent, or runs on demand with other settings."""
     if host.selected_endpoint is not None:
         return host.connect()
     try:
@@ -532,17 +580,15 @@ def _connect_for_models(host: Host, *, is_removal: bool) -> Client | None:
         if error.details.get("reason") != "absent":
             raise
         return None
-    if not client.hello.get("solo"):
+    if "on_demand" not in client.hello:
         return client
-    from exo_cli.engine.client.daemon import wait_for_solo_exit
-    from exo_cli.engine.client.solo import NO_FINGERPRINT, claim_node
+    from exo_cli.engine.client.on_demand import claim_node, list_changed_settings
 
-    # An outdated node may have other folders or another token, and any may still hold the model to remove.
-    if not claim_node(client, NO_FINGERPRINT if is_removal else host._compute_fingerprint())["is_stopping"]:
-        return client
-    client.close()
-    wait_for_solo_exit(client)
-    return None
+    is_outdated = list_changed_settings(client.hello["on_demand"], host.read_start_options())
+    if is_outdated or not claim_node(client, replace=False):
+        client.close()
+        return None
+    return client
 
 
 def _shorten_model(item: rpc.ProgressItem) -> rpc.ProgressItem:

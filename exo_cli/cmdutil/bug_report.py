@@ -37,7 +37,7 @@ from exo_cli.engine.replay.source import LogSource, SkipPolicy, fold_native_log,
 from exo_cli.engine.system.filesystem.files import check_new_file, open_atomic, quote_path
 from exo_cli.engine.system.filesystem.log_files import MAX_READ_BYTES, read_lines_after
 from exo_cli.engine.system.hardware import describe_installation
-from exo_cli.engine.system.home.known_peers import MAX_KNOWN_PEERS, peers_file, read_peers
+from exo_cli.engine.system.home.known_peers import MAX_KNOWN_PEERS, read_peers
 from exo_cli.engine.system.home.remembered_options import read_options
 from exo_cli.engine.system.waits import waiting_for
 
@@ -113,8 +113,7 @@ class BugReport:
         with self._tolerate("list the runner logs"):
             runner_files = sorted(paths.runner_logs.glob("*.log"), key=os.path.getmtime)[-MAX_RUNNER_LOGS:]
         local_logs = {
-            "log": self._redact_file(paths.output(), mask_node_log),
-            "solo_log": self._redact_file(paths.output(solo=True), mask_node_log),
+            "log": self._redact_file(paths.output, mask_node_log),
             "runner_logs": {
                 redactor.redact_field("runner_id", file.stem): self._redact_file(file, mask_runner_log)
                 for file in runner_files
@@ -163,14 +162,15 @@ class BugReport:
         fold = ExportFold(writer)
         fold.add_observer(self._note_event)
         with self._tolerate("read the known peers"):
-            peers = read_peers(peers_file(paths))
+            peers = read_peers(paths.peers)
             for node_id, address in peers.addresses.items():
                 self._nodes[node_id] = NodeEvidence(peers.names.get(node_id, ""), (address,))
             self._known_values.append({"name": list(peers.names.values()), "address": list(peers.addresses.values())})
         with self._tolerate("read all of the event log"):
-            segments = list_segments(paths.log) if paths.log.exists() else []
+            log = paths.find_latest_log()
+            segments = list_segments(log) if log.exists() else []
             if segments:
-                writer.first = (read_last_index(str(paths.log)) or 0) - MAX_RECORDS + 1
+                writer.first = (read_last_index(str(log)) or 0) - MAX_RECORDS + 1
             for segment in segments[-2:]:  # The newest may have just begun.
                 with LogSource(str(segment)) as source:
                     fold_native_log(fold, source, _SKIP_POLICY)

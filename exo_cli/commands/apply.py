@@ -99,17 +99,24 @@ def apply(
     if to_revision is not None and undo is None:
         raise UsageError("--to-revision needs --undo", f"exo apply --undo MODEL --to-revision {to_revision}")
     if history:
-        host.show_list(_REVISION, host.call(rpc.revisions()))
+        with host.connect_as_owner() as client:
+            host.show_list(_REVISION, client.call(rpc.revisions()))
         return
     if export:
         if output is not None:
             raise UsageError("--export prints only TOML", "exo apply --export")
-        host.console.data(host.call(rpc.placement_file())["text"])
+        with host.connect_as_owner() as client:
+            host.console.data(client.call(rpc.placement_file())["text"])
         return
     wanted = None if file is None else load_placement_file(file)
-    with host.connect() as client:
+    change: rpc.ApplyParams = {"undo": undo or "", "to_revision": to_revision}
+    if wanted:
+        change = {"models": wanted.models, "prune": prune}
+    with host.connect_as_owner() as client:
+        if not dry_run:
+            host.keep_node(client, rpc.apply(**change, dry_run=True))
         if wanted is None:
-            request = rpc.apply(undo=undo or "", to_revision=to_revision, dry_run=dry_run, **host.command_metadata())
+            request = rpc.apply(**change, dry_run=dry_run, **host.command_metadata())
             applied = host.follow(client.stream(request))
             print_notes(host, applied)
         else:

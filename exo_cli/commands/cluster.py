@@ -28,9 +28,10 @@ from exo_cli.cmdutil.link_conditions import check_can_be_reached, list_link_cond
 from exo_cli.engine.client.daemon import (
     check_no_node_running,
     connect_if_running,
+    hand_over,
     start_detached_node,
     stop_node,
-    stop_solo_node,
+    stop_unused_node,
     warn_if_logout_isolates,
     warn_if_not_strict,
 )
@@ -65,7 +66,7 @@ def lock_membership(host: Host, command: str) -> PidLock:
 
 def start_local_node(host: Host, options: JsonObject) -> rpc.Node:
     """Start the local node in the background with exactly these command-line options, and return its details."""
-    node = start_detached_node(host.paths.output(), "--reset", *to_arguments(options))
+    node = start_detached_node(host.paths.output, "--reset", *to_arguments(options))
     host.console.info(f"node {node['node_id']} ({node['name']}) listening on {node['listen']}, pid {node['pid']}")
     warn_if_logout_isolates(host.paths, host.console.info)
     if options.get("strict"):
@@ -162,7 +163,7 @@ def init(
     with lock_membership(host, "init"):
         _check_listen_option(listen)
         secret = read_secret(host.paths.secret)
-        stop_solo_node()
+        hand_over()
         client = connect_if_running()
         if client is not None:  # A node is running, so it must already have the secret and these options.
             with client:
@@ -296,7 +297,7 @@ def leave(
     with lock_membership(host, "leave"):
         paths = host.paths
         with suppress(ConflictError):  # If it is in use, it is stopped below.
-            stop_solo_node()
+            stop_unused_node()
         client = connect_if_running()
         if read_peer_addresses(paths):
             if client is None or client.call(rpc.status())["item"]["node_states"].get("alive", 0) < 2:
@@ -346,8 +347,7 @@ def _stop_and_deregister(host: Host, client: Client) -> None:
     Removal comes last, because a node that is still running would rejoin.
     """
     node_id = client.hello.get("node_id")
-    is_temporary_node = client.hello.get("solo")
-    members = [] if is_temporary_node else client.call(rpc.nodes())["items"]
+    members = client.call(rpc.nodes())["items"]
     # Leave out other client nodes (--client), which cannot become the master.
     nodes = [node for node in members if node["node_id"] == node_id or not node.get("client")]
     if len(nodes) > 1:  # There is a peer that could be the master.

@@ -28,7 +28,7 @@ def diff(
     """Show what exo apply would change. Exits with 10 if there are differences, or 9 if they do not fit."""
     host = Host.of(ctx)
     wanted = load_placement_file(file)
-    with host.connect() as client:
+    with host.connect_as_owner() as client:
         applied = submit_file(host, client, wanted, prune=prune, dry_run=True)
     changes = [change for change in applied["items"] if change["action"] != "unchanged"]
     host.show_list(CHANGE, {"items": changes}, "no changes")

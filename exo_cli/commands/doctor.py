@@ -236,7 +236,7 @@ def _parse_peer_address(text: str) -> str:
 
 def known_node_addresses(host: Host) -> list[str]:
     """Return the node addresses known to the local node, or those in the peers file if it is unreachable."""
-    from exo_cli.engine.system.home.known_peers import peers_file, read_peers
+    from exo_cli.engine.system.home.known_peers import read_peers
 
     try:
         with host.connect() as client:
@@ -244,8 +244,8 @@ def known_node_addresses(host: Host) -> list[str]:
             members = client.call(rpc.nodes())["items"]
     except ExoError:
         local_node = None
-    if not local_node or not local_node["listen"]:  # A temporary node has no address and no peers.
-        return _filter_valid_addresses(read_peers(peers_file(host.paths)).addresses.values())
+    if not local_node or "on_demand" in client.hello:  # Such a node has no peers.
+        return _filter_valid_addresses(read_peers(host.paths.peers).addresses.values())
     first_addresses = [member["addresses"][0] for member in members if member["addresses"]]
     beacon = local_node.get("beacon")
     discovered = beacon["peers"] if beacon else []
@@ -577,9 +577,9 @@ def check_fallbacks(client: Client) -> Iterator[CheckResult]:
 
 def check_peers(host: Host) -> Iterator[CheckResult]:
     """Check that the known nodes are reachable from this machine. Skip client nodes, which may be offline."""
-    from exo_cli.engine.system.home.known_peers import peers_file, read_peers
+    from exo_cli.engine.system.home.known_peers import read_peers
 
-    known_peers = read_peers(peers_file(host.paths))
+    known_peers = read_peers(host.paths.peers)
     client_addresses = {known_peers.addresses.get(node_id) for node_id in known_peers.clients}
     addresses = [address for address in known_node_addresses(host) if address not in client_addresses]
     if not addresses:

@@ -56,7 +56,7 @@ def embed(
         typer.Option("--truncate/--no-truncate", help="Truncate texts that exceed the context instead of failing."),
     ] = False,
     start: Annotated[
-        bool, typer.Option("--start/--no-start", help="Start a temporary node if none is running.")
+        bool, typer.Option("--start/--no-start", help="Start a node on demand if none is running.")
     ] = True,
     place: Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")] = True,
     endpoint: EndpointOption = None,

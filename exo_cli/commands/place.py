@@ -140,10 +140,12 @@ def place(
 
     Prints the instance ID. A matching instance is reused unless --new is set. If the model does not fit, the error
     shows the memory required and the closest feasible alternative.
+
+    On a machine outside a cluster, this starts the node if necessary, and keeps it running.
     """
     host = Host.of(ctx)
     params = build_place_params(model, plan, flags | {"dry_run": dry_run, "every": every}, implicit_options(ctx))
-    with host.connect() as client:
+    with host.connect_as_owner() as client:
         if dry_run:
             reply = host.send_place(client, rpc.place(**params))
             if (candidates := reply.get("items")) is not None:  # --all
@@ -151,6 +153,7 @@ def place(
             else:
                 _show_chosen_plan(host, reply)
             return
+        host.keep_node(client, rpc.place(**{**params, "dry_run": True}))
         try:
             reply = host.send_place(client, rpc.place(**params, **host.command_metadata()))
         except InfeasibleError as refusal:

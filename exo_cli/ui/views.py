@@ -384,7 +384,7 @@ def format_phase(status: str, progress: str | None) -> str:
 
 
 def format_node_exit(temporary: rpc.TemporaryNode) -> str:
-    """Format when a temporary node exits: `exits in 4 min 10 s unless a command uses it`."""
+    """Format when an on-demand node exits: `exits in 4 min 10 s unless a command uses it`."""
     if temporary["exits_in_seconds"] is not None:
         return f"exits in {format_elapsed(temporary['exits_in_seconds'])} unless a command uses it"
     if not temporary["idle_timeout_seconds"]:

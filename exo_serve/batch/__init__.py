@@ -100,7 +100,7 @@ def batch(
         bool, typer.Option("--truncate", help="Truncate texts that exceed the context instead of failing their rows.")
     ] = False,
     start: Annotated[
-        bool, typer.Option("--start/--no-start", help="Start a temporary node if none is running.")
+        bool, typer.Option("--start/--no-start", help="Start a node on demand if none is running.")
     ] = True,
     place: Annotated[bool, typer.Option("--place/--no-place", help="Place the model if needed.")] = True,
     endpoint: EndpointOption = None,

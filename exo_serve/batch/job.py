@@ -257,7 +257,7 @@ class Job:
     @contextmanager
     def _connect(self) -> Iterator[Client]:
         """Connect to a node, which settles whether the optional pictures are rows."""
-        # The first connection keeps a temporary node running.
+        # The first connection keeps an on-demand node running.
         with self._host.connect_or_start("batch", start=self._options.start), self._host.connect() as client:
             for name, capability in self._index.list_models():
                 if capability == "completion" and self._optional_pictures and not self._accepts_images(client, name):

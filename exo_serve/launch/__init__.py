@@ -133,7 +133,7 @@ def _run_session(host: Host, request: ModelRequest) -> int:
     from exo_serve.auth import AccessPolicy
     from exo_serve.launch.session import SessionContext, run_agent
 
-    # This connection keeps a temporary node running, however long the agent is silent.
+    # This connection keeps an on-demand node running, however long the agent is silent.
     with _connect(host, request, start=True) as client:
         if not request.model:
             request = _ask_for_model(host, client, request)
@@ -186,7 +186,7 @@ def _mention_saved_prefixes(host: Host, client: Client) -> None:
         marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         marker.touch()
         command = "exo node restart --save-prefixes 20GB"
-        if client.hello.get("solo"):
+        if "on_demand" in client.hello:
             command = "exo config set node.start.save-prefixes 20GB"
         explanation = "keep conversations on disk, so that they are not prefilled again after a reload"
         host.console.hint(Hint(command, explanation))

@@ -10,7 +10,7 @@ import pytest
 from exo_cli.commands.cluster import parse_invitation
 from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
-from exo_cli.engine.system.home.known_peers import KnownPeers, peers_file, write_peers
+from exo_cli.engine.system.home.known_peers import KnownPeers, write_peers
 from exo_cli.engine.system.home.paths import HomeLock, find_paths
 from tests.support.fake_rpc_server import HELLO, FakeNode, fail_with, reply_with
 from tests.support.tiers import sample_first
@@ -120,12 +120,12 @@ def test_leave_reports_a_transfer_that_never_completes(exo, node, monkeypatch, s
 def test_stopped_member_without_its_secret_gets_no_new_one_and_is_warned_before_leaving(exo):
     paths = find_paths()
     paths.data.mkdir(parents=True, exist_ok=True)
-    write_peers(peers_file(paths), KnownPeers(cluster_id="c-a", addresses={"n-b": "192.0.2.1:7101"}))
+    write_peers(paths.peers, KnownPeers(cluster_id="c-a", addresses={"n-b": "192.0.2.1:7101"}))
     outcome = exo("cluster", "init")
     assert (outcome.code, "its secret is missing" in outcome.err, paths.secret.exists()) == (11, True, False)
     outcome = exo("cluster", "leave")
     assert (outcome.code, "will still expect this one" in outcome.err) == (2, True)
-    assert (exo("cluster", "leave", "--yes").code, peers_file(paths).exists()) == (0, False)
+    assert (exo("cluster", "leave", "--yes").code, paths.peers.exists()) == (0, False)
 
 
 def test_join_rejects_world_readable_secret_file(exo, tmp_path):

@@ -20,7 +20,7 @@ from exo_cli.engine.system.gpu.gpus import Gpu
 from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, LlamaBuild
 from exo_cli.ui.console import Console
 from tests.support.fake_gpus import write_program
-from tests.support.fake_rpc_server import HELLO, reply_with, reply_with_chat
+from tests.support.fake_rpc_server import HELLO, ON_DEMAND, reply_with, reply_with_chat
 from tests.support.first_steps import ONE_MACHINE, TUTORIAL, TWO_MACHINES
 from tests.support.households import make_gpu, make_household, make_mac, make_pc, with_speed
 from tests.support.stand_in_node import StandInNode
@@ -129,7 +129,7 @@ class Household:
         self.kinds = dict(zip(("desk", "laptop"), kinds.split(), strict=False))
         self.restart()
         for self.name, argv in steps:
-            self.node.hello = HELLO | {"node_id": self.name, "solo": True}
+            self.node.hello = HELLO | {"node_id": self.name} | ON_DEMAND
             is_mac = self.kinds[self.name] == "mac"
             self.monkeypatch.setattr("platform.machine", lambda is_mac=is_mac: "arm64" if is_mac else "x86_64")
             for module in (installer, llama_releases):
@@ -169,7 +169,7 @@ def household(exo, node, home, monkeypatch, tmp_path):
         (cluster, "connect_if_running", lambda: None),
         (cluster, "start_local_node", lambda *_: None),
         (cluster, "write_secret", lambda *_: None),
-        (cluster, "stop_solo_node", lambda: None),
+        (cluster, "hand_over", lambda: None),
         (cluster, "check_no_node_running", lambda: None),
         (cluster, "_redeem_join_code", lambda *_: (None, ())),
         (cluster, "_wait_until_joined", household.join),

@@ -50,12 +50,12 @@ def paths():
 
 
 def test_every_start_option_is_remembered_or_one_off(paths):
-    others = {"ctx", "detach", "solo", "idle_timeout", "check", "output", "reset"}
+    others = {"ctx", "detach", "on_demand", "idle_timeout", "check", "output", "reset"}
     assert inspect.signature(start).parameters.keys() == {*REMEMBERED_TYPES, *ONE_OFF_OPTIONS, *others}
     assert read_options(paths) == LAPTOP
 
 
-def test_solo_node_takes_memory_options_but_neither_a_server_nor_trust(exo, paths, monkeypatch):
+def test_on_demand_node_takes_memory_options_but_neither_a_server_nor_trust(exo, paths, monkeypatch):
     started = []
     monkeypatch.setattr("exo_cli.engine.runner.launch.start_standby_runner", lambda *_: None)
     monkeypatch.setattr("exo_cli.engine.node.node.run_node", lambda options, *_: started.append(options))
@@ -64,8 +64,8 @@ def test_solo_node_takes_memory_options_but_neither_a_server_nor_trust(exo, path
     monkeypatch.setenv("EXO_NODE_START_TRUST_LOCAL_USERS", "1")
     monkeypatch.setenv("EXO_NODE_START_SAVE_PREFIXES", "1GiB")
     write_options(paths, {"max_memory": "3GiB", "serve": "8000", "trust_remote_code": True, "client": True})
-    assert exo("node", "start", "--solo").code == 0
-    assert started == [NodeOptions(solo=True, max_memory_bytes=3 << 30, prefix_cache_bytes=1 << 30)]
+    assert exo("node", "start", "--on-demand").code == 0
+    assert started == [NodeOptions(on_demand=True, max_memory_bytes=3 << 30, prefix_cache_bytes=1 << 30)]
 
 
 def test_relative_paths_keep_their_meaning_when_the_node_leaves_the_directory(exo, tmp_path, monkeypatch):

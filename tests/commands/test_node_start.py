@@ -82,10 +82,10 @@ def test_stop_timeout_suggests_sigkill(exo, node):
 
 
 def test_detached_node_argv_includes_every_option():
-    """The options of a solo node are excluded because a detached node never uses them."""
+    """The options of an on-demand node are excluded because a detached node never uses them."""
     values = {"peers": ("a:7101", "b:7101"), "keep_alive_seconds": 600, "record": Path("/r"), "name": "a b"}
     switches = {field.name: not field.default for field in fields(NodeOptions) if isinstance(field.default, bool)}
-    for name in {field.name for field in fields(NodeOptions)} - {"solo", "idle_timeout_seconds"}:
+    for name in {field.name for field in fields(NodeOptions)} - {"on_demand", "is_separate", "idle_timeout_seconds"}:
         argv = NodeOptions(**{name: values.get(name, switches.get(name, "x:1"))}).argv
         assert argv, name
     assert NodeOptions().argv == []

@@ -9,7 +9,7 @@ from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.client.version_check import require_same_version
 from exo_cli.engine.core.errors import ConflictError
 from exo_cli.engine.core.hints import split_hint
-from tests.support.fake_rpc_server import HELLO, reply_with
+from tests.support.fake_rpc_server import HELLO, ON_DEMAND, reply_with
 
 OLD = HELLO | {"version": "0.7.0"}
 LOCAL, REMOTE = Endpoint("unix:/s"), Endpoint("lap:7101", "--endpoint")
@@ -28,7 +28,7 @@ def test_command_says_to_restart_the_node_and_sends_nothing(exo, node, command):
 @pytest.mark.parametrize(
     ("endpoint", "hello", "commands"),
     [
-        (LOCAL, OLD | {"solo": True}, ["exo node stop"]),
+        (LOCAL, OLD | ON_DEMAND, ["exo node stop"]),
         (LOCAL, {"version": "not a version"}, ["exo node restart"]),
         (LOCAL, {"version": "10.0.0"}, ["", "exo node restart"]),
         (REMOTE, OLD, ["exo node restart --endpoint lap:7101"]),

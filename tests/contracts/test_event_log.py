@@ -10,8 +10,8 @@ from exo_cli.engine.core.protocol.log_format import SegmentFooter, SegmentHeader
 from exo_cli.engine.core.runners import RunnerFailed
 from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.disk import DiskLog
-from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.log.segment import LogLimits
+from tests.support.memory_log import MemoryLog
 
 
 def make_header(base_index: int = -1, base_term: int = 0) -> SegmentHeader:

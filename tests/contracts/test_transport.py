@@ -19,8 +19,8 @@ from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.net.chaos import FaultyTransport
 from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.net.faults import NetworkFaults
-from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.net.transport import NngTransport
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 from tests.support.ports import free_port
 
 

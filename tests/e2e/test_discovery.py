@@ -10,7 +10,6 @@ from exo_cli.engine.core.protocol.beacon import MAX_CLOCK_SKEW_SECONDS, derive_b
 from exo_cli.engine.net.interfaces import list_interfaces
 from exo_cli.engine.net.multicast import Beacon
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
-from exo_cli.engine.system.home.known_peers import peers_file
 from tests.e2e.cluster import wait_until
 from tests.support.ports import free_port
 
@@ -93,7 +92,7 @@ def test_separated_nodes_rejoin_through_known_peers_after_restart(new_home):
     second.stop()
     with first.fast_forward():
         wait_until(lambda: len(first.nodes()) == 1, "the second node to time out")
-        wait_until(lambda: second.address in peers_file(first.paths).read_text(), "an address on disk")
+        wait_until(lambda: second.address in first.paths.peers.read_text(), "an address on disk")
     first.stop()
     second.start()
     with second.fast_forward():
@@ -107,11 +106,11 @@ def test_separated_nodes_rejoin_through_known_peers_after_restart(new_home):
 @pytest.mark.long
 def test_corrupt_peers_file_is_rewritten_with_warning(new_home):
     home = new_home()
-    peers_file(home.paths).parent.mkdir(parents=True)
-    peers_file(home.paths).write_text("{")
+    home.paths.peers.parent.mkdir(parents=True)
+    home.paths.peers.write_text("{")
     home.start()
     wait_until(lambda: "is not a valid peers file" in home.node.err, "a warning")
-    wait_until(lambda: peers_file(home.paths).read_text() != "{", "the file to be rewritten")
+    wait_until(lambda: home.paths.peers.read_text() != "{", "the file to be rewritten")
 
 
 @pytest.mark.slow
@@ -120,7 +119,7 @@ def test_node_with_a_lost_peer_survives_the_renaming_of_its_log(new_home):
     first, second = new_home(), new_home()
     first.start()
     second.start(peer=first)
-    file = peers_file(first.paths)
+    file = first.paths.peers
     wait_until(lambda: file.exists() and second.address in file.read_text(), "an address on disk")
     moved = first.paths.log.rename(first.paths.log.with_name("moved"))
     second.stop()

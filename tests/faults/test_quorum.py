@@ -9,7 +9,7 @@ import pytest
 
 from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
-from exo_cli.engine.system.home.known_peers import peers_file, read_peers
+from exo_cli.engine.system.home.known_peers import read_peers
 from tests.e2e.cluster import wait_until
 from tests.support.tiers import sample
 
@@ -133,7 +133,7 @@ def test_only_voter_does_not_leave_until_another_machine_may_vote(start_cluster)
 
 def test_voter_without_its_log_rejoins_instead_of_founding_a_cluster(start_cluster):
     desk, lap, mini = homes = start_cluster("--strict")
-    wait_until(lambda: read_peers(peers_file(lap.paths)).addresses, "saved peers")
+    wait_until(lambda: read_peers(lap.paths.peers).addresses, "saved peers")
     for home in homes:
         home.kill()
     shutil.rmtree(lap.paths.log)
@@ -149,7 +149,7 @@ def test_voter_without_its_log_rejoins_instead_of_founding_a_cluster(start_clust
 @pytest.mark.explore
 def test_majority_without_logs_waits_for_the_recovery_of_the_last_voter(start_cluster):
     desk, lap, mini = homes = start_cluster("--strict")
-    wait_until(lambda: all(len(read_peers(peers_file(each.paths)).addresses) == 2 for each in homes), "saved peers")
+    wait_until(lambda: all(len(read_peers(each.paths.peers).addresses) == 2 for each in homes), "saved peers")
     for home in homes:
         home.kill()
     for home in (lap, mini):

@@ -19,6 +19,7 @@ from exo_cli.engine.core.errors import ExoError, UsageError
 
 Message = dict[str, Any]
 Method = Callable[[Message], Generator[Message, None, Message]]
+ON_DEMAND: Message = {"on_demand": {"settings": {}, "leftover_ids": [], "is_separate": False}}
 HELLO: Message = {
     "product": "exo-cli",
     "version": __version__,
@@ -26,7 +27,6 @@ HELLO: Message = {
     "node_id": "n-aaaaaaaaaaaa",
     "name": "fake",
     "pid": os.getpid(),
-    "solo": False,
 }
 
 

@@ -1,7 +1,7 @@
 """`exo chat [PROMPT]`: send one prompt to a model, or start an interactive session.
 
-The response streams to stdout; everything else goes to stderr. If no node is running, the command starts a temporary
-(solo) node. That node keeps the model loaded for later commands, and exits once it has been idle for a while.
+The response streams to stdout; everything else goes to stderr. If no node is running, the command starts one on
+demand. That node keeps the model loaded for later commands, and exits once it has been idle for a while.
 """
 
 import math
@@ -115,7 +115,7 @@ History = Annotated[
         show_default="at a terminal",
     ),
 ]
-Start = Annotated[bool, typer.Option("--start/--no-start", help="Start a temporary node if none is running.")]
+Start = Annotated[bool, typer.Option("--start/--no-start", help="Start a node on demand if none is running.")]
 Place = Annotated[bool, typer.Option("--place/--no-place", help="Load the model if needed.")]
 Raw = Annotated[bool, typer.Option("--raw/--no-raw", help="Do not render Markdown on a terminal.")]
 Stats = Annotated[bool, typer.Option("--stats", help="Print token counts and timing to stderr.")]
@@ -168,8 +168,8 @@ def chat(
     Conversations are saved, and exo history lists them. If neither stdin, stdout nor stderr is a terminal, that takes
     --history or --save-as. When a conversation outgrows the context, the model no longer sees its oldest turns.
 
-    The model is loaded first if needed, provided it fits. If no node is running on this machine, a temporary one is
-    started for the duration of the chat.
+    The model is loaded first if needed, provided it fits. If no node is running on this machine, one is started, which
+    exits after five idle minutes.
 
     Exit with code 7 if the token limit or the context ends the response before any answer, or cuts off a response to
     --labels, a schema or --tools. An answer that is cut off for a loop also gives 7.
@@ -345,7 +345,7 @@ def _warn_if_image_named(host: Host, piped_text: str) -> None:
 
 
 def _run_single_prompt(host: Host, conversation: Conversation, start: bool, typed_text: str) -> None:
-    """Stream one response and add it to the conversation, starting a temporary (solo) node if needed."""
+    """Stream one response and add it to the conversation, starting a node if needed."""
     previous = conversation.saved
     conversation.start_turn()
     with host.connect_and_set_up("chat", start=start, timeout_seconds=conversation.timeout_seconds) as client:
@@ -367,14 +367,14 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
 
 
 def _warn_if_keep_alive_is_cut(host: Host, client: Client, conversation: Conversation) -> None:
-    """Warn if the node is temporary, and would exit before --keep-alive has passed."""
-    if conversation.keep_alive_seconds is None or not client.hello.get("solo"):
+    """Warn if the node runs on demand, and would exit before --keep-alive has passed."""
+    if conversation.keep_alive_seconds is None or "on_demand" not in client.hello:
         return
     temporary = client.call(rpc.status())["item"].get("temporary")
     keep_alive_seconds = conversation.keep_alive_seconds or math.inf
     if temporary and keep_alive_seconds > temporary["idle_timeout_seconds"]:
-        message = f"--keep-alive is cut short: the temporary node {views.format_node_exit(temporary)}"
-        host.console.warning(message, Hint("exo node start --detach", "starts a node that stays"))
+        message = f"--keep-alive is cut short: the node {views.format_node_exit(temporary)}"
+        host.console.warning(message, Hint("exo node start --detach", "keeps it running"))
 
 
 def _reopen_stdin_on_terminal(host: Host) -> None:

@@ -138,14 +138,14 @@ _MAX_MESSAGES_BYTES = MAX_REQUEST_BYTES - (1 << 20)
 
 
 def choose_model(host: Host, client: Client, conversation: Conversation) -> None:
-    """Let the user choose a model if none is named. On a solo node without a model, name the default one."""
+    """Let the user choose a model if none is named. On an on-demand node without a model, name the default one."""
     if not conversation.auto_place or conversation.model is not None:
         return
     purpose = "vision" if conversation.has_images else "chat"
     if choice := host.offer_model(client, purpose, load_last_model(host)):
         conversation.requested_model = conversation.model = choice.name
         conversation.start_turn()  # Restart the --timeout clock, so that the time spent choosing does not count.
-    elif client.hello.get("solo"):
+    elif "on_demand" in client.hello:
         placed = [item for item in client.list_default_instances() if "completion" in item["capabilities"]]
         if not placed:  # Without a name, the node would choose a leftover.
             conversation.requested_model = conversation.model = load_last_model(host) or DEFAULT_MODEL

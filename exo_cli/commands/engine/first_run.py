@@ -102,10 +102,10 @@ class GpuSetup:
         return False
 
     def _restart_node(self, *options: str) -> None:
-        """Restart the node. A temporary one is only stopped, because the command starts its own."""
+        """Restart the node. An on-demand one is only stopped, because the command starts its own."""
         self._was_stopped = True
         with self._host.connect() as client:
-            if client.hello.get("solo"):
+            if "on_demand" in client.hello:
                 if client.call(rpc.instances())["items"]:
                     raise ConflictError("another command is using the node with its old build", "exo node stop")
                 stop_node(client, STOP_TIMEOUT_SECONDS, self._console.progress)

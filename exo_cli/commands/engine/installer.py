@@ -98,7 +98,7 @@ def open_builds(host: Host) -> Iterator[InstalledBuilds]:
 
 
 def is_node_running() -> bool:
-    """Whether the local node runs, even if it does not respond. An unused solo node is stopped instead."""
+    """Whether the local node runs, even if it does not respond. An unused on-demand node is stopped instead."""
     try:
         check_no_node_running()
     except (ConflictError, UnavailableError):

@@ -85,7 +85,7 @@ def _read_local_logs(host: Host, count: int, follow: bool) -> Iterator[str]:
     """Yield the last `count` lines of the local log file, and with `follow` each new one. Needs no running node."""
     from exo_cli.engine.system.filesystem.log_files import read_lines_after  # imported lazily for start-up time
 
-    path = host.paths.output()
+    path = host.paths.output
     try:
         lines, position = read_lines_after(path, None, include_partial=not follow)
         if position is None:

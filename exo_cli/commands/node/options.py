@@ -17,7 +17,7 @@ from exo_cli.api import (
     parse_keep_alive,
     require_serve_scheme,
 )
-from exo_cli.engine.client.solo import SOLO_OPTIONS, read_solo_options
+from exo_cli.engine.client.on_demand import ON_DEMAND_OPTIONS, is_cluster_member
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import parse_bytes
@@ -192,7 +192,8 @@ def parse_node_options(params: Mapping[str, Any]) -> NodeOptions:
         advertise=params["advertise"],
         peers=tuple(params["peer"] or ()),
         name=params["name"],
-        solo=params.get("solo", False),
+        on_demand=params.get("on_demand", False),
+        is_separate=params.get("is_separate", False),
         idle_timeout_seconds=params.get("idle_timeout", IDLE_TIMEOUT_SECONDS),
         engine=params["engine"],
         keep_alive_seconds=parse_keep_alive(params["keep_alive"]),
@@ -265,11 +266,12 @@ def recall_options(host: Host, typed: JsonObject, *, reset: bool) -> JsonObject:
     return options
 
 
-def select_solo_params(ctx: Any) -> dict[str, Any]:
-    """Return a solo node's parameters: its `SOLO_OPTIONS` as remembered or configured, and defaults for the rest."""
+def select_on_demand_params(ctx: Any, remembered: JsonObject) -> dict[str, Any]:
+    """Return an on-demand node's parameters: its `ON_DEMAND_OPTIONS`, and defaults for the rest."""
     defaults = {param.name: param.default for param in ctx.command.params}
-    configured = {name: ctx.params[name] for name in SOLO_OPTIONS}
-    params: dict[str, Any] = defaults | configured | read_solo_options(Host.of(ctx).paths) | {"solo": True}
+    configured = {name: ctx.params[name] for name in ON_DEMAND_OPTIONS}
+    mode = {"on_demand": True, "is_separate": is_cluster_member(Host.of(ctx).paths)}
+    params: dict[str, Any] = defaults | configured | remembered | mode
     if _is_zero_size(params["max_memory"]):  # It would make the node a client, without a cluster to use.
         params["max_memory"] = None
     return params
@@ -428,7 +430,7 @@ def _find_name_error(name: str) -> str | None:
     return None
 
 
-_START_ONLY_PARAMS = {"ctx", "detach", "solo", "idle_timeout", "check", "output"}
+_START_ONLY_PARAMS = {"ctx", "detach", "on_demand", "idle_timeout", "check", "output"}
 
 
 def with_node_options(command: Callable[..., None], start: Callable[..., None], omitted: str) -> Callable[..., None]:

@@ -16,7 +16,7 @@ from exo_cli.commands.node.options import adjust_hints, collect_typed_options, p
 from exo_cli.commands.node.server import check_typed_server, report_server
 from exo_cli.commands.node.start import start_detached
 from exo_cli.config.settings import get_settings
-from exo_cli.engine.client.daemon import connect_if_running, stop_solo_node, wait_for_restart
+from exo_cli.engine.client.daemon import connect_if_running, hand_over, wait_for_restart
 from exo_cli.engine.client.service import LaunchDaemonService, Service, find_service
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -70,7 +70,7 @@ def restart(
     # Ask the node to restart itself, or start it if it is the local node and is stopped.
     is_default_node = host.selected_endpoint is None and node_selector is None
     if is_default_node:
-        stop_solo_node()
+        hand_over()
     client = connect_if_running(any_version=True) if is_default_node else host.connect()
     if client is None:
         _start_stopped_node(ctx, _merge_with_remembered(host, cli_options, reset=reset))
@@ -203,8 +203,7 @@ def _start_stopped_node(ctx: typer.Context, options: JsonObject) -> None:
         options_text = sanitize(format_options(options)) or "none"
         host.console.info(f"starting the node in the background; options: {options_text}")
         options_to_validate = parse_node_options(ctx.params | without_one_offs(options))
-        node_arguments = ["--reset", *to_arguments(options)]  # With --reset, `options` replace the remembered ones.
-        start_detached(host, options_to_validate, node_arguments)
+        start_detached(host, options_to_validate, options, reset=True)  # `options` replace the remembered ones.
         return
     if one_off_options := {name: options[name] for name in ONE_OFF_OPTIONS if name in options}:
         # The first restart starts the service. The second passes the options to the node, which is then running.

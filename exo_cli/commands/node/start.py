@@ -48,25 +48,24 @@ from exo_cli.commands.node.options import (
     collect_typed_options,
     parse_node_options,
     recall_options,
-    select_solo_params,
+    select_on_demand_params,
 )
 from exo_cli.commands.node.server import check_typed_server, report_server
 from exo_cli.config.settings import implicit_options
 from exo_cli.engine.client import Client
 from exo_cli.engine.client.daemon import (
-    check_no_node_running,
-    start_detached_node,
+    hand_over,
+    keep_or_start,
     stop_node,
-    stop_solo_node,
     warn_if_logout_isolates,
     warn_if_not_strict,
 )
 from exo_cli.engine.client.endpoint import local_endpoint
-from exo_cli.engine.client.solo import SOLO_OPTIONS
+from exo_cli.engine.client.on_demand import ON_DEMAND_OPTIONS
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.home.remembered_options import (
-    REMEMBERED_TYPES,
+    read_options,
     to_arguments,
     write_options,
 )
@@ -101,7 +100,7 @@ def start(
     trust_remote_code: TrustOption = False,
     vote: VoteOption = True,
     strict: StrictOption = False,
-    solo: Annotated[bool, typer.Option("--solo", hidden=True)] = False,
+    on_demand: Annotated[bool, typer.Option("--on-demand", hidden=True)] = False,
     engine: EngineOption = None,
     output: OutputOption = None,
     max_memory: MaxMemoryOption = None,
@@ -118,15 +117,15 @@ def start(
         float,
         typer.Option(
             metavar="TIME",
-            help="Setting only: how long a temporary node stays after its last use; 0 exits at once.",
+            help="Setting only: how long an on-demand node stays after its last use; 0 exits at once.",
             show_default="5m",
         ),
     ] = IDLE_TIMEOUT_SECONDS,
 ) -> None:
     """Start a node on this machine.
 
-    The node runs in the foreground until Ctrl-C or exo node stop, or in the background with --detach. It replaces
-    a temporary node that no command is using.
+    The node runs in the foreground until Ctrl-C or exo node stop, or in the background with --detach. It takes
+    over from a node that a command has started on demand.
 
     The node remembers its options, except --peer, --strict, --record and --chaos. Later starts use them again,
     together with any that you give. To forget them, pass --reset.
@@ -138,23 +137,21 @@ def start(
     cli_options = collect_typed_options(ctx)
     if "idle_timeout" not in implicit_options(ctx):
         hint = f"exo config set node.start.idle-timeout {idle_timeout:g}"
-        raise UsageError("--idle-timeout applies only to the temporary node that a command starts", hint)
-    if solo:
-        params = select_solo_params(ctx)
-        remembered = {name: params[name] for name in SOLO_OPTIONS if name in REMEMBERED_TYPES and params[name]}
+        raise UsageError("--idle-timeout applies only to a node that a command starts on demand", hint)
+    if on_demand:
+        remembered = {name: value for name, value in read_options(host.paths).items() if name in ON_DEMAND_OPTIONS}
+        params = select_on_demand_params(ctx, remembered)
     else:
         remembered = recall_options(host, cli_options, reset=reset)
         params = ctx.params | remembered  # `ctx.params` includes the defaults and the config.
     with adjust_hints("exo node start", has_remembered=not remembered.keys() <= cli_options.keys()):
         options = parse_node_options(params)
         if detach:  # The background process loads the remembered options itself, so pass it only `cli_options`.
-            check_no_node_running()
             check_typed_server(host, options, cli_options)  # checks --serve and --api-key-file
-            reset_flag = ["--reset"] if reset else []
-            start_detached(host, options, [*reset_flag, *to_arguments(cli_options)])
+            start_detached(host, options, cli_options, reset=reset)
             return
-        if not solo and not check:
-            stop_solo_node()
+        if not on_demand and not check:
+            hand_over()
         leave_working_directory()
         with pause_gc_for_imports():
             from exo_cli.engine.runner.launch import start_standby_runner
@@ -167,7 +164,7 @@ def start(
             return
 
         def on_ready(info: rpc.Node) -> None:
-            if not solo:
+            if not on_demand:
                 _remember_options(host, remembered)
             _print_ready(host, info, with_log_dir=True)
 
@@ -191,13 +188,14 @@ def _print_ready(host: Host, info: rpc.Node, *, with_log_dir: bool) -> None:
         host.console.info(f"event log: {info['log_dir']}")
 
 
-def start_detached(host: Host, options: NodeOptions, arguments: list[str]) -> None:
-    """Start a background node with the command-line `arguments`, and print its details and warnings.
+def start_detached(host: Host, options: NodeOptions, typed: JsonObject, *, reset: bool) -> None:
+    """Start or keep a background node with the `typed` options, and print its details and warnings.
 
     `options` are the effective options, including config and remembered ones. They serve only to check the devices.
     """
     check_devices(options)
-    node = start_detached_node(host.paths.output(), *arguments)
+    arguments = [*(["--reset"] if reset else []), *to_arguments(typed)]
+    node = keep_or_start(host.paths.output, host.read_start_options(typed, reset=reset), *arguments)
     warn_if_logout_isolates(host.paths, host.console.info)
     for address, reason in node["peer_errors"].items():
         host.console.info(f"warning: peer {address}: {reason} (will retry)")

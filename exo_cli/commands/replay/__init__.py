@@ -75,6 +75,8 @@ def replay(ctx: typer.Context, **values: Any) -> None:
     host = Host.of(ctx)
     values = {name: value for name, value in values.items() if is_option_set(ctx, name)}  # The others keep defaults.
     is_local_log = not values.get("logs")  # Without a LOG argument, the command reads the local node's log.
+    if is_local_log and host.paths.separate_log.exists():
+        host.console.info(f"reading the log that was written last: {host.paths.find_latest_log()}")
     for option in ("why", "explain", "node"):
         if values.get(option):
             # A preset is this machine's alias for a model, so it applies neither to another log nor to a node's name.

@@ -160,12 +160,12 @@ class Client:
 
     @property
     def hello(self) -> rpc.Hello:
-        """The node's handshake message: its ID, name, version, PID and whether it is a solo node."""
+        """The node's handshake message: its ID, name, version, PID and whether it runs on demand."""
         return self._connection.hello
 
     def list_default_instances(self) -> list[rpc.Instance]:
-        """Return the instances among which a command without a model may choose: all but a solo node's leftovers."""
-        leftover_ids = self.hello.get("leftover_ids", ())
+        """Return the instances among which a command without a model may choose: all but any leftovers."""
+        leftover_ids = self.hello["on_demand"]["leftover_ids"] if "on_demand" in self.hello else []
         return [item for item in self.call(rpc.instances())["items"] if item["instance_id"] not in leftover_ids]
 
     @overload

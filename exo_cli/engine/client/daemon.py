@@ -1,4 +1,4 @@
-"""Start and stop background nodes: detached nodes, and the temporary solo nodes that commands start."""
+"""Start and stop background nodes: detached nodes, and those that commands start on demand."""
 
 import os
 import shutil
@@ -20,12 +20,12 @@ from exo_cli.engine.client.endpoint import (
     kill_hint,
     local_endpoint,
 )
-from exo_cli.engine.client.solo import NO_FINGERPRINT, claim_node
+from exo_cli.engine.client.on_demand import claim_node, needs_restart
 from exo_cli.engine.core.errors import ConflictError, ExitCode, FailedError, UnavailableError, WaitTimeoutError
 from exo_cli.engine.core.hints import Hint, format_hint, quote
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.home.paths import Paths, ensure_dir, path_error
-from exo_cli.engine.system.node_environment import FINGERPRINT_ENV, STARTER_ENV
 from exo_cli.engine.system.process_status import is_alive, is_suspended
 from exo_cli.engine.system.waits import waiting_for
 
@@ -35,7 +35,8 @@ START_TIMEOUT_SECONDS = 60.0  # a first start lists llama.cpp's devices and prob
 MISMATCH_WAIT_SECONDS = 15.0  # a restarted node may still join the peers of its own version
 PEER_WAIT_SECONDS = 5.0  # diagnosis of an unresponsive peer starts after 2 s
 STOP_TIMEOUT_SECONDS = 15.0
-SOLO_EXIT_SECONDS = 30.0
+EXIT_SECONDS = 30.0
+KEEP_TIMEOUT_SECONDS = 60.0
 RESTART_NOTICE_SECONDS = 15.0
 CONFLICT_GRACE_SECONDS = 3.0
 LOG_TAIL_LINES = 10
@@ -47,13 +48,14 @@ class NodeProcess:
     """A node process in its own session, so that it outlives this command and its terminal."""
 
     def __init__(self, log: Path, *arguments: str, environment: Mapping[str, str] | None = None) -> None:
-        """Spawn `exo node start ARGUMENTS` with output redirected to `log`, rotating any previous log.
+        """Spawn `exo node start ARGUMENTS` with output appended to `log`.
 
         Raises:
             UsageError, AuthError, FailedError: the log file cannot be written.
         """
         self.log = log
-        with _open_new_log(log) as output:
+        with _open_log(log) as output:
+            self._log_offset = output.tell()
             self._process = subprocess.Popen(
                 [*NODE_ARGV, *arguments],
                 stdin=subprocess.DEVNULL,
@@ -66,7 +68,7 @@ class NodeProcess:
         threading.Thread(target=self._process.wait, daemon=True).start()  # This command may outlive the node.
 
     @waiting_for("the node to start")
-    def wait_until_ready(self, endpoint: Endpoint, timeout_seconds: float, *, match_pid: bool) -> Client:
+    def wait_until_ready(self, timeout_seconds: float, *, match_pid: bool) -> Client:
         """Wait until a node responds and return a client. With `match_pid`, accept only this process.
 
         Raises:
@@ -75,19 +77,21 @@ class NodeProcess:
         deadline = time.monotonic() + timeout_seconds
         while True:
             exit_code = self._process.poll()
-            if (client := try_connect(endpoint)) is not None:
+            if (client := try_connect(local_endpoint())) is not None:
                 if not match_pid or client.hello.get("pid") == self.pid:
                     return client
                 client.close()
             if exit_code is not None:
                 is_other_node_running = exit_code == ExitCode.CONFLICT  # Only one node can run per data directory.
-                if is_other_node_running and not match_pid and (client := _wait_for_other_node(endpoint)) is not None:
+                if is_other_node_running and not match_pid and (client := _wait_for_other_node()) is not None:
                     return client
-                raise build_startup_error(self.log, f"the node exited with code {exit_code}", exit_code)
+                raise build_startup_error(
+                    self.log, f"the node exited with code {exit_code}", exit_code, self._log_offset
+                )
             if time.monotonic() >= deadline:
                 self._process.terminate()
                 message = f"the node did not respond within {timeout_seconds:.0f} s"
-                raise build_startup_error(self.log, message, ExitCode.FAILED)
+                raise build_startup_error(self.log, message, ExitCode.FAILED, self._log_offset)
             time.sleep(0.02)
 
     def terminate(self) -> None:
@@ -99,14 +103,14 @@ class NodeProcess:
         try:
             code = self._process.wait(timeout_seconds)
         except subprocess.TimeoutExpired:
-            return build_startup_error(self.log, "the node stopped responding", ExitCode.FAILED)
-        return build_startup_error(self.log, f"the node exited with code {code}", code)
+            return build_startup_error(self.log, "the node stopped responding", ExitCode.FAILED, self._log_offset)
+        return build_startup_error(self.log, f"the node exited with code {code}", code, self._log_offset)
 
 
-def build_startup_error(log: Path, message: str, code: int) -> FailedError:
-    """Build an error with the node's last lines of output. If there are none and the disk is full, say so."""
+def build_startup_error(log: Path, message: str, code: int, offset: int = 0) -> FailedError:
+    """Build an error with the node's last lines of output after `offset`. If the disk had no room for any, say so."""
     try:
-        log_tail = log.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
+        log_tail = log.read_bytes()[offset:].decode(errors="replace").splitlines()[-LOG_TAIL_LINES:]
     except OSError:
         log_tail = []
     if not log_tail:
@@ -118,12 +122,12 @@ def build_startup_error(log: Path, message: str, code: int) -> FailedError:
     return FailedError("\n".join((message, *log_tail)), f"cat {quote(log)}", exit_code=exit_code)
 
 
-def _wait_for_other_node(endpoint: Endpoint) -> Client | None:
+def _wait_for_other_node() -> Client | None:
     """Connect to a node that another command has started. Return None if it does not respond within a few seconds."""
     deadline = time.monotonic() + CONFLICT_GRACE_SECONDS
     while time.monotonic() < deadline:
         time.sleep(0.02)
-        if (client := try_connect(endpoint)) is not None:
+        if (client := try_connect(local_endpoint())) is not None:
             return client
     return None
 
@@ -152,32 +156,46 @@ def connect_if_running(*, any_version: bool = False) -> Client | None:
         raise
 
 
-def stop_solo_node() -> None:
-    """Stop the local node if it is a solo node. Raises ConflictError if a command is using it."""
+def connect_if_on_demand() -> Client | None:
+    """Connect to the local node if it runs on demand."""
     client = try_connect(local_endpoint())
-    if client is None:
-        return
-    with client:
-        if not client.hello.get("solo"):
-            return
-        if not claim_node(client, NO_FINGERPRINT)["is_stopping"]:
-            raise ConflictError(
-                f"a chat, agent, batch or server is using a temporary node (pid {client.hello.get('pid')})",
-                Hint("exo node stop", "also ends its requests"),
-            )
-    wait_for_solo_exit(client)
+    if client and "on_demand" not in client.hello:
+        client.close()
+        return None
+    return client
 
 
-@waiting_for("the temporary node to exit")
-def wait_for_solo_exit(client: Client) -> None:
-    """Wait for the process of a stopping solo node, whose socket another may take. Raises WaitTimeoutError."""
+def stop_unused_node() -> None:
+    """Stop the local node if it runs on demand. Raises ConflictError if a command is using it."""
+    if client := connect_if_on_demand():
+        with client:
+            if claim_node(client, replace=True):
+                raise ConflictError(
+                    f"a chat, agent, batch or server is using the node (pid {client.hello.get('pid')})",
+                    Hint("exo node stop", "also ends its requests"),
+                )
+        wait_for_exit(client)
+
+
+@waiting_for("the node's requests to finish")
+def hand_over() -> None:
+    """Stop the local node if it runs on demand, so that the node that starts next takes over its models."""
+    if client := connect_if_on_demand():
+        with client, suppress(UnavailableError):  # It may be exiting anyway.
+            client.call(rpc.keep_node(hand_over=True), deadline_seconds=KEEP_TIMEOUT_SECONDS)
+        wait_for_exit(client)
+
+
+@waiting_for("the node to exit")
+def wait_for_exit(client: Client) -> None:
+    """Wait for the process of a stopping node, whose socket another may take. Raises WaitTimeoutError."""
     pid = client.hello["pid"]
-    _wait_for_stop(client, pid, SOLO_EXIT_SECONDS, has_stopped=lambda: not is_alive(pid))
+    _wait_for_stop(client, pid, EXIT_SECONDS, has_stopped=lambda: not is_alive(pid))
 
 
 def check_no_node_running() -> None:
-    """Stop an unused solo node. Raise ConflictError for any other node, or UnavailableError if it is unresponsive."""
-    stop_solo_node()
+    """Stop an unused on-demand node. Raise ConflictError for any other, or UnavailableError if it is unresponsive."""
+    stop_unused_node()
     if (client := connect_if_running()) is not None:
         with client:
             pid = client.hello.get("pid")
@@ -191,7 +209,7 @@ def start_detached_node(log: Path, *arguments: str) -> rpc.Node:
         FailedError: the node exited or never responded. See `NodeProcess` for other errors.
     """
     with spawn_node(log, *arguments) as process:
-        with process.wait_until_ready(local_endpoint(), START_TIMEOUT_SECONDS, match_pid=True) as client:
+        with process.wait_until_ready(START_TIMEOUT_SECONDS, match_pid=True) as client:
             try:
                 status = _wait_for_peers(client)
             except UnavailableError:
@@ -199,6 +217,18 @@ def start_detached_node(log: Path, *arguments: str) -> rpc.Node:
         if status["phase"] == "leaving":  # the node detected that its home is a copy of another node's
             raise process.wait_for_failure(STOP_TIMEOUT_SECONDS)
     return {**status, "output": str(log)}
+
+
+def keep_or_start(log: Path, options: JsonObject, *arguments: str) -> rpc.Node:
+    """Like `start_detached_node`, but keep a node that runs on demand if it already has these `options`."""
+    if client := connect_if_on_demand():
+        with client:
+            if not needs_restart(client.hello["on_demand"], options) and claim_node(client, replace=False):
+                client.call(rpc.keep_node(), deadline_seconds=KEEP_TIMEOUT_SECONDS)
+                return {**client.call(rpc.node())["item"], "output": str(log)}
+    hand_over()
+    check_no_node_running()
+    return start_detached_node(log, *arguments)
 
 
 def warn_if_not_strict(report: Callable[[str], None]) -> None:
@@ -264,29 +294,26 @@ def _defer_interrupts() -> Iterator[Callable[[], None]]:
         signal.signal(signal.SIGINT, previous_handler)
 
 
-def _open_new_log(log: Path) -> BinaryIO:
-    """Rotate any existing log to `NAME.1`, and open a new one that only the user can read."""
+def _open_log(log: Path) -> BinaryIO:
+    """Open a log file for appending. Only the user can read a new one."""
     ensure_dir(log.parent)
     try:
-        if log.exists():
-            log.replace(log.with_name(log.name + ".1"))
         log.touch(mode=0o600)
-        return log.open("wb")
+        return log.open("ab")
     except OSError as error:
         raise path_error(log, error, "cannot write") from None
 
 
-def start_solo(log: Path, endpoint: Endpoint, fingerprint: str, timeout_seconds: float) -> Client:
-    """Start a solo node and connect to it. The node exits if this process does before anyone has used it.
+def start_on_demand(log: Path, environment: Mapping[str, str]) -> Client:
+    """Start a node on demand and connect to it. The node exits if this process does before anyone has used it.
 
     If a concurrent command starts a node first, connect to that one, or try again if it exits in the meantime.
     """
-    deadline = time.monotonic() + timeout_seconds
-    environment = {**os.environ, FINGERPRINT_ENV: fingerprint, STARTER_ENV: str(os.getpid())}
+    deadline = time.monotonic() + START_TIMEOUT_SECONDS
     while True:
-        process = NodeProcess(log, "--solo", environment=environment)
+        process = NodeProcess(log, "--on-demand", environment=environment)
         try:
-            client = process.wait_until_ready(endpoint, deadline - time.monotonic(), match_pid=False)
+            client = process.wait_until_ready(deadline - time.monotonic(), match_pid=False)
         except FailedError as error:
             if error.exit_code is not ExitCode.CONFLICT or time.monotonic() > deadline:
                 raise

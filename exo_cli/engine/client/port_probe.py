@@ -1,6 +1,6 @@
 """Probe the ports of a node at HOST:PORT. This module imports pydantic, so commands import it lazily.
 
-Only the probes that send requests import pynng, which a solo node never needs.
+Only the probes that send requests import pynng.
 """
 
 import os

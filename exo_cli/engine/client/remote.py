@@ -60,7 +60,7 @@ class RemoteConnection:
             raise foreign_service_error(endpoint)
         node_status = cast("JsonObject", (reply.result or {}).get("item") or {})
         identity = cast("rpc.Hello", {key: node_status.get(key) for key in ("node_id", "name", "version", "pid")})
-        self.hello: rpc.Hello = {**identity, "solo": False}
+        self.hello: rpc.Hello = {**identity}
 
     def request(self, method: str, params: JsonObject, deadline_seconds: float | None) -> ResponseStream:
         """Send a request on the control socket, yield its events from the data socket and return its result."""

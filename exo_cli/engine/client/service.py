@@ -52,7 +52,7 @@ def build_service_spec(paths: Paths, options: Sequence[str], environment: Mappin
 
     name = "exo" if paths.home is None else derive_id("exo", str(paths.home))
     variables = make_paths_absolute(select_service_variables(environment))
-    return ServiceSpec(name, (*NODE_ARGV, *options), variables, paths.output())
+    return ServiceSpec(name, (*NODE_ARGV, *options), variables, paths.output)
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from exo_cli.engine.core.protocol import rpc
 VERSION_MISMATCH = "version_mismatch"
 """The error's code."""
 UPGRADE_METHODS = frozenset(
-    method.name for method in (rpc.status, rpc.stop, rpc.claim, rpc.restart_node, rpc.reconfigure_node)
+    method.name for method in (rpc.status, rpc.stop, rpc.claim, rpc.keep_node, rpc.restart_node, rpc.reconfigure_node)
 )
 """The methods that reach a node of any version, since an upgrade needs them. Their messages must stay compatible."""
 
@@ -35,14 +35,13 @@ def require_same_version(endpoint: Endpoint, hello: rpc.Hello, method_name: str 
 def _list_remedies(endpoint: Endpoint, hello: rpc.Hello) -> list[Hint]:
     is_remote = endpoint.socket_path is None
     option = f" --endpoint {quote(endpoint.address)}" if is_remote or endpoint.source else ""
-    # A service's node restarts in place too, but a solo node cannot.
-    command = f"exo node stop{option}" if hello.get("solo") else f"exo node restart{option}"
+    command = f"exo node stop{option}" if "on_demand" in hello else f"exo node restart{option}"
     if _is_newer(str(hello.get("version"))):
         upgrade = Hint.advice("upgrade exo here; if you already have, start this program again")
         return [upgrade] if is_remote else [upgrade, Hint(command, "if you have gone back to this version")]
     if is_remote:
         return [Hint(command, "after upgrading exo on that machine")]
-    if hello.get("solo"):
+    if "on_demand" in hello:
         return [Hint(command, "also ends any chat, batch or server that uses the node")]
     return [Hint(command)]
 

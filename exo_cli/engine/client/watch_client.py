@@ -101,8 +101,8 @@ class ReconnectingClient:
         self._client = client
         self._report = report
         self._clock = clock
-        # A solo node does not come back.
-        self._reconnect_seconds = 0.0 if client.hello.get("solo") else reconnect_seconds
+        # An on-demand node does not come back.
+        self._reconnect_seconds = 0.0 if "on_demand" in client.hello else reconnect_seconds
 
     def stream(self, method: Request[ResultT, EventT] | str, /, **params: Any) -> Generator[EventT, None, ResultT]:
         """Call `Client.stream`, resuming after disconnects. A `timeout_seconds` parameter spans all attempts.

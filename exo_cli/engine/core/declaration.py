@@ -71,6 +71,7 @@ class Replica(FrozenModel):
     Attributes:
         status: `unplaced` until the master creates its first instance, and `unloaded` while it waits for a request.
         is_obsolete: Whether it is to end once the wanted replicas serve.
+        is_parked: Whether an `unloaded` replica also returns as soon as its node no longer runs on demand.
         pending: Set while a `placed` replica has no instance.
         last_instance: What an `unloaded` replica last ran, with what recovery had learned about it.
     """
@@ -78,6 +79,7 @@ class Replica(FrozenModel):
     placement_id: Identifier
     status: Literal["unplaced", "placed", "unloaded"] = "placed"
     is_obsolete: bool = False
+    is_parked: bool = False
     pending: PendingPlacement | None = None
     last_instance: Instance | None = None
 

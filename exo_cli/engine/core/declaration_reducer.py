@@ -219,7 +219,9 @@ def _place_replica(
     model_id, placement_id = instance.served_card.model_id, instance.placement_id
     declaration = state.declarations.get(model_id) or Declaration(model_id=model_id)
     if replica_of(state, instance):
-        return declaration.update_replicas([placement_id], status="placed", pending=pending, last_instance=None)
+        return declaration.update_replicas(
+            [placement_id], status="placed", is_parked=False, pending=pending, last_instance=None
+        )
     replica = Replica(placement_id=placement_id, is_obsolete=placement_id == declaration.bridge_id, pending=pending)
     return _add_replica(declaration, replica, spec or ModelSpec.of(instance), source)
 
@@ -363,11 +365,12 @@ def _end_replica(state: State, placement_id: str, reason: DeleteReason, last: In
         return
     is_only_replica = len([*view.declaration.iter_replicas()]) == 1
     holds_path = is_only_replica and view.served_card.path and view.spec.reschedule and not view.replica.is_obsolete
-    if (view.is_declared or holds_path) and reason in {DeleteReason.IDLE, DeleteReason.EVICTED}:
+    is_parked = view.is_declared and reason is DeleteReason.PARKED
+    if is_parked or ((view.is_declared or holds_path) and reason in {DeleteReason.IDLE, DeleteReason.EVICTED}):
         last = last or (view.replica.pending.instance if view.replica.pending else view.replica.last_instance)
-        _store(
-            state, view.declaration.update_replicas([placement_id], status="unloaded", pending=None, last_instance=last)
-        )
+        is_parked = is_parked and not (last and last.keep_alive_seconds)  # It would have idled out by then.
+        updates = {"status": "unloaded", "pending": None, "last_instance": last, "is_parked": is_parked}
+        _store(state, view.declaration.update_replicas([placement_id], **updates))
         return
     declaration = view.declaration.without([placement_id])
     has_others = any(
@@ -382,6 +385,18 @@ def _end_replica(state: State, placement_id: str, reason: DeleteReason, last: In
         declaration = declaration.update_replicas({*declaration.obsolete_ids} - leaving_ids, is_obsolete=False)
         declaration = copy_with(declaration, {"is_exclusive": False, "overruled": (), "bridge_id": None})
     _store(state, declaration, Revision(action="delete"))
+
+
+def wake_parked_replicas(state: State, at: datetime | None) -> None:
+    """Have the reconciler place each parked replica, as its last instance was if it had one."""
+    for view in list(iter_replicas(state)):
+        if not view.replica.is_parked:
+            continue
+        updates: dict[str, object] = {"status": "unplaced", "is_parked": False, "last_instance": None}
+        if last := view.replica.last_instance:
+            updates |= {"status": "placed", "pending": _describe_loss(state, last, at, PendingReason.RESCHEDULING, ())}
+        state.ended_placements.pop(view.placement_id, None)
+        _store(state, state.declarations[view.spec.model_id].update_replicas([view.placement_id], **updates))
 
 
 def on_placement_blocked(state: State, event: PlacementBlocked, index: int, at: datetime | None) -> None:

@@ -28,6 +28,7 @@ class DeleteReason(StrEnum):
     NODE_LOST = "node_lost"
     IDLE = "idle"
     EVICTED = "evicted"
+    PARKED = "parked"  # its node runs on demand, and has started or stopped
     MOVED = "moved"  # replaced by another instance
     DRAINED = "drained"  # requested, and carried out once its requests had finished
     FAILED = "failed"  # it could not start with the context of a request, or upstream exo gave up starting it

@@ -14,7 +14,13 @@ from typing import Any, Final
 
 from exo_cli.engine.core import declaration_reducer
 from exo_cli.engine.core.adoption import ServerStatus
-from exo_cli.engine.core.declaration_reducer import evict_oldest, record_trial, sign_revisions, update_instance
+from exo_cli.engine.core.declaration_reducer import (
+    evict_oldest,
+    record_trial,
+    sign_revisions,
+    update_instance,
+    wake_parked_replicas,
+)
 from exo_cli.engine.core.events import (
     ConditionCleared,
     ConditionRaised,
@@ -443,13 +449,21 @@ def _on_node_download_progress(state: State, event: NodeDownloadProgress, index:
     state.downloads.setdefault(progress.node_id, {})[progress.model_id] = progress
 
 
+def _wake_if_lasting(state: State, event: NodeJoined | NodeGatheredInfo, at: datetime | None) -> None:
+    node = state.nodes.get(event.node_id)
+    if node and node.facts.is_on_demand and not event.facts.is_on_demand:
+        wake_parked_replicas(state, at)
+
+
 def _on_node_joined(state: State, event: NodeJoined, index: int, at: datetime | None) -> None:
+    _wake_if_lasting(state, event, at)
     state.nodes[event.node_id] = Node(facts=event.facts, incarnation=event.incarnation, since_index=index)
     state.roster.update(event.roster)
     _expire_memory_limits(state, at)
 
 
 def _on_node_gathered_info(state: State, event: NodeGatheredInfo, index: int, at: datetime | None) -> None:
+    _wake_if_lasting(state, event, at)
     node = state.nodes.get(event.node_id) or Node(facts=event.facts, since_index=index)
     state.nodes[event.node_id] = node.model_copy(update={"facts": event.facts})
     _expire_memory_limits(state, at)

@@ -107,6 +107,7 @@ class NodeFacts(FrozenModel):
         free_disk_bytes: The free space for downloads. Null in older logs.
         is_stopping: Whether it has begun a clean shutdown.
         is_restarting: Whether that shutdown is for `exo node restart`.
+        is_on_demand: Whether a command has started it, and it exits when idle.
         had_clean_stop: Whether its previous run ended with one, which a master may have missed.
         started_at_ms: When its process started, in milliseconds of Unix time. Absent before format 9.
         saves_prefixes: Whether it runs with `--save-prefixes`.
@@ -147,6 +148,7 @@ class NodeFacts(FrozenModel):
     free_disk_bytes: int | None = Field(default=None, ge=0)
     is_stopping: bool = False
     is_restarting: bool = False
+    is_on_demand: bool = False
     had_clean_stop: bool = False
     started_at_ms: int = 0
     saves_prefixes: bool = False

@@ -4,9 +4,11 @@ import ctypes
 import logging
 import resource
 import secrets
+import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from pydantic import ValidationError
@@ -14,7 +16,7 @@ from pydantic import ValidationError
 from exo_cli import __version__
 from exo_cli.engine.core.consensus.replica import Replica
 from exo_cli.engine.core.consensus.terms import N_NONCES
-from exo_cli.engine.core.errors import BadDataError, ExoError, UsageError
+from exo_cli.engine.core.errors import BadDataError, ConflictError, ExoError, UsageError
 from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.protocol.log_format import LOG_FORMAT_VERSION, SegmentFooter, SegmentHeader, SegmentLine
@@ -25,34 +27,31 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.scheduler.hosts import select_local_models
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.topology import NodeFacts
-from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.disk import DiskLog
-from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.log.reader import ScannedLine, list_segments, scan_log
-from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.net.addresses import (
+    DEFAULT_BASE_PORTS,
     find_free_base_port,
     join_address,
     parse_address_option,
     parse_advertised_address,
 )
 from exo_cli.engine.net.contract import Transport
-from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.runner.launch import RUNNER_ARGV
 from exo_cli.engine.system.filesystem.files import atomic_write
+from exo_cli.engine.system.home.cluster_files import generate_secret
 from exo_cli.engine.system.home.known_peers import read_peer_addresses
 from exo_cli.engine.system.home.paths import Paths
 from exo_cli.engine.system.home.saved_prefixes import delete_saved_prefixes
 from exo_cli.engine.system.node_options import NodeOptions
 
-SOLO_ADDRESS = "127.0.0.1:1"
 _VOTE_FILE = "vote"
 _MAX_OPEN_FILES = 10240  # the per-process maximum on macOS
 _M_ARENA_MAX = -8  # see mallopt(3)
 _LOG = logging.getLogger(__name__)
 
-_MEMORY_SEGMENT_BYTES = 1 << 20
-"""A log in memory keeps up to two segments, each of about a thousand requests."""
+_MAX_RECORDS_AT_START = 500
+"""A start reads the newest segment, so an on-demand node leaves a short one."""
 
 
 def initial_header(node_id: str, state: State | None = None) -> SegmentHeader:
@@ -82,7 +81,12 @@ class StateBuilder:
             apply(self.state, line)
 
 
-def open_log(directory: Path, node_id: str, *, fsync: bool) -> tuple[DiskLog, State]:
+def select_log(options: NodeOptions, paths: Paths) -> Path:
+    """Return the directory of a node's event log."""
+    return paths.separate_log if options.is_separate else paths.log
+
+
+def open_log(directory: Path, node_id: str, *, fsync: bool, initial: State | None = None) -> tuple[DiskLog, State]:
     """Open or create the event log and return it with its final state.
 
     A torn tail is truncated with a warning.
@@ -91,8 +95,9 @@ def open_log(directory: Path, node_id: str, *, fsync: bool) -> tuple[DiskLog, St
         BadDataError, ConflictError, OSError: see `DiskLog.open_or_create`.
     """
     builder = StateBuilder()
+    build_header = partial(initial_header, node_id, initial)
     try:
-        log = DiskLog.open_or_create(directory, lambda: initial_header(node_id), visit=builder.visit, sync=fsync)
+        log = DiskLog.open_or_create(directory, build_header, visit=builder.visit, sync=fsync)
     except BadDataError as error:
         inspect_hints = error.hints[:1]  # The first hint says how to inspect the damage.
         recovery_hint = Hint(f"mv {quote(directory)} {quote(f'{directory}.damaged')}", "then start to rejoin")
@@ -117,15 +122,16 @@ def read_logged_state(directory: Path) -> State:
     return builder.state
 
 
-def open_solo_log(directory: Path, node_id: str) -> tuple[MemoryLog, State]:
-    """Create a log in memory that starts with this node's declarations and tunings from the log in `directory`."""
+def open_separate_log(paths: Paths, node_id: str) -> tuple[DiskLog, State]:
+    """Replace the separate log by one that starts with this node's declarations and tunings in its cluster."""
     try:
-        logged = read_logged_state(directory)
+        logged = read_logged_state(paths.log)
     except (ExoError, OSError) as error:
         _LOG.warning("continuing without declarations: %s", error)
         logged = State()
-    state = State(tunings=logged.tunings, declarations=select_local_models(logged, node_id))
-    return MemoryLog(initial_header(node_id, state), limits=LogLimits(segment_bytes=_MEMORY_SEGMENT_BYTES)), state
+    shutil.rmtree(paths.separate_log, ignore_errors=True)
+    initial = State(tunings=logged.tunings, declarations=select_local_models(logged, node_id))
+    return open_log(paths.separate_log, node_id, fsync=False, initial=initial)
 
 
 def _upgrade_log(log: DiskLog, state: State) -> None:
@@ -149,15 +155,20 @@ def _upgrade_log(log: DiskLog, state: State) -> None:
         raise
 
 
-def build_log_footer(state: State, log: EventLog) -> SegmentFooter | None:
-    """Build the log's closing line, or return None if the state and the log are at different indexes."""
+def close_log(log: DiskLog, replica: Replica) -> None:
+    """Close the log after a clean stop. It gets a closing line, unless the state is at another index."""
+    state = replica.state
     if state.index != log.last_index:
-        return None
-    return SegmentFooter(index=state.index, term=state.term, state_hash=state.hash())
+        log.close()
+        return
+    if replica.facts.is_on_demand and log.last_index - log.header.base_index > _MAX_RECORDS_AT_START:
+        with suppress(OSError):
+            log.rotate(replica.build_header())
+    log.close(SegmentFooter(index=state.index, term=state.term, state_hash=state.hash()))
 
 
 async def open_transport(options: NodeOptions, secret: Secret, *, has_cluster_secret: bool) -> Transport:
-    """Listen on the configured address or the first free port block. A solo node opens no sockets.
+    """Listen on the configured address or the first free port block.
 
     A member of a cluster listens on all interfaces by default. Any other node may listen only on loopback.
 
@@ -165,15 +176,20 @@ async def open_transport(options: NodeOptions, secret: Secret, *, has_cluster_se
         UsageError: `--listen`, `--advertise` or `--chaos` is invalid, or a `--peer` is this node.
         ConflictError, FailedError: see `NngTransport.listen`.
     """
-    if options.solo:
-        return MemoryTransport(MemoryNetwork(), SOLO_ADDRESS)
+    if options.listen is not None:
+        return await _listen(options, secret, *parse_address_option(options.listen, "--listen"), has_cluster_secret)
+    host = "0.0.0.0" if has_cluster_secret else "127.0.0.1"
+    ports = DEFAULT_BASE_PORTS
+    if options.is_separate:  # Its home's peers must neither reach it nor be let in.
+        ports, secret = ports[::-1], generate_secret()
+    with suppress(ConflictError):  # Another node may take the same ports at the same moment.
+        return await _listen(options, secret, host, find_free_base_port(host, ports), has_cluster_secret)
+    return await _listen(options, secret, host, find_free_base_port(host, ports), has_cluster_secret)
+
+
+async def _listen(options: NodeOptions, secret: Secret, host: str, port: int, has_cluster_secret: bool) -> Transport:
     from exo_cli.engine.net.transport import NngTransport
 
-    if options.listen is not None:
-        host, port = parse_address_option(options.listen, "--listen")
-    else:
-        host = "0.0.0.0" if has_cluster_secret else "127.0.0.1"
-        port = find_free_base_port(host)
     listen_address = join_address(host, port)
     if listen_address in options.peers:
         raise UsageError(
@@ -239,7 +255,7 @@ def next_incarnation(file: Path, logged_incarnation: int) -> int:
 
 def choose_seeds(options: NodeOptions, state: State, paths: Paths) -> Sequence[str]:
     """Return where to look for a cluster. A member that has lost its log rejoins its peers instead of founding one."""
-    if options.peers or options.solo or state.cluster_id:
+    if options.peers or options.is_separate or state.cluster_id:
         return options.peers
     addresses = read_peer_addresses(paths)
     if addresses:
@@ -279,9 +295,9 @@ def persist_vote(paths: Paths, vote: Vote) -> None:
 def runner_command(options: NodeOptions, paths: Paths) -> tuple[str, ...]:
     """Return the argv for runners, and as a side effect delete the on-disk prefix cache if that cache is disabled.
 
-    The cache is deleted because it holds the user's conversations. A solo node is temporary, so it deletes nothing.
+    The cache is deleted because it holds the user's conversations. An on-demand node deletes nothing.
     """
-    if not options.prefix_cache_bytes and not options.solo:
+    if not options.prefix_cache_bytes and not options.on_demand:
         with suppress(OSError):
             delete_saved_prefixes(paths.prefixes)
     return (*RUNNER_ARGV, *options.runner_argv(paths.prefixes))

@@ -27,7 +27,7 @@ from exo_cli.engine.net.interfaces import Interface, is_loopback_address, list_i
 from exo_cli.engine.net.multicast import BEACON_PORT, Beacon
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.system.home.cluster_files import read_secret
-from exo_cli.engine.system.home.known_peers import MAX_KNOWN_PEERS, KnownPeers, peers_file, read_peers, write_peers
+from exo_cli.engine.system.home.known_peers import MAX_KNOWN_PEERS, KnownPeers, read_peers, write_peers
 from exo_cli.engine.system.home.paths import Paths
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.random_ids import random_id
@@ -214,7 +214,7 @@ class KnownPeerTracker:
     """
 
     def __init__(self, paths: Paths, event_loop: EventLoop) -> None:
-        self._file = peers_file(paths)
+        self._file = paths.peers
         self._event_loop = event_loop
         self.peers = KnownPeers()
 
@@ -377,8 +377,8 @@ class Discovery:
         self._isolation_report: str | None = None
 
     async def run(self) -> None:
-        """Discover peers until cancelled. A solo node returns immediately."""
-        if self._options.solo:
+        """Discover peers until cancelled. A separate node must not meet those of its home's cluster."""
+        if self._options.is_separate:
             return
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.known_peers.run)

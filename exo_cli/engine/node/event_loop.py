@@ -157,7 +157,6 @@ class EventLoop:
         on_stop: Callable[[StopNode], None],
         persist_vote: Callable[[Vote], None],
         *,
-        writes_to_disk: bool,
         recorder: "Recorder | None" = None,
     ) -> None:
         """Connect the replica to its I/O.
@@ -180,7 +179,6 @@ class EventLoop:
         self._nursery = nursery
         self._execute = execute
         self._on_stop = on_stop
-        self._writes_to_disk = writes_to_disk
         self._persist_vote = persist_vote
         self._send_input, self._inputs = trio.open_memory_channel[Input](4096)
         self._changed = trio.Event()
@@ -233,7 +231,7 @@ class EventLoop:
         async with self._disk_lock:
             operation = partial(read, self.log, get_head(self.replica.state))
             try:
-                return await trio.to_thread.run_sync(operation) if self._writes_to_disk else operation()
+                return await trio.to_thread.run_sync(operation)
             except OSError as error:
                 raise BadDataError(f"cannot read the event log: {error}", "exo status") from error
 
@@ -345,13 +343,10 @@ class EventLoop:
         return True
 
     async def _run_disk_io(self, operation: Callable[[], None]) -> None:
-        """Run a log operation: in a thread, locked and shielded from cancellation, or inline for an in-memory log."""
-        if self._writes_to_disk:
-            with trio.CancelScope(shield=True):
-                async with self._disk_lock:
-                    await trio.to_thread.run_sync(operation)
-        else:
-            operation()
+        """Run a log operation in a thread, locked and shielded from cancellation."""
+        with trio.CancelScope(shield=True):
+            async with self._disk_lock:
+                await trio.to_thread.run_sync(operation)
 
     # Network -----------------------------------------------------------------------------------------------------
 

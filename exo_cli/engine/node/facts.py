@@ -17,7 +17,7 @@ from exo_cli.engine.core.runners import PRE_LOAD_STATUSES
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.topology import Endpoint, NodeFacts
 from exo_cli.engine.net.interfaces import list_endpoints
-from exo_cli.engine.node.bootstrap import has_dynamic_address
+from exo_cli.engine.node.bootstrap import has_dynamic_address, select_log
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.runner.speed_probe import SpeedProbe
 from exo_cli.engine.store.locations import free_download_bytes, model_locations
@@ -54,6 +54,7 @@ class FactsProbe:
         self._paths = paths
         self.has_dynamic_address = has_dynamic_address(options, has_cluster_secret=has_cluster_secret)
         self.is_restarting = False
+        self.is_on_demand = options.on_demand
         self._stopping = stopping
         self.had_clean_stop = False
         self._started_at_ms = time.time_ns() // 1_000_000
@@ -70,7 +71,7 @@ class FactsProbe:
             probe_node,
             self._name,
             (address,),
-            log_dir=None if self._options.solo else str(self._paths.log),
+            log_dir=str(select_log(self._options, self._paths)),
             cache=self._paths.cache,
             runners=runners,
             monitor=self._monitor,
@@ -86,13 +87,11 @@ class FactsProbe:
         probe_llama_rpc = partial(probe_rpc, self._llama_server, trusts_local_users=self._options.trust_local_users)
         updates["llama_rpc"] = await trio.to_thread.run_sync(probe_llama_rpc)
         updates["limits_logits"] = await trio.to_thread.run_sync(limits_logits, self._llama_build)
-        updates["is_restarting"] = self.is_restarting
+        updates |= {"is_restarting": self.is_restarting, "is_on_demand": self.is_on_demand}
         updates |= {"is_stopping": self._stopping.is_set(), "build": running_package().build}
         return self.speed_probe.add_speeds(facts.model_copy(update=updates))
 
     async def list_endpoints(self, address: str) -> tuple[Endpoint, ...]:
-        if self._options.solo:
-            return ()
         preferred = self._options.preferred_links
         listens_on_all = self.has_dynamic_address
         return await trio.to_thread.run_sync(partial(list_endpoints, address, preferred, listens_on_all=listens_on_all))

@@ -4,13 +4,14 @@ import logging
 import platform
 import shutil
 from collections.abc import Callable
-from contextlib import ExitStack, closing, nullcontext
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
 
+from exo_cli.engine.client.on_demand import separate_node_error
 from exo_cli.engine.client.server_command import build_server_argv
 from exo_cli.engine.core.consensus.conditions import name_hosts
 from exo_cli.engine.core.consensus.effects import Now, Tick
@@ -24,7 +25,7 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement.eligibility import is_idle
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.commands import Submission
+from exo_cli.engine.core.protocol.commands import Submission, is_lasting
 from exo_cli.engine.core.protocol.event_cursor import EventCursor
 from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, InvalidMessageError, Message
 from exo_cli.engine.core.protocol.rpc.request import ResultT
@@ -39,19 +40,19 @@ from exo_cli.engine.dataplane.requests import RequestManager
 from exo_cli.engine.log.contract import EventLog
 from exo_cli.engine.log.disk import DiskLog
 from exo_cli.engine.log.journal import Journal
-from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.net.addresses import parse_address_option, split_address
 from exo_cli.engine.net.bandwidth import BandwidthServer
 from exo_cli.engine.net.contract import Transport
 from exo_cli.engine.node.bootstrap import (
-    build_log_footer,
     choose_seeds,
+    close_log,
     create_replica,
     open_log,
-    open_solo_log,
+    open_separate_log,
     open_transport,
     persist_vote,
     runner_command,
+    select_log,
     share_malloc_arena,
 )
 from exo_cli.engine.node.conditions import ConditionBoard, run_monitor
@@ -68,11 +69,11 @@ from exo_cli.engine.node.link_prober import LinkProber
 from exo_cli.engine.node.log_monitor import LogMonitor
 from exo_cli.engine.node.model_sharing import SharingStore
 from exo_cli.engine.node.network_monitor import NetworkMonitor
+from exo_cli.engine.node.on_demand import Lifetime
 from exo_cli.engine.node.prefix_transfers import PrefixTransfers
 from exo_cli.engine.node.process_monitor import CHECK_SECONDS, ProcessMonitor, kill_orphaned_runners
 from exo_cli.engine.node.restart import Restarter
 from exo_cli.engine.node.shutdown import ShutdownTrigger, shut_down
-from exo_cli.engine.node.solo import SoloLifetime
 from exo_cli.engine.node.stall_monitor import StallMonitor
 from exo_cli.engine.node.version_monitor import watch_package, watch_peer_versions
 from exo_cli.engine.rpc.methods import build_method_table
@@ -86,7 +87,7 @@ from exo_cli.engine.runner.supervisor import ProcessHost
 from exo_cli.engine.store.models import ModelStore
 from exo_cli.engine.system.filesystem.log_files import NodeLogFile
 from exo_cli.engine.system.home.cluster_files import load_user_key, read_secret
-from exo_cli.engine.system.home.paths import HomeLock, Paths, ensure_private_dir, find_paths, load_or_create_node_id
+from exo_cli.engine.system.home.paths import HomeLock, Paths, find_paths, load_or_create_node_id
 from exo_cli.engine.system.machine.cpu_threads import default_thread_count
 from exo_cli.engine.system.machine.memory_monitor import RunnerProcess
 from exo_cli.engine.system.node_options import NodeOptions
@@ -160,7 +161,7 @@ class Node:
         self.restarter = Restarter()
         self._package = running_package()
         self.node_id = load_or_create_node_id(paths)
-        cluster_secret = None if options.solo else read_secret(paths.secret)
+        cluster_secret = None if options.on_demand else read_secret(paths.secret)
         self.has_cluster_secret = cluster_secret is not None
         self.secret = cluster_secret or load_user_key(paths)
         self.name = options.name or platform.node() or self.node_id
@@ -180,11 +181,10 @@ class Node:
         server_argv = build_server_argv(options, paths)
         self._http_supervisor = ServerSupervisor(server_argv, self.condition_board) if options.serves_http else None
         self._stop = ShutdownTrigger()
-        self._solo: SoloLifetime | None = None
-        if options.solo:
-            self._solo = SoloLifetime(
-                options.idle_timeout_seconds, self._stop.requested, lambda: self.state, self._has_package_changed
-            )
+        self._lifetime = Lifetime(
+            options.idle_timeout_seconds, self._stop.requested, lambda: self.state, is_on_demand=options.on_demand
+        )
+        self.log_dir = select_log(options, paths)
         self._facts_probe = FactsProbe(
             self.name, options, paths, self._stop.requested, has_cluster_secret=self.has_cluster_secret
         )
@@ -198,15 +198,17 @@ class Node:
 
     async def main(self, stack: ExitStack) -> None:
         """Open the log and transport, serve until a stop is requested, then shut down in order."""
-        self.output = stack.enter_context(closing(NodeLogFile(self.paths.output(solo=self.options.solo))))
+        self.output = stack.enter_context(closing(NodeLogFile(self.paths.output)))
         standby_pid = self._standby.pid if self._standby else None
         await kill_orphaned_runners(read_home_id(self.paths), standby_pid)
         for folder in self.paths.runner_sockets.glob("[0-9a-f]" * 16):  # Stale sockets survive a power cut.
             shutil.rmtree(folder, ignore_errors=True)
-        open_own_log = open_solo_log if self.options.solo else partial(open_log, fsync=self.options.fsync)
-        log, state = open_own_log(self.paths.log, self.node_id)
+        if self.options.is_separate:
+            log, state = open_separate_log(self.paths, self.node_id)
+        else:
+            log, state = open_log(self.log_dir, self.node_id, fsync=self.options.fsync)
         stack.callback(self._close_log, log)
-        self._facts_probe.had_clean_stop = isinstance(log, DiskLog) and log.was_closed
+        self._facts_probe.had_clean_stop = log.was_closed
         journal = Journal(self.paths.journal)
         stack.callback(journal.close)
         self.transport = await open_transport(self.options, self.secret, has_cluster_secret=self.has_cluster_secret)
@@ -229,10 +231,13 @@ class Node:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 2.0):
                 await self.transport.aclose()
 
-    def _close_log(self, log: DiskLog | MemoryLog) -> None:
-        log.close(build_log_footer(self.replica.state, log) if self._stop.requested.is_set() else None)
+    def _close_log(self, log: DiskLog) -> None:
+        if self._stop.requested.is_set():
+            close_log(log, self.replica)
+        else:
+            log.close()
 
-    async def _serve(self, log: DiskLog | MemoryLog, journal: Journal, recorder: "Recorder | None") -> None:
+    async def _serve(self, log: DiskLog, journal: Journal, recorder: "Recorder | None") -> None:
         """Start the event loop and all services, and shut them down once a stop is requested."""
         environment = partial(runner_environment, self.options, self.paths)
         await trio.to_thread.run_sync(environment)  # Set up OpenBLAS now, so that the first runner need not wait.
@@ -247,7 +252,6 @@ class Node:
                 execute=self._execute,
                 on_stop=self._stop.handle_stop_effect,
                 persist_vote=partial(persist_vote, self.paths),
-                writes_to_disk=isinstance(log, DiskLog),
                 recorder=recorder,
             )
             host = ProcessHost(
@@ -313,19 +317,21 @@ class Node:
         dispatcher = RequestDispatcher(
             event_loop, self.relay, self.requests, self.store, bandwidth, self._link_prober.health, self._transfers
         )
-        ensure_private_dir(self.paths.control_socket.parent)
-        open_session = self._solo.open_session if self._solo else nullcontext
-        self.control = ControlServer(self.paths.control_socket, self._build_hello, method_table, open_session)
+        socket = self.paths.prepare_control_socket()
+        self.control = ControlServer(socket, self._build_hello, method_table, self._lifetime.open_session)
         return dispatcher
 
     def _build_hello(self) -> rpc.Hello:
         hello = hello_item(self)
-        if self._solo is None:
-            return hello
-        return {**hello, "fingerprint": self._solo.fingerprint, "leftover_ids": self._solo.list_leftovers()}
-
-    def _has_package_changed(self) -> bool:
-        return any(condition.kind is ConditionKind.PACKAGE_CHANGED for condition in self.condition_board.conditions)
+        if self._lifetime.is_on_demand:
+            settings = dict(self._lifetime.settings)
+            if any(condition.kind is ConditionKind.PACKAGE_CHANGED for condition in self.condition_board.conditions):
+                settings.pop("installation", None)
+            leftover_ids = sorted(self.leftover_ids)
+            hello["on_demand"] = rpc.OnDemand(
+                settings=settings, leftover_ids=leftover_ids, is_separate=self.options.is_separate
+            )
+        return hello
 
     async def _start_services(self, dispatcher: RequestDispatcher) -> None:
         """Start serving peers, then the replica and background tasks, then clients, then the monitors."""
@@ -341,12 +347,10 @@ class Node:
         await nursery.start(self.control.serve)  # Serve the CLI's RPC requests.
         if self._http_supervisor is not None:
             nursery.start_soon(self._http_supervisor.run)
-        if self._solo:  # A solo node has no peers or on-disk event log.
-            nursery.start_soon(self._solo.run)
-        else:
-            nursery.start_soon(run_monitor, LogMonitor(self.paths.log, event_loop, self.condition_board).run)
-            has_dynamic_address = self._facts_probe.has_dynamic_address
-            nursery.start_soon(NetworkMonitor(event_loop, self.discovery, follows_address=has_dynamic_address).run)
+        nursery.start_soon(self._lifetime.run)
+        nursery.start_soon(run_monitor, LogMonitor(self.log_dir, event_loop, self.condition_board).run)
+        has_dynamic_address = self._facts_probe.has_dynamic_address
+        nursery.start_soon(NetworkMonitor(event_loop, self.discovery, follows_address=has_dynamic_address).run)
 
     def _start_process_monitors(self) -> None:
         nursery = self._nursery
@@ -425,8 +429,19 @@ class Node:
 
     @property
     def temporary(self) -> rpc.TemporaryNode | None:
-        """When this node exits, if it is a solo node."""
-        return self._solo.item if self._solo else None
+        """When this node exits, if it runs on demand."""
+        return self._lifetime.item
+
+    @property
+    def leftover_ids(self) -> set[str]:
+        """The instances that only remain from finished commands. Whoever takes one removes its ID."""
+        return self._lifetime.leftover_ids
+
+    async def make_lasting(self) -> None:
+        """Stop running on demand, and report that to the master."""
+        self._lifetime.make_lasting()
+        self._facts_probe.is_on_demand = False
+        await self._facts_reporter.report()
 
     @property
     def routing_table(self) -> RoutingTable:
@@ -492,6 +507,8 @@ class Node:
         self._stop.requested.set()
 
     async def submit(self, submission: Submission) -> CommandResult:
+        if self.options.is_separate and is_lasting(submission.command):
+            raise separate_node_error()
         return await self.event_loop.submit(submission)
 
     async def copy_prefix(

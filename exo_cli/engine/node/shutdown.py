@@ -21,7 +21,7 @@ _LOG = logging.getLogger(__name__)
 
 
 class ShutdownTrigger:
-    """Sets `requested` on a signal, a client's request, a fatal error or the end of a solo node's use."""
+    """Sets `requested` on a signal, a client's request, a fatal error or the end of an on-demand node's use."""
 
     def __init__(self) -> None:
         self.requested = trio.Event()

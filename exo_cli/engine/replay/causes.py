@@ -37,6 +37,7 @@ _DELETE_REASONS: Final[Mapping[str, str]] = {
     DeleteReason.NODE_LOST: "one of its nodes was lost",
     DeleteReason.IDLE: "it was idle for longer than its keep-alive time",
     DeleteReason.DRAINED: "a rollout replaced or deleted it",
+    DeleteReason.PARKED: "its node ran only on demand",
     DeleteReason.EVICTED: "it was evicted",
     DeleteReason.MOVED: "it was moved to other nodes",
     DeleteReason.FAILED: "it kept failing to start",

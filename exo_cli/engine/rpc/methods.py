@@ -100,6 +100,7 @@ def build_method_table(node: RpcContext, nursery: trio.Nursery) -> dict[str, Rpc
         **bind(rpc.dismiss, membership.dismiss),
         **bind(rpc.stop_voting, membership.stop_voting),
         **bind(rpc.stop, membership.stop),
+        **bind(rpc.keep_node, restarts.keep),
         **bind(rpc.restart_node, restarts.restart),
         **bind(rpc.reconfigure_node, restarts.reconfigure),
         **bind(rpc.rotate, rotation.rotate),

@@ -52,7 +52,6 @@ def hello_item(node: RpcContext) -> rpc.Hello:
         "node_id": node.node_id,
         "name": node.name,
         "pid": os.getpid(),
-        "solo": node.options.solo,
     }
 
 
@@ -148,14 +147,14 @@ def local_node_item(node: RpcContext) -> rpc.Node:
     member_item = next((item for item in node_items(node) if item["node_id"] == node.node_id), None)
     item: rpc.Node = {
         **(member_item or _node_item(node.state, node.node_id, node.replica.facts, link["phase"])),
-        "listen": None if node.options.solo else node.address,
+        "listen": node.address,
         "endpoint": f"unix:{node.paths.control_socket}",
         "socket": str(node.paths.control_socket),
         "term": node.state.term,
         "term_label": format_term(node.state.term),
         "index": node.state.index,
         "state_hash": node.state.hash(),
-        "log_dir": None if node.options.solo else str(node.paths.log),
+        "log_dir": str(node.log_dir),
         "pid": os.getpid(),
         "read_only": node.log_write_error or None,
         "chaos": node.options.chaos,
@@ -211,7 +210,7 @@ def cluster_status_item(node: RpcContext, reloads: Iterable[rpc.Fault] = ()) -> 
         "term": state.term,
         "term_label": format_term(state.term),
         "index": state.index,
-        "log_bytes": 0 if node.options.solo else log_size_bytes(node.paths.log),
+        "log_bytes": log_size_bytes(node.log_dir),
         "voters": list(state.voters),
         "strict": state.is_strict,
         "nodes": len(state.nodes),

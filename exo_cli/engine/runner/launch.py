@@ -1,6 +1,6 @@
-"""Start runner processes: their command line and environment, and the one that a solo node starts in advance.
+"""Start runner processes: their command line and environment, and the one that an on-demand node starts in advance.
 
-A solo node imports this module before the rest of itself, so it must not import pydantic.
+Such a node imports this module before the rest of itself, so it must not import pydantic.
 """
 
 import json
@@ -80,9 +80,9 @@ class Launch(NamedTuple):
 
 
 class StandbyRunner:
-    """A runner that imports its engine while a solo node imports itself and plans.
+    """A runner that imports its engine while an on-demand node imports itself and plans.
 
-    The engine and the llama.cpp build are a guess: those of the last solo node's first runner. The standby is used only
+    The engine and the llama.cpp build are a guess: those of the last such node's first runner. The standby is used only
     if the node would have started the same process, so a wrong guess or a damaged record only costs time.
     """
 
@@ -147,9 +147,9 @@ class StandbyRunner:
 
 
 def start_standby_runner(options: NodeOptions, paths: Paths) -> StandbyRunner | None:
-    """Start the standby runner of a solo node, before its event loop runs. Other nodes get none."""
+    """Start the standby runner of an on-demand node, before its event loop runs. Other nodes get none."""
     # With --device, the environment also depends on the GPUs that the node has yet to find.
-    if not options.solo or options.devices:
+    if not options.on_demand or options.devices:
         return None
     standby = StandbyRunner(paths.cache / "last-runner.json")
     trio.run(standby.start, options, paths)

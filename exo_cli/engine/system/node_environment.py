@@ -1,10 +1,10 @@
-"""The environment variables that configure a node that a command creates: a service or a solo node."""
+"""The environment variables that configure a node that a command creates: a service or an on-demand node."""
 
 from collections.abc import Mapping
 
-FINGERPRINT_ENV = "EXO_SOLO_FINGERPRINT"
-STARTER_ENV = "EXO_SOLO_STARTER"
-"""The PID of the command that started a solo node."""
+SETTINGS_ENV = "EXO_ON_DEMAND_SETTINGS"
+STARTER_ENV = "EXO_ON_DEMAND_STARTER"
+"""The PID of the command that started a node on demand."""
 _PROXY_ENV_VARS = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")
 _URL_ENV_VARS = ("HF_ENDPOINT", *_PROXY_ENV_VARS, *map(str.lower, _PROXY_ENV_VARS))
 # Service files and the service manager's status output are not private, so no secret may be listed here.
@@ -57,8 +57,14 @@ _INHERITED_ENV_VARS = (
     "DYLD_LIBRARY_PATH",
 )
 _INHERITED_ENV_PREFIXES = ("AGX_", "GGML_", "HSA_", "MLX_", "ROCBLAS_", "SYCL_", "UR_L0_")
-# A solo node inherits every variable. These configure it too, but cannot be written to a service's file.
-_SOLO_ENV_VARS = ("HF_TOKEN", *_URL_ENV_VARS, "EXO_ENGINE", "EXO_LLAMA_SERVER", "EXO_EMULATE_GPU")
+# These configure an on-demand node too, but cannot be written to a service's file.
+_PRIVATE_ENV_VARS = ("HF_TOKEN", *_URL_ENV_VARS, "EXO_ENGINE", "EXO_LLAMA_SERVER", "EXO_EMULATE_GPU")
+_SESSION_ENV_VARS = ("PATH", "HOME", "USER", "LOGNAME", "LANG", "TZ", "DBUS_SESSION_BUS_ADDRESS", "TIKTOKEN_CACHE_DIR")
+_SESSION_ENV_PREFIXES = (
+    *("EXO_", "HF_", "XDG_", "LC_", "PYTHON", "LD_", "DYLD_", "WSL", "LLAMA_ARG_"),
+    *("CUDA_", "NVIDIA_", "VK_", "OMP_", "OPENBLAS_"),
+)
+_SOURCE_ENV_PREFIXES = ("HF_", "EXO_OFFLINE", "EXO_MODELS_", "EXO_DEFAULT_MODELS_DIR", "OLLAMA_MODELS")
 
 
 def withheld_variables(environment: Mapping[str, str]) -> list[str]:
@@ -76,8 +82,20 @@ def select_service_variables(environment: Mapping[str, str]) -> dict[str, str]:
     return {key: environment[key] for key in keys if environment.get(key) and key not in withheld}
 
 
-def select_solo_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables whose change outdates a solo node."""
-    variables = select_service_variables(environment) | {key: environment.get(key, "") for key in _SOLO_ENV_VARS}
+def select_setting_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables whose change outdates an on-demand node."""
+    private = {key: environment[key] for key in _PRIVATE_ENV_VARS if environment.get(key)}
+    variables = select_service_variables(environment) | private
     # `exo launch` extends the list of hosts without a proxy, and its agent may run exo.
     return {key: value for key, value in variables.items() if key.upper() != "NO_PROXY"}
+
+
+def select_minimal_variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return what an on-demand node inherits. It outlives its command, so it gets no `TMPDIR` or unrelated secret."""
+    names = {*select_service_variables(environment), *_PRIVATE_ENV_VARS, *_SESSION_ENV_VARS}
+    return {key: value for key, value in environment.items() if key in names or key.startswith(_SESSION_ENV_PREFIXES)}
+
+
+def is_source_variable(name: str) -> bool:
+    """Return whether a variable decides where models come from, so that no command may run without its own value."""
+    return name.startswith(_SOURCE_ENV_PREFIXES) or name in _URL_ENV_VARS

@@ -79,7 +79,8 @@ class NodeOptions:
 
     Attributes:
         advertise: the address peers connect to, if it differs from `listen`.
-        solo: whether a command has started the node, which then exits after `idle_timeout_seconds` without use.
+        on_demand: whether a command has started the node, which then exits after `idle_timeout_seconds` without use.
+        is_separate: whether such a node has its own event log and no peers, because its home belongs to a cluster.
         engine: the default engine for placements requested through this node (None: automatic).
         keep_alive_seconds: the default idle timeout for those placements.
         trust_remote_code: let runners execute code shipped with a model. Only this option can allow it.
@@ -106,7 +107,8 @@ class NodeOptions:
     advertise: str | None = None
     peers: tuple[str, ...] = ()
     name: str | None = None
-    solo: bool = False
+    on_demand: bool = False
+    is_separate: bool = False
     idle_timeout_seconds: float = IDLE_TIMEOUT_SECONDS
     engine: str | None = None
     keep_alive_seconds: int | None = None
@@ -139,7 +141,7 @@ class NodeOptions:
 
     @property
     def argv(self) -> list[str]:
-        """The `exo node start` arguments that reproduce these options, except those of a solo node."""
+        """The `exo node start` arguments that reproduce these options, except those of an on-demand node."""
         keep_alive = None
         if self.keep_alive_seconds is not None:
             keep_alive = f"{self.keep_alive_seconds}s" if self.keep_alive_seconds else "forever"

@@ -17,6 +17,7 @@ from exo_cli.engine.store.name_suggestions import unknown_model_error
 from tests.support.fake_rpc_server import (
     CHAT_RESULT,
     HELLO,
+    ON_DEMAND,
     STARTED,
     TOOL_USE_EVENTS,
     fail_with,
@@ -376,7 +377,7 @@ def test_no_start_fails_without_a_running_node(exo, home):
 
 
 @pytest.mark.parametrize("source", ["flag", "variable"])
-def test_explicit_endpoint_never_starts_a_solo_node(exo, home, tmp_path, monkeypatch, source):
+def test_explicit_endpoint_never_starts_a_node(exo, home, tmp_path, monkeypatch, source):
     address = f"unix:{tmp_path}/none.sock"
     if source == "variable":
         monkeypatch.setenv("EXO_ENDPOINT", address)
@@ -387,7 +388,7 @@ def test_explicit_endpoint_never_starts_a_solo_node(exo, home, tmp_path, monkeyp
 
 
 @pytest.mark.long
-def test_hung_node_does_not_trigger_a_solo_node(exo, node, home):
+def test_hung_node_does_not_trigger_a_node(exo, node, home):
     node().hello_delay_seconds = 10
     outcome = exo("chat", "hi", "--timeout", "1")
     assert outcome.code == 5
@@ -395,7 +396,7 @@ def test_hung_node_does_not_trigger_a_solo_node(exo, node, home):
     assert not (home / "state").exists()
 
 
-def test_chat_reuses_existing_solo_node_and_waits_for_model(exo, node):
+def test_chat_reuses_existing_on_demand_node_and_waits_for_model(exo, node):
     loading = {"instance_id": "i-abc", "model": "smollm2", "status": "loading", "progress": "3 of 30 layers"}
     fake_node = node(
         instances=reply_with({"revision": 1, "items": []}),
@@ -403,7 +404,7 @@ def test_chat_reuses_existing_solo_node_and_waits_for_model(exo, node):
         wait=reply_with_events({"type": "progress", "item": loading}, outcome={"item": {**loading, "status": "ready"}}),
         chat=fail_first(NOT_PLACED, then=reply_with_chat("x")),
     )
-    fake_node.hello = {**HELLO, "solo": True}
+    fake_node.hello = HELLO | ON_DEMAND
     outcome = exo("chat", "hi")
     assert (outcome.code, outcome.out) == (0, "x\n")
     assert outcome.err.splitlines()[1] == "smollm2: loading, 3 of 30 layers"

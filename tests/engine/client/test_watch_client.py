@@ -8,7 +8,7 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.endpoint import Endpoint
 from exo_cli.engine.client.watch_client import ListTracker, ReconnectingClient
 from exo_cli.engine.core.errors import UnavailableError
-from tests.support.fake_rpc_server import HELLO, FakeNode, fail_with, reply_with_events
+from tests.support.fake_rpc_server import HELLO, ON_DEMAND, FakeNode, fail_with, reply_with_events
 
 
 class FakeClock:
@@ -117,9 +117,9 @@ def test_reconnect_gives_up_when_every_request_is_lost(path, start_node):
     assert clock.now == pytest.approx(1005)
 
 
-@pytest.mark.parametrize(("seconds", "solo"), [(0, False), (60, True)])
-def test_no_reconnect_for_solo_node_or_zero_timeout(path, start_node, seconds, solo):
-    first = start_node({**HELLO, "solo": solo}, watch=reply_with_events({"n": 1}, outcome=None))
+@pytest.mark.parametrize(("seconds", "hello"), [(0, HELLO), (60, HELLO | ON_DEMAND)])
+def test_no_reconnect_for_on_demand_node_or_zero_timeout(path, start_node, seconds, hello):
+    first = start_node(hello, watch=reply_with_events({"n": 1}, outcome=None))
     clock = FakeClock(first.close)
     with pytest.raises(UnavailableError, match="the node closed the connection"):
         follow_stream(path, clock, "watch", seconds=seconds)

@@ -11,9 +11,9 @@ from exo_cli.engine.core.events import Record
 from exo_cli.engine.core.protocol.messages import LogRepair, Snapshot
 from exo_cli.engine.log import repair
 from exo_cli.engine.log.disk import DiskLog
-from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.log.reader import ScannedLine, scan_log
 from tests.engine.log.test_disk import make_header, make_record
+from tests.support.memory_log import MemoryLog
 
 MASTER_TERMS = [1, 1, 2, 2, 2, 5, 5]
 HEADER = make_header(6, 5).model_copy(update={"adopted_from": {"index": 0, "term": 0}})

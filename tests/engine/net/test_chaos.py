@@ -6,7 +6,7 @@ from trio.testing import MockClock
 
 from exo_cli.engine.net.chaos import FaultyTransport
 from exo_cli.engine.net.faults import NetworkFaults, parse_chaos_spec
-from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 
 
 @pytest.mark.parametrize(

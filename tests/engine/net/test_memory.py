@@ -6,7 +6,7 @@ from trio.testing import MockClock
 
 from exo_cli.engine.core.errors import ConflictError
 from exo_cli.engine.net.faults import NetworkFaults
-from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 
 
 class EchoNodes:

@@ -18,11 +18,11 @@ from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.protocol.messages import Ack, CommandResult, Vote
 from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
 from exo_cli.engine.core.state import State
-from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.log.segment import LogLimits
-from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.node.event_loop import ROTATE_RETRY_SECONDS, EventLoop, ResponseFuture
 from tests.support.builders import make_node_facts, make_record
+from tests.support.memory_log import MemoryLog
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 
 
 def make_header(index):
@@ -69,9 +69,7 @@ async def test_unpersisted_vote_is_not_sent_to_peers(nursery):
         )
     )
     log, transport = MemoryLog(make_header(-1)), MemoryTransport(MemoryNetwork(), "a:1")
-    event_loop = EventLoop(
-        replica, log, None, transport, nursery, actions.append, None, raise_disk_full, writes_to_disk=False
-    )
+    event_loop = EventLoop(replica, log, None, transport, nursery, actions.append, None, raise_disk_full)
     await event_loop.start()
     nursery.start_soon(event_loop.run)
     await trio.testing.wait_all_tasks_blocked()
@@ -97,7 +95,7 @@ async def test_segment_rotation_backs_off_when_disk_is_full(nursery, autojump_cl
     log = FullLog(make_header(-1), limits=LogLimits(segment_bytes=0))
     replica = FakeReplica(Effects())
     replica.build_header = lambda: make_header(-1)
-    event_loop = EventLoop(replica, log, None, None, nursery, None, None, None, writes_to_disk=False)
+    event_loop = EventLoop(replica, log, None, None, nursery, None, None, None)
     nursery.start_soon(event_loop.run)
     for _ in range(100):
         await event_loop.enqueue(Tick())

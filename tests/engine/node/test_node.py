@@ -25,7 +25,7 @@ STOP_LIMIT_SECONDS = 15.0
 
 def test_node_status_is_available_while_the_replica_starts(monkeypatch):
     """The transport already accepts requests at this point."""
-    node = Node(NodeOptions(solo=True), find_paths(), lambda _item: node.request_stop())
+    node = Node(NodeOptions(on_demand=True), find_paths(), lambda _item: node.request_stop())
     start, items = EventLoop.start, []
 
     async def query_then_start(event_loop):

@@ -20,9 +20,9 @@ from exo_cli.engine.core.protocol.messages import (
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.core.topology import Edge, Endpoint, edge_key
 from exo_cli.engine.net.contract import TopicMessage
-from exo_cli.engine.net.memory import MemoryNetwork, MemoryTransport
 from exo_cli.engine.node.peer_network import PeerNetwork
 from tests.support.builders import make_node_facts
+from tests.support.memory_transport import MemoryNetwork, MemoryTransport
 
 OWN, LAN, CABLE, BRIDGE = "10.0.0.1:7101", "10.0.0.2:7101", "169.254.0.2:7101", "172.17.0.1:7101"
 POLL, ADMIT = PollRequest(after={}), AdmitTask(task_id="t", instance_id="i")

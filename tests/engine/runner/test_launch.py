@@ -1,4 +1,4 @@
-"""The standby runner of a solo node, and what a starting node and runner leave unimported."""
+"""The standby runner of an on-demand node, and what a starting node and runner leave unimported."""
 
 import json
 import subprocess
@@ -18,7 +18,7 @@ from exo_cli.engine.system.software.llama_server import LLAMA_SERVER_ENV
 from tests.e2e.cluster import wait_until
 from tests.engine.runner.test_supervisor import make_assign
 
-OPTIONS = NodeOptions(solo=True, threads=1)
+OPTIONS = NodeOptions(on_demand=True, threads=1)
 WAIT_FOR_EOF = ("sh", "-c", "read -r _", "sh")
 
 
@@ -95,7 +95,7 @@ async def test_unused_standby_expires(record):
     assert not psutil.pid_exists(standby_pid)
 
 
-@pytest.mark.parametrize("options", [NodeOptions(), NodeOptions(solo=True, devices=("cpu",))])
+@pytest.mark.parametrize("options", [NodeOptions(), NodeOptions(on_demand=True, devices=("cpu",))])
 def test_lasting_node_or_one_with_chosen_devices_has_no_standby(home, options):
     assert start_standby_runner(options, find_paths()) is None
 

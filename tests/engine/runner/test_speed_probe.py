@@ -133,7 +133,7 @@ async def test_vram_of_a_measurement_counts_as_free(monkeypatch):
     monkeypatch.setattr("exo_cli.engine.node.facts.discover_devices", lambda _: inventory)
     monkeypatch.setattr("exo_cli.engine.node.facts.probe_node", probe_node)
     monkeypatch.setattr("exo_cli.engine.system.machine.memory_monitor.read_free_vram_bytes", lambda *_: 10 << 30)
-    probe = FactsProbe("pc", NodeOptions(solo=True), find_paths(), trio.Event(), has_cluster_secret=False)
+    probe = FactsProbe("pc", NodeOptions(on_demand=True), find_paths(), trio.Event(), has_cluster_secret=False)
     free_gib = []
     for probe.speed_probe.is_running in (True, False, False):
         facts = await probe.probe("127.0.0.1:1")

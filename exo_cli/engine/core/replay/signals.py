@@ -132,6 +132,7 @@ class Signal(NamedTuple):
     remedy: str = ""
     boot_id: str = ""
     is_stopping: bool = False
+    is_on_demand: bool = False
     had_clean_stop: bool = False
     place_commands: tuple[str, ...] = ()
 
@@ -199,6 +200,7 @@ def _make_node_signal(node_id: str, facts: NodeFacts, incarnation: int) -> Signa
     signal = Signal("node_reported", node_id, detail=facts.name, incarnation=incarnation, addresses=addresses)
     boot_id = facts.host.boot_id if facts.host else ""
     signal = signal._replace(is_client=facts.is_client, boot_id=boot_id, is_stopping=facts.is_stopping)
+    signal = signal._replace(is_on_demand=facts.is_on_demand)
     # The first endpoint is the advertised address. If no network interface has that address, the machine has lost it.
     knows_interfaces = any(endpoint.interface for endpoint in facts.endpoints)
     has_lost_advertised_address = knows_interfaces and not facts.endpoints[0].interface

@@ -50,7 +50,8 @@ def _describe_group(state: State, group: Group) -> ModelSpec:
 def _is_unloaded(state: State, replica: Replica) -> bool:
     """Count a failed replica too, so that applying the file does not retry it."""
     instances = placement_instances(state, replica.placement_id)
-    return replica.status == "unloaded" or (bool(instances) and all(is_broken(state, each) for each in instances))
+    is_unloaded = replica.status == "unloaded" and not replica.is_parked
+    return is_unloaded or (bool(instances) and all(is_broken(state, each) for each in instances))
 
 
 def _format_servers(state: State, fixed_slots: Mapping[str, bool]) -> list[str]:

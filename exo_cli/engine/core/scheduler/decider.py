@@ -63,6 +63,7 @@ from exo_cli.engine.core.scheduler import (
     tuning,
 )
 from exo_cli.engine.core.scheduler.instances import Decision
+from exo_cli.engine.core.scheduler.parking import park_replicas
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, GenerationTask, TaskStatus
 from exo_cli.engine.core.topology import is_significant_change
@@ -184,7 +185,8 @@ def _decide_node_report(state: State, report: ReportNode) -> Decision:
     if not is_significant_change(logged.facts, report.facts):
         return ()
     gathered = NodeGatheredInfo(node_id=report.node_id, facts=report.facts)
-    return (*link_tracker.stale_edge_events(state, report), gathered)
+    parked = park_replicas(state) if report.facts.is_on_demand and report.facts.is_stopping else ()
+    return (*parked, *link_tracker.stale_edge_events(state, report), gathered)
 
 
 def _join_node(state: State, report: ReportNode) -> Decision:
@@ -193,7 +195,10 @@ def _join_node(state: State, report: ReportNode) -> Decision:
     # The previous incarnation's runners died with it. `NodeJoined` goes last, so that a torn write is retried.
     events = _fail_node_tasks(state, report.node_id, f"node {report.node_id} restarted")
     events += _shut_down_node_runners(state, report.node_id)
-    if report.node_id in state.nodes:
+    logged = state.nodes.get(report.node_id)
+    if report.facts.is_on_demand or (logged and logged.facts.is_on_demand):
+        events += _omit_redundant_events([*park_replicas(state)], earlier=events)
+    elif logged:
         for instance in find_over_limit(state, report.node_id, report.facts):
             deletion = instances.deletion_events(state, instance.instance_id, DeleteReason.NODE_LOST)
             events += _omit_redundant_events([*deletion], earlier=events)

@@ -1,8 +1,8 @@
 """Translate between a group's spec, a placement command and an instance."""
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
-from exo_cli.engine.core.desired_state import ReplicaView, iter_replicas, placement_instances, spec_of
+from exo_cli.engine.core.desired_state import ReplicaView, iter_replicas, placement_instances, replica_of, spec_of
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.model_spec import CARD_KEYS, OPTION_KEYS, ModelSpec, has_other_weights
@@ -156,6 +156,18 @@ def undo_resize(state: State, instance: Instance) -> Instance:
             "placement": copy_with(instance.placement, learned),
         },
     )
+
+
+def suits_request(state: State, instance: Instance, wishes: Mapping[str, object]) -> bool:
+    """Return whether an instance is as good as the one that a request with these placement options would load."""
+    view = replica_of(state, instance)
+    spec = view.spec if view and view.is_declared else None
+    if instance.is_adopted or is_broken(state, instance):
+        return instance.is_adopted
+    if spec and not instance.placement.is_resized:
+        return True
+    has_same_cache = instance.kv_bits == (wishes.get("kv_bits") or (spec and spec.kv_bits))
+    return has_same_cache and bool(wishes.get("context_tokens") or instance.has_default_context)
 
 
 def find_replica_for_request(state: State, is_wanted: Callable[[ReplicaView], bool]) -> ReplicaView | None:

@@ -89,6 +89,8 @@ class EnsureHandlers:
     async def _choose_context(self, query: RouteRequest, options: rpc.PlaceParams, tokens: int) -> _Choice:
         """Return the context to ask for, given the preferred `tokens`. If none fits, its refusal will give advice."""
         candidates = find_candidates(self._node.state, query, is_name_of).instances
+        # Whether a leftover's cache had to be quantized shows only by planning again.
+        candidates = [each for each in candidates if not (each.kv_bits and each.instance_id in self._node.leftover_ids)]
         existing = max(candidates, key=lambda each: each.context_tokens, default=None)
         if existing and (existing.context_tokens >= tokens or all(each.is_adopted for each in candidates)):
             return _Choice(min(existing.context_tokens, tokens))

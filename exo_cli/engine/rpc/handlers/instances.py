@@ -14,9 +14,11 @@ from exo_cli.engine.core.desired_state import (
     iter_replicas,
     model_placements,
     placement_status,
+    replica_of,
 )
 from exo_cli.engine.core.errors import (
     BadStateError,
+    ConflictError,
     ExoError,
     InfeasibleError,
     NotFoundError,
@@ -337,7 +339,12 @@ class InstanceHandlers:
         existing = find_existing_instance(self._node.state, resolved.command)
         is_path = resolved.name.startswith("/")
         if existing and is_path:  # Two different paths can yield the same model name.
-            await trio.to_thread.run_sync(check_same_files, resolved.command.model_card, existing)
+            try:
+                await trio.to_thread.run_sync(check_same_files, resolved.command.model_card, existing)
+            except ConflictError:
+                if existing.instance_id not in self._node.leftover_ids:
+                    raise
+                await self.unload_leftover(existing)
         if params.get("dry_run") and params.get("all"):
             return await self._list_candidates(resolved)
         if params.get("dry_run"):
@@ -364,6 +371,13 @@ class InstanceHandlers:
                 return await self.place_model({**params, "evict": False, "command_id": None})
             raise await plan_in_thread(self._node, _explain_refusal, resolved.request, error) from None
         return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
+
+    async def unload_leftover(self, instance: Instance) -> None:
+        """Unload an instance that a finished command has left. Only the owner's options outlast it."""
+        self._node.leftover_ids.discard(instance.instance_id)
+        view = replica_of(self._node.state, instance)
+        command = DeleteInstance(instance_id=instance.instance_id, unload=bool(view and view.is_declared))
+        await self.wait_applied(await self.submit(command, {}))
 
     async def _list_candidates(self, resolved: ResolvedPlacement) -> rpc.Placement:
         revision = self._node.state.index

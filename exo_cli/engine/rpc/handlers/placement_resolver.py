@@ -144,7 +144,6 @@ def check_same_files(card: ModelCard, existing: Instance) -> None:
                 f"a model named {card.model_id} is already placed from {placed_card.path}",
                 f"exo delete {existing.instance_id}",
                 Hint(f"exo models import {quote(card.path)} NAME", "to run both"),
-                details={"namesake_id": existing.instance_id},
             )
 
 

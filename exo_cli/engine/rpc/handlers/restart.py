@@ -1,17 +1,31 @@
-"""RPC handlers that restart a node."""
+"""RPC handlers that restart a node, or make it last."""
 
 import os
 
+import trio
+
+from exo_cli.engine.client.on_demand import separate_node_error
 from exo_cli.engine.core.diagnostics import DATA_MISSING
 from exo_cli.engine.core.errors import ConflictError, NotFoundError, UnavailableError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.names import resolve_node
 from exo_cli.engine.rpc.node_json import node_items
 from exo_cli.engine.rpc.peers import PEER_TIMEOUT_SECONDS, call_peer, peer_address
 from exo_cli.engine.system.home.remembered_options import merge_options
+
+_REQUESTS_SECONDS = 30.0
+_WAKE_SECONDS = 5.0
+_POLL_SECONDS = 0.05
+
+
+def _is_waking(state: State) -> bool:
+    is_on_demand = any(node.facts.is_on_demand for node in state.nodes.values())
+    is_unplaced = any(each.unplaced_ids and not each.obstacle for each in state.declarations.values())
+    return is_on_demand or is_unplaced or any(each.holds_requests for each in state.pending_placements.values())
 
 
 class RestartHandlers:
@@ -43,12 +57,29 @@ class RestartHandlers:
         current = {} if params.get("reset") else self._node.given_options
         return await self._restart_with(merge_options(current, params.get("options") or {}))
 
+    async def keep(self, params: rpc.KeepParams, _emit: object) -> rpc.Stopping:
+        """Make an on-demand node last, and wait until the parked replicas have taken their memory. Or hand over."""
+        node = self._node
+        if params.get("hand_over"):
+            with trio.move_on_after(_REQUESTS_SECONDS):
+                while node.open_streams:
+                    await node.wait_changed(_POLL_SECONDS)
+        elif node.options.is_separate:
+            raise separate_node_error()
+        if not node.options.is_separate:
+            await node.make_lasting()
+            with trio.move_on_after(_WAKE_SECONDS):
+                while _is_waking(node.state):
+                    await node.wait_changed(_POLL_SECONDS)
+        if params.get("hand_over"):
+            node.request_stop()
+        return {"pid": os.getpid()}
+
     async def _restart_with(self, options: JsonObject) -> rpc.Restarting:
         """Begin to restart this node with `options`, and return its identity from before the restart."""
         node = self._node
-        if node.options.solo:
-            hint = "exo node stop && exo node start --detach"
-            raise ConflictError("a temporary node cannot be restarted", hint)
+        if node.temporary:
+            raise ConflictError("the node runs on demand, and cannot restart itself", "exo node start --detach")
         for file in (node.paths.secret, node.paths.node_id):
             if node.has_cluster_secret and not file.exists():
                 message = f"the node keeps running, because it could not rejoin without {file}"

@@ -17,8 +17,10 @@ from exo_cli.engine.core.models.capabilities import Capability
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.placement.eligibility import is_closed, prefer_not_draining
 from exo_cli.engine.core.placement.model_kind import missing_capability_error
+from exo_cli.engine.core.placement_options import PresetOptions, option_values
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.scheduler import request_routing
+from exo_cli.engine.core.scheduler.model_specs import suits_request
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume
 from exo_cli.engine.core.scheduler.request_routing import (
@@ -29,6 +31,7 @@ from exo_cli.engine.core.scheduler.request_routing import (
     Wait,
     decide,
     find_candidates,
+    runs_model,
 )
 from exo_cli.engine.core.scheduler.routing import prefer_capable, prefer_unimpaired
 from exo_cli.engine.core.scheduler.transfers import can_exchange
@@ -122,6 +125,8 @@ class RequestRouter:
         """
         placed: rpc.Instance | None = None
         last_reason = ""
+        if self._node.leftover_ids and query.may_place:
+            await self._take_leftovers(query, preset, options)
         with deadline.cancel_scope():
             while True:
                 view = await self._read_view(query)
@@ -150,6 +155,18 @@ class RequestRouter:
                     await emit({"type": "waiting", "text": reason, "instance_id": query.awaited_id})
                 await self._node.wait_changed(PLACEMENT_RETRY_SECONDS)
         raise WaitTimeoutError(f"timed out waiting for a ready instance\n{last_reason}".strip(), "exo runners")
+
+    async def _take_leftovers(self, query: RouteRequest, preset: Preset | None, options: rpc.PlaceParams) -> None:
+        """Unload what finished commands have left of a query's model, unless the query would load the same."""
+        node = self._node
+        wishes = {**(option_values(preset, PresetOptions) if preset else {}), **options}
+        for instance in list(node.state.instances.values()):
+            if instance.instance_id not in node.leftover_ids or not runs_model(instance, query.model, is_name_of):
+                continue
+            if suits_request(node.state, instance, wishes):
+                node.leftover_ids.discard(instance.instance_id)
+            else:
+                await self._commands.unload_leftover(instance)
 
     async def _read_view(self, query: RouteRequest) -> NodeView:
         """Gather what `decide` needs besides the state, and have the candidates with changed files reloaded."""

@@ -24,7 +24,7 @@ from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.node_json import no_quorum_error, node_items
 from exo_cli.engine.rpc.peers import call_peer
 from exo_cli.engine.system.home.cluster_files import generate_secret, read_secret, write_secret
-from exo_cli.engine.system.home.known_peers import peers_file, read_peers
+from exo_cli.engine.system.home.known_peers import read_peers
 from exo_cli.engine.system.random_ids import random_id
 
 COMMIT_TIMEOUT_SECONDS, RECONNECT_TIMEOUT_SECONDS = 1.0, 10.0
@@ -285,7 +285,7 @@ class SecretRotationHandlers:
         now = trio.current_time()
         accepting = list[str]()
         membership = node.replica.membership
-        addresses = read_peers(peers_file(node.paths)).addresses | membership.peer_addresses(node.state, node.node_id)
+        addresses = read_peers(node.paths.peers).addresses | membership.peer_addresses(node.state, node.node_id)
 
         async def contact_peer(address: str) -> None:
             with suppress(ValueError):  # Skip a malformed address.

@@ -11,7 +11,7 @@ from exo_cli.engine.system.gpu.nvidia import list_nvidia_cards, list_visible_uui
 from exo_cli.engine.system.machine.resources import ROOT, host_memory_bytes, read_int, read_text
 from exo_cli.engine.system.node_options import emulates_gpu
 
-if TYPE_CHECKING:  # A solo node imports this module before pydantic.
+if TYPE_CHECKING:  # A node imports this module before pydantic.
     from exo_cli.engine.core.devices import Backend
 
 _PCI_DEVICES = "sys/bus/pci/devices"

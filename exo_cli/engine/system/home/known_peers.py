@@ -14,11 +14,6 @@ MAX_KNOWN_PEERS = 32
 _MAX_FILE_BYTES = 1 << 16
 
 
-def peers_file(paths: Paths) -> Path:
-    """Return the path of the known-peers file."""
-    return paths.data / "peers"
-
-
 class KnownPeers(FrozenModel):
     """The addresses and names of a cluster's nodes, by node ID, with the master first. `clients` are IDs.
 
@@ -54,7 +49,7 @@ def read_peers(file: Path) -> KnownPeers:
 def read_peer_addresses(paths: Paths) -> tuple[str, ...]:
     """Return the saved addresses, or none if the file is damaged. A starting node reports that, and recreates it."""
     try:
-        return tuple(read_peers(peers_file(paths)).addresses.values())
+        return tuple(read_peers(paths.peers).addresses.values())
     except BadDataError:
         return ()
 

@@ -12,6 +12,7 @@ import stat
 import sys
 import warnings
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from exo_cli.engine.core.hints import Hint, quote
@@ -129,10 +130,11 @@ PREFIX_FILE_NAME = re.compile(r"([a-z]+-[0-9]+-)?[0-9a-f]{32}(\.[0-9a-f]+|\.safe
 """The names that the engines of all releases write under `Paths.prefixes`. Any other file there is the user's."""
 # Socket paths are limited to 108 bytes on Linux and 104 on macOS, including the terminating NUL.
 _MAX_SOCKET_PATH_BYTES = 100
+_SOCKET_FILE = "socket-path"
 
 
 class Paths:
-    """The locations of all files and directories. Computing a path does not touch the file system."""
+    """The locations of all files and directories."""
 
     __slots__ = ("cache", "config", "data", "home", "models", "runtime", "shares_runtime", "state", "temporary")
 
@@ -170,12 +172,30 @@ class Paths:
         return self.data / "log"
 
     @property
+    def separate_log(self) -> Path:
+        """The event log of the last node that ran on demand while this home's cluster node was stopped."""
+        return self.state / "separate-log"
+
+    def find_latest_log(self) -> Path:
+        """Return the event log that was written last."""
+
+        def read_mtime(log: Path) -> float:
+            return max((segment.stat().st_mtime for segment in log.glob("*.log")), default=0.0)
+
+        return max(self.log, self.separate_log, key=read_mtime)
+
+    @property
     def node_id(self) -> Path:
         return self.data / "node-id"
 
     @property
     def secret(self) -> Path:
         return self.data / "secret"
+
+    @property
+    def peers(self) -> Path:
+        """The last known addresses and names of the other nodes."""
+        return self.data / "peers"
 
     @property
     def next_secret(self) -> Path:
@@ -200,9 +220,10 @@ class Paths:
     def journal(self) -> Path:
         return self.state / "journal"
 
-    def output(self, *, solo: bool = False) -> Path:
-        """Return the path of the node's log file. `solo` selects the temporary node that a command starts."""
-        return self.state / ("solo-node.log" if solo else "node.log")
+    @property
+    def output(self) -> Path:
+        """The node's log file."""
+        return self.state / "node.log"
 
     @property
     def runner_logs(self) -> Path:
@@ -233,7 +254,23 @@ class Paths:
 
     @property
     def control_socket(self) -> Path:
-        """The path of the node's control socket. Create its directory with `ensure_private_dir`.
+        """The path of the node's control socket: where the last node had it, whatever this process's variables are."""
+        with suppress(OSError, ValueError):
+            data, socket = (self.data / _SOCKET_FILE).read_text().split("\0")
+            if data == str(self.data) and Path(socket).parent.is_dir():  # A copy of a home must not find the original.
+                return Path(socket)
+        return self._choose_socket()
+
+    def prepare_control_socket(self) -> Path:
+        """Create the directory of the control socket, and record its path for the commands. Raises AuthError."""
+        socket = self.control_socket
+        ensure_private_dir(socket.parent)
+        with suppress(OSError):
+            (self.data / _SOCKET_FILE).write_text(f"{self.data}\0{socket}")
+        return socket
+
+    def _choose_socket(self) -> Path:
+        """Return the default path of the control socket.
 
         If nodes with different data directories (e.g. another HOME) may share the runtime directory, the socket is
         named by a hash of the data path. If the path exceeds the kernel's limit, the socket moves to a per-user

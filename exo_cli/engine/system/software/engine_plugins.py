@@ -40,7 +40,7 @@ def discover_plugin_capabilities(engines: Collection[str]) -> tuple[str, ...]:
 
     A plugin declares one with an entry point of its own name in the group `exo.engines.v1.<capability>`.
     """
-    from exo_cli.engine.core.placement.engines import ENGINES  # A solo node imports this module before pydantic.
+    from exo_cli.engine.core.placement.engines import ENGINES  # A node imports this module before pydantic.
 
     plugins = set(engines) - ENGINES.keys()
     if not plugins:

@@ -11,11 +11,11 @@ from exo_cli.engine.core.events import NodeTimedOut, TaskDeleted
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.log.disk import DiskLog
-from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.log.reader import log_size_bytes
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.rpc.handlers.event_log import EventLogHandlers
 from tests.support.builders import make_record, make_state
+from tests.support.memory_log import MemoryLog
 
 BASE_INDEX = 4
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
@@ -28,7 +28,6 @@ class FakeNode:
         self.state, self.log, self.batches = State(index=BASE_INDEX, term=1, cluster_id="c"), log, []
         self.event_loop = EventLoop(
             SimpleNamespace(state=self.state), log, None, None, None, None, None, None,
-            writes_to_disk=isinstance(log, DiskLog),
         )  # fmt: skip
         self.event_log, self.read_log = log, self.event_loop.read_log
         self.append_records(3)

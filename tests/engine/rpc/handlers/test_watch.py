@@ -20,7 +20,6 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.protocol.log_format import SegmentHeader
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.tasks import TaskStatus
-from exo_cli.engine.log.memory import MemoryLog
 from exo_cli.engine.node.event_loop import EventLoop
 from exo_cli.engine.rpc.handlers.watch import WatchHandlers
 from exo_cli.engine.store.presets import PresetStore
@@ -33,6 +32,7 @@ from tests.support.builders import (
     make_status,
     make_task,
 )
+from tests.support.memory_log import MemoryLog
 
 INSTANCE = make_instance("i", ("a",))
 CREATED = InstanceCreated(instance=INSTANCE)
@@ -56,7 +56,7 @@ class FakeNode:
             state=make_state(**state_fields),
             membership=SimpleNamespace(peers={}, is_suspect=lambda *_: False),
         )
-        self.event_loop = EventLoop(self.replica, self._make_log(), *[None] * 6, writes_to_disk=False)
+        self.event_loop = EventLoop(self.replica, self._make_log(), *[None] * 6)
         self.event_log, self.read_records = self.event_loop.log, self.event_loop.read_records
         self.batches, self.processes, self.list_conditions = list(batches), set(), list
 

@@ -105,7 +105,7 @@ class TemporaryNode(TypedDict):
 
 
 class LocalStatusFields(TypedDict, total=False):
-    """Present for a node with `--serve`, and for a temporary one."""
+    """Present for a node with `--serve`, and for one that runs on demand."""
 
     server: Server
     temporary: TemporaryNode

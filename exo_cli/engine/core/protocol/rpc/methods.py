@@ -18,10 +18,23 @@ MIN_KEEP_ALIVE_SECONDS = 1
 """The shortest idle timeout, since 0 means forever."""
 
 
-class Hello(TypedDict, total=False):
-    """A node's first message on a connection. A `solo` node is temporary; `claim` explains its `fingerprint`.
+class OnDemand(TypedDict):
+    """A node that a command has started, and that exits when idle.
 
-    Its `leftover_ids` are the instances that only remain from finished commands.
+    Attributes:
+        settings: Hashes of the installation, options and variables that it was started with, by name.
+        leftover_ids: The instances that only remain from finished commands.
+        is_separate: Whether it has its own event log, because its home belongs to a cluster.
+    """
+
+    settings: dict[str, str]
+    leftover_ids: list[str]
+    is_separate: bool
+
+
+class Hello(TypedDict, total=False):
+    """A node's first message on a connection.
+
     Clients of every version read it, in order to stop or restart the node. `control` is always 1.
     """
 
@@ -31,9 +44,7 @@ class Hello(TypedDict, total=False):
     node_id: str
     name: str
     pid: int
-    solo: bool
-    fingerprint: str
-    leftover_ids: list[str]
+    on_demand: OnDemand
 
 
 class Empty(TypedDict):
@@ -164,16 +175,21 @@ class Stopping(TypedDict):
 
 
 class ClaimParams(TypedDict, total=False):
-    """A hash of the installation and options that the client wants of a solo node. Without one, any will do."""
+    """With `replace`, an on-demand node stops unless another command uses it."""
 
-    fingerprint: str | None
+    replace: bool
 
 
 class Claim(TypedDict):
-    """Unless it is stopping, the node stays until the connection closes. An outdated one stops if it is unused."""
+    """Unless it is stopping, the node stays until the connection closes."""
 
-    is_outdated: bool
     is_stopping: bool
+
+
+class KeepParams(TypedDict, total=False):
+    """With `hand_over`, the node stops once its requests have finished, and the next node loads its models."""
+
+    hand_over: bool
 
 
 class Restarting(Stopping):
@@ -212,6 +228,7 @@ dismiss = Method("dismiss", NodeParams, ItemResult[items.Node], Never)
 stop_voting = Method("stop_voting", Empty, Empty, Never)
 stop = Method("stop", Empty, Stopping, Never)
 claim = Method("claim", ClaimParams, Claim, Never)
+keep_node = Method("keep_node", KeepParams, Stopping, Never)
 restart_node = Method("restart_node", NodeParams, Restarting, Never)
 reconfigure_node = Method("reconfigure_node", ReconfigureParams, Restarting, Never)
 invite = Method("invite", Empty, ItemResult[items.Invitation], Never)

@@ -104,6 +104,7 @@ class HostInfo:
     is_client: bool = False
     boot_id: str = ""
     is_stopping: bool = False
+    was_on_demand: bool = False
 
     @property
     def is_expected(self) -> bool:

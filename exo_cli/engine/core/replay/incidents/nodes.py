@@ -117,6 +117,8 @@ def _explain_absence(history: FaultHistory, absence: Incident, signal: Signal, o
 def _report_restart(history: FaultHistory, signal: Signal, old: HostInfo, now: Position) -> None:
     """Add an instantaneous incident for a member that restarted before the master noticed its absence."""
     is_clean = old.is_stopping or signal.had_clean_stop
+    if is_clean and (old.was_on_demand or signal.is_on_demand):
+        return  # Such a node comes and goes with the commands.
     cause = _RESTART_MESSAGES[_has_rebooted(old, signal), is_clean]
     restart = Incident("node_restarted", "host", now, signal.node_id, cause, cleared=now, witness_id=signal.peer_id)
     restart.has_crashed = not is_clean
@@ -148,6 +150,7 @@ def _update_host(old: HostInfo | None, signal: Signal, now: Position) -> HostInf
         is_client=signal.is_client,
         boot_id=signal.boot_id,
         is_stopping=signal.is_stopping,
+        was_on_demand=signal.is_on_demand,
     )
 
 

@@ -1,4 +1,4 @@
-"""A non-durable event log for solo nodes, simulation and tests.
+"""A non-durable event log for simulation and tests.
 
 It stores encoded lines, so records take the same round trip as on disk (which truncates times to milliseconds).
 """

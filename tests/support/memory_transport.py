@@ -1,4 +1,4 @@
-"""An in-process network for tests, simulation and solo nodes, driven only by trio's clock.
+"""An in-process network for tests and simulation, driven only by trio's clock.
 
 Faults are opt-in and deterministic for a seed. As with TCP, a node's published messages arrive in order or not at all.
 A cut link drops traffic silently, so requests over it time out.

@@ -1,4 +1,4 @@
-"""Without a running node, a command starts a temporary one, which stays for later commands and then exits."""
+"""Without a running node, a command starts one on demand, which stays for later commands and then exits."""
 
 import http.client
 import json
@@ -8,6 +8,7 @@ import shutil
 import signal
 import time
 from contextlib import closing, suppress
+from tempfile import TemporaryDirectory
 
 import psutil
 import pytest
@@ -44,7 +45,7 @@ def warm_home(home):
 def chat_briefly(home, *options, **environment):
     """Run a chat, and return its result and the PID of the node that answered."""
     result = home.exo("chat", "hello", "--max-tokens", 1, *options, **environment).ok()
-    [node] = filter_by_argument(find_home_processes(home), "--solo")
+    [node] = filter_by_argument(find_home_processes(home), "--on-demand")
     return result, node.pid
 
 
@@ -53,13 +54,18 @@ def wait_for_cleanup(home):
     assert not home.paths.control_socket.exists()
 
 
-def test_chat_starts_and_stops_temporary_node(home):
+def test_chat_starts_and_stops_on_demand_node(home):
     home.exo("chat", "hello", "--no-start").failed(5, "no node is running")
     result = home.exo("chat", "hello", "-m", "org/mine", "--max-tokens", 3).ok()
     assert result.out == "w0 w1 w2 \n"
     assert "starting one for this chat" in result.err
     wait_for_cleanup(home)
-    assert not home.paths.log.exists() or home.log_bytes() == 0, "a temporary node logs in memory"
+    assert "org/mine" in home.exo("replay", "--events").ok().out
+    assert b"hello" not in b"".join(segment.read_bytes() for segment in home.paths.log.glob("*.log"))
+    assert "listening on 127.0.0.1" in home.exo("node", "logs").ok().out
+    home.exo("chat", "hello", "-m", "org/mine", "--max-tokens", 3).ok()
+    wait_for_cleanup(home)
+    assert "no incidents" in home.exo("replay", "--check").ok().out
 
 
 def test_later_commands_share_the_loaded_model_until_node_stop(warm_home):
@@ -71,9 +77,7 @@ def test_later_commands_share_the_loaded_model_until_node_stop(warm_home):
     assert 200 < temporary["exits_in_seconds"] <= temporary["idle_timeout_seconds"] == 300
     assert "this node exits in" in home.exo("status").ok().out
     assert "minutes from now" in home.exo("ps").ok().out
-    assert "127.0.0.1:1" not in home.exo("doctor").out
     assert "--keep-alive is cut short" in chat_briefly(home, "--keep-alive", "1h")[0].err
-    home.exo("place", "org/other").failed(5, "only a temporary node", "hint: exo node start --detach")
     home.exo("node", "stop").ok()
     wait_for_cleanup(home)
 
@@ -81,7 +85,7 @@ def test_later_commands_share_the_loaded_model_until_node_stop(warm_home):
 def test_node_stop_ends_a_node_whose_starter_still_runs(home):
     chat = home.spawn("chat", "hello", *UNLIMITED_TOKENS)
     chat.wait_for_output("w1 ")
-    [node] = filter_by_argument(find_home_processes(home), "--solo")
+    [node] = filter_by_argument(find_home_processes(home), "--on-demand")
     chat.process.send_signal(signal.SIGSTOP)  # It cannot reap the node, which stays a zombie.
     home.exo("node", "stop").ok()
     assert node.status() == psutil.STATUS_ZOMBIE
@@ -89,7 +93,7 @@ def test_node_stop_ends_a_node_whose_starter_still_runs(home):
 
 def test_server_answers_its_owner_and_reaps_its_node(home):
     url = start_server(home)
-    [node] = filter_by_argument(find_home_processes(home), "--solo")
+    [node] = filter_by_argument(find_home_processes(home), "--on-demand")
     with closing(http.client.HTTPConnection(url.removeprefix("http://"), timeout=60)) as api:
         api.request("GET", "/state")
         assert api.getresponse().status == 200
@@ -139,7 +143,7 @@ def test_node_exits_after_idle_timeout_although_it_is_watched(home):
     home.environment[IDLE_TIMEOUT] = "3s"
     chat_briefly(home)
     watcher = home.spawn("runners", "--watch")
-    wait_until(lambda: not filter_by_argument(find_home_processes(home), "--solo"), "the node to exit")
+    wait_until(lambda: not filter_by_argument(find_home_processes(home), "--on-demand"), "the node to exit")
     watcher.wait().failed(5)
     wait_for_cleanup(home)
 
@@ -152,8 +156,8 @@ def test_silent_session_keeps_its_node_and_options(home, monkeypatch):
         _, first_pid = chat_briefly(home)
         result, second_pid = chat_briefly(home, EXO_NODE_START_THREADS="1")
         assert second_pid == first_pid
-        assert "the temporary node is in use, so it keeps" in result.err
-        home.exo("node", "start", "--detach", "--no-beacon", "--listen", home.address).failed(11, "hint: exo node stop")
+        assert "the node is in use, so it keeps its earlier settings: threads" in result.err
+        home.exo("chat", "hello", HF_HUB_OFFLINE="1").failed(11, "started with another HF_HUB_OFFLINE")
     wait_for_cleanup(home)
 
 
@@ -162,35 +166,131 @@ def test_unused_node_is_replaced_when_its_options_change(warm_home):
     warm_home.exo("config", "set", "node.start.max-memory", "3GiB").ok()
     result, second_pid = chat_briefly(warm_home)
     assert second_pid != first_pid
-    assert "outdated" in result.err
+    assert "for its new settings: max_memory" in result.err
 
 
-@pytest.mark.parametrize("command", [("node", "start", "--detach"), ("cluster", "init")], ids=" ".join)
-def test_permanent_node_takes_over(warm_home, command):
+def list_loaded(home):
+    return {item["model"]: item["instance_id"] for item in home.exo("ps", "-o", "json").ok().items}
+
+
+def is_lasting(home):
+    return "temporary" not in home.exo("status", "-o", "json").ok().item
+
+
+@pytest.mark.parametrize("command", [("node", "start", "--detach"), ("place", "org/other")], ids=" ".join)
+def test_lasting_command_keeps_the_node_and_its_models(warm_home, command):
     home = warm_home
-    chat_briefly(home)
-    home.exo(*command, "--listen", home.address, EXO_NODE_START_BEACON="false").ok()
-    assert not filter_by_argument(find_home_processes(home), "--solo")
-    assert "temporary" not in home.exo("status", "-o", "json").ok().item
+    _, pid = chat_briefly(home, "-m", "org/mine")
+    loaded = list_loaded(home)
+    home.exo("place", "org/other", "--context", 10**8).failed(2, "supports at most")
+    assert not is_lasting(home)
+    home.exo(*command).ok()
+    assert (is_lasting(home), home.show()["pid"]) == (True, pid)
+    assert loaded.items() <= list_loaded(home).items()
     home.exo("node", "stop").ok()
 
 
-def test_temporary_node_takes_saved_placement_but_opens_no_port_and_stores_nothing(warm_home):
+@pytest.mark.parametrize("command", [("node", "start", "--detach"), ("cluster", "init")], ids=" ".join)
+def test_open_chat_goes_on_when_a_node_with_other_options_takes_over(home, monkeypatch, script, command):
+    home.environment["EXO_ENGINE"] = f"scripted:{script('token answer')}"
+    for name, value in home.environment.items():
+        monkeypatch.setenv(name, value)
+    with closing(Terminal(home.program, "chat", "-m", "org/mine")) as terminal:
+        terminal.wait_for_output(">")
+        home.exo(*command, "--listen", home.address, EXO_NODE_START_BEACON="false").ok()
+        assert (is_lasting(home), [*list_loaded(home)]) == (True, ["org/mine"])
+        terminal.press("hello\r", "answer")
+    home.exo("node", "stop").ok()
+
+
+def test_declared_models_wait_for_a_request_or_a_lasting_node(warm_home):
     home = warm_home
-    options = ("--serve", f"127.0.0.1:{free_port()}")
-    home.exo("node", "start", "--detach", "--no-beacon", "--listen", home.address, *options).ok()
+    assert "keeps running" in home.exo("place", "org/mine", "--context", 1234, "--pin").ok().err
+    exported = home.exo("apply", "--export").ok().out
+    home.exo("node", "stop").ok()
+    chat_briefly(home, "-m", "org/other")
+    assert ([*list_loaded(home)], home.exo("apply", "--export").ok().out) == (["org/other"], exported)
+    home.exo("node", "stop").ok()
+    home.exo("node", "start", "--detach").ok()
+    home.exo("wait", "org/mine").ok()
+    [instance] = home.exo("ps", "-o", "json").ok().items
+    assert (instance["model"], instance["context_tokens"], instance["pin"]) == ("org/mine", 1234, True)
+    home.exo("node", "stop").ok()
+
+
+def test_member_of_a_cluster_gets_a_separate_log_and_opens_no_port(warm_home):
+    home = warm_home
+    home.exo("cluster", "init", "--listen", home.address, EXO_NODE_START_BEACON="false").ok()
+    home.exo("node", "restart", "--serve", f"127.0.0.1:{free_port()}").ok()
     home.exo("place", "org/mine", "--context", 1234, "--pin").ok()
     home.exo("node", "stop").ok()
     files = (path for path in home.paths.data.rglob("*") if path.is_file() and path.name not in {"lock", "incarnation"})
     stored = {path: path.read_bytes() for path in files}
+    home.exo("place", "org/other").failed(5, "hint: exo node start")
 
     _, pid = chat_briefly(home, "-m", "mine")
     [instance] = home.exo("ps", "-o", "json").ok().items
     assert (instance["model"], instance["context_tokens"]) == ("org/mine", 1234)
-    assert not psutil.Process(pid).net_connections("inet")
+    assert {each.laddr.ip for each in psutil.Process(pid).net_connections("inet")} == {"127.0.0.1"}
     assert "server" not in home.exo("status", "-o", "json").ok().item
+    home.exo("place", "org/other").failed(5, "hint: exo node start")
     home.exo("node", "stop").ok()
+    assert str(home.paths.separate_log) in home.exo("replay").ok().err
     assert {path: path.read_bytes() for path in stored} == stored
+
+
+def test_machines_that_have_chatted_form_a_cluster_with_the_inviters_models(new_home, script):
+    inviter, joiner = new_home(), new_home()
+    for home in (inviter, joiner):
+        home.environment |= {"EXO_ENGINE": f"scripted:{script('token x')}", "EXO_NODE_START_BEACON": "false"}
+    for _ in range(3):  # The joiner's log gets the higher term.
+        joiner.exo("chat", "hello", "-m", "org/theirs").ok()
+    inviter.exo("place", "org/mine").ok()
+    inviter.exo("node", "stop").ok()
+    inviter.exo("cluster", "init", "--listen", inviter.address).ok()
+    secret = ("--secret-file", inviter.paths.secret, "--peer", inviter.address)
+    joiner.exo("cluster", "join", *secret, "--listen", joiner.address).ok()
+    assert [*list_loaded(joiner)] == ["org/mine"]
+    for home in (joiner, inviter):
+        home.exo("node", "stop").ok()
+
+
+def test_hints_of_a_failed_load_can_be_followed_and_the_next_chat_loads_again(warm_home, script):
+    home = warm_home
+    file = script("on load raise tensor 7 is missing")
+    home.environment["EXO_ENGINE"] = f"scripted:{file}"
+    failed = home.exo("chat", "hello", "-m", "org/mine").failed(7)
+    [logs] = re.findall(r"hint: exo (runners logs \S+)", failed.err)
+    home.exo(*logs.split()).ok()
+    assert "tensor 7" in home.exo("replay").ok().out
+    file.write_text("token fixed\n")
+    assert home.exo("chat", "hello", "-m", "org/mine").ok().out == "fixed\n"
+    home.exo("node", "stop").ok()
+    home.exo(*logs.split()).ok()
+    wait_for_cleanup(home)
+
+
+def test_leftover_with_other_options_is_not_reused(warm_home):
+    home = warm_home
+    launch = ("launch", "-m", "org/mine", "--context", 1024, "--", "true")
+    home.exo(*launch).ok()
+    loaded = list_loaded(home)
+    home.exo(*launch).ok()
+    assert list_loaded(home) == loaded
+    chat_briefly(home, "-m", "org/mine")
+    assert [item["context_tokens"] for item in home.exo("ps", "-o", "json").ok().items] == [8192]
+
+
+def test_node_is_found_whatever_tmpdir_is_and_inherits_no_other_secret(warm_home, tmp_path):
+    home = warm_home
+    home.environment["EXO_HOME"] = str(home.path / ("long" * 30))  # The socket cannot be in such a home.
+    with TemporaryDirectory(dir="/tmp") as first, TemporaryDirectory(dir="/tmp") as second:
+        home.exo("chat", "hello", "--max-tokens", 1, TMPDIR=first, SOME_SECRET="x").ok()
+        pid = home.exo("node", "show", "-o", "json", TMPDIR=second).ok().item["pid"]
+    assert not {"TMPDIR", "SOME_SECRET"} & psutil.Process(pid).environ().keys()
+    home.exo("ls", HF_HUB_OFFLINE="1").ok()
+    assert home.exo("node", "show", "-o", "json").ok().item["pid"] == pid
+    home.exo("node", "stop").ok()
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -202,7 +302,7 @@ def test_kill_at_any_point_leaves_no_process_after_idle_timeout(home, seed):
     wait_until(lambda: len(find_home_processes(home)) >= n_processes, "the node or its runner")
     time.sleep(rng.uniform(0, 1))
     if seed % 2:
-        filter_by_argument(find_home_processes(home), "--solo")[0].kill()
+        filter_by_argument(find_home_processes(home), "--on-demand")[0].kill()
     chat.process.kill()
     chat.process.wait()
     wait_until(lambda: not find_home_processes(home), "all processes to exit", 25)
@@ -223,12 +323,12 @@ def test_later_chat_runs_on_a_runner_that_started_with_its_node_and_exits_with_i
     wait_until(lambda: not find_home_processes(home), "all processes to exit")
 
 
-def test_concurrent_chats_share_temporary_node(home):
+def test_concurrent_chats_share_on_demand_node(home):
     endless = home.spawn("chat", "hello", *UNLIMITED_TOKENS)
     short = home.spawn("chat", "hello", "--max-tokens", 60)
     assert short.wait().ok().out == "".join(f"w{n} " for n in range(60)) + "\n"
     endless.wait_for_output(f"w{len(endless.out.split()) + 50} ")
-    assert len(filter_by_argument(find_home_processes(home), "--solo")) == 1
+    assert len(filter_by_argument(find_home_processes(home), "--on-demand")) == 1
     endless.process.send_signal(signal.SIGINT)
     endless.wait().failed(-signal.SIGINT)
     wait_for_cleanup(home)
@@ -243,10 +343,10 @@ def test_killed_chat_leaves_no_processes(home):
     wait_for_cleanup(home)
 
 
-def test_runner_exits_when_temporary_node_is_killed(home):
+def test_runner_exits_when_on_demand_node_is_killed(home):
     chat = home.spawn("chat", "hello", *UNLIMITED_TOKENS)
     chat.wait_for_output("w1 ")
-    [node] = filter_by_argument(find_home_processes(home), "--solo")
+    [node] = filter_by_argument(find_home_processes(home), "--on-demand")
     node.kill()
     chat.wait().failed(5)
     wait_until(lambda: not find_home_processes(home), "all processes to exit")
@@ -255,7 +355,7 @@ def test_runner_exits_when_temporary_node_is_killed(home):
 def test_cluster_join_is_rejected_during_standalone_chat(home, script):
     chat = home.spawn("chat", "hello", EXO_ENGINE=f"scripted:{script('token here', 'block')}")
     chat.wait_for_output("here")
-    home.exo("cluster", "join", "k7mr-3xwt@127.0.0.1:1").failed(11, "is using a temporary node", "hint: exo node stop")
+    home.exo("cluster", "join", "k7mr-3xwt@127.0.0.1:1").failed(11, "is using the node", "hint: exo node stop")
     chat.process.send_signal(signal.SIGINT)
     assert chat.wait().code == -signal.SIGINT
 
@@ -276,7 +376,7 @@ def test_serve_at_a_terminal_starts_a_node_and_loads_models_unless_it_is_shared(
     for name, value in home.environment.items():
         monkeypatch.setenv(name, value)
     with closing(Terminal(home.program, "serve", "--listen", "0", *options)) as terminal:
-        wait_until(home.paths.control_socket.exists, "the temporary node")
+        wait_until(home.paths.control_socket.exists, "the node")
         terminal.wait_for_output("add --auto-place" if options else "a request loads the model")
         address = re.search(r"http://(\S+)/v1", terminal.output)[1]
         body = {"model": "test/echo", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 2}
