@@ -114,9 +114,9 @@ def apply(
         change = {"models": wanted.models, "prune": prune}
     with host.connect_as_owner() as client:
         if not dry_run:
-            host.keep_node(client, rpc.apply(**change, dry_run=True))
+            host.keep_node(client, rpc.apply(**(change | {"dry_run": True})))
         if wanted is None:
-            request = rpc.apply(**change, dry_run=dry_run, **host.command_metadata())
+            request = rpc.apply(undo=undo or "", to_revision=to_revision, dry_run=dry_run, **host.command_metadata())
             applied = host.follow(client.stream(request))
             print_notes(host, applied)
         else:

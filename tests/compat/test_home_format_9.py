@@ -104,8 +104,10 @@ def test_every_placement_returns(cluster):
 
 
 def test_export_keeps_its_tables(cluster):
+    expected = read_tables(RELEASED["export"])
+    expected[0]["one-second"]["keep-alive"] = "1s"  # 0.8.0 had declared this, but exported the earlier value.
     for home in cluster:
-        assert read_tables(home.exo("apply", "--export").ok().out) == read_tables(RELEASED["export"])
+        assert read_tables(home.exo("apply", "--export").ok().out) == expected
 
 
 def test_rollouts_stay_stopped_or_in_progress(alpha):
@@ -121,7 +123,7 @@ def test_rollouts_stay_stopped_or_in_progress(alpha):
         ("saved", 384, 2),
         ("unloaded", 640, None),
         ("http-unloaded", 768, None),
-        ("one-second", 8192, 3600),
+        ("one-second", 8192, 1),
     ],
 )
 def test_unloaded_model_keeps_its_options(alpha, model, context_tokens, keep_alive_seconds):

@@ -116,7 +116,7 @@ def test_waiting_chat_places_model_elsewhere_when_node_dies(new_home, script):
     first, second = new_home(), new_home()
     first.start(engine=script("token here"), name="first")
     second.start(engine=script("on load sleep 600"), name="second", peer=first)
-    second.exo("place", "m", "--nodes", "second", "--keep-alive", "1h", "--no-wait", "--no-reschedule").ok()
+    second.exo("place", "m", "--nodes", "second", "--new", "--no-wait", "--no-reschedule").ok()
     wait_until(lambda: first.call("instances")["items"], "the instance")
     no_place_chat = first.spawn("chat", "-m", "m", "hello", "--no-place")
     chat = first.spawn("chat", "-m", "m", "hello", "--timeout", 60)
@@ -127,7 +127,7 @@ def test_waiting_chat_places_model_elsewhere_when_node_dies(new_home, script):
     assert chat.wait().ok().out == "here\n"
     no_place_chat.wait().failed(3, "m is not placed")
     [placement] = first.call("instances")["items"]
-    assert (placement["nodes"], placement["keep_alive_seconds"]) == ([first.show()["node_id"]], 3600)
+    assert placement["nodes"] == [first.show()["node_id"]]
 
 
 def test_chat_on_follower_extends_keep_alive(new_home, script):
@@ -148,4 +148,4 @@ def test_chat_on_follower_extends_keep_alive(new_home, script):
     assert first.exo("place", "m", "--keep-alive", "1h", "-o", "value=.changed").ok().out == "unchanged\n"
     assert (changed["instance_id"], changed["keep_alive_seconds"]) == (pinned["instance_id"], 3600)
     [event] = first.events("KeepAliveChanged")
-    assert event == {"type": "KeepAliveChanged", "instance_id": pinned["instance_id"], "keep_alive_seconds": 3600}
+    assert (event["instance_id"], event["keep_alive_seconds"]) == (pinned["instance_id"], 3600)

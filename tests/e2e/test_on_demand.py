@@ -65,7 +65,8 @@ def test_chat_starts_and_stops_on_demand_node(home):
     assert "listening on 127.0.0.1" in home.exo("node", "logs").ok().out
     home.exo("chat", "hello", "-m", "org/mine", "--max-tokens", 3).ok()
     wait_for_cleanup(home)
-    assert "no incidents" in home.exo("replay", "--check").ok().out
+    replayed = home.exo("replay", "--check", "-o", "json").ok().item
+    assert (replayed["incidents"], replayed["state"]["runners"]) == ([], {})
 
 
 def test_later_commands_share_the_loaded_model_until_node_stop(warm_home):
@@ -156,7 +157,7 @@ def test_silent_session_keeps_its_node_and_options(home, monkeypatch):
         _, first_pid = chat_briefly(home)
         result, second_pid = chat_briefly(home, EXO_NODE_START_THREADS="1")
         assert second_pid == first_pid
-        assert "the node is in use, so it keeps its earlier settings: threads" in result.err
+        assert re.search("the node is in use, so it keeps its earlier settings: .*threads", result.err)
         home.exo("chat", "hello", HF_HUB_OFFLINE="1").failed(11, "started with another HF_HUB_OFFLINE")
     wait_for_cleanup(home)
 

@@ -31,11 +31,11 @@ def test_placement_is_pending_until_its_node_returns(desktop, new_home):
     desktop.exo("wait", "unwanted", "--for", "pending_reason=insufficient_nodes").ok()
 
     desktop.exo("status", "--check").failed(8, "(wide) is pending: lost laptop; too few")
-    assert desktop.exo("runners").ok().out.count("(pending)") == 2
+    assert desktop.exo("runners").ok().out.count("(pending)") == 3
     assert "lost laptop" in desktop.exo("runners", "why", "wide").ok().out
     desktop.exo("diff", "-f", "-", stdin=PLACEMENT_FILE).ok()
     assert desktop.exo("place", "wide", "--no-wait").ok().out.strip() == placement_id
-    desktop.exo("delete", "unwanted").ok()
+    desktop.exo("delete", "unwanted", "once").ok()
 
     waiter = desktop.spawn("wait", placement_id)
     laptop.start(name="laptop", peer=desktop)

@@ -109,6 +109,7 @@ class Revision(FrozenModel):
         specs: Empty for the current revision, whose specs are in the groups.
         restores: The number of the revision that an `undo` or `revert` went back to.
         node_id: With `client` and `user`, who made it. The reducer fills these in, and `since`.
+        is_abandoned: Whether it was superseded during its rollout, while an older version still ran.
         n_crashes: How often its runners have crashed before its first answer.
         error_message: Why it was reverted. The event of a `revert` has the message for the revision before it.
     """
@@ -122,6 +123,7 @@ class Revision(FrozenModel):
     client: str | None = None
     user: str | None = None
     has_answered: bool = False
+    is_abandoned: bool = False
     n_crashes: int = 0
     error_message: str | None = None
 

@@ -92,8 +92,9 @@ def _revise(previous: Declaration, declaration: Declaration, revision: Revision)
     history = list(previous.revisions)
     if history and revision.action == history[-1].action == "delete":
         history.pop()
-    if revision.error_message and history:
-        history[-1] = copy_with(history[-1], {"error_message": revision.error_message})
+    elif history:
+        outcome = {"error_message": revision.error_message, "is_abandoned": bool(previous.obsolete_ids)}
+        history[-1] = copy_with(history[-1], outcome)
     has_same_versions = all(has_version(previous.specs, spec) for spec in declaration.specs)
     has_answered = revision.has_answered or (previous.revision.has_answered and has_same_versions)
     number = history[-1].number + 1 if history else 1

@@ -69,7 +69,8 @@ async def shut_down(
 def _is_shutdown_logged(replica: Replica) -> bool:
     """Return whether the state shows this node as stopping or gone, without runners. A master must replicate that."""
     shards = map(replica.state.shard_of_runner, replica.state.runners)
-    if any(shard is not None and shard.node_id == replica.node_id for shard in shards):
+    is_alone = len(replica.state.nodes) == 1  # The runners of deleted instances are then its own too.
+    if any(is_alone or (shard is not None and shard.node_id == replica.node_id) for shard in shards):
         return False
     node = replica.state.nodes.get(replica.node_id)
     if node is None or not replica.is_member:

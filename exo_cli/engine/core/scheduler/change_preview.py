@@ -32,7 +32,7 @@ from exo_cli.engine.core.protocol.commands import DeclareModels
 from exo_cli.engine.core.reducer import fold_event
 from exo_cli.engine.core.runners import RunnerReady
 from exo_cli.engine.core.scheduler.converger import build_request
-from exo_cli.engine.core.scheduler.declarations import decide_declare, list_amended_keys
+from exo_cli.engine.core.scheduler.declarations import decide_declare, list_stated_keys
 from exo_cli.engine.core.scheduler.hosts import name_absent_hosts
 from exo_cli.engine.core.scheduler.marks import Mark, Need
 from exo_cli.engine.core.scheduler.model_specs import matches_spec
@@ -232,8 +232,8 @@ def _list_amendments(
 ) -> list[rpc.Difference]:
     """Return what changes for a retained instance, which needs no reload."""
     old = spec_of(state, instance)
-    keys = {"reschedule", "nodes", "min_nodes", "layers", "strategy"}.intersection((*spec.stated, *old.stated))
-    keys |= list_amended_keys(declaration, old, spec)
+    keys = {"reschedule", "nodes", "min_nodes", "layers", "strategy", "keep_alive_seconds", "pin"}
+    keys &= list_stated_keys(declaration, old, spec)
     in_force = copy_with(old, {"keep_alive_seconds": instance.keep_alive_seconds, "pin": instance.is_pinned})
     return compare_options(state, in_force, spec, keys)
 

@@ -169,7 +169,7 @@ def amend_replicas(state: State, declaration: Declaration) -> Iterator[Event]:
     for instance in desired_instances(state):
         if (spec := specs.get(instance.placement_id)) is None:
             continue
-        keys = list_amended_keys(declaration, spec_of(state, instance), spec)
+        keys = list_stated_keys(declaration, spec_of(state, instance), spec)
         updates = dict[str, object]()
         if spec.context_tokens and matches_spec(state, instance, spec):
             updates["is_resized"] = False
@@ -184,10 +184,9 @@ def amend_replicas(state: State, declaration: Declaration) -> Iterator[Event]:
             yield KeepAliveChanged(instance_id=instance.instance_id, keep_alive_seconds=spec.keep_alive_seconds)
 
 
-def list_amended_keys(declaration: Declaration, old: ModelSpec, new: ModelSpec) -> set[str]:
-    """Return the options that a retained instance takes from `new`. Going back also resets those that `old` states."""
-    stated = {*new.stated, *old.stated} if declaration.revision.restores else {*new.stated}
-    return stated & {"keep_alive_seconds", "pin"}
+def list_stated_keys(declaration: Declaration, old: ModelSpec, new: ModelSpec) -> set[str]:
+    """Return the options on which `new` has a say. Going back also resets those that `old` states."""
+    return {*new.stated, *old.stated} if declaration.revision.restores else {*new.stated}
 
 
 # Partition merges

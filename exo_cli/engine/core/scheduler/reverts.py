@@ -34,7 +34,8 @@ def find_fallback(declaration: Declaration) -> Revision | None:
         has_failed = any(
             each.error_message and _has_same_versions(each.specs, revision.specs) for each in declaration.history
         )
-        if (has_failed and not revision.has_answered) or _has_same_versions(revision.specs, declaration.specs):
+        is_unproven = (has_failed or revision.is_abandoned) and not revision.has_answered
+        if is_unproven or _has_same_versions(revision.specs, declaration.specs):
             continue
         is_only_extended = all(has_version(declaration.specs, spec) for spec in revision.specs)
         return None if is_only_extended else revision

@@ -125,7 +125,7 @@ class RequestRouter:
         """
         placed: rpc.Instance | None = None
         last_reason = ""
-        if self._node.leftover_ids and query.may_place:
+        if self._node.leftover_ids:
             await self._take_leftovers(query, preset, options)
         with deadline.cancel_scope():
             while True:
@@ -160,6 +160,7 @@ class RequestRouter:
         """Unload what finished commands have left of a query's model, unless the query would load the same."""
         node = self._node
         wishes = {**(option_values(preset, PresetOptions) if preset else {}), **options}
+        wishes["context_tokens"] = wishes.get("context_tokens") or query.context_tokens
         for instance in list(node.state.instances.values()):
             if instance.instance_id not in node.leftover_ids or not runs_model(instance, query.model, is_name_of):
                 continue

@@ -117,6 +117,16 @@ def test_version_is_reverted_only_if_it_keeps_crashing_before_its_first_answer(h
     assert [each.context_tokens for each in cluster.state.instances.values()] == [context]
 
 
+def test_revert_skips_a_version_whose_rollout_never_finished():
+    cluster = Cluster(a=3)
+    cluster.settle(table(128))
+    for context in (256, 512):
+        cluster.apply(table(context))
+        cluster.step()
+    cluster.load(failing_context=512)
+    assert cluster.settle() == ["m:128@a"]
+
+
 def test_prune_is_reverted_if_the_successor_cannot_load():
     cluster = Cluster(a=2)
     cluster.settle(table(128))
