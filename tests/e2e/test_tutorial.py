@@ -21,6 +21,7 @@ def test_tutorial_works_as_written(homes_root, cache):
         machines, join_command, answers = {machine.name: machine for machine in created}, "", 0
         for machine in created:
             machine.hostname = machine.name
+            del machine.environment["EXO_NODE_START_IDLE_TIMEOUT"]  # The reader's node stays after a chat.
         for name, command, shown in steps:
             # The reader pastes the code that the first machine printed.
             output = machines[name].shell(JOIN_COMMAND.sub(join_command, command), 120).ok().out
