@@ -59,7 +59,7 @@ class Installation:
 
     @contextmanager
     def stopping_node(self) -> Iterator[None]:
-        """Stop the node, whether temporary or not, after the block."""
+        """Stop the node, however it was started, after the block."""
         try:
             yield
         finally:

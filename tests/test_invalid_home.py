@@ -52,6 +52,4 @@ def test_uncreatable_home_exits_4(exo, monkeypatch, line):
 def test_directory_at_node_log_path_is_reported(exo, home):
     (home / "state" / "node.log").mkdir(parents=True)
     assert_one_line_error(exo("node", "logs"), 2, "cannot read")
-    (home / "state" / "node.log.1").mkdir()
-    (home / "state" / "node.log.1" / "x").mkdir()
-    assert_one_line_error(exo("node", "start", "--detach"), 1, "cannot write")
+    assert_one_line_error(exo("node", "start", "--detach"), 2, "cannot write")

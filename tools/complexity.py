@@ -16,7 +16,6 @@ MAX_COMPLEXITY = 20
 # Flat `match` statements with one case per type, which are easy to read at any length.
 DISPATCH_TABLES = {
     "exo_cli/engine/core/replay/history.py:describe_event",
-    "exo_cli/engine/core/scheduler/decider.py:_dispatch",
 }
 
 

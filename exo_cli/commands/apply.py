@@ -98,28 +98,16 @@ def apply(
     _check_modes([flag for flag, is_given in modes.items() if is_given], prune=prune, dry_run=dry_run)
     if to_revision is not None and undo is None:
         raise UsageError("--to-revision needs --undo", f"exo apply --undo MODEL --to-revision {to_revision}")
-    if history:
-        with host.connect_as_owner() as client:
-            host.show_list(_REVISION, client.call(rpc.revisions()))
-        return
-    if export:
-        if output is not None:
-            raise UsageError("--export prints only TOML", "exo apply --export")
-        with host.connect_as_owner() as client:
-            host.console.data(client.call(rpc.placement_file())["text"])
+    if history or export:
+        _print_declarations(host, as_file=export, has_format=output is not None)
         return
     wanted = None if file is None else load_placement_file(file)
-    change: rpc.ApplyParams = {"undo": undo or "", "to_revision": to_revision}
-    if wanted:
-        change = {"models": wanted.models, "prune": prune}
     with host.connect_as_owner() as client:
-        if not dry_run:
-            host.keep_node(client, rpc.apply(**(change | {"dry_run": True})))
         if wanted is None:
-            request = rpc.apply(undo=undo or "", to_revision=to_revision, dry_run=dry_run, **host.command_metadata())
-            applied = host.follow(client.stream(request))
-            print_notes(host, applied)
+            applied = _go_back(host, client, undo or "", to_revision, dry_run=dry_run)
         else:
+            if not dry_run:
+                host.keep_node(client, rpc.apply(models=wanted.models, prune=prune, dry_run=True))
             applied = submit_file(host, client, wanted, prune=prune, dry_run=dry_run)
         if not dry_run and host.format not in MACHINE_FORMATS:
             _print_changes(host, applied["items"])
@@ -129,6 +117,26 @@ def apply(
                 _require_no_changes(client, wanted.models)
     if dry_run or host.format in MACHINE_FORMATS:
         host.show_list(CHANGE, {"items": applied["items"]})
+
+
+def _print_declarations(host: Host, *, as_file: bool, has_format: bool) -> None:
+    """Print the models' revisions, or the current ones as a placement file."""
+    if as_file and has_format:
+        raise UsageError("--export prints only TOML", "exo apply --export")
+    with host.connect_as_owner() as client:
+        if as_file:
+            host.console.data(client.call(rpc.placement_file())["text"])
+        else:
+            host.show_list(_REVISION, client.call(rpc.revisions()))
+
+
+def _go_back(host: Host, client: Client, model: str, revision: int | None, *, dry_run: bool) -> rpc.Applied:
+    if not dry_run:
+        host.keep_node(client, rpc.apply(undo=model, to_revision=revision, dry_run=True))
+    request = rpc.apply(undo=model, to_revision=revision, dry_run=dry_run, **host.command_metadata())
+    applied = host.follow(client.stream(request))
+    print_notes(host, applied)
+    return applied
 
 
 def _check_modes(flags: list[str], *, prune: bool, dry_run: bool) -> None:

@@ -22,6 +22,7 @@ from exo_cli.engine.core.errors import (
     UsageError,
     WaitTimeoutError,
 )
+from exo_cli.engine.system.home.cluster_files import generate_secret, write_secret
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.schemas import KINDS_BY_COMMAND, get_command_fields
 from tests.support.fake_rpc_server import FakeNode, fail_with, reply_with, reply_with_events
@@ -171,6 +172,8 @@ def test_local_command_succeeds_without_a_node(exo, command_line):
 
 @pytest.mark.parametrize("command_line", sample(NODE_COMMANDS, "delete i-1", "models list", "place m", "status"))
 def test_node_command_maps_rpc_outcomes_to_exit_codes(exo, start_node, command_line):
+    if command_line.startswith(("place", "apply", "diff")):  # Outside a cluster, these would start a node.
+        write_secret(find_paths().secret, generate_secret())
     if not command_line.startswith("models") or "--cluster" in command_line:
         assert_error(exo(*command_line.split()), 5)
     node = start_node(reply_with(REPLY))

@@ -37,8 +37,8 @@ def spawn_arguments(exo, monkeypatch):
             exo(*argv)
         return list(spawned.value.args)
 
-    for command in ("node.start", "cluster"):
-        monkeypatch.setattr(f"exo_cli.commands.{command}.start_detached_node", start_detached_node)
+    for command in ("engine.client.daemon", "commands.cluster"):
+        monkeypatch.setattr(f"exo_cli.{command}.start_detached_node", start_detached_node)
     return run
 
 
@@ -121,7 +121,7 @@ def test_joining_does_not_extend_trust_to_the_new_peers(paths, spawn_arguments, 
 def test_settings_cannot_reset_options_or_pass_for_a_restart_option(exo, monkeypatch):
     monkeypatch.setenv("EXO_NODE_RESTART_RESET", "1")
     monkeypatch.setenv("EXO_NODE_RESTART_MAX_MEMORY", "1GB")
-    monkeypatch.setattr("exo_cli.commands.node.restart.start_detached", lambda *_: None)
+    monkeypatch.setattr("exo_cli.commands.node.restart.start_detached", lambda *_, **__: None)
     warning, options = exo("node", "restart").err.splitlines()
     assert warning.startswith("warning: ignoring node.restart.max-memory from EXO_NODE_RESTART_MAX_MEMORY")
     assert "--max-memory=2GB" in options

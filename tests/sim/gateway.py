@@ -112,6 +112,8 @@ class _DataPlane:
 class _HandlerHost:
     """What the handlers require of a node (`RpcContext`)."""
 
+    leftover_ids = frozenset()
+
     def __init__(self, node):
         self._node, self._world, self._ids = node, node.world, count()
         self.node_id, self.name, self.address, self.now = node.name, node.name, node.address, node.now

@@ -203,6 +203,7 @@ def make_master_replica() -> SimpleNamespace:
 class RoutingNode:
     """The members of a node that the router needs to choose a replica."""
 
+    leftover_ids = frozenset()
     secret, has_cluster_secret, list_conditions = Secret(bytes(32)), False, list
     discovery = SimpleNamespace(known_peers=SimpleNamespace(missed_names={}))
 

@@ -76,6 +76,8 @@ class StandInNode:
     `place` and `fit_models` are synchronous, take the RPC's params and raise its errors. `records` is what it logged.
     """
 
+    leftover_ids = frozenset()
+
     def __init__(self, state, *, stored_ids=()):
         self.state, self.node_id, self.records = state, state.master, []
         self.store = CatalogStore(stored_ids)

@@ -356,7 +356,7 @@ def _describe_loss(
 
 
 def _end_replica(state: State, placement_id: str, reason: DeleteReason, last: Instance | None = None) -> None:
-    """Remove a replica. If it was idle or evicted, only unload it if it is the owner's, or alone knows a path."""
+    """Unload or remove a replica that has no instance left. `last` is the one that it had."""
     view = find_replica(state, placement_id)
     if view and view.replica.is_obsolete and (reason is DeleteReason.DRAINED or not view.declaration.specs):
         reason = DeleteReason.MOVED  # The declaration says what became of the model, also across a partition.
@@ -364,16 +364,27 @@ def _end_replica(state: State, placement_id: str, reason: DeleteReason, last: In
     evict_oldest(state.ended_placements, MAX_ENDED_PLACEMENTS)
     if view is None:
         return
-    is_only_replica = len([*view.declaration.iter_replicas()]) == 1
-    holds_path = is_only_replica and view.served_card.path and view.spec.reschedule and not view.replica.is_obsolete
-    is_parked = view.is_declared and reason is DeleteReason.PARKED
-    if is_parked or ((view.is_declared or holds_path) and reason in {DeleteReason.IDLE, DeleteReason.EVICTED}):
-        last = last or (view.replica.pending.instance if view.replica.pending else view.replica.last_instance)
-        is_parked = is_parked and not (last and last.keep_alive_seconds)  # It would have idled out by then.
-        updates = {"status": "unloaded", "pending": None, "last_instance": last, "is_parked": is_parked}
-        _store(state, view.declaration.update_replicas([placement_id], **updates))
+    if not _is_only_unloaded(view, reason):
+        _remove_replica(state, view, reason)
         return
-    declaration = view.declaration.without([placement_id])
+    last = last or (view.replica.pending.instance if view.replica.pending else view.replica.last_instance)
+    would_idle_out = last is not None and last.keep_alive_seconds is not None
+    is_parked = reason is DeleteReason.PARKED and not would_idle_out
+    updates = {"status": "unloaded", "pending": None, "last_instance": last, "is_parked": is_parked}
+    _store(state, view.declaration.update_replicas([placement_id], **updates))
+
+
+def _is_only_unloaded(view: ReplicaView, reason: DeleteReason) -> bool:
+    """Return whether a replica stays, to return on demand: it is the owner's, or it alone knows its model's path."""
+    if reason not in {DeleteReason.IDLE, DeleteReason.EVICTED}:
+        return view.is_declared and reason is DeleteReason.PARKED
+    is_only_replica = len([*view.declaration.iter_replicas()]) == 1 and not view.replica.is_obsolete
+    return view.is_declared or bool(is_only_replica and view.served_card.path and view.spec.reschedule)
+
+
+def _remove_replica(state: State, view: ReplicaView, reason: DeleteReason) -> None:
+    """Want one replica fewer. Deleting the owner's last placed one also deletes those without an instance."""
+    declaration = view.declaration.without([view.placement_id])
     has_others = any(
         each.status == "placed" and not group.spec.is_adopted for group, each in declaration.iter_replicas()
     )

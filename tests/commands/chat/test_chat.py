@@ -10,7 +10,8 @@ from contextlib import suppress
 
 import pytest
 
-from exo_cli.api import PRODUCT
+from exo_cli.api import PRODUCT, Console, Host
+from exo_cli.engine.client.on_demand import hash_settings
 from exo_cli.engine.core.errors import BadStateError, InfeasibleError, NotFoundError, UsageError, WaitTimeoutError
 from exo_cli.engine.core.sampling import DEFAULT_SAMPLING
 from exo_cli.engine.store.name_suggestions import unknown_model_error
@@ -396,26 +397,32 @@ def test_hung_node_does_not_trigger_a_node(exo, node, home):
     assert not (home / "state").exists()
 
 
+def read_settings():
+    return hash_settings(Host(Console()).read_start_options())
+
+
 def test_chat_reuses_existing_on_demand_node_and_waits_for_model(exo, node):
     loading = {"instance_id": "i-abc", "model": "smollm2", "status": "loading", "progress": "3 of 30 layers"}
     fake_node = node(
+        claim=reply_with({"is_stopping": False}),
         instances=reply_with({"revision": 1, "items": []}),
         ensure=reply_with({"revision": 2, "item": {**PLACED, **loading, "changed": "created"}}),
         wait=reply_with_events({"type": "progress", "item": loading}, outcome={"item": {**loading, "status": "ready"}}),
         chat=fail_first(NOT_PLACED, then=reply_with_chat("x")),
     )
-    fake_node.hello = HELLO | ON_DEMAND
+    fake_node.hello = HELLO | {"on_demand": ON_DEMAND["on_demand"] | {"settings": read_settings()}}
     outcome = exo("chat", "hi")
     assert (outcome.code, outcome.out) == (0, "x\n")
     assert outcome.err.splitlines()[1] == "smollm2: loading, 3 of 30 layers"
     assert [request["method"] for request in fake_node.requests if "method" in request] == [
+        "claim",
         "instances",
         "chat",
         "ensure",
         "wait",
         "chat",
     ]
-    assert fake_node.requests[1]["params"]["model"] == "smollm2"
+    assert fake_node.requests[2]["params"]["model"] == "smollm2"
 
 
 # Automatic placement -------------------------------------------------------------------------------------------------

@@ -27,7 +27,9 @@ async def test_restart_forgets_only_a_peer_that_left_the_roster(tmp_path, nurser
     async def enqueue(update):
         restored.extend(update.addresses)
 
-    tracker = KnownPeerTracker(SimpleNamespace(data=tmp_path), SimpleNamespace(replica=replica, enqueue=enqueue))
+    tracker = KnownPeerTracker(
+        SimpleNamespace(peers=tmp_path / "peers"), SimpleNamespace(replica=replica, enqueue=enqueue)
+    )
     nursery.start_soon(tracker.run)
     await trio.testing.wait_all_tasks_blocked()
     assert [*await tracker.lost_peers()] == lost

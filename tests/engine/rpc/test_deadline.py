@@ -17,7 +17,7 @@ from tests.support.tiers import sample_first
 class SlowNode(FakeNode):
     """Apply one batch of events every 100 seconds."""
 
-    now = RoutingNode.now
+    now, leftover_ids = RoutingNode.now, ()
 
     def __init__(self, *batches):
         super().__init__(*batches)

@@ -132,6 +132,21 @@ def _build_unloaded_group(spec: ModelSpec) -> Group:
     return Group(spec=spec, replicas=tuple(Replica(placement_id=key, status="unloaded") for key in placement_ids))
 
 
+def _keep_old_version(state: State, declaration: Declaration) -> Declaration:
+    """Return the declaration of a stopped rollout with its old replicas, even if they have been unloaded since."""
+    leaving_ids = {each.placement_id for each in state.instances.values() if each.is_terminating}
+    declaration = declaration.without(declaration.unplaced_ids)
+    declaration = declaration.update_replicas({*declaration.obsolete_ids} - leaving_ids, is_obsolete=False)
+    tombstone = state.latest_tombstone(declaration.model_id)
+    earlier = [each for each in declaration.history if each.specs]
+    if declaration.groups or not tombstone or not earlier:
+        return declaration
+    if state.ended_placements.get(tombstone.placement_id, tombstone.reason).is_requested:
+        return declaration
+    specs = max(reversed(earlier), key=lambda each: each.has_answered).specs
+    return copy_with(declaration, {"groups": tuple(map(_build_unloaded_group, specs))})
+
+
 def complete_declaration(state: State, declaration: Declaration, log_format: int) -> Declaration:
     """Return the declaration with which a node continues from an older log.
 
@@ -140,15 +155,7 @@ def complete_declaration(state: State, declaration: Declaration, log_format: int
     master's state.
     """
     if declaration.error_message:
-        leaving_ids = {each.placement_id for each in state.instances.values() if each.is_terminating}
-        declaration = declaration.without(declaration.unplaced_ids)
-        declaration = declaration.update_replicas({*declaration.obsolete_ids} - leaving_ids, is_obsolete=False)
-    tombstone = state.latest_tombstone(declaration.model_id)
-    is_unloaded = tombstone and not state.ended_placements.get(tombstone.placement_id, tombstone.reason).is_requested
-    if declaration.error_message and not declaration.groups and is_unloaded:
-        earlier = [each for each in declaration.history if each.specs]
-        specs = max(reversed(earlier), key=lambda each: each.has_answered).specs if earlier else ()
-        declaration = copy_with(declaration, {"groups": tuple(map(_build_unloaded_group, specs))})
+        declaration = _keep_old_version(state, declaration)
     groups = list[Group]()
     for group in declaration.groups:
         spec = group.spec

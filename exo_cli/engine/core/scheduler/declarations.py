@@ -37,11 +37,9 @@ def declaration_event(changes: Sequence[Change]) -> ModelsDeclared:
 
 def decide_declare(state: State, command: DeclareModels, command_id: str) -> tuple[Event, ...]:
     """Return the events that declare a file's models together; none if they are already declared that way."""
-    present_ids = [model_id for model_id, declaration in state.declarations.items() if declaration.groups]
-    dropped_ids = [model_id for model_id in present_ids if command.prune or model_id in command.other_formats]
     revision = Revision(action="undo" if command.restores else "apply", restores=command.restores)
     changes = list[Change]()
-    for model_id in dict.fromkeys((*(spec.model_id for spec in command.specs), *dropped_ids)):
+    for model_id in _list_model_ids(state, command):
         positions = [position for position, spec in enumerate(command.specs) if spec.model_id == model_id]
         found = model_placements(state, model_id, with_adopted=command.prune)
         placements = {key: instance for key, instance in found.items() if key not in command.adopted_ids}
@@ -56,6 +54,13 @@ def decide_declare(state: State, command: DeclareModels, command_id: str) -> tup
     if all(_is_in_force(state, change) for change in changes):
         return tuple(amendments)
     return declaration_event(changes), *amendments
+
+
+def _list_model_ids(state: State, command: DeclareModels) -> list[str]:
+    """Return the models that a file lists, and then those that it drops."""
+    present_ids = [model_id for model_id, declaration in state.declarations.items() if declaration.groups]
+    dropped_ids = [model_id for model_id in present_ids if command.prune or model_id in command.other_formats]
+    return list(dict.fromkeys((*(spec.model_id for spec in command.specs), *dropped_ids)))
 
 
 def redeclare(
@@ -81,9 +86,7 @@ def redeclare(
     n_optional = dict(enumerate(n_unloaded))
     # An omitted key matches any value, so the spec that states the most chooses first.
     for position, spec in sorted(enumerate(specs), key=lambda pair: -len(pair[1].stated)):
-        matches = [each for each in remaining.values() if _implements(state, each, spec)]
-        if is_exact:
-            matches = [each for each in matches if spec_of(state, each).can_stand_for(spec)]
+        matches = [each for each in remaining.values() if _implements(state, each, spec, is_exact=is_exact)]
         usable = [each for each in matches if n_optional.get(position) or not is_broken(state, each)]
         retained_by_position[position] = _select_retained(state, usable, spec.replicas, previous.placed_ids)
         for instance in retained_by_position[position]:
@@ -110,8 +113,10 @@ def redeclare(
     return Change(declaration, tuple(key for key in placements if key not in declaration.placed_ids))
 
 
-def _implements(state: State, instance: Instance, spec: ModelSpec) -> bool:
+def _implements(state: State, instance: Instance, spec: ModelSpec, *, is_exact: bool) -> bool:
     """Return whether an instance matches a spec, now or once a request no longer needs its longer context."""
+    if is_exact and not spec_of(state, instance).can_stand_for(spec):
+        return False
     will_match = instance.placement.is_resized and matches_spec(state, undo_resize(state, instance), spec)
     return will_match or matches_spec(state, instance, spec)
 
@@ -225,6 +230,14 @@ def _rank_for_merge(declaration: Declaration) -> tuple[bool, float, str]:
     return not is_deleted, _submitted_at(declaration), declaration.declaration_id
 
 
+def _overrule(specs: list[ModelSpec], losing: tuple[ModelSpec, ...]) -> tuple[list[ModelSpec], tuple[ModelSpec, ...]]:
+    """Return the winning specs with any pin of the losing ones, and the losing ones if they differ in more."""
+    if any(spec.pin for spec in losing):
+        specs = [spec.amend(pin=True) for spec in specs]
+    is_same = [*map(format_model_table, losing)] == [*map(format_model_table, specs)]
+    return specs, () if is_same else losing
+
+
 def merge_declaration(state: State, theirs: Declaration, command_id: str) -> Change:
     """Return a model's declaration after a merge. `state` is the winning side's, with the losing side's replicas."""
     ours = state.declarations.get(theirs.model_id) or Declaration(model_id=theirs.model_id)
@@ -233,14 +246,7 @@ def merge_declaration(state: State, theirs: Declaration, command_id: str) -> Cha
         loser, winner = sorted((ours, theirs), key=_rank_for_merge)
     deleted_ids = [key for key in winner.wanted_ids if state.ended_placements.get(key) is DeleteReason.REQUESTED]
     groups = [group for group in winner.without(deleted_ids).groups if group.is_declared]
-    specs = [group.spec for group in groups]
-    overruled = winner.overruled
-    if loser and loser.specs:
-        if any(spec.pin for spec in loser.specs):
-            specs = [spec.amend(pin=True) for spec in specs]
-        if [*map(format_model_table, loser.specs)] != [*map(format_model_table, specs)]:
-            overruled = loser.specs
-
+    specs, overruled = _overrule([group.spec for group in groups], loser.specs if loser else ())
     n_unloaded = [sum(replica.status == "unloaded" for replica in group.replicas) for group in groups]
     placements = model_placements(state, theirs.model_id)
     declaration, obsolete_ids = redeclare(state, theirs.model_id, specs, placements, command_id, n_unloaded)
@@ -250,5 +256,5 @@ def merge_declaration(state: State, theirs: Declaration, command_id: str) -> Cha
     ancestor_ids = dict.fromkeys((*winner.ancestor_ids, *(loser.lineage[-MAX_ANCESTORS // 2 :] if loser else ())))
     inherited_keys = ("declaration_id", "since", "is_exclusive", "revision", "error_message")
     updates = {key: getattr(winner, key) for key in inherited_keys}
-    updates |= {"ancestor_ids": tuple(ancestor_ids)[-MAX_ANCESTORS:], "overruled": overruled}
+    updates |= {"ancestor_ids": tuple(ancestor_ids)[-MAX_ANCESTORS:], "overruled": overruled or winner.overruled}
     return Change(copy_with(declaration, updates), obsolete_ids)

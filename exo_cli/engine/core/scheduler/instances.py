@@ -116,13 +116,13 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
         spec, source = view.spec, view.group.source
     elif command.new and source is Source.OWNER:
         spec = _find_spec_to_extend(state, instance, spec) or spec
-    if predecessor and predecessor in evicted:
+    replaced_id = predecessor.instance_id if predecessor else None
+    replaced: tuple[Event, ...] = ()
+    if replaced_id and predecessor in evicted:
         placement = copy_with(placement, {"original_shards": instance.shards})  # As after any replacement in place.
-    instance = copy_with(instance, {"placement": placement, "replaces": predecessor and predecessor.instance_id})
-    events = (*evictions, *creation_events(state, instance, spec, source))
-    if predecessor and predecessor in evicted:
-        return *events, *deletion_events(state, predecessor.instance_id, DeleteReason.MOVED)
-    return events
+        replaced = deletion_events(state, replaced_id, DeleteReason.MOVED)
+    instance = copy_with(instance, {"placement": placement, "replaces": replaced_id})
+    return *evictions, *creation_events(state, instance, spec, source), *replaced
 
 
 def find_predecessor(state: State, command: PlaceInstance) -> Instance | None:

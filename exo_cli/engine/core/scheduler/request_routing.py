@@ -122,10 +122,8 @@ def decide(state: State, request: RouteRequest, view: NodeView) -> Route | Wait 
     if view.disabled_error:
         return Fail(view.disabled_error)
     request = _follow_closed_instances(state, request, instances)
-    if not instances and is_deleted_by_user(state, request.awaited_id, request.awaited_placement_id):
-        return Fail(instance_deleted_error(request.awaited_id))  # Placing the model again would undo the deletion.
-    if (tombstone := state.endings.get(request.awaited_id)) and tombstone.reason is DeleteReason.FAILED:
-        return Fail(resize_failed_error(request.awaited_id))  # Placing it again would fail again.
+    if ending_error := _find_ending_error(state, request, instances):
+        return Fail(ending_error)
     starting = [instance for instance in instances if not _has_failed(state, instance, view)]
     if not starting and (faults := [fault for fault in view.stale.values() if fault["fatal"]]):
         return Fail(reload_failed_error(faults[0]))
@@ -136,6 +134,14 @@ def decide(state: State, request: RouteRequest, view: NodeView) -> Route | Wait 
     if failed := [each for each in instances if not each.is_terminating]:
         return Fail(_failed_instance_error(state, failed[0]))
     return _place_missing_model(state, request, view)
+
+
+def _find_ending_error(state: State, request: RouteRequest, instances: list[Instance]) -> ExoError | None:
+    """Return an error if the awaited instance has ended in a way that placing it again would undo or repeat."""
+    if not instances and is_deleted_by_user(state, request.awaited_id, request.awaited_placement_id):
+        return instance_deleted_error(request.awaited_id)
+    tombstone = state.endings.get(request.awaited_id)
+    return resize_failed_error(request.awaited_id) if tombstone and tombstone.reason is DeleteReason.FAILED else None
 
 
 def _place_missing_model(state: State, request: RouteRequest, view: NodeView) -> Place | Fail:

@@ -26,6 +26,12 @@ from exo_cli.engine.runner.launch import RUNNER_ARGV
 from exo_cli.engine.system.hardware import PROBE_TIMEOUT_SECONDS
 
 
+def _name_format(card: ModelCard) -> str:
+    if card.server:
+        return "adopted"
+    return "gguf" if card.source == "gguf" else "safetensors"
+
+
 class ModelInfoHandlers:
     """Describes models that are placed in the cluster or stored on this node."""
 
@@ -42,8 +48,9 @@ class ModelInfoHandlers:
         """
         name = await resolve_model_name(self._node, params.get("model") or "")
         instance = next((placed for placed in self._node.state.instances.values() if serves_model(placed, name)), None)
-        saved = find_named_replica(self._node.state, name)
-        if known := instance or (saved.spec if saved else None):
+        view = find_named_replica(self._node.state, name)
+        spec = view.spec if view else None
+        if known := instance or spec:
             card = known.model_card
         else:
             name = await require_stored(self._node, name)
@@ -61,16 +68,14 @@ class ModelInfoHandlers:
             from_files = await self._find_file_info(card, rank0, may_ask_peer=not params.get("local"))
         item: rpc.ModelInfo = {
             **from_files,
-            "format": "gguf" if card.source == "gguf" else "safetensors",
-            "pin": instance.is_pinned if instance else bool(saved and saved.spec.pin),
+            "format": _name_format(card),
+            "pin": instance.is_pinned if instance else bool(spec and spec.pin),
             "storage_bytes": card.storage_bytes,
             "bits": card.bits,
             "family": card.family,
             "context_length": card.context_length,
             "parameters": estimate_parameter_count(card),
         }
-        if card.server:
-            item["format"] = "adopted"
         if not is_brief:
             file_capabilities = from_files.get("capabilities", ())
             item["capabilities"] = list(dict.fromkeys([*file_capabilities, *base_capabilities]))  # deduplicated

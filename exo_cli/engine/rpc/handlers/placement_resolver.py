@@ -250,6 +250,11 @@ def _describe_projector_cost(state: State, resolved: ResolvedPlacement) -> str |
     return f"{card.model_id} runs on llama.cpp to read images; for text alone, this is usually faster: {faster}"
 
 
+def _select_source(params: rpc.PlaceParams) -> Source:
+    is_temporary = params.get("new") and params.get("reschedule") is False  # An extra replica, as of a batch.
+    return Source.REQUEST if params.get("again") or is_temporary else Source.OWNER
+
+
 def _recall_command(state: State, view: ReplicaView) -> PlaceInstance:
     """Return the command with the options of a replica's instance, or if it has none, of its spec."""
     instance = placement_status(state, view.placement_id).latest_instance
@@ -278,9 +283,7 @@ class PlacementResolver:
         states_keep_alive = "keep_alive_seconds" in params
         if params.get("again"):
             self.view = find_named_replica(self._node.state, preset.served_model if preset else name)
-        is_temporary = params.get("new") and params.get("reschedule") is False  # An extra replica, as of a batch.
-        is_declared = not (params.get("again") or is_temporary)
-        remembered: dict[str, object] = {"source": Source.OWNER if is_declared else Source.REQUEST}
+        remembered: dict[str, object] = {"source": _select_source(params)}
         if self.view:
             replica_command = _recall_command(self._node.state, self.view)
             remembered |= {key: getattr(replica_command, key) for key in ("dropped_drafts", "has_float32_cache")}

@@ -85,7 +85,7 @@ async def test_default_context_does_not_duplicate_a_concurrent_placement(monkeyp
     assert (item["context_tokens"], item["changed"]) == (contexts[-1], "created" if params else "unchanged")
 
 
-@pytest.mark.parametrize("slow_step", ["pin", "check_model"])
+@pytest.mark.parametrize("slow_step", ["add_digest", "check_model"])
 async def test_place_streams_the_progress_of_a_slow_step(monkeypatch, tmp_path, slow_step):
     state = make_state(nodes={name: make_node_facts(name, memory_available_bytes=1 << 40) for name in "ab"})
 
@@ -96,11 +96,11 @@ async def test_place_streams_the_progress_of_a_slow_step(monkeypatch, tmp_path, 
 
     class HashingStore(ModelStore):
         async def resolve(self, _name):
-            return make_card().model_copy(update={"commit": None if slow_step == "pin" else "c" * 40})
+            return make_card().model_copy(update={"commit": None if slow_step == "add_digest" else "c" * 40})
 
     async def be_slow(card):
         await report_progress("tiny: 50 %")
-        return card.model_copy(update={"digest": "d" * 64}) if slow_step == "pin" else card
+        return card.model_copy(update={"digest": "d" * 64}) if slow_step == "add_digest" else card
 
     async def emit(event):
         assert not state.instances
@@ -112,7 +112,13 @@ async def test_place_streams_the_progress_of_a_slow_step(monkeypatch, tmp_path, 
     monkeypatch.setattr(store, slow_step, be_slow)
     options = SimpleNamespace(keep_alive_seconds=None)
     node = SimpleNamespace(
-        node_id="a", state=state, store=store, options=options, engine_name=str, has_cluster_secret=False
+        node_id="a",
+        state=state,
+        store=store,
+        options=options,
+        engine_name=str,
+        has_cluster_secret=False,
+        leftover_ids=(),
     )
     handlers, params = instances.InstanceHandlers(node), {"model": "tiny", "engine": "mlx"}
     monkeypatch.setattr(handlers, "submit", submit)
@@ -131,7 +137,13 @@ async def test_path_does_not_reuse_the_instance_of_another_path_with_the_same_na
         SimpleNamespace(keep_alive_seconds=None),
     )
     node = SimpleNamespace(
-        node_id="a", state=state, store=store, options=options, engine_name=str, has_cluster_secret=False
+        node_id="a",
+        state=state,
+        store=store,
+        options=options,
+        engine_name=str,
+        has_cluster_secret=False,
+        leftover_ids=(),
     )
     monkeypatch.setattr(placement_resolver, "node_items", lambda _node: [])
     place, params = instances.InstanceHandlers(node).place_model, {"engine": "mlx", "dry_run": True}
@@ -154,7 +166,13 @@ async def test_planning_does_not_block_the_event_loop(monkeypatch, tmp_path):
 
     store, options = make_store(tmp_path), SimpleNamespace(keep_alive_seconds=None)
     node = SimpleNamespace(
-        node_id="a", state=state, store=store, options=options, engine_name=str, has_cluster_secret=False
+        node_id="a",
+        state=state,
+        store=store,
+        options=options,
+        engine_name=str,
+        has_cluster_secret=False,
+        leftover_ids=(),
     )
     monkeypatch.setattr(store, "resolve", resolve)
     monkeypatch.setattr(evictions, "choose_unfinished_plan", record_thread)

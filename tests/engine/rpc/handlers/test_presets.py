@@ -50,6 +50,7 @@ def node(tmp_path):
     return SimpleNamespace(
         routing_table=RoutingTable(),
         temporary=None,
+        leftover_ids=(),
         now=RoutingNode().now,
         node_id="a",
         secret=Secret(bytes(32)),

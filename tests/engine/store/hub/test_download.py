@@ -14,6 +14,7 @@ import time
 from dataclasses import replace
 from random import Random
 
+import huggingface_hub
 import pytest
 
 from exo_cli.engine.core import errors
@@ -92,7 +93,8 @@ def fetch(hub, tmp_path, monkeypatch):
     # The fake hub needs no CA certificates, which are slow to load.
     monkeypatch.setenv("SSL_CERT_FILE", "")
     monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
-    return Downloader(hub, tmp_path / "org--tiny")
+    yield Downloader(hub, tmp_path / "org--tiny")
+    huggingface_hub.close_session()  # A later test may need the certificates.
 
 
 def test_download_fetches_only_required_files(hub, fetch):
