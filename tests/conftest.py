@@ -181,5 +181,5 @@ def isolated_home(homes_root, monkeypatch):
     monkeypatch.setenv("EXO_ALLOW_SLEEP", "1")  # Leave the host's power management alone.
     monkeypatch.setenv("EXO_LLAMA_SERVER", "wheel")  # Ignore a llama-server on PATH.
     monkeypatch.setenv("EXO_SKIP_SPEED_PROBE", "1")
-    monkeypatch.setenv("EXO_NODE_START_IDLE_TIMEOUT", "0")  # A temporary node must not outlive its test.
+    monkeypatch.setenv("EXO_NODE_START_IDLE_TIMEOUT", "0")  # An on-demand node must not outlive its test.
     return home

@@ -8,7 +8,7 @@ error exported here, exo reports it like any built-in command's.
 import os
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol, cast
 
@@ -251,11 +251,13 @@ class Host(OutputPrinter):
 
         return find_service(self.paths) is not None
 
-    def connect_or_start(self, purpose: str, *, start: bool = True, timeout_seconds: float | None = None) -> Client:
+    def connect_or_start(
+        self, purpose: str, *, start: bool = True, timeout_seconds: float | None = None, replace: bool = True
+    ) -> Client:
         """Connect to the node. If none is running, no endpoint was selected and `start` is true, start one first.
 
         That node stays while the client is open, and for a while longer. One that has other options or another version
-        is replaced, unless it is in use. A `purpose`, such as `chat`, appears in a notice.
+        is replaced, unless it is in use or `replace` is false. A `purpose`, such as `chat`, appears in a notice.
         """
         may_start = start and self.endpoint.source is None
         while True:
@@ -272,7 +274,7 @@ class Host(OutputPrinter):
                 client = start_on_demand(self.paths.output, build_environment(self.read_start_options()))
             with ExitStack() as stack:
                 stack.enter_context(client)
-                if "on_demand" not in client.hello or self._claim(client, may_replace=may_start):
+                if "on_demand" not in client.hello or self._claim(client, may_replace=may_start and replace):
                     stack.pop_all()
                     return client
             from exo_cli.engine.client.daemon import wait_for_exit
@@ -305,11 +307,18 @@ class Host(OutputPrinter):
 
         return read_start_options(self.paths, Settings().find, typed or {}, reset=reset)
 
-    def connect_as_owner(self) -> Client:
+    def connect_to_latest_log(self) -> Client:
+        """Connect to the node. If it is stopped, start it on demand, provided that it continues the latest log."""
+        from exo_cli.engine.client.on_demand import is_cluster_member
+
+        log = self.paths.separate_log if is_cluster_member(self.paths) else self.paths.log
+        return self.connect_or_start("", start=log.exists() and log == self.paths.find_latest_log(), replace=False)
+
+    def connect_as_owner(self, *, replace: bool = True) -> Client:
         """Connect to the node that has the declarations. Start it on demand, unless it belongs to a cluster."""
         from exo_cli.engine.client.on_demand import is_cluster_member, separate_node_error
 
-        client = self.connect_or_start("", start=not is_cluster_member(self.paths))
+        client = self.connect_or_start("", start=not is_cluster_member(self.paths), replace=replace)
         if "on_demand" in client.hello and client.hello["on_demand"]["is_separate"]:
             client.close()
             raise separate_node_error()
@@ -328,10 +337,18 @@ class Host(OutputPrinter):
         if self.has_node_service():  # A node outside the service would keep that from starting.
             raise UnavailableError("the node's service is not running", "exo node restart")
         options = self.read_start_options()
-        if not needs_restart(client.hello["on_demand"], options):  # Other options may allow what this node refuses.
-            with suppress(InfeasibleError) if self.is_interactive else nullcontext():  # There may be an offer.
-                self.follow(client.stream(dry_run))
-        keep_or_start(self.paths.output, options)
+        try:
+            self.follow(client.stream(dry_run))
+        except ExoError as error:
+            may_be_offered = self.is_interactive and "overcommit_offer" in error.details
+            is_bad_input = isinstance(error, UsageError | NotFoundError)
+            if not may_be_offered and (is_bad_input or not needs_restart(client.hello["on_demand"], options)):
+                raise
+        try:
+            keep_or_start(self.paths.output, options)
+        except ExoError as error:
+            if error.exit_code is not ExitCode.CONFLICT:  # Otherwise another command has done the same.
+                raise
         client.reconnect()
         self.console.info("the node now keeps running; exo node stop ends it")
 
@@ -546,7 +563,7 @@ class Host(OutputPrinter):
 
 def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
     """Call a model RPC on the node. If no node is running and no endpoint was selected, run the handler in process."""
-    if client := _connect_for_models(host):
+    if client := _connect_for_models(host, is_removal=request.method is rpc.remove_model):
         from exo_cli.engine.client.daemon import stop_unused_node
 
         try:
@@ -570,7 +587,7 @@ def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
         host.console.end_progress()
 
 
-def _connect_for_models(host: Host) -> Client | None:
+def _connect_for_models(host: Host, *, is_removal: bool) -> Client | None:
     """Connect to the node, unless the default one is absent, or runs on demand with other settings."""
     if host.selected_endpoint is not None:
         return host.connect()
@@ -582,13 +599,16 @@ def _connect_for_models(host: Host) -> Client | None:
         return None
     if "on_demand" not in client.hello:
         return client
+    from exo_cli.engine.client.daemon import stop_unused_node
     from exo_cli.engine.client.on_demand import claim_node, list_changed_settings
 
     is_outdated = list_changed_settings(client.hello["on_demand"], host.read_start_options())
-    if is_outdated or not claim_node(client, replace=False):
-        client.close()
-        return None
-    return client
+    if not is_outdated and claim_node(client, replace=False):
+        return client
+    client.close()
+    if is_removal:  # The node may hold the model.
+        stop_unused_node()
+    return None
 
 
 def _shorten_model(item: rpc.ProgressItem) -> rpc.ProgressItem:

@@ -123,7 +123,7 @@ def _print_declarations(host: Host, *, as_file: bool, has_format: bool) -> None:
     """Print the models' revisions, or the current ones as a placement file."""
     if as_file and has_format:
         raise UsageError("--export prints only TOML", "exo apply --export")
-    with host.connect_as_owner() as client:
+    with host.connect_as_owner(replace=False) as client:
         if as_file:
             host.console.data(client.call(rpc.placement_file())["text"])
         else:

@@ -1,5 +1,6 @@
 """`exo cluster`: init, join, invite, show, topology, promote, recover, rotate and leave."""
 
+import shutil
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -27,8 +28,8 @@ from exo_cli.api import (
 from exo_cli.cmdutil.link_conditions import check_can_be_reached, list_link_conditions
 from exo_cli.engine.client.daemon import (
     check_no_node_running,
+    connect_if_lasting,
     connect_if_running,
-    hand_over,
     start_detached_node,
     stop_node,
     stop_unused_node,
@@ -163,8 +164,7 @@ def init(
     with lock_membership(host, "init"):
         _check_listen_option(listen)
         secret = read_secret(host.paths.secret)
-        hand_over()
-        client = connect_if_running()
+        client = connect_if_lasting()
         if client is not None:  # A node is running, so it must already have the secret and these options.
             with client:
                 _check_node_secret(client, secret)
@@ -321,6 +321,7 @@ def leave(
                 _stop_and_deregister(host, client)
         with HomeLock(paths):
             _forget_cluster_options(host)
+            shutil.rmtree(paths.separate_log, ignore_errors=True)
             archived_log = archive_cluster_files(paths, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()))
     host.console.info("this machine has left the cluster")
     if archived_log is not None:

@@ -98,7 +98,7 @@ def delete(
     """
     host = Host.of(ctx)
     selectors = _parse_selectors(instances or [], delete_all=every)
-    with _connect(host) as client:
+    with host.connect_to_latest_log() as client:
         if every:
             selectors = _confirm_delete_all(host, client, yes=yes)
         deletions = [Deletion(selector) for selector in selectors]
@@ -119,12 +119,6 @@ def delete(
         host.show_list(views.INSTANCE, {"revision": revision, "items": [deletion.to_item() for deletion in deletions]})
     if failures := [deletion.error for deletion in deletions if deletion.error is not None]:
         host.fail_all(failures)
-
-
-def _connect(host: Host) -> Client:
-    """Connect to the node. If it is stopped, start it on demand, since its log may declare the models."""
-    is_stopped = not host.paths.control_socket.exists()
-    return host.connect_as_owner() if is_stopped and host.paths.log.exists() else host.connect()
 
 
 def _print_deleted(host: Host, target: Deletion) -> None:

@@ -133,7 +133,7 @@ def logs(
 ) -> None:
     """Print a runner's logs."""
     host = Host.of(ctx)
-    with host.connect_or_start("", start=host.paths.runner_logs.exists()) as client:
+    with host.connect_to_latest_log() as client:
         runner_id = _normalize_selector(runner)
         has_output = False
         for event in client.stream(rpc.runner_logs(runner_id=runner_id, lines=lines, follow=follow)):

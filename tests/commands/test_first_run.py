@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from exo_cli.api import Host
 from exo_cli.cmdutil.hardware_checks import check_peer_gpus
 from exo_cli.commands import cluster
 from exo_cli.commands.engine import installer
@@ -166,10 +167,11 @@ def household(exo, node, home, monkeypatch, tmp_path):
         (installer, "choose_build", lambda _: LlamaBuild(None)),
         (installer, "_can_load", lambda _: True),
         (llama_releases, "_get", lambda url: pytest.fail(f"an offer has requested {url}")),
-        (cluster, "connect_if_running", lambda: None),
+        (Host, "_claim", lambda *_, **__: True),
+        (Host, "keep_node", lambda *_: None),
+        (cluster, "connect_if_lasting", lambda: None),
         (cluster, "start_local_node", lambda *_: None),
         (cluster, "write_secret", lambda *_: None),
-        (cluster, "hand_over", lambda: None),
         (cluster, "check_no_node_running", lambda: None),
         (cluster, "_redeem_join_code", lambda *_: (None, ())),
         (cluster, "_wait_until_joined", household.join),

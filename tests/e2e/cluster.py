@@ -159,7 +159,7 @@ class Home:
         self.environment["EXO_SKIP_SPEED_PROBE"] = "1"  # It takes seconds, and its results would vary placements.
         self.environment["EXO_ALLOW_SLEEP"] = "1"  # Leave the host's power management alone.
         self.environment["EXO_SCRIPTED_ENGINE"] = "1"
-        self.environment["EXO_NODE_START_IDLE_TIMEOUT"] = "0"  # A temporary node must not outlive its test.
+        self.environment["EXO_NODE_START_IDLE_TIMEOUT"] = "0"  # An on-demand node must not outlive its test.
         self.paths = find_paths(self.environment)
         self.program = PROGRAM
         self.port = free_port()

@@ -209,6 +209,9 @@ def test_declared_models_wait_for_a_request_or_a_lasting_node(warm_home):
     assert "keeps running" in home.exo("place", "org/mine", "--context", 1234, "--pin").ok().err
     exported = home.exo("apply", "--export").ok().out
     home.exo("node", "stop").ok()
+    home.exo("diff", "-f", "-", stdin=exported).ok()
+    home.exo("launch", "-m", "org/mine", "--context", 4096, "--", "true").ok()
+    home.exo("node", "stop").ok()
     chat_briefly(home, "-m", "org/other")
     assert ([*list_loaded(home)], home.exo("apply", "--export").ok().out) == (["org/other"], exported)
     home.exo("node", "stop").ok()
@@ -235,8 +238,11 @@ def test_member_of_a_cluster_gets_a_separate_log_and_opens_no_port(warm_home):
     assert {each.laddr.ip for each in psutil.Process(pid).net_connections("inet")} == {"127.0.0.1"}
     assert "server" not in home.exo("status", "-o", "json").ok().item
     home.exo("place", "org/other").failed(5, "hint: exo node start")
+    home.exo("delete", "org/mine").failed(5, "hint: exo node start")
     home.exo("node", "stop").ok()
-    assert str(home.paths.separate_log) in home.exo("replay").ok().err
+    home.exo("runners", "logs", instance["instance_id"] + "-0").ok()
+    replayed = home.exo("replay", "--events").ok()
+    assert (str(home.paths.separate_log) in replayed.err, instance["instance_id"] in replayed.out) == (True, True)
     assert {path: path.read_bytes() for path in stored} == stored
 
 
@@ -278,8 +284,33 @@ def test_leftover_with_other_options_is_not_reused(warm_home):
     loaded = list_loaded(home)
     home.exo(*launch).ok()
     assert list_loaded(home) == loaded
+    for command in (("chat", "hi", "--max-tokens", 1, "-m"), ("place",)):
+        home.exo(*command, "org/mine").ok()
+        assert [item["context_tokens"] for item in home.exo("ps", "-o", "json").ok().items] == [8192]
+        home.exo("node", "stop").ok()
+        if command != ("place",):
+            home.exo(*launch).ok()
+
+
+def test_hand_over_waits_for_the_chats_that_start_meanwhile(warm_home):
+    home = warm_home
     chat_briefly(home, "-m", "org/mine")
-    assert [item["context_tokens"] for item in home.exo("ps", "-o", "json").ok().items] == [8192]
+    start = home.spawn("node", "start", "--detach", "--listen", home.address)
+    chats = [home.spawn("chat", "hello", "-m", "org/mine", "--max-tokens", 40) for _ in range(3)]
+    for command in (start, *chats):
+        command.wait().ok()
+    assert is_lasting(home)
+    assert "no incidents" in home.exo("replay").ok().out
+    home.exo("node", "stop").ok()
+
+
+def test_model_in_use_is_not_removed_under_other_variables(home, tmp_path):
+    del home.environment["EXO_ENGINE"]
+    home.exo("models", "import", DATA / "bert", "me/bert").ok()
+    start_server(home)
+    home.exo("embed", "-m", "me/bert", "a").ok()
+    home.exo("models", "rm", "me/bert", "--yes", HF_TOKEN="other").failed(11, "is using the node")
+    assert "me/bert" in home.exo("ls").ok().out
 
 
 def test_node_is_found_whatever_tmpdir_is_and_inherits_no_other_secret(warm_home, tmp_path):

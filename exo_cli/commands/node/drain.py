@@ -75,7 +75,7 @@ def uncordon(
 ) -> None:
     """Allow placement on a node again. Migrated instances do not move back."""
     host = Host.of(ctx)
-    with host.connect() as client:
+    with host.connect_to_latest_log() as client:
         request = rpc.uncordon(node_id=node.removeprefix("node/"), reset_limits=reset_limits, **host.command_metadata())
         _print_node_result(host, client.call(request), "uncordoned")
 

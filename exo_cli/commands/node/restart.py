@@ -16,7 +16,7 @@ from exo_cli.commands.node.options import adjust_hints, collect_typed_options, p
 from exo_cli.commands.node.server import check_typed_server, report_server
 from exo_cli.commands.node.start import start_detached
 from exo_cli.config.settings import get_settings
-from exo_cli.engine.client.daemon import connect_if_running, hand_over, wait_for_restart
+from exo_cli.engine.client.daemon import connect_if_lasting, connect_if_running, wait_for_restart
 from exo_cli.engine.client.service import LaunchDaemonService, Service, find_service
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -69,9 +69,7 @@ def restart(
 
     # Ask the node to restart itself, or start it if it is the local node and is stopped.
     is_default_node = host.selected_endpoint is None and node_selector is None
-    if is_default_node:
-        hand_over()
-    client = connect_if_running(any_version=True) if is_default_node else host.connect()
+    client = connect_if_lasting(any_version=True) if is_default_node else host.connect()
     if client is None:
         _start_stopped_node(ctx, _merge_with_remembered(host, cli_options, reset=reset))
         return

@@ -56,6 +56,7 @@ from exo_cli.engine.client import Client
 from exo_cli.engine.client.daemon import (
     hand_over,
     keep_or_start,
+    lock_start,
     stop_node,
     warn_if_logout_isolates,
     warn_if_not_strict,
@@ -150,8 +151,6 @@ def start(
             check_typed_server(host, options, cli_options)  # checks --serve and --api-key-file
             start_detached(host, options, cli_options, reset=reset)
             return
-        if not on_demand and not check:
-            hand_over()
         leave_working_directory()
         with pause_gc_for_imports():
             from exo_cli.engine.runner.launch import start_standby_runner
@@ -164,12 +163,16 @@ def start(
             return
 
         def on_ready(info: rpc.Node) -> None:
+            unlock_start()
             if not on_demand:
                 _remember_options(host, remembered)
             _print_ready(host, info, with_log_dir=True)
 
-        host.interrupt_message = "stopped"
-        run_node(options, on_ready, remembered, standby)
+        with lock_start(host.paths) as unlock_start:
+            if not on_demand:
+                hand_over(options.listen)
+            host.interrupt_message = "stopped"
+            run_node(options, on_ready, remembered, standby)
 
 
 def _remember_options(host: Host, options: JsonObject) -> None:
@@ -196,6 +199,8 @@ def start_detached(host: Host, options: NodeOptions, typed: JsonObject, *, reset
     check_devices(options)
     arguments = [*(["--reset"] if reset else []), *to_arguments(typed)]
     node = keep_or_start(host.paths.output, host.read_start_options(typed, reset=reset), *arguments)
+    if reset:  # A node that is kept does not store its options again.
+        _remember_options(host, typed)
     warn_if_logout_isolates(host.paths, host.console.info)
     for address, reason in node["peer_errors"].items():
         host.console.info(f"warning: peer {address}: {reason} (will retry)")

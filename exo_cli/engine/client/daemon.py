@@ -1,5 +1,6 @@
 """Start and stop background nodes: detached nodes, and those that commands start on demand."""
 
+import fcntl
 import os
 import shutil
 import signal
@@ -156,6 +157,15 @@ def connect_if_running(*, any_version: bool = False) -> Client | None:
         raise
 
 
+def connect_if_lasting(*, any_version: bool = False) -> Client | None:
+    """Like `connect_if_running`, but ignore a node that runs on demand. Any other that starts takes over from it."""
+    client = connect_if_running(any_version=any_version)
+    if client and "on_demand" in client.hello:
+        client.close()
+        return None
+    return client
+
+
 def connect_if_on_demand() -> Client | None:
     """Connect to the local node if it runs on demand."""
     client = try_connect(local_endpoint())
@@ -177,13 +187,34 @@ def stop_unused_node() -> None:
         wait_for_exit(client)
 
 
+@contextmanager
+def lock_start(paths: Paths) -> Iterator[Callable[[], None]]:
+    """Let one node start at a time, so that none slips in during a hand-over. The yielded function ends that early."""
+    file = ensure_dir(paths.data) / "start.lock"
+    try:
+        lock = file.open("a")
+    except OSError as error:
+        raise path_error(file, error, "cannot lock") from None
+    with lock:
+        with waiting_for("another node to start"):
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield lock.close
+
+
 @waiting_for("the node's requests to finish")
-def hand_over() -> None:
-    """Stop the local node if it runs on demand, so that the node that starts next takes over its models."""
-    if client := connect_if_on_demand():
-        with client, suppress(UnavailableError):  # It may be exiting anyway.
+def hand_over(listen: str | None) -> None:
+    """Stop the local node if it runs on demand, so that one on the address `listen` takes over its models."""
+    if (client := connect_if_on_demand()) is None:
+        return
+    from exo_cli.engine.net.addresses import check_can_listen
+
+    with client:
+        if listen:
+            with suppress(ConflictError):  # The old node may have the port.
+                check_can_listen(listen)
+        with suppress(UnavailableError):  # It may be exiting anyway.
             client.call(rpc.keep_node(hand_over=True), deadline_seconds=KEEP_TIMEOUT_SECONDS)
-        wait_for_exit(client)
+    wait_for_exit(client)
 
 
 @waiting_for("the node to exit")
@@ -196,7 +227,11 @@ def wait_for_exit(client: Client) -> None:
 def check_no_node_running() -> None:
     """Stop an unused on-demand node. Raise ConflictError for any other, or UnavailableError if it is unresponsive."""
     stop_unused_node()
-    if (client := connect_if_running()) is not None:
+    _check_no_lasting_node()
+
+
+def _check_no_lasting_node() -> None:
+    if (client := connect_if_lasting()) is not None:
         with client:
             pid = client.hello.get("pid")
             raise ConflictError(f"a node is already running on this machine (pid {pid})", "exo node stop")
@@ -226,8 +261,7 @@ def keep_or_start(log: Path, options: JsonObject, *arguments: str) -> rpc.Node:
             if not needs_restart(client.hello["on_demand"], options) and claim_node(client, replace=False):
                 client.call(rpc.keep_node(), deadline_seconds=KEEP_TIMEOUT_SECONDS)
                 return {**client.call(rpc.node())["item"], "output": str(log)}
-    hand_over()
-    check_no_node_running()
+    _check_no_lasting_node()
     return start_detached_node(log, *arguments)
 
 

@@ -368,8 +368,7 @@ def _end_replica(state: State, placement_id: str, reason: DeleteReason, last: In
         _remove_replica(state, view, reason)
         return
     last = last or (view.replica.pending.instance if view.replica.pending else view.replica.last_instance)
-    would_idle_out = last is not None and last.keep_alive_seconds is not None
-    is_parked = reason is DeleteReason.PARKED and not would_idle_out
+    is_parked = reason is DeleteReason.PARKED and not view.spec.keep_alive_seconds  # Otherwise it would idle out.
     updates = {"status": "unloaded", "pending": None, "last_instance": last, "is_parked": is_parked}
     _store(state, view.declaration.update_replicas([placement_id], **updates))
 
@@ -400,12 +399,13 @@ def _remove_replica(state: State, view: ReplicaView, reason: DeleteReason) -> No
 
 
 def wake_parked_replicas(state: State, at: datetime | None) -> None:
-    """Have the reconciler place each parked replica, as its last instance was if it had one."""
+    """Have the reconciler place each parked replica, like its last instance unless a request shaped that."""
     for view in list(iter_replicas(state)):
         if not view.replica.is_parked:
             continue
         updates: dict[str, object] = {"status": "unplaced", "is_parked": False, "last_instance": None}
-        if last := view.replica.last_instance:
+        if (last := view.replica.last_instance) and not last.placement.is_resized:
+            last = copy_with(last, {"keep_alive_seconds": None})
             updates |= {"status": "placed", "pending": _describe_loss(state, last, at, PendingReason.RESCHEDULING, ())}
         state.ended_placements.pop(view.placement_id, None)
         _store(state, state.declarations[view.spec.model_id].update_replicas([view.placement_id], **updates))

@@ -123,7 +123,9 @@ def read_logged_state(directory: Path) -> State:
 
 
 def open_separate_log(paths: Paths, node_id: str) -> tuple[DiskLog, State]:
-    """Replace the separate log by one that starts with this node's declarations and tunings in its cluster."""
+    """Open the separate log. If the cluster's is newer, begin again with its declarations and tunings for this node."""
+    if paths.find_latest_log() == paths.separate_log:
+        return open_log(paths.separate_log, node_id, fsync=False)
     try:
         logged = read_logged_state(paths.log)
     except (ExoError, OSError) as error:

@@ -25,11 +25,12 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement.eligibility import is_idle
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.commands import Submission, is_lasting
+from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.event_cursor import EventCursor
 from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, InvalidMessageError, Message
 from exo_cli.engine.core.protocol.rpc.request import ResultT
 from exo_cli.engine.core.protocol.secret import Secret
+from exo_cli.engine.core.scheduler.parking import is_lasting
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
 from exo_cli.engine.core.scheduler.routing import RoutingTable
 from exo_cli.engine.core.scheduler.runner_reconciler import EndTask
@@ -439,9 +440,12 @@ class Node:
 
     async def make_lasting(self) -> None:
         """Stop running on demand, and report that to the master."""
-        self._lifetime.make_lasting()
-        self._facts_probe.is_on_demand = False
+        self._lifetime.is_on_demand = self._facts_probe.is_on_demand = False
         await self._facts_reporter.report()
+
+    async def wait_until_quiet(self) -> None:
+        """Wait until no other command has a call running on this on-demand node."""
+        await self._lifetime.wait_until_quiet()
 
     @property
     def routing_table(self) -> RoutingTable:
@@ -507,7 +511,7 @@ class Node:
         self._stop.requested.set()
 
     async def submit(self, submission: Submission) -> CommandResult:
-        if self.options.is_separate and is_lasting(submission.command):
+        if self.options.is_separate and is_lasting(self.state, submission.command):
             raise separate_node_error()
         return await self.event_loop.submit(submission)
 

@@ -23,6 +23,7 @@ from exo_cli.engine.rpc.server import RpcMethod, bind
 from exo_cli.engine.system.node_environment import SETTINGS_ENV, STARTER_ENV
 
 _POLL_SECONDS = 0.25
+_QUIET_SECONDS = 0.5
 _OBSERVER_METHODS = frozenset(
     method.name
     for method in (
@@ -51,6 +52,7 @@ class Lifetime:
         self._state = state
         self._starter_pid = os.environ.get(STARTER_ENV)
         self._users = set[object]()
+        self._n_calls = 0
         self._used_at: float | None = None
 
     @property
@@ -63,9 +65,13 @@ class Lifetime:
             exits_in_seconds = max(0.0, round(self._used_at + self._idle_seconds - trio.current_time(), 1))
         return {"idle_timeout_seconds": self._idle_seconds, "exits_in_seconds": exits_in_seconds}
 
-    def make_lasting(self) -> None:
-        self.is_on_demand = False
-        self.leftover_ids.clear()
+    async def wait_until_quiet(self) -> None:
+        """Wait until the caller's has been the only running call for a while. A command makes several in a row."""
+        quiet_since = trio.current_time()
+        while len(self._users) > 1 and trio.current_time() - quiet_since < _QUIET_SECONDS:
+            await trio.sleep(_QUIET_SECONDS / 10)
+            if self._n_calls > 1:
+                quiet_since = trio.current_time()
 
     async def run(self) -> None:
         while self.is_on_demand:
@@ -92,7 +98,11 @@ class Lifetime:
         self, session: object, method: RpcMethod, params: JsonObject, emit: rpc.Emit[JsonObject]
     ) -> JsonObject:
         self._users.add(session)
-        return await method(params, emit)
+        self._n_calls += 1
+        try:
+            return await method(params, emit)
+        finally:
+            self._n_calls -= 1
 
     async def _claim(self, session: object, params: rpc.ClaimParams, _emit: object) -> rpc.Claim:
         if params.get("replace") and self.is_on_demand and self._users == {session}:

@@ -274,9 +274,3 @@ class Submission(FrozenModel):
     command_id: Identifier
     by: By
     command: Command
-
-
-def is_lasting(command: Command) -> bool:
-    """Return whether the owner expects a command's effect to outlast the node."""
-    is_declared = isinstance(command, PlaceInstance) and command.source is Source.OWNER
-    return is_declared or isinstance(command, DeclareModels | CordonNode | SaveTuning)

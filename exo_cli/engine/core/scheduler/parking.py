@@ -5,8 +5,17 @@ It is the only node of its log. The reducer wakes the parked replicas once the n
 
 from collections.abc import Iterator
 
-from exo_cli.engine.core.desired_state import iter_replicas
+from exo_cli.engine.core.declaration import Source
+from exo_cli.engine.core.desired_state import find_replica, iter_replicas, placement_id_of
 from exo_cli.engine.core.events import DeleteReason, Event
+from exo_cli.engine.core.protocol.commands import (
+    Command,
+    CordonNode,
+    DeclareModels,
+    DeleteInstance,
+    PlaceInstance,
+    SaveTuning,
+)
 from exo_cli.engine.core.scheduler.instances import placement_deletion_events
 from exo_cli.engine.core.state import State
 
@@ -17,3 +26,12 @@ def park_replicas(state: State) -> Iterator[Event]:
         is_at_rest = view.is_declared and view.replica.status == "unloaded"
         if not is_at_rest and not view.spec.is_adopted:
             yield from placement_deletion_events(state, view.placement_id, DeleteReason.PARKED)
+
+
+def is_lasting(state: State, command: Command) -> bool:
+    """Return whether the owner expects a command's effect to outlast the node."""
+    if isinstance(command, DeleteInstance):
+        view = find_replica(state, placement_id_of(state, command.instance_id))
+        return view is not None and view.is_declared and not command.unload
+    is_declared = isinstance(command, PlaceInstance) and command.source is Source.OWNER
+    return is_declared or isinstance(command, DeclareModels | CordonNode | SaveTuning)

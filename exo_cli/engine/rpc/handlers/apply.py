@@ -9,6 +9,7 @@ import trio
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.declaration import Declaration
+from exo_cli.engine.core.declaration_reducer import wake_parked_replicas
 from exo_cli.engine.core.desired_state import desired_instances, iter_replicas, model_placements
 from exo_cli.engine.core.errors import BadDataError, InfeasibleError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint
@@ -71,6 +72,7 @@ class ApplyHandlers:
             file = await (self._recall(params) if "undo" in params else self._resolve_file(params))
         command, presets = file.command, file.presets
         before = node.state.copy()
+        wake_parked_replicas(before, None)  # As a real change would, by making the node last.
         adoptions, adopted_ids = compare_adopted(before, node.node_id, params.get("adopted", []), file.model_ids)
         command = copy_with(command, {"adopted_ids": adopted_ids})
         preview = await trio.to_thread.run_sync(preview_declaration, before, command)

@@ -1,6 +1,6 @@
 """RPC handlers that place, delete and restart instances, and placement dry runs."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import TypeVar, cast
 
@@ -68,6 +68,7 @@ from exo_cli.engine.core.scheduler.instances import (
     plan_with_evictions,
     select_context,
 )
+from exo_cli.engine.core.scheduler.model_specs import suits_request
 from exo_cli.engine.core.scheduler.placement_advice import add_advice, suggest_gpu_context
 from exo_cli.engine.core.scheduler.placement_candidates import list_plan_options
 from exo_cli.engine.core.scheduler.placement_request import (
@@ -344,7 +345,9 @@ class InstanceHandlers:
             except ConflictError:
                 if existing.instance_id not in self._node.leftover_ids:
                     raise
-                await self.unload_leftover(existing)
+                await self._unload_leftover(existing)
+        elif existing and existing.instance_id in self._node.leftover_ids and not params.get("dry_run"):
+            await self.take_leftover(existing, resolved.params)
         if params.get("dry_run") and params.get("all"):
             return await self._list_candidates(resolved)
         if params.get("dry_run"):
@@ -372,8 +375,15 @@ class InstanceHandlers:
             raise await plan_in_thread(self._node, _explain_refusal, resolved.request, error) from None
         return {"revision": self._node.state.index, "item": {**item, **resolved.notes}}
 
-    async def unload_leftover(self, instance: Instance) -> None:
-        """Unload an instance that a finished command has left. Only the owner's options outlast it."""
+    async def take_leftover(self, instance: Instance, options: Mapping[str, object]) -> None:
+        """Reuse an instance that a finished command has left if these options would load the same. Else unload it."""
+        if suits_request(self._node.state, instance, options):
+            self._node.leftover_ids.discard(instance.instance_id)
+        else:
+            await self._unload_leftover(instance)
+
+    async def _unload_leftover(self, instance: Instance) -> None:
+        """End a leftover. Only the owner's options outlast it."""
         self._node.leftover_ids.discard(instance.instance_id)
         view = replica_of(self._node.state, instance)
         command = DeleteInstance(instance_id=instance.instance_id, unload=bool(view and view.is_declared))

@@ -62,8 +62,7 @@ class RestartHandlers:
         node = self._node
         if params.get("hand_over"):
             with trio.move_on_after(_REQUESTS_SECONDS):
-                while node.open_streams:
-                    await node.wait_changed(_POLL_SECONDS)
+                await node.wait_until_quiet()
         elif node.options.is_separate:
             raise separate_node_error()
         if not node.options.is_separate:

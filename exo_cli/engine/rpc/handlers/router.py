@@ -20,7 +20,6 @@ from exo_cli.engine.core.placement.model_kind import missing_capability_error
 from exo_cli.engine.core.placement_options import PresetOptions, option_values
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.scheduler import request_routing
-from exo_cli.engine.core.scheduler.model_specs import suits_request
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest
 from exo_cli.engine.core.scheduler.request_migration import Abort, MigrationPolicy, Resume
 from exo_cli.engine.core.scheduler.request_routing import (
@@ -162,12 +161,8 @@ class RequestRouter:
         wishes = {**(option_values(preset, PresetOptions) if preset else {}), **options}
         wishes["context_tokens"] = wishes.get("context_tokens") or query.context_tokens
         for instance in list(node.state.instances.values()):
-            if instance.instance_id not in node.leftover_ids or not runs_model(instance, query.model, is_name_of):
-                continue
-            if suits_request(node.state, instance, wishes):
-                node.leftover_ids.discard(instance.instance_id)
-            else:
-                await self._commands.unload_leftover(instance)
+            if instance.instance_id in node.leftover_ids and runs_model(instance, query.model, is_name_of):
+                await self._commands.take_leftover(instance, wishes)
 
     async def _read_view(self, query: RouteRequest) -> NodeView:
         """Gather what `decide` needs besides the state, and have the candidates with changed files reloaded."""

@@ -173,7 +173,7 @@ class Paths:
 
     @property
     def separate_log(self) -> Path:
-        """The event log of the last node that ran on demand while this home's cluster node was stopped."""
+        """The event log of the nodes that have run on demand since this home's cluster node stopped."""
         return self.state / "separate-log"
 
     def find_latest_log(self) -> Path:

@@ -138,7 +138,9 @@ def _update_host(old: HostInfo | None, signal: Signal, now: Position) -> HostInf
     """Return a host's updated record. A member that did not restart keeps its join time."""
     endpoints = signal.endpoints
     joined: Position | None = now
+    was_on_demand = signal.is_on_demand
     if old is not None:
+        was_on_demand |= old.was_on_demand and old.incarnation == signal.incarnation
         endpoints = endpoints or old.endpoints
         if old.is_member and old.incarnation == signal.incarnation:
             joined = old.joined
@@ -150,7 +152,7 @@ def _update_host(old: HostInfo | None, signal: Signal, now: Position) -> HostInf
         is_client=signal.is_client,
         boot_id=signal.boot_id,
         is_stopping=signal.is_stopping,
-        was_on_demand=signal.is_on_demand,
+        was_on_demand=was_on_demand,
     )
 
 
