@@ -240,7 +240,7 @@ def test_member_of_a_cluster_gets_a_separate_log_and_opens_no_port(warm_home):
     home.exo("place", "org/other").failed(5, "hint: exo node start")
     home.exo("delete", "org/mine").failed(5, "hint: exo node start")
     home.exo("node", "stop").ok()
-    home.exo("runners", "logs", instance["instance_id"] + "-0").ok()
+    home.exo("runners", "logs", instance["instance_id"])  # This starts a node, which must keep the log.
     replayed = home.exo("replay", "--events").ok()
     assert (str(home.paths.separate_log) in replayed.err, instance["instance_id"] in replayed.out) == (True, True)
     assert {path: path.read_bytes() for path in stored} == stored
