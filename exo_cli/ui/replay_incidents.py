@@ -4,7 +4,6 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import Final
 
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.replay.reports import Cause, Consequence, Downtime, Incident
@@ -12,12 +11,12 @@ from exo_cli.ui.console import sanitize
 from exo_cli.ui.table import truncate
 
 MAX_LISTED = 20
+MAX_BRIEFLY_LISTED, MAX_BRIEF_REMEDIES = 7, 3
 MAX_CONSEQUENCES_LISTED = 5
 MAX_RELATED_LISTED = 3
 MAX_BRIEF_CAUSES = 3
 MAX_BRIEF_INCIDENTS = 2
 _UTC_TIME = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z")
-_REMEDY_ROWS: Final = ("effect", "advice", "remedy")
 
 
 def format_incident_list(
@@ -26,7 +25,7 @@ def format_incident_list(
     limit: int = MAX_LISTED,
     *,
     brief_columns: int | None = None,
-    max_remedies: int = MAX_LISTED,
+    max_remedies: int = MAX_BRIEF_REMEDIES,
 ) -> Iterator[str]:
     """List up to `limit` incidents under a heading, preferring ongoing and recent ones. Ends with a blank line.
 
@@ -55,21 +54,31 @@ def _format_briefly(incidents: Sequence[Incident], columns: int, max_remedies: i
         start = re.sub(r"^\d+-(.+)T(\d+:\d+).*", r"\1 \2", format_start(incident))
         outcome = format_outcome(incident, "  [{}]")
         yield truncate(sanitize(f"{start}  {format_title(incident)}"), max(20, columns - len(outcome))) + outcome
-        yield truncate(sanitize(f"  {incident['cause']}"), columns)
+        clauses = [incident["cause"], incident["change"]]
+        if n_failed := incident["failed_requests"]:
+            clauses.insert(0, f"{format_count(n_failed, 'request')} failed")
+        yield truncate(sanitize(f"  {'; '.join(filter(None, clauses))}"), columns)
     yield ""
-    with_remedy = [incident for incident in incidents if incident["remedy"]]
-    urgent = sorted(with_remedy, key=lambda incident: incident["status"] == "ongoing")[-max_remedies:]
-    for incident in with_remedy:
+    # Several incidents may share a remedy. It is said once, for the most urgent of them.
+    ranked = sorted(incidents, key=lambda incident: incident["status"] == "ongoing")
+    by_remedy = {(incident["remedy"], incident["advice"]): incident for incident in ranked if incident["remedy"]}
+    urgent = [incident for incident in ranked if incident in by_remedy.values()][-max_remedies:]
+    for incident in incidents:
         if incident in urgent:
             yield sanitize(format_title(incident))
-            yield from (sanitize(f"  {label}: {incident[label]}") for label in _REMEDY_ROWS if incident[label])
+            if incident["effect"] and incident["status"] == "ongoing":
+                yield sanitize(f"  effect: {incident['effect']}")
+            yield from (sanitize(f"  {label}: {incident[label]}") for label in ("advice", "remedy") if incident[label])
             yield ""
 
 
 def format_incident_count(incidents: Sequence[Incident], n_omitted: int = 0) -> str:
     """Summarize incidents, e.g. `3 incidents, 1 ongoing`."""
     n_ongoing = sum(incident["status"] == "ongoing" for incident in incidents)
-    return f"{format_count(len(incidents) + n_omitted, 'incident')}, {n_ongoing or 'none'} ongoing"
+    total = format_count(len(incidents) + n_omitted, "incident")
+    if n_stale := sum(incident["status"] != "ongoing" and bool(incident["finding_ids"]) for incident in incidents):
+        return f"{total}, {f'{n_ongoing} ongoing and ' if n_ongoing else ''}{n_stale} left stale state"
+    return f"{total}, {n_ongoing or 'none'} ongoing"
 
 
 def _format_incident(incident: Incident) -> Iterator[str]:
@@ -77,6 +86,7 @@ def _format_incident(incident: Incident) -> Iterator[str]:
     yield "  ".join(part for part in headline if part)
     rows = [
         ("cause", incident["cause"]),
+        ("change", incident["change"]),
         ("recurs", format_pattern(incident)),
         *(("then", line) for line in format_consequences(incident)),
         ("effect", incident["effect"]),
@@ -158,6 +168,8 @@ def format_title(incident: Incident) -> str:
 
 def format_outcome(incident: Incident, template: str = "{}") -> str:
     """Insert `ongoing` or how the incident recovered into `template`. Return "" if it ended without a recovery."""
+    if incident["finding_ids"]:
+        return template.format("left stale state")
     if incident["status"] == "ongoing":
         return template.format("ongoing")
     if incident["status"] != "recovered":
@@ -187,6 +199,8 @@ def format_causes(
         verb = "was" if cause["status"] == "deleted" else "is"
         reason = _UTC_TIME.sub(lambda match: _format_position(match[0], None), cause["cause"])
         yield sanitize(f"{subject} ({cause['id']}) {verb} {cause['status']}: {reason}")
+        if cause["status"] != "ready" and (steps := cause.get("next_steps")) is not None:
+            yield sanitize(f"  the master's next step: {'; '.join(steps) or 'none'}")
     if statuses := Counter(cause["status"] for cause in causes if cause not in shown):
         yield f"and {statuses.total()} more: {', '.join(f'{count} {status}' for status, count in statuses.items())}"
     for model in dict.fromkeys(cause["model"] for cause in shown):

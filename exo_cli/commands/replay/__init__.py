@@ -66,11 +66,11 @@ app = typer.Typer(rich_markup_mode=None, add_completion=False)
 def replay(ctx: typer.Context, **values: Any) -> None:
     """Replay an event log to inspect and debug cluster state.
 
-    Without options, list the incidents (lost nodes, crashes, failed downloads) with their cause, effect and time to
-    recovery. Use --why for the reason that a model is down, --explain for the events that led there, --check for stale
-    or inconsistent state, --stats for event floods, and --timeline or --html for status over time. Host names and short
-    model names work wherever an ID does. The log is never modified. Upstream exo logs (events.bin, events.bin.zst or
-    the JSON from /events) are also supported.
+    Without options, show any stale or stuck state, and list the incidents (lost nodes, crashes, reverted rollouts) with
+    their cause and effect. Use --why for the reason that a model is down, --explain for the events that led there,
+    --check for an exit code and past inconsistencies, --stats for event floods, and --timeline or --html for status
+    over time. Host names and short model names work wherever an ID does. The log is never modified. Upstream exo logs
+    (events.bin, events.bin.zst or the JSON from /events) are also supported.
     """
     host = Host.of(ctx)
     values = {name: value for name, value in values.items() if is_option_set(ctx, name)}  # The others keep defaults.

@@ -55,7 +55,11 @@ class ReplayOptions:
     ] = None
     show: Annotated[
         str | None,
-        typer.Option(metavar="PART", help="Print part of the state (e.g. runners, tasks, nodes.HOST.facts)."),
+        typer.Option(
+            metavar="PART",
+            help="Print part of the state (e.g. runners, nodes.HOST.facts, or . for all), or placement-file. "
+            "With --from, list how the part has changed since then.",
+        ),
     ] = None
     explain: Annotated[
         str | None,
@@ -243,7 +247,7 @@ REPORT_MODE: Final = ReplayMode(
 )  # fmt: skip
 COMPARE_MODE: Final = ReplayMode("compare:run_compare", (), ("explain", "check", "strict", "output", *_SKIP_OPTIONS))
 MODES: Final = (
-    ReplayMode("report:run_show", ("show",), ("at", "last", "strict", "output", *_SKIP_OPTIONS)),
+    ReplayMode("report:run_show", ("show",), ("at", "first", "last", "strict", "output", *_SKIP_OPTIONS)),
     ReplayMode("follow:run_follow", ("follow",), ("first", "events", "filters", "output")),
     ReplayMode("debug:run_edit", ("without", "added"), ("output",)),
     ReplayMode("debug:run_shrink", ("shrink",), ()),

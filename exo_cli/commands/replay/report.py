@@ -7,9 +7,12 @@ from typing import Final
 from exo_cli.api import Host
 from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
 from exo_cli.engine.core.errors import NotFoundError
-from exo_cli.engine.core.lib.json_values import get_json_path
+from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, FindingJson
+from exo_cli.engine.core.lib.json_values import diff_json, get_json_path
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.replay.reports import Diagnosis, EventRow, History, Incident, Replay, Result, TornTail
+from exo_cli.engine.core.scheduler.cluster_file import format_cluster_file
+from exo_cli.engine.core.state import load
 from exo_cli.engine.replay import replay
 from exo_cli.engine.replay.incident_report import REPLAY_COMMAND
 from exo_cli.engine.replay.names import Names
@@ -19,6 +22,7 @@ from exo_cli.ui import replay_incidents, views
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.requests import format_request_report
 
+_PLACEMENT_FILE: Final = "placement-file"
 _QUERY_RESULTS: Final = ("history", "why", "causes", "request", "statistics")
 
 
@@ -50,12 +54,24 @@ def run_report(args: ReplayArgs) -> int:
 
 
 def run_show(args: ReplayArgs) -> int:
-    """Print the part of the state selected by --show as JSON."""
+    """Print the part of the state selected by --show as JSON, or with --from how it has changed."""
     result = replay_log(args, ReplayQuery(last=args.last_index))
     state = result["item"]["state"]
+    if args.show == _PLACEMENT_FILE:
+        args.host.console.data("\n".join(format_cluster_file(load(state), {})))
+        return result["exit_code"]
     path = Names(result["item"]["hosts"]).resolve_path(args.show or "", state["downloads"])
-    if (part := get_json_path(state, path)) is None:
+    part, earlier_part = get_json_path(state, path), None
+    if args.first is not None:
+        skips = {"skip_bad": args.skip_bad, "skip_unknown": args.skip_unknown}
+        earlier = replay(args.path, at=args.first_index, cache=args.host.paths.sidecars, **skips)
+        earlier_part = get_json_path(earlier["item"]["state"], path)
+    if part is None and earlier_part is None:
         raise NotFoundError(f"path {args.show!a} not found in the state", "exo replay LOG -o json")
+    if args.first is not None:
+        part = [
+            {"path": key, "old": old, "new": new} for key, old, new in diff_json(earlier_part, part, path.strip("."))
+        ]
     args.print_json(part)
     return result["exit_code"]
 
@@ -122,8 +138,9 @@ def print_incidents(args: ReplayArgs, item: Diagnosis) -> None:
     """List the incidents briefly, or with --verbose in full."""
     console = args.host.console
     columns = None if console.verbose else console.columns or sys.maxsize
-    omitted = item["incidents_omitted"]
-    args.print_lines(replay_incidents.format_incident_list(item["incidents"], omitted, brief_columns=columns))
+    limit = replay_incidents.MAX_LISTED if console.verbose else replay_incidents.MAX_BRIEFLY_LISTED
+    incidents, n_omitted = item["incidents"], item["incidents_omitted"]
+    args.print_lines(replay_incidents.format_incident_list(incidents, n_omitted, limit, brief_columns=columns))
 
 
 def _print_causes(args: ReplayArgs, item: Replay, names: Names) -> None:
@@ -159,12 +176,24 @@ def _print_query_results(args: ReplayArgs, item: Replay, names: Names) -> None:
         args.print_lines(ui_replay.format_floods(statistics, args.paths))
 
 
+def _select_current_findings(args: ReplayArgs, item: Replay) -> list[FindingJson]:
+    """Return what is wrong with the final state: all of it without a query, or what concerns the subject of --why."""
+    active = [each for each in item["findings"] if each["until_index"] is None and each["id"] != LOG_ENTITY_ID]
+    if args.why is not None:
+        return [each for each in active if each["id"] in item.get("why_finding_ids", ())]
+    has_query = args.prints_events or any(name in item for name in _QUERY_RESULTS)
+    return [] if has_query else active
+
+
 def _print_text_report(args: ReplayArgs, item: Replay) -> None:
     """Print the query results. Without a query, or with --check, print the incidents, summary and findings."""
     console = args.host.console
     names = Names(item["hosts"])
     logs = args.paths
     item = names.substitute_prose(item)  # Show names instead of IDs.
+    current = _select_current_findings(args, item)
+    if current:  # Each finding begins with a blank line.
+        args.print_lines(list(ui_replay.format_findings(current, logs))[1:], [""])
     _print_query_results(args, item, names)
     has_query_output = args.prints_events or any(name in item for name in _QUERY_RESULTS)
     if has_query_output and not args.check:
@@ -179,5 +208,6 @@ def _print_text_report(args: ReplayArgs, item: Replay) -> None:
         console.table(ui_replay.build_replay_summary(item, checked=args.check), headers=False)
     else:
         summary = ("" if item["incidents"] else "no incidents in ") + format_count(item["events"], "record")
-        console.prose(f"{summary}; --verbose shows details, --check finds stale state")
-    args.print_lines(ui_replay.format_findings(item["findings"], logs), ui_replay.format_suggestions(item, logs))
+        console.prose(f"{summary}; --verbose shows details")
+    others = [finding for finding in item["findings"] if finding not in current]
+    args.print_lines(ui_replay.format_findings(others, logs), ui_replay.format_suggestions(item, logs))

@@ -7,6 +7,8 @@ requested results along the way. Findings are violated invariants. "Upstream" is
 from pathlib import Path
 
 from exo_cli.engine.core.errors import ExitCode, NotFoundError
+from exo_cli.engine.core.invariants.convergence import scan_violations
+from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.reports import Replay, Result
 from exo_cli.engine.core.replay.upstream import diff_upstream_state
@@ -63,6 +65,8 @@ def replay(
     # Timelines and entity histories (`explain`) include findings, so they need the invariant checks too.
     needs_checks = check or query.timeline or query.explain is not None
     with LogSource(path) as source:
+        lists_only_active = not needs_checks
+        needs_checks |= source.is_upstream or not source.files  # Only our own files are worth reading twice.
         # A running upstream server that sends its whole log. Its index is -1 before the first event.
         remote = source.remote if source.window is None else None
         if at is None and remote is not None and remote.index >= 0:
@@ -85,10 +89,24 @@ def replay(
         raise make_no_timestamps_error()
     _check_stop_point(path, fold, exact_index=required_index, max_index=query.stop_index)
     fold.dismiss_splice_before(query.first)
+    if not needs_checks and scan_violations(fold.state):
+        _add_stale_state(fold, path, skip_policy)
+    if lists_only_active:
+        fold.findings.resolved = [each for each in fold.findings.resolved if each.id == LOG_ENTITY_ID]
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
     if remote is not None:
         _add_upstream_differences(result, fold, remote)
     return result
+
+
+def _add_stale_state(fold: LogFold, path: str, skip_policy: SkipPolicy) -> None:
+    """Read a log again with the checks, which tell since when its final state has been wrong. They slow a replay."""
+    with LogSource(path) as source:
+        checked = create_fold(source, check=True)
+        checked.stop_at(fold.state.index)
+        fold_source(checked, source, skip_policy, strict=False)
+    checked.result()
+    fold.findings.active |= checked.findings.active
 
 
 def _resolve_time(path: str, at: str, warn: Warn) -> int | str | None:

@@ -7,11 +7,12 @@ A fold is a replayed log. `fold.incidents` is its incident tracker, which also r
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
-from exo_cli.engine.core.desired_state import placement_instances
+from exo_cli.engine.core.desired_state import find_replica, placement_instances
 from exo_cli.engine.core.events import DeleteReason, DownloadKind
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.protocol.rpc import Reason
+from exo_cli.engine.core.replay.decisions import list_next_steps
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import InstanceInfo
 from exo_cli.engine.core.replay.reports import Cause, Incident
@@ -26,6 +27,7 @@ from exo_cli.engine.replay.remedies import diagnose_placement
 from exo_cli.engine.store.catalogue import shorten_model_name
 
 MAX_DELETED_LISTED = 3
+_RETURNS_ON_REQUEST = "it is declared, and returns on request"
 _DEPARTURES: Final = {
     "node_lost": "was lost",
     "node_left": "left",
@@ -76,6 +78,9 @@ def explain_causes(
 
     if not node:
         causes += _explain_rollouts(fold, query, names, incidents)
+    if not node and not causes:
+        causes += _explain_unloaded(fold, query, names)
+    _add_next_steps(fold, causes, names)
     if not node and not any(cause["id"] in fold.state.instances for cause in causes):
         causes += _explain_dropped(query, names, incidents)
     if causes or node:  # A question that is limited to a node is only about instances.
@@ -96,6 +101,30 @@ def _explain_rollouts(fold: LogFold, query: str, names: Names, incidents: Sequen
                 "cause": names.substitute(fault["what"]),
                 "incidents": [each for each in incidents if incident_mentions(each, fault["id"])],
             }
+
+
+def _explain_unloaded(fold: LogFold, query: str, names: Names) -> Iterator[Cause]:
+    """Explain a matching model that is declared, but has had no instance in this log."""
+    for model_id, declaration in fold.state.declarations.items():
+        if declaration.unloaded_ids and names.matches(query, ("model", model_id)):
+            yield {
+                "id": declaration.unloaded_ids[0],
+                "model": shorten_model_name(model_id),
+                "hosts": [],
+                "status": "unloaded",
+                "cause": _RETURNS_ON_REQUEST,
+                "incidents": [],
+            }
+
+
+def _add_next_steps(fold: LogFold, causes: Sequence[Cause], names: Names) -> None:
+    """Add to each model's first cause what the reconciler would do for it. Upstream exo has its own scheduler."""
+    if not causes or not fold.timed or fold.last_at is None:
+        return
+    steps = {shorten_model_name(key): each for key, each in list_next_steps(fold.state, fold.last_at).items()}
+    first_causes = {cause["model"]: cause for cause in reversed(causes)}
+    for model, cause in first_causes.items():
+        cause["next_steps"] = list(map(names.substitute, steps.get(model or "", ())))
 
 
 def _explain_dropped(query: str, names: Names, incidents: Sequence[Incident]) -> Iterator[Cause]:
@@ -184,6 +213,8 @@ def _explain_deleted(
     cause = _describe_deletion(instance_id, info, incidents)
     if replacements := placement_instances(fold.state, info.placement_id):
         cause += f"; replaced by {replacements[0].instance_id} on {', '.join(replacements[0].node_ids)}"
+    elif (view := find_replica(fold.state, info.placement_id)) and view.is_declared:
+        return "unloaded", f"{cause}; {_RETURNS_ON_REQUEST}"
     return "deleted", cause
 
 

@@ -60,6 +60,7 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
     replayed = result["item"]
     final_state = load(replayed["state"])
     journal_findings = [finding.to_dict() for finding in unlogged_failures.iter_findings(final_state)]
+    needs_action = any(finding["until_index"] is None for finding in journal_findings)
     item: LogComparison = {
         "logs": [log.to_dict(authoritative.last_index) for log in diff.logs],
         "last_common_index": diff.last_common_index,
@@ -78,7 +79,7 @@ def compare_logs(paths: Sequence[str], *, check: bool, skip_policy: SkipPolicy) 
         code = result["exit_code"]
     elif diff.first_difference:
         code = ExitCode.DIFFERS
-    elif check and (journal_findings or result["exit_code"] == ExitCode.FAILED):
+    elif check and (needs_action or result["exit_code"] == ExitCode.FAILED):
         code = ExitCode.FAILED
     else:
         code = ExitCode.OK

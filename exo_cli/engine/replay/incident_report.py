@@ -19,6 +19,7 @@ from typing import Literal, NamedTuple
 from exo_cli.engine.core.desired_state import desired_instances
 from exo_cli.engine.core.diagnostics import NO_MASTER
 from exo_cli.engine.core.hints import quote, split_hint
+from exo_cli.engine.core.invariants.findings import FindingJson
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.quorum import diagnose_no_quorum
@@ -157,6 +158,7 @@ def _collect_incidents(fold: LogFold, missing_since: Mapping[str, datetime]) -> 
     state = fold.state
     tracker = fold.incidents
     incidents = group_by_root_cause(tracker.incidents, tracker.deleted_instances | tracker.instances)
+    incidents = [combine(root, rest) if rest else root for root, rest in tracker.changes.group_reverts(incidents)]
     is_locked_out = any(fault.root_cause == "other" for fault in tracker.iter_uncleared("condition"))
     if not missing_since or is_locked_out:  # Its peers then have a master, and a second one would split the cluster.
         return incidents
@@ -268,11 +270,15 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
         "runner_id": incident.runner_id or None,
         "task_ids": incident.task_ids,
         "migrated": incident.n_migrated,
+        "failed_requests": incident.n_failed_requests,
         "count": pattern.count,
         "pattern": _describe_pattern(pattern) if pattern.count > 1 else None,
         "cause": names.substitute(incident.cause),
+        "change": _describe_change(incident, fold, names),
+        "finding_ids": [],
         "consequences": _describe_consequences(incident, names),
-        "effect": names.substitute("; ".join(_iter_effects(incident, fold))) or _describe_no_effect(fold),
+        "effect": names.substitute("; ".join(dict.fromkeys(_iter_effects(incident, fold))))
+        or _describe_no_effect(fold),
         "next": f"{REPLAY_COMMAND} {shlex.join(_suggest_query(incident, fold, names))}",
         "remedy": command or None,
         "advice": " ".join(names.substitute(advice).split()) or None,
@@ -280,6 +286,29 @@ def _describe_incident(incident: Incident, fold: LogFold, names: Names) -> repor
     if incident.failure_cause:
         item["failure_cause"] = incident.failure_cause.value
     return item
+
+
+def _describe_change(incident: Incident, fold: LogFold, names: Names) -> str | None:
+    if (change := fold.incidents.changes.find_preceding(incident)) is None:
+        return None
+    seconds = _measure_seconds(change.start, incident.start)
+    return names.substitute(f"{'' if seconds is None else format_elapsed(seconds)} after {change.description}").strip()
+
+
+def attach_findings(incidents: Sequence[reports.Incident], findings: Sequence[FindingJson], fold: LogFold) -> None:
+    """Give each active finding to the last incident that concerned its entity before it began."""
+    for finding in findings:
+        entity_ids = list_finding_subjects(finding, fold)
+        earlier = [each for each in incidents if (each["since_index"] or 0) <= finding["since_index"]]
+        related = [each for each in earlier if any(incident_mentions(each, key) for key in entity_ids)]
+        if related and finding["until_index"] is None:
+            related[-1]["finding_ids"].append(finding["id"])
+
+
+def list_finding_subjects(finding: FindingJson, fold: LogFold) -> list[str]:
+    """Return a finding's entity, and if that is a runner, its instance."""
+    instances = fold.incidents.deleted_instances | fold.incidents.instances
+    return [finding["id"], *(key for key, info in instances.items() if finding["id"] in info.runner_ids)]
 
 
 def _classify_status(incident: Incident, first_occurrence: Position) -> Literal["ongoing", "recovered", "ended"]:
@@ -361,8 +390,7 @@ def _iter_effects(incident: Incident, fold: LogFold) -> Iterator[str]:
     if models := ", ".join(_list_impaired_models(incident)):
         verb = "affects" if incident.end is None else "affected"
         yield f"it {verb} {models}"
-    if incident.task_ids:
-        yield _describe_interruptions(incident)
+    yield from _describe_requests(incident)
     yield from _describe_absences(incident)
     if incident.is_retired and incident.condition is not None:
         yield "it ended when its machine was retired"
@@ -380,14 +408,13 @@ def _list_impaired_models(incident: Incident) -> list[str]:
     return sorted(exposed_ids - {outage.model_id for outage in incident.outages})
 
 
-def _describe_interruptions(incident: Incident) -> str:
-    n_requests = len(incident.task_ids)
-    text = f"{format_count(n_requests, 'request')} interrupted"
-    if n_requests == MAX_REQUESTS:
-        text = f"at least {text}"
-    if incident.n_migrated:
-        text += f", {incident.n_migrated} migrated after {format_elapsed(incident.pause_seconds)}"
-    return text
+def _describe_requests(incident: Incident) -> Iterator[str]:
+    """Yield how many requests failed, and how many went on. Each may have been interrupted several times."""
+    bound = "at least " if len(incident.task_ids) == MAX_REQUESTS else ""
+    if incident.n_failed_requests:
+        yield f"{bound}{format_count(incident.n_failed_requests, 'request')} failed"
+    if n_resumed := len({*incident.successor_ids} - {*incident.task_ids}):
+        yield f"{bound}{format_count(n_resumed, 'request')} resumed after {format_elapsed(incident.pause_seconds)}"
 
 
 def _describe_absences(incident: Incident) -> Iterator[str]:
@@ -428,6 +455,9 @@ def _describe_outages(outages: Sequence[Outage], fold: LogFold) -> Iterator[str]
     """Yield clauses that say whether each outage's model was down, and what became of the replicas."""
     groups: dict[tuple[str, str | None], dict[str, list[str]]] = {}
     for outage in outages:
+        if outage.move_target_ids:
+            yield f"{outage.served_id} kept serving, but could not move to {', '.join(outage.move_target_ids)}"
+            continue
         ids_by_outcome = groups.setdefault((outage.served_id, _describe_availability(outage, fold)), {})
         ids_by_outcome.setdefault(_describe_outcome(outage, fold), []).append(outage.instance_ids[0])
     for (model, availability), ids_by_outcome in groups.items():
@@ -497,6 +527,8 @@ def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]
     start = incident.start
     from_option = ["--from", str(max(0, start.index - _RECORDS_BEFORE))]
     is_from_snapshot = (fold.timed and start.at is None) or start.index < (fold.first_index or 0)
+    if incident.kind == "rollout_reverted":
+        return ["--explain", incident.model_id, *from_option]
     has_no_subject = not incident.node_id or incident.kind in {"master_changed", "request_migrated", "clock_jumped"}
     if is_from_snapshot or has_no_subject:
         return ["--events", *from_option, "--to", str(start.index + _RECORDS_AFTER)]

@@ -33,7 +33,14 @@ from exo_cli.engine.core.replay.timeline import TimelineBuilder
 from exo_cli.engine.core.state import State
 from exo_cli.engine.replay.abandoned import make_lookup_error
 from exo_cli.engine.replay.causes import explain_causes
-from exo_cli.engine.replay.incident_report import Period, describe_downtime, describe_incidents, incident_mentions
+from exo_cli.engine.replay.incident_report import (
+    Period,
+    attach_findings,
+    describe_downtime,
+    describe_incidents,
+    incident_mentions,
+    list_finding_subjects,
+)
 from exo_cli.engine.replay.journal import iter_unlogged_entries, read_journal_entries, tail_runner_log
 from exo_cli.engine.replay.names import NAMED_TYPES, Names
 from exo_cli.engine.replay.source import is_pipe, read_last_index
@@ -202,6 +209,7 @@ class ReplayQuery:
         first_index = self.first or 0
         period = Period(self.first, self.last, self.since, self.until)
         report["incidents"] = describe_incidents(self._fold, path, period, self.peer_logs)
+        attach_findings(report["incidents"], report["findings"], self._fold)
         tracker = self._fold.incidents  # The tracker remembers all host names, but only a limited number of incidents.
         report["incidents_omitted"] = tracker.count_omitted(first_index)
         report["downtime"] = describe_downtime(self._fold, path, period)
@@ -230,7 +238,8 @@ class ReplayQuery:
         causes, runner_verdicts = explain_causes(self._fold, subject, self.node or "", report["incidents"])
         report["causes"] = causes  # One for each matching instance or host.
         report["why"] = runner_verdicts  # Despite its name, this key only says what each runner does next or awaits.
-        if causes:
+        report["why_finding_ids"] = self._match_findings(subject, report)
+        if causes or report["why_finding_ids"]:
             return
 
         request_analyzer = self._requests  # None unless `subject` looks like the ID of a request.
@@ -242,6 +251,18 @@ class ReplayQuery:
         if request_analyzer.matches and self.node:
             raise UsageError("--node cannot be used with --why TASK", "exo replay LOG --why TASK")
         report["request"] = _build_request_report(request_analyzer, self.names, path)  # Raises if no request matches.
+
+    def _match_findings(self, subject: str, report: Replay) -> list[str]:
+        """Return the entities of the active findings about `subject`, or about an instance or host that it names."""
+        cause_ids = {cause["id"] for cause in report.get("causes", ())}
+        return [
+            finding["id"]
+            for finding in report["findings"]
+            if finding["until_index"] is None
+            and (
+                finding["id"].startswith(subject) or cause_ids.intersection(list_finding_subjects(finding, self._fold))
+            )
+        ]
 
     def build_timeline(self, report: Replay, path: str) -> Timeline:
         """Return the timeline of a finished replay, together with the findings and incidents of its `report`."""

@@ -13,6 +13,7 @@ from exo_cli.engine.core.events import (
     Event,
     InstanceDeleted,
     NodeDownloadProgress,
+    NodeGatheredInfo,
     Record,
     RunnerStatusUpdated,
     TaskCreated,
@@ -225,6 +226,8 @@ class LogFold:
             checker = self._checker or self._start_checker()
             checker.finish(self.state)
             check_deadlocks(checker, self.state, self.last_at, timed=self.timed)
+        elif self.timed:  # The final state alone shows a deadlock.
+            check_deadlocks(self._start_checker(), self.state, self.last_at, timed=True)
         return {
             "format": self.format,
             "events": self.events,
@@ -292,6 +295,8 @@ class LogFold:
             apply(state, record)
         if affects_availability:
             self.incidents.observe_state(state, record.at)
+            if type(record.event) is not NodeGatheredInfo:
+                self.incidents.observe_changes(state, record.at)
         self.events += 1  # The number of events applied.
 
     def _apply_untimed_event(self, event: Event, index: int, size: int, stated_at: datetime | None) -> None:
@@ -357,6 +362,7 @@ class LogFold:
         for signal in iter_snapshot_signals(state):
             self.incidents.observe(signal, state.index, None)
         self.incidents.observe_state(state, None)
+        self.incidents.observe_changes(state, None)
         if self._checker is not None:
             self._checker.install_snapshot(state)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
-from exo_cli.engine.core.declaration import Source
+from exo_cli.engine.core.declaration import Declaration, Source
 from exo_cli.engine.core.desired_state import describe_pending_reason
 from exo_cli.engine.core.events import (
     By,
@@ -55,6 +55,8 @@ from exo_cli.engine.core.protocol.device_text import describe_reservations
 from exo_cli.engine.core.protocol.instance_json import format_rfc3339
 from exo_cli.engine.core.replay.reports import EventRow
 from exo_cli.engine.core.runners import RunnerFailed, RunnerLoading, RunnerStatus, get_fallbacks
+from exo_cli.engine.core.scheduler.revision_json import compare_revisions
+from exo_cli.engine.core.scheduler.spec_differences import format_differences
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import get_task_runner_id
 from exo_cli.engine.core.topology import Edge
@@ -219,7 +221,7 @@ def describe_event(state: State, event: Event, *, is_revived: bool = False, is_v
         case InstancesYielding():
             return f"instances that yield to a queued model: {', '.join(event.instance_ids) or 'none'}"
         case ModelsDeclared() | RolloutUpdated() | TuningSaved():
-            return _describe_model_event(event)
+            return _describe_model_event(state, event)
         case KeepAliveChanged(keep_alive_seconds=seconds):
             duration = "until it is deleted" if seconds is None else f"for {seconds} s when idle"
             return f"instance {event.instance_id} kept alive {duration}"
@@ -302,13 +304,12 @@ def _describe_recovery(event: RecoveryDecided) -> str:
     return "; ".join([decision, *(limit.describe(limit.node_id) for limit in event.limits)])
 
 
-def _describe_model_event(event: ModelsDeclared | RolloutUpdated | TuningSaved) -> str:
+def _describe_model_event(state: State, event: ModelsDeclared | RolloutUpdated | TuningSaved) -> str:
     if isinstance(event, TuningSaved):
         tuning = event.tuning
         return f"{tuning.model_id} tuned on {', '.join(tuning.node_ids)}: {tuning.options.format() or 'defaults'}"
     if isinstance(event, ModelsDeclared):
-        counts = (f"{each.model_id} with replicas = {each.n_replicas}" for each in event.declarations)
-        return f"declared {', '.join(counts)}"
+        return "; ".join(_describe_declaration(state, each) for each in event.declarations)
     if event.error_message:
         return f"rollout of {event.model_id} stopped: {event.error_message}"
     if event.obstacle:
@@ -316,12 +317,20 @@ def _describe_model_event(event: ModelsDeclared | RolloutUpdated | TuningSaved) 
     return f"rollout of {event.model_id} continues"
 
 
+def _describe_declaration(state: State, declaration: Declaration) -> str:
+    previous = state.declarations.get(declaration.model_id)
+    verb = "reverted" if declaration.revision.action == "revert" else "declared"
+    if previous and previous.specs and (differences := compare_revisions(state, previous.specs, declaration.specs)):
+        return f"{verb} {declaration.model_id}: {format_differences(differences)}"
+    return f"{verb} {declaration.model_id} with replicas = {declaration.n_replicas}"
+
+
 def _describe_placement_event(event: PlacementAdopted | PlacementBlocked | PlacementRestored | PlacementDeleted) -> str:
     match event:
         case PlacementAdopted() if tokens := event.placement.min_context_tokens:
             return f"instance {event.instance_id} keeps at least {tokens} tokens of context"
         case PlacementAdopted() if event.source is Source.OWNER:
-            return f"instance {event.instance_id} is saved, and {'pinned' if event.placement.pin else 'not pinned'}"
+            return f"instance {event.instance_id} is declared, and {'pinned' if event.placement.pin else 'not pinned'}"
         case PlacementAdopted():
             return f"instance {event.instance_id} became a placement"
         case PlacementBlocked():

@@ -233,7 +233,9 @@ class UnreportedFailures:
             kind_and_id = (UNREPORTED, failure.id)
             diagnostic = Diagnostic(self._explain_failure(failure, failure_key), _suggest_remedy(failure, state))
             # The finding begins at the node's last log index before the failure, and cites that record as its evidence.
-            yield Finding.from_diagnostic(kind_and_id, diagnostic, index=failure.index, events=[failure.index])
+            needs_action = failure.instance_id in state.instances or failure.id in state.runners
+            until_index = None if needs_action else failure.index
+            yield Finding.from_diagnostic(kind_and_id, diagnostic, failure.index, until_index, [failure.index])
 
     def _explain_failure(self, failure: JournalFailure, key: tuple[str, int | None]) -> str:
         attempt = "" if failure.attempt is None else f" (attempt {failure.attempt})"

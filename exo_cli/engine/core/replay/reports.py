@@ -75,7 +75,9 @@ class Incident(TypedDict):
     """A fault and what it caused. `status` is ongoing, recovered or ended. `next` and `remedy` are commands.
 
     `advice` says where to run the remedy, or what to do first. If `count` exceeds 1, the times span all occurrences.
-    `failure_cause` is why a runner or download failed, if its node could tell.
+    `failure_cause` is why a runner or download failed, if its node could tell. `change` is the revision, drain or
+    upgrade that preceded it. `task_ids` and `migrated` count attempts, and `failed_requests` the requests that it
+    ended. `finding_ids` are the entities that it has left stale or stuck.
     """
 
     kind: str
@@ -97,9 +99,12 @@ class Incident(TypedDict):
     runner_id: str | None
     task_ids: list[str]
     migrated: int
+    failed_requests: int
     count: int
     pattern: Pattern | None
     cause: str
+    change: str | None
+    finding_ids: list[str]
     consequences: list[Consequence]
     effect: str
     next: str
@@ -133,13 +138,14 @@ class Diagnosis(TypedDict):
 
 
 class Cause(TypedDict):
-    """The status of an instance or host, and the reason for it."""
+    """The status of an instance or host, and the reason for it. `next_steps` are the reconciler's for its model."""
 
     id: str
     model: str | None
     hosts: list[str]
     status: str
     cause: str
+    next_steps: NotRequired[list[str]]
     incidents: list[Incident]
 
 
@@ -279,7 +285,7 @@ class FoldResult(TypedDict):
 
 
 class Replay(FoldResult):
-    """The state after replaying a log, with any query results."""
+    """The state after replaying a log, with any query results. `why_finding_ids` concern the subject of `--why`."""
 
     incidents: list[Incident]
     incidents_omitted: int
@@ -289,6 +295,7 @@ class Replay(FoldResult):
     history: NotRequired[History]
     causes: NotRequired[list[Cause]]
     why: NotRequired[list[Reason]]
+    why_finding_ids: NotRequired[list[str]]
     request: NotRequired[RequestReport]
     statistics: NotRequired[Statistics]
     records: NotRequired[list[EventRow]]

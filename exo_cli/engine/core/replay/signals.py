@@ -388,7 +388,7 @@ def _on_task_created(_state: State, event: TaskCreated) -> Signal | None:
         instance_id=migration.instance_id,
         detail=migration.cause.replace("_", " "),
         pause_seconds=migration.pause_seconds,
-        task_ids=(migration.task_id,),
+        task_ids=(migration.task_id, event.task_id),
     )
 
 

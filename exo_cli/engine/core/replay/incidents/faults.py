@@ -46,6 +46,7 @@ IncidentKind = Literal[
     "placement_dropped",
     "placement_lost",
     "download_failed",
+    "rollout_reverted",
     "request_migrated",
     "log_gap",
     "clock_jumped",
@@ -53,8 +54,9 @@ IncidentKind = Literal[
     "condition",
 ]
 RootCause = Literal[
-    "host", "stop", "partition", "version", "address", "link", "firewall", "memory", "disk", "files", "runner", "other"
-]
+    "host", "stop", "partition", "version", "address", "link", "firewall", "memory", "disk", "files", "runner",
+    "change", "other",
+]  # fmt: skip
 ABSENCE_KINDS: Final = frozenset({"node_lost", "node_stopped", "version_mismatch"})
 HOST_KINDS: Final = ABSENCE_KINDS | {"node_left", "node_restarted"}
 RUNNER_KINDS: Final = frozenset({"runner_crashed", "connection_lost", "placement_failed"})
@@ -150,7 +152,8 @@ class Outage:
 
     `instance_ids` holds the instance and its latest replacement, if any. A "pending" model will be rescheduled, and an
     "unplaced" one will not. A "superseded" outage outlasted its fault and continues in another incident. `blocker` is
-    the last reason that rescheduling had to wait.
+    the last reason that rescheduling had to wait. With `move_target_ids`, the replica served, but not its
+    next instance on those nodes.
     """
 
     model_id: str
@@ -162,6 +165,7 @@ class Outage:
     status: Literal["down", "pending", "unplaced", "recovered", "deleted", "superseded"] = "down"
     blocker: str = ""
     is_resumed: bool = False
+    move_target_ids: tuple[str, ...] = ()
     end: Position | None = None
 
     @property
@@ -193,7 +197,7 @@ class Incident:
         peer_id: The node at the other end of a connection, or the new master.
         witness_id: The master that logged a node's loss or restart, and so was running then.
         address: The address of `node_id` on a faulty link.
-        task_ids: The interrupted requests, of which `n_migrated` resumed after at most `pause_seconds`.
+        task_ids: The interrupted attempts at requests. `successor_ids` continued them after at most `pause_seconds`.
         reason: How a node was lost, as in `NodeTimedOut`, or "alone" if it restarted without peers.
         failure_cause: Why a runner or download failed, if its node could tell.
         has_crashed: Whether the node has started again without a clean stop. Silence alone does not show that.
@@ -222,6 +226,7 @@ class Incident:
     runner_id: str = ""
     outages: list[Outage] = field(default_factory=list[Outage])
     task_ids: list[str] = field(default_factory=list[str])
+    successor_ids: list[str] = field(default_factory=list[str])
     n_migrated: int = 0
     pause_seconds: float = 0.0
     consequences: list["Incident"] = field(default_factory=list["Incident"])
@@ -288,6 +293,8 @@ class Incident:
         outage_ends = [outage.end for outage in self.outages]
         if self.condition:  # If the root cause is a condition, such as packet loss, all conditions must clear too.
             return outage_ends + [fault.cleared for fault in self.faults if fault.condition]
+        if self.kind == "rollout_reverted":  # It lasts until the owner has applied another file, or accepted it.
+            return [*outage_ends, self.cleared]
         if outage_ends:  # Any other incident is over once its outages are, even if the fault itself persists.
             return outage_ends
         return self._list_fault_ends()  # No replica went down, so the faults themselves decide.
@@ -304,6 +311,11 @@ class Incident:
         faults = (fault for fault in self.faults if fault.kind in HOST_KINDS and fault.reason != "impaired")
         return {fault.node_id for fault in faults if fault.root_cause == "host"}
 
+    @property
+    def n_failed_requests(self) -> int:
+        """How many requests it ended: each interrupted attempt either was the last of its request, or was resumed."""
+        return max(0, len(self.task_ids) - self.n_migrated)
+
     def may_precede(self, symptom: Position) -> bool:
         """Return whether the fault may have begun by the time of a symptom. If not, it cannot be the cause."""
         return symptom.index >= self.start.index or self.detected.is_within(self.latency_seconds, symptom)
@@ -316,5 +328,6 @@ class Incident:
         """Take over the start time and requests of an incident that turned out to be a symptom of this one."""
         self.start = self.start.earliest(symptom.start)
         self.add_requests(symptom.task_ids)
+        self.successor_ids = [*self.successor_ids, *symptom.successor_ids][:MAX_REQUESTS]
         self.n_migrated += symptom.n_migrated
         self.pause_seconds = max(self.pause_seconds, symptom.pause_seconds)

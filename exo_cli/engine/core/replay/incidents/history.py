@@ -105,6 +105,9 @@ class FaultHistory:
         outage = Outage(
             instance.model_id, instance.served_id, instance.placement_id, [instance_id], instance.node_ids, start
         )
+        siblings = (each for each in self.instances.values() if each.placement_id == instance.placement_id)
+        if not instance.was_ready and any(sibling.is_serving for sibling in siblings):
+            outage.move_target_ids = instance.node_ids
         incident.outages.append(outage)
         if instance.deleted is not None:
             self.apply_deletion(outage, instance)

@@ -153,7 +153,7 @@ def _record_interrupted_requests(history: FaultHistory, signal: Signal, now: Pos
 
 def on_task_migrated(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Count a resumed request in the incident that interrupted it, or in a new incident if there is none."""
-    task_id = signal.task_ids[0]  # This kind of signal names exactly one request.
+    task_id, successor_id = signal.task_ids
     for incident in reversed(history.incidents):
         is_recent = incident.end is None or now.is_within(CORRELATION_SECONDS, incident.end)
         has_outage = any(signal.instance_id in outage.instance_ids for outage in incident.outages)
@@ -172,6 +172,7 @@ def on_task_migrated(history: FaultHistory, signal: Signal, now: Position) -> No
             # `interrupted` holds the requests that no incident explains yet. The new incident explains this request.
             instance.interrupted.pop(task_id, None)
     incident.add_requests([task_id])
+    incident.successor_ids = [*incident.successor_ids, successor_id][:MAX_REQUESTS]
     incident.n_migrated += 1
     incident.pause_seconds = max(incident.pause_seconds, signal.pause_seconds)
 

@@ -10,6 +10,7 @@ from pydantic import TypeAdapter
 
 from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.replay.incidents import conditions, instances, nodes
+from exo_cli.engine.core.replay.incidents.changes import ChangeHistory
 from exo_cli.engine.core.replay.incidents.downtime import DowntimeHistory
 from exo_cli.engine.core.replay.incidents.faults import Incident, Position
 from exo_cli.engine.core.replay.incidents.history import FaultHistory
@@ -22,6 +23,7 @@ class IncidentTracker(FaultHistory):
     """A fault history that follows a log's signals and its models' downtime, and can be saved."""
 
     downtime: DowntimeHistory = field(default_factory=DowntimeHistory)
+    changes: ChangeHistory = field(default_factory=ChangeHistory)
     last_at: datetime | None = None
     setback_seconds: float = 0.0
 
@@ -33,6 +35,10 @@ class IncidentTracker(FaultHistory):
         """Update the models' downtime from the state after a record or snapshot."""
         self.downtime.observe(state, self._advance_to(state.index, at))
         self.downtime.trim(outage for incident in self.incidents for outage in incident.outages)
+
+    def observe_changes(self, state: State, at: datetime | None) -> None:
+        """Note the owner's changes in the state after a record or snapshot."""
+        self.changes.observe(state, self._advance_to(state.index, at))
 
     def _advance_to(self, index: int, at: datetime | None) -> Position:
         """Return a record's position, and add up the backward steps of the log's clock."""
