@@ -214,6 +214,17 @@ class Diagnosis:
         return incident["root_cause"] == ROOT_CAUSES[self.fault] and bool(named & self.hosts) and has_remedy
 
 
+def replay_log(disk, *, check=False):
+    fold = LogFold(check=check)
+    if disk.header is not None:
+        header = decode_line(disk.header)
+        assert isinstance(header, SegmentHeader)
+        fold.feed(header)
+    for line in disk.lines:
+        fold.feed(decode_line(line))
+    return fold
+
+
 def diagnose(seed):
     """Inject the seed's fault, and replay the log of a random running node."""
     fault = list(ROOT_CAUSES)[seed % len(ROOT_CAUSES)]
@@ -224,13 +235,7 @@ def diagnose(seed):
     # The log of an impaired node may have stopped before the fault was recorded.
     readers = home.peers if fault in IMPAIRMENT_CAUSES else home.world.nodes.values()
     disk = home.rng.choice([node for node in readers if node.is_alive]).disk
-    fold = LogFold()
-    if disk.header is not None:
-        header = decode_line(disk.header)
-        assert isinstance(header, SegmentHeader)
-        fold.feed(header)
-    for line in disk.lines:
-        fold.feed(decode_line(line))
+    fold = replay_log(disk)
     is_symmetric = ROOT_CAUSES[fault] == "partition" and len(home.world.nodes) == 2
     is_symmetric |= fault in {"small_mtu", "packet_loss"}
     return Diagnosis(fault, hosts, home.had_outage, is_symmetric, describe_incidents(fold, "-")), home.world

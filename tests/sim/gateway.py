@@ -6,6 +6,7 @@ This is the only part of the laws in `laws.py` that knows how the product is wir
 
 import tomllib
 from itertools import count
+from pathlib import Path
 from types import SimpleNamespace
 
 import trio
@@ -13,12 +14,13 @@ import trio
 from exo_cli.cmdutil.placement_file import parse_placement_file
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.chunks import Finish, Usage
-from exo_cli.engine.core.errors import BadStateError
+from exo_cli.engine.core.errors import BadStateError, UnavailableError
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.core.tasks import TaskStatus, TransferResult
 from exo_cli.engine.rpc.methods import build_method_table
+from exo_cli.engine.rpc.node_json import cluster_status_item
 from exo_cli.engine.rpc.server import discard_event
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_serve.apis.ollama import ChatRequest
@@ -27,6 +29,7 @@ from exo_serve.http import Caller
 from exo_serve.launch.placement import ModelRequest, find_instances, prepare_instance
 from exo_serve.launch.settings import Agent
 from exo_serve.placement import open_inference
+from tests.sim.lasting_faults import list_conditions
 from tests.support.builders import MIB, make_task
 from tests.support.stand_in_node import CatalogStore
 
@@ -65,42 +68,48 @@ class _DataPlane:
 
     Attributes:
         on_start: Called with the rank 0 node and the instance of each task.
+        task_ids: The ID of each task that was started, by the handler's own ID, which is random.
     """
 
     def __init__(self, node):
         self._node, self._world, self._ids, self._tasks = node, node.world, count(), {}
+        self.task_ids = {}
         self.remote, self.on_start = self, lambda _host, _instance: None
 
     async def open(self, _address, message):
-        await self.admit(message.task_id, message.instance_id, message.params)
+        await self.admit(message.task_id, message.instance_id, message.params, message.client, message.migration)
 
-    async def admit(self, task_id, instance_id, request, *_):
+    async def admit(self, task_id, instance_id, request, _client, migration, *_):
+        if migration:
+            migration = migration.model_copy(update={"task_id": self.task_ids.get(migration.task_id, "t-refused")})
         for host in self._world.nodes.values():
             instance = host.replica.state.instances.get(instance_id)
             is_rank_0 = host.is_alive and instance and instance.shards[0].node_id == host.name
             if is_rank_0 and is_serving(host.replica.state, instance):
-                self._tasks[task_id] = host, instance, request
+                self._tasks[task_id] = host, instance, request, migration
                 return
+        self._world.run(self._world.now + _POLL_SECONDS)  # The handler retries at once, until the state knows better.
         raise BadStateError(f"instance {instance_id} is not ready", code="not_ready")
 
     async def read_frames(self, task_id, _address, **_):
-        host, instance, request = self._tasks.pop(task_id)
+        host, instance, request, migration = self._tasks.pop(task_id)
         usage = Usage(prompt_tokens=sum(len(message.content.split()) for message in request.messages))
         if request.count_only:
             outcome = TaskStatus.COMPLETE
         elif usage.prompt_tokens >= instance.context_tokens:
             outcome = "context_overflow"
         else:
-            outcome = await self._run_task(host, instance)
+            self.task_ids[task_id] = f"t{next(self._ids)}"
+            outcome = await self._run_task(self.task_ids[task_id], host, instance, migration)
         ending = {"reason": "stop"} if outcome == TaskStatus.COMPLETE else {"reason": "error", "code": outcome}
         yield Finish(task_id=task_id, sequence=0, usage=usage, error=ending.get("code"), **ending)
 
-    async def _run_task(self, host, instance):
-        task_id = f"t{next(self._ids)}"  # The handler's own ID is random.
+    async def _run_task(self, task_id, host, instance, migration):
         self._world.log_trace("cli", f"{task_id} on {instance.instance_id} at {host.name}")
-        host.open_chat(make_task(task_id, instance.instance_id, client="sim"))
+        host.open_chat(make_task(task_id, instance.instance_id, client="sim", migration=migration))
         self.on_start(host, instance)
-        while host.is_alive and task_id not in host.task_outcomes:
+        incarnation = host.incarnation
+        while host.is_alive and host.incarnation == incarnation and task_id not in host.task_outcomes:
             self._world.run(self._world.now + _POLL_SECONDS)
             await trio.lowlevel.checkpoint()
         return host.task_outcomes.get(task_id, "node_lost")
@@ -113,6 +122,8 @@ class _HandlerHost:
     """What the handlers require of a node (`RpcContext`)."""
 
     leftover_ids = frozenset()
+    http_server = fatal_error = None
+    log_dir, open_streams, dropped = Path("/nonexistent/exo-sim"), 0, ()
 
     def __init__(self, node):
         self._node, self._world, self._ids = node, node.world, count()
@@ -120,13 +131,22 @@ class _HandlerHost:
         self.store, self.requests = _Store(), _DataPlane(node)
         self.options = NodeOptions(llama_server="wheel")
         self.secret, self.has_cluster_secret = Secret(bytes(32)), True
-        self.temporary, self.log_write_error, self.missed_names = None, "", {}
+        self.temporary, self.log_write_error = None, ""
         self.replica, self.routing_table = node.replica, node.routing_table
         self.discovery = self.known_peers = self
 
     @property
     def state(self):
         return self.replica.state
+
+    @property
+    def missed_names(self):
+        return {name: name for name in self._world.nodes if name not in self.state.nodes}
+
+    lost_names = missed_names
+
+    def isolation_problem(self):
+        return None
 
     def engine_name(self, requested):
         return requested or "auto"
@@ -135,10 +155,13 @@ class _HandlerHost:
         return False
 
     def list_conditions(self):
-        return []
+        return list_conditions(self._node)
 
     async def lost_peers(self):
-        return {name: name for name in self._world.nodes if name not in self.state.nodes}
+        return self.missed_names
+
+    async def request_peer(self, address, *_):
+        raise UnavailableError(f"the simulated node at {address} has no handlers")
 
     async def copy_prefix(self, *_):
         return TransferResult(error_message="simulated runners have no cache")
@@ -160,7 +183,8 @@ class Gateway:
     """The clients of one node, which must stay up. A method that makes a request raises the request's ExoError."""
 
     def __init__(self, node):
-        self.node, host = node, _HandlerHost(node)
+        self.node = node
+        host = self._host = _HandlerHost(node)
         idle_nursery = SimpleNamespace(start_soon=lambda *_: None)  # No law depends on a handler's background work.
         self.data_plane, self._methods = host.requests, build_method_table(host, idle_nursery)
 
@@ -179,6 +203,14 @@ class Gateway:
 
     def export(self):
         return self.call(rpc.placement_file())["text"]
+
+    def status(self):
+        """Return the summary of `exo status`, without its check of the models' files."""
+
+        async def summarize():
+            return cluster_status_item(self._host)
+
+        return self._run(summarize)
 
     def list_instances(self):
         return self.call(rpc.instances())["items"]

@@ -16,7 +16,7 @@ from exo_cli.engine.core.hints import Hint, quote, split_hint
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.incidents import ABSENCE_KINDS, RUNNER_KINDS, Incident, InstanceInfo, Outage
 from exo_cli.engine.core.scheduler.failure_remedies import list_failure_hints
-from exo_cli.engine.core.scheduler.obstacles import diagnose_pending
+from exo_cli.engine.core.scheduler.obstacles import diagnose_pending, suggest_rollout_remedy
 from exo_cli.engine.replay.names import Names
 from exo_cli.engine.store.catalogue import shorten_model_name
 from exo_cli.engine.system.machine.macos_memory import NO_WIRING_ENV
@@ -63,6 +63,9 @@ def _iter_remedies(
 ) -> Iterator[str | None]:
     """Yield the remedies that may apply to an incident and its open outages, best first."""
     state = fold.state
+    declaration = state.declarations.get(incident.model_id)
+    if incident.root_cause == "change" and incident.cleared is None and declaration and declaration.obstacle:
+        yield suggest_rollout_remedy(state, declaration)
     is_impaired = incident.condition is not None and incident.cleared is None
     for outage in outages:
         deleted = fold.incidents.deleted_instances.get(outage.latest_instance_id)

@@ -15,6 +15,7 @@ from exo_cli.engine.core.state import State
 
 _RESTART = "exo runners restart {instance}"
 _RETRY = Hint(_RESTART, "after fixing the cause")
+_THEN_RETRY = f"after fixing the cause, run {_RESTART}"
 _LOGS = Hint("exo runners logs {runner_id}", "this shows what the runner did before it failed")
 _SHORTEN = "or place the model with a smaller --context"
 _SUSPECT_HARDWARE = "if it is intact, the memory or the GPU of {host} may be faulty"
@@ -41,9 +42,9 @@ _HINT_BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
 _HINTS_BY_DEFECT: Final[Mapping[Defect | None, tuple[str, ...]]] = {
     Defect.UNSUPPORTED_MODEL: (Hint("exo models search", "find a supported model"), _LOGS),
     Defect.OLD_LLAMACPP: (Hint("exo engine install --release latest", "on {host}, then restart the node"),),
-    Defect.NO_BACKEND: (Hint("exo doctor", "run this on {host}"), _RETRY),
+    Defect.NO_BACKEND: (Hint("exo doctor", f"run this on {{host}}; {_THEN_RETRY}"),),
     Defect.PACKAGE_CHANGED: ("exo node restart {node_id}",),
-    Defect.REMOTE_CODE: (Hint(f"{RESTART_HOST} {TRUST_REMOTE_CODE_FLAG}", "run this on {host}"), _RETRY),
+    Defect.REMOTE_CODE: (Hint(f"{RESTART_HOST} {TRUST_REMOTE_CODE_FLAG}", f"run this on {{host}}, then {_RESTART}"),),
 }
 
 
@@ -75,7 +76,8 @@ def find_failure(state: State, instance: Instance) -> Failure:
 def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = False) -> list[str]:
     """Return hints for an instance that is down, best first.
 
-    Without a known remedy, suggest the logs and a restart, unless exo still retries the instance (`is_retried`).
+    Status and replay show only the first, so it must name every step. Without a known remedy, suggest the logs and a
+    restart, unless exo still retries the instance (`is_retried`).
     """
     failure = find_failure(state, instance)
     if failure.cause is FailureCause.FILE_CHANGED and instance.model_card.path:  # A local model cannot be fetched.
@@ -84,7 +86,7 @@ def list_failure_hints(state: State, instance: Instance, *, is_retried: bool = F
         return [Hint(f"exo delete {instance.instance_id} && {place}", advice)]
     templates = _list_specific_hints(state, instance, failure)
     if not templates and not is_retried:
-        templates = (_LOGS, _RETRY) if failure.runner_id else (_RETRY,)
+        templates = (Hint(_LOGS, _THEN_RETRY),) if failure.runner_id else (_RETRY,)
     model_id = instance.model_card.model_id
     source = instance.model_card.path or model_id
     values = {**failure._asdict(), "instance": instance.instance_id, "source": source, "model": model_id}
@@ -98,5 +100,5 @@ def _list_specific_hints(state: State, instance: Instance, failure: Failure) -> 
     defect = state.failures[instance.instance_id].defect if failure.runner_id else None
     if defect is Defect.NAN_LOGITS:  # The weights may be corrupt.
         is_from_hub = bool(instance.model_card.commit)  # Only the hub publishes checksums to verify against.
-        return (_VERIFY_MODEL, _RETRY) if is_from_hub else (_RESTORE_MODEL,)
+        return (Hint(_VERIFY_MODEL, _THEN_RETRY),) if is_from_hub else (_RESTORE_MODEL,)
     return _HINTS_BY_DEFECT.get(defect, ())

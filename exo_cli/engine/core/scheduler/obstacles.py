@@ -5,16 +5,19 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from exo_cli.engine.core.declaration import PendingPlacement, PendingReason
+from exo_cli.engine.core.declaration import Declaration, PendingPlacement, PendingReason
 from exo_cli.engine.core.desired_state import describe_pending, spec_of
 from exo_cli.engine.core.diagnostics import NODE_LOST, RESTART_HOST, Diagnostic
+from exo_cli.engine.core.events import RolloutUpdated
 from exo_cli.engine.core.hints import Hint, fill_hint, format_hint_inline, quote
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
 from exo_cli.engine.core.placement.command_line import format_place_command
-from exo_cli.engine.core.scheduler.drainer import plan_replacement
-from exo_cli.engine.core.scheduler.hosts import follow_hosts, host_names
+from exo_cli.engine.core.scheduler.converger import plan_rollouts
+from exo_cli.engine.core.scheduler.drainer import instances_on_node, plan_replacement
+from exo_cli.engine.core.scheduler.hosts import follow_hosts, host_names, name_absent_hosts
+from exo_cli.engine.core.scheduler.marks import Mark, Need
 from exo_cli.engine.core.scheduler.model_specs import restore_command, widen_spec, without_node_constraints
 from exo_cli.engine.core.scheduler.rescheduler import plan_to_fit
 from exo_cli.engine.core.state import State
@@ -66,9 +69,25 @@ def suggest_drain_remedy(state: State, instance: Instance) -> Hint | None:
         return None
     drained_ids = state.cordons.keys() & {*instance.node_ids}
     others = replace(state, nodes={key: node for key, node in state.nodes.items() if key not in drained_ids})
-    candidates = list(_list_obstacles(without_instances(others, [instance])))
+    candidates = list(_list_obstacles(others, instance.served_card.model_id))
     obstacles = _minimize(state, candidates, lambda trial: isinstance(plan_replacement(trial, instance), Plan))
     return _join_remedies(obstacles) if obstacles else None
+
+
+def suggest_rollout_remedy(state: State, declaration: Declaration) -> str:
+    """Return the next step for a declaration whose next replica cannot be placed, as `diagnose_pending` would."""
+
+    def fits(trial: State) -> bool:
+        updates = (each for each in plan_rollouts(trial, Mark(Need.ROLLOUT)) if isinstance(each, RolloutUpdated))
+        return any(each.model_id == declaration.model_id and each.obstacle is None for each in updates)
+
+    obstacles = _minimize(state, list(_list_obstacles(state, declaration.model_id)), fits)
+    absent_hosts = [host for spec in declaration.specs for host in name_absent_hosts(state, spec)]
+    if obstacles and (not absent_hosts or all(obstacle.is_harmless for obstacle in obstacles)):
+        return _join_remedies(obstacles)
+    if absent_hosts:
+        return NODE_LOST.fill(host=absent_hosts[0]).remedy
+    return Hint("exo node list", "make room, or change the file")
 
 
 def _join_remedies(obstacles: Sequence[_Obstacle]) -> Hint:
@@ -83,7 +102,8 @@ def _find_obstacles(state: State, pending: PendingPlacement, lost: Instance) -> 
     def fits(trial: State) -> bool:
         return isinstance(plan_to_fit(trial, lost, allow_download=not is_deferred, may_shorten_context=True), Plan)
 
-    return _minimize(state, [each for each in _list_obstacles(state) if each.is_harmless or not is_deferred], fits)
+    candidates = _list_obstacles(state, lost.served_card.model_id)
+    return _minimize(state, [each for each in candidates if each.is_harmless or not is_deferred], fits)
 
 
 def _minimize(state: State, needed: list[_Obstacle], fits: Callable[[State], bool]) -> list[_Obstacle]:
@@ -104,15 +124,20 @@ def _minimize(state: State, needed: list[_Obstacle], fits: Callable[[State], boo
     return needed
 
 
-def _list_obstacles(state: State) -> Iterator[_Obstacle]:
-    """Yield all that may keep a model off the members, starting with what costs least to undo."""
+def _list_obstacles(state: State, waiting_model_id: str) -> Iterator[_Obstacle]:
+    """Yield all that may keep a model off the members, starting with what costs least to undo.
+
+    The model's own instances are no obstacles, since deleting one would leave fewer replicas than were declared.
+    """
     hosts = {node_id: host_names(state, [node_id])[0] or node_id for node_id in state.nodes}
     for node_id, host in hosts.items():
         if cordon := state.cordons.get(node_id):
             when = f" at {cordon.since:%Y-%m-%d %H:%M %Z}" if cordon.since else ""
             cause = f"{host} is still cordoned by exo node drain{when}"
             yield _Obstacle(cause, f"exo node uncordon {quote(host)}", partial(_uncordon, node_id), is_harmless=True)
-    for node_id, host in hosts.items():
+    # Lifting --max-memory restarts a node, which interrupts its models.
+    for node_id in sorted(hosts, key=lambda key: len(instances_on_node(state, key))):
+        host = hosts[node_id]
         if limits := ", ".join(limit.describe(host) for limit in state.memory_limits if limit.node_id == node_id):
             remedy = Hint(f"exo node uncordon {quote(host)} --reset-limits", f"once {host} has more free memory")
             yield _Obstacle(f"{limits}, since it ran out", remedy, partial(_reset_limits, node_id))
@@ -124,6 +149,8 @@ def _list_obstacles(state: State) -> Iterator[_Obstacle]:
             yield _Obstacle(f"{host} was started with --max-memory", remedy, partial(_lift_max_memory, node_id))
     for instance_id, instance in reversed(state.instances.items()):
         model_id = instance.served_card.model_id
+        if model_id == waiting_model_id:
+            continue
         remedy = Hint(f"exo delete {instance_id}", f"if you can do without {model_id}")
         yield _Obstacle(f"{model_id} holds the memory", remedy, partial(without_instances, removed=[instance]))
 

@@ -4,17 +4,19 @@ from collections.abc import Iterator
 
 from exo_cli.engine.core.declaration import Declaration
 from exo_cli.engine.core.desired_state import count_unready, instances_of, serving_instances, spec_of
-from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.hints import quote, split_hint
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.placement.command_line import format_model_table
 from exo_cli.engine.core.placement.ledger import has_failed_permanently
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.scheduler.model_specs import is_misplaced
+from exo_cli.engine.core.scheduler.obstacles import suggest_rollout_remedy
 from exo_cli.engine.core.scheduler.reverts import will_revert
 from exo_cli.engine.core.state import State, is_serving
 
-STOPPED_REMEDY, STOPPED_ADVICE = "exo apply -f FILE", "apply a corrected file, or the previous one to accept it"
+STOPPED_REMEDY = "exo apply --export | exo apply -f -"
+STOPPED_ADVICE = "this accepts the revert; or apply a corrected file"
 
 
 def rollout_items(state: State) -> list[rpc.Rollout]:
@@ -73,14 +75,13 @@ def rollout_faults(state: State) -> Iterator[rpc.Fault]:
             "what": f"the rollout of {declaration.model_id} {verb}: {item['progress']}",
             "fatal": item["status"] == "stopped",
         }
-        if item["status"] == "stopped":
+        if declaration.error_message:
             yield {**fault, "remedy": STOPPED_REMEDY, "advice": STOPPED_ADVICE}
+        elif item["status"] == "stopped":  # There is no revert to accept. The failed instance's fault has the remedy.
+            yield fault
         elif item["status"] == "blocked":
-            yield {
-                **fault,
-                "remedy": "exo node list",
-                "advice": "make room, or change the file",
-            }
+            command, advice = split_hint(suggest_rollout_remedy(state, declaration))
+            yield {**fault, "remedy": command, "advice": advice} if advice else {**fault, "remedy": command}
         else:
             yield {**fault, "starting": True}
 

@@ -51,12 +51,22 @@ def test_learned_limit_is_named():
 
 
 def test_deleting_a_model_is_the_last_resort():
-    others = [make_instance("big", "a", CARD), make_instance("small", "a")]
+    others = [make_instance("big", "a", make_card("other", layer_bytes=400 * MIB, bits=4)), make_instance("small", "a")]
     assert diagnose({"a": {}}, others=others).command == "exo delete big"
     assert diagnose({"a": {}, "b": {}}, others=others, cordoned="b").remedy == "exo node uncordon host-b"
     diagnostic = diagnose({"a": {}}, others=others, absent={"z": "mini"})
     assert diagnostic.command == "exo node restart node/mini"
     assert diagnostic.advice.endswith("exo delete big")
+
+
+def test_another_replica_of_the_model_is_not_to_be_deleted():
+    assert "exo delete" not in diagnose({"a": {}}, others=[make_instance("twin", "a", CARD)]).remedy
+
+
+def test_limit_is_lifted_where_the_restart_interrupts_no_model():
+    limited = {"max_memory_bytes": 700 * MIB}
+    diagnostic = diagnose({"a": limited, "b": limited}, others=[make_instance("small", "a")])
+    assert diagnostic.command.startswith("exo node restart node/host-b ")
 
 
 @pytest.mark.parametrize("constraint", [{"allowed": ("z",)}, {"min_nodes": 2}])
