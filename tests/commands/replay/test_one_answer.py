@@ -1,0 +1,85 @@
+"""Replay leads with stale state, names the change before a fault, and answers questions about the past."""
+
+import json
+import tomllib
+
+import pytest
+
+from exo_cli.engine.core import events
+from exo_cli.engine.replay.incident_report import describe_incidents
+from tests.commands.replay.test_incidents import CRASH, LOSS, RECORDINGS, SERVING, join, read_incidents, write_log
+from tests.compat.fixtures import V0_8
+from tests.sim.diagnosis import replay_log
+from tests.sim.laws import MODEL, LawScenario, Version
+
+__all__ = ["write_log"]
+STALE_LOG, STALE_RUNNER = str(RECORDINGS / "stale-after-crash.bin"), "runner-2217beaddbc496cb"
+
+
+@pytest.mark.parametrize("query", [(), ("--why", STALE_RUNNER), ("--why", "llama3.2-1b")])
+def test_answer_begins_with_the_stale_runner(exo, query):
+    result = exo("replay", STALE_LOG, *query)
+    assert (result.code, result.out.split(",")[0]) == (0, f"stale_runner {STALE_RUNNER}")
+    assert "1 incident, 1 left stale state" in result.out
+
+
+def test_stale_runner_in_our_own_log_is_found_without_check(exo, write_log):
+    a_minute = [events.NodeGatheredInfo(node_id="n-c", facts=join("n-c").facts)] * 320
+    log = write_log([*SERVING, CRASH, events.InstanceDeleted(instance_id="i-old"), *a_minute])
+    [incident] = read_incidents(exo, log)
+    assert incident["finding_ids"] == ["i-old-0", "i-old-1"]
+    assert exo("replay", log, "--at", str(len(SERVING) + 2)).out.startswith("1 incident, none ongoing")
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (events.NodeCordoned(node_id="n-b"), "0.2 s after the drain of laptop"),
+        (events.NodeCordoned(node_id="n-c"), None),
+    ],
+)
+def test_incident_names_the_change_on_its_host(exo, write_log, change, expected):
+    [incident] = read_incidents(exo, write_log([*SERVING, change, CRASH]))
+    assert (incident["change"] or "").startswith(expected) if expected else incident["change"] is None
+
+
+def test_incident_names_an_upgrade(exo, write_log):
+    upgraded = join("n-b", 2)
+    upgraded = upgraded.model_copy(update={"facts": upgraded.facts.model_copy(update={"version": "9.9"})})
+    log = write_log([*SERVING[:3], join("n-c"), upgraded, *SERVING[4:], CRASH])
+    assert read_incidents(exo, log)[-1]["change"].endswith("-> 9.9)")
+
+
+@pytest.mark.long
+def test_reverted_rollout_is_one_incident_with_its_values_and_failed_requests():
+    scenario = LawScenario()
+    scenario.apply(Version(replicas=2))
+    scenario.chat()
+    scenario.apply(Version(replicas=2, context=512, fault="crashes"))
+    scenario.chat()
+
+    def list_incidents():
+        return describe_incidents(replay_log(scenario.gateway.node.disk), "-")
+
+    [incident] = list_incidents()
+    assert (incident["kind"], incident["status"], incident["failed_requests"]) == ("rollout_reverted", "ongoing", 1)
+    assert incident["cause"].startswith(f"revision 2 of {MODEL} (context 256 -> 512")
+    scenario.apply(Version(replicas=2))
+    assert [each["status"] for each in list_incidents()] != ["ongoing"]
+
+
+def test_show_compares_two_moments(exo, write_log):
+    log = write_log([*SERVING, CRASH])
+    changes = json.loads(exo("replay", log, "--show", "runners", "--from", str(len(SERVING) - 1)).out)
+    assert {"path": "runners.i-old-1.status.type", "old": "RunnerReady", "new": "RunnerFailed"} in changes
+
+
+def test_show_prints_the_placement_file_of_a_moment(exo):
+    text = exo("replay", str(V0_8 / "home"), "--show", "placement-file", "--at", "30").out
+    assert tomllib.loads(text)["models"]["pair"]["replicas"] == 2
+
+
+def test_why_says_what_the_master_would_do(exo, write_log):
+    result = exo("replay", write_log([*SERVING, *LOSS]), "--why", "qwen3-4b", "-o", "json")
+    [cause] = json.loads(result.out)["item"]["causes"]
+    assert cause["next_steps"][0].startswith("placement i-old is pending")
