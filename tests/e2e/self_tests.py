@@ -14,7 +14,7 @@ def inject_faults(home, *faults):
     (home.path / "tmp").mkdir()
     home.environment |= {
         "PYTHONPATH": str(Path(__file__).with_name("self_test_faults")),
-        "SELF_TEST_FAULTS": " ".join(faults),
+        "EXO_TEST_FAULTS": " ".join(faults),
         "TMPDIR": str(home.path / "tmp"),
     }
     return home

@@ -123,7 +123,7 @@ def test_batch_stops_instead_of_mixing_weights(desktop, tmp_path):
         retrain(folder)
     finally:
         runner.resume()
-    job.wait().failed(11, "changed during the job")
+    job.wait().failed(11, "of tuned changed")
 
 
 def test_changed_adapter_is_reloaded(desktop, tmp_path):

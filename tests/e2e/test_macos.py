@@ -13,7 +13,7 @@ SUITES = {
     "lifecycle": (
         "engine/client/test_daemon.py",
         "engine/system/test_process_status.py",
-        *(f"e2e/test_{name}.py" for name in ("node_lifecycle", "node_start", "node_restart", "standalone_chat")),
+        *(f"e2e/test_{name}.py" for name in ("node_lifecycle", "node_start", "node_restart", "on_demand")),
     ),
     "server": (
         "e2e/test_node_server.py",

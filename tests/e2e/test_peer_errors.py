@@ -106,7 +106,7 @@ def test_joining_another_cluster_warns_about_stopped_instances(master, new_home,
     home.stop()
     home.start(peer=master)
     wait_until(lambda: f"which stops {instance}" in home.node.err, "a warning")
-    assert home.runners() == []
+    assert instance not in {runner["instance_id"] for runner in home.runners()}
     home.stop()
 
 

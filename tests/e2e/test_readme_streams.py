@@ -160,7 +160,17 @@ def check_batch(home, argv, kinds):
         assert [row["output"] for row in csv.DictReader(file)] == ["good", "good"]
 
 
+def check_place(home, argv, kinds):
+    command = Command(home, argv, kinds)
+    try:
+        command.finish()
+        assert [item["status"] for item in home.exo("ps", "-o", "json").ok().items] == ["ready"], command.label
+    finally:
+        home.exo("node", "stop")
+
+
 CHECKS = {"chat": check_chat, "run": check_chat, "launch": check_launch, "serve": check_serve, "batch": check_batch}
+CHECKS["place"] = check_place
 
 
 @pytest.fixture

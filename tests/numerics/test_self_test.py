@@ -33,7 +33,7 @@ def test_every_model_passes_in_every_layout(start):
 def test_gpu_code_path_passes(new_home, model):
     """The workload is short, because MLX's CPU is slow in bfloat16."""
     home = inject_faults(new_home(), "one-model", "short")
-    home.environment["SELF_TEST_MODEL"] = model
+    home.environment["EXO_TEST_MODEL"] = model
     result, report = run_self_test(home)
     result.ok()
     assert [(trial["model"], trial["limit"]) for trial in report["trials"]] == [(model, 0.3)]

@@ -438,9 +438,11 @@ class Node:
         """The instances that only remain from finished commands. Whoever takes one removes its ID."""
         return self._lifetime.leftover_ids
 
-    async def make_lasting(self) -> None:
-        """Stop running on demand, and report that to the master."""
-        self._lifetime.is_on_demand = self._facts_probe.is_on_demand = False
+    async def make_lasting(self, *, only_in_log: bool) -> None:
+        """Stop running on demand. With `only_in_log`, commands still claim the node, and so notice its hand-over."""
+        self._facts_probe.is_on_demand = False
+        if not only_in_log:
+            self._lifetime.is_on_demand = False
         await self._facts_reporter.report()
 
     async def wait_until_quiet(self) -> None:

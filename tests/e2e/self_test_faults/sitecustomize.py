@@ -1,16 +1,16 @@
-"""Faults for one node and its subprocesses, named in SELF_TEST_FAULTS. Python imports this from PYTHONPATH."""
+"""Faults for one node and its subprocesses, named in EXO_TEST_FAULTS. Python imports this from PYTHONPATH."""
 
 import os
 import sys
 
-FAULTS = os.environ["SELF_TEST_FAULTS"].split()
+FAULTS = os.environ["EXO_TEST_FAULTS"].split()
 ARGUMENTS = " ".join(sys.orig_argv)
 
 
 def keep_one_model():
     from exo_cli.engine.inference.mlx.self_test.models import CONFIGS
 
-    for name in CONFIGS.keys() - {os.environ.get("SELF_TEST_MODEL", "full")}:
+    for name in CONFIGS.keys() - {os.environ.get("EXO_TEST_MODEL", "full")}:
         del CONFIGS[name]
 
 

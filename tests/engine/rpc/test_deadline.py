@@ -5,6 +5,7 @@ import trio
 
 from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.core.events import DownloadKind, DownloadProgress, NodeDownloadProgress
+from exo_cli.engine.log.feed import get_head
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.rpc.server import discard_event
@@ -22,6 +23,11 @@ class SlowNode(FakeNode):
     def __init__(self, *batches):
         super().__init__(*batches)
         vars(self.replica).update(vars(make_master_replica()))
+        self.event_loop.read_log = self.read_log
+
+    async def read_log(self, read):
+        """Read without a thread, during which the mock clock would jump to the deadline."""
+        return read(self.event_log, get_head(self.state))
 
     async def wait_changed(self, _seconds):
         await trio.sleep(100)

@@ -60,17 +60,17 @@ class RestartHandlers:
     async def keep(self, params: rpc.KeepParams, _emit: object) -> rpc.Stopping:
         """Make an on-demand node last, and wait until the parked replicas have taken their memory. Or hand over."""
         node = self._node
-        if params.get("hand_over"):
-            with trio.move_on_after(_REQUESTS_SECONDS):
-                await node.wait_until_quiet()
-        elif node.options.is_separate:
-            raise separate_node_error()
+        hands_over = params.get("hand_over", False)
         if not node.options.is_separate:
-            await node.make_lasting()
+            await node.make_lasting(only_in_log=hands_over)
             with trio.move_on_after(_WAKE_SECONDS):
                 while _is_waking(node.state):
                     await node.wait_changed(_POLL_SECONDS)
-        if params.get("hand_over"):
+        elif not hands_over:
+            raise separate_node_error()
+        if hands_over:
+            with trio.move_on_after(_REQUESTS_SECONDS):
+                await node.wait_until_quiet()
             node.request_stop()
         return {"pid": os.getpid()}
 
