@@ -206,7 +206,7 @@ def test_flags_override_conflicting_settings(exo, node, monkeypatch, tmp_path):
     monkeypatch.setenv("EXO_OUTPUT", "json")
     assert exo("replay", STALE, "--export", tmp_path / "out").code == 0
     assert json.loads(exo("replay", STALE).out)["kind"] == "Replay"
-    assert exo("replay", STALE, "-o", "text").out.startswith("1 incident")
+    assert exo("replay", STALE, "-o", "text").out.startswith("stale_runner")
 
 
 def test_every_numeric_setting_accepts_a_number(exo):

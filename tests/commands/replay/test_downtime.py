@@ -82,7 +82,7 @@ def test_declared_model_without_room_is_down_and_why_says_so(exo, read, tmp_path
     declaration = make_declaration("m", ["i-1"], obstacle="needs 1.0 GiB more memory")
     [period] = read([*CLUSTER, events.ModelsDeclared(declarations=(declaration,))])["downtime"]
     assert (period["model"], period["status"]) == ("m", "ongoing")
-    cause, since, *_ = exo("replay", str(tmp_path / "log"), "--why", "m").out.splitlines()
+    cause, _next_step, since, *_ = exo("replay", str(tmp_path / "log"), "--why", "m").out.splitlines()
     assert cause.endswith("is blocked: 0 of 1 replica ready; needs 1.0 GiB more memory")
     assert since.startswith("m has been down since")
 

@@ -78,6 +78,7 @@ DISK_FULL = events.NodeDownloadProgress(
 )
 MIGRATION = Migration(task_id="t-old", instance_id="i-old", cause="node_lost", tokens=9, pause_seconds=12, attempt=1)
 RESUME = events.TaskCreated(task_id="t-new", task=make_task("t-new", "i-new", TaskStatus.RUNNING, migration=MIGRATION))
+RESUME_AND_END = [RESUME, events.TaskDeleted(task_id="t-new")]
 FAILOVER = [
     *SERVING,
     events.TaskCreated(task_id="t-old", task=make_task("t-old", "i-old", TaskStatus.RUNNING)),
@@ -101,7 +102,7 @@ SCENARIOS = {
     "failover": (
         FAILOVER,
         "node lost: laptop.local (qwen3-4b)  [recovered after 1.6 s]",
-        "1 request interrupted, 1 migrated after 12.0 s",
+        "1 request resumed after 12.0 s",
     ),
     "pending": ([*SERVING, *LOSS, BLOCKED], "[ongoing]", "is pending (lost laptop.local; needs 1.0 GiB more memory"),
     "other placement": ([*SERVING, *LOSS, place("i-2", ("n-a", "n-c"), "i-2"), *ready("i-2")], "[ongoing]", "pending"),
@@ -185,7 +186,7 @@ SCENARIOS = {
         "master changed from studio",
         "mini became master",
     ),
-    "migration": ([*SERVING, RESUME], "request migrated: studio (qwen3-4b)", "1 migrated"),
+    "migration": ([*SERVING, *RESUME_AND_END], "request migrated: studio (qwen3-4b)", "1 request resumed"),
     "migration after two new plans": (
         [
             *FAILOVER[: FAILOVER.index(RESET)],
@@ -199,12 +200,12 @@ SCENARIOS = {
             RESUME,
         ],
         "placement failed, 2 times: laptop.local (qwen3-4b)  [recovered each time]",
-        "1 request interrupted, 1 migrated",
+        "1 request resumed",
     ),
     "migration to a replica": (
-        [*SERVING, RESUME, *LOSS],
+        [*SERVING, *RESUME_AND_END, *LOSS],
         "node lost: laptop.local (qwen3-4b)  [ongoing]",
-        "1 migrated",
+        "1 request resumed",
     ),
 }
 

@@ -82,4 +82,4 @@ def test_show_prints_the_placement_file_of_a_moment(exo):
 def test_why_says_what_the_master_would_do(exo, write_log):
     result = exo("replay", write_log([*SERVING, *LOSS]), "--why", "qwen3-4b", "-o", "json")
     [cause] = json.loads(result.out)["item"]["causes"]
-    assert cause["next_steps"][0].startswith("placement i-old is pending")
+    assert " of qwen3-4b placed: " in cause["next_steps"][0]

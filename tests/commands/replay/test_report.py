@@ -18,7 +18,7 @@ LOST_RUNNER = "runner-795e8229451abd81"  # in LOST; its node times out at record
 def test_check_exits_1_and_suggests_commands(exo):
     outcome = exo("replay", STALE, "--check")
     assert (outcome.code, outcome.err) == (1, "")
-    assert f"\nstale_runner {RUNNER}, since record 74\n" in outcome.out
+    assert outcome.out.startswith(f"stale_runner {RUNNER}, since record 74\n")
     assert f"\n  trace:  exo replay {STALE} --explain {RUNNER}\n" in outcome.out
     assert "curl http://localhost:52415/" in outcome.out
     assert exo("replay", CLEAN, "--check").code == 0
@@ -50,7 +50,7 @@ def test_why_names_the_blocking_runner(exo):
     assert f"warm up                waits for {RUNNER} on node" in exo(*query, "--verbose").out
     outcome = exo("replay", STALE, "--why", RUNNER)
     assert outcome.code == 0
-    assert "was deleted" in outcome.out.splitlines()[0]
+    assert "was deleted" in outcome.out.splitlines()[1]
     assert "Terminated (signal 9)" in outcome.out
 
 
@@ -99,7 +99,8 @@ def test_to_option_is_only_an_upper_bound(exo):
 
 
 def test_check_output_follows_other_sections(exo):
-    check = exo("replay", STALE, "--check").out
+    finding, _, summary = exo("replay", STALE, "--check").out.partition("\n\n")
+    check = f"{summary}\n{finding}\n"
     for args in (("--stats",), ("--explain", RUNNER), ("--events",)):
         outcome = exo("replay", STALE, *args, "--check")
         assert outcome.code == 1

@@ -186,7 +186,7 @@ def test_journal_failure_missing_from_logs_is_unreported(write_home, extra_event
     item, exit_code = run_compare(a, b, c, check=True)
     unreported = item["findings"][0]
     assert (unreported["kind"], unreported["id"], unreported["since_index"]) == ("unreported", "i-0", 8)
-    assert exit_code == 1
+    assert exit_code == (0 if remedy.startswith("no action") else 1)
     assert unreported["remedy"] == remedy
     for fragment in (
         "node c observed at 2026-01-01T00:00:09.000Z that i-0",
@@ -280,7 +280,8 @@ def test_malformed_journal_entries_are_ignored(write_home):
     [
         (b"\x82\x01\x01\xa1a\x01", None),  # integer and string keys
         (b"\x81\xc4\x01x\x01", None),  # bytes
-        (b"\x81\xa1a" + b"\x91" * 1000 + b"\x01", "nested too deeply"),
+        (b"\x81\xa1a" + b"\x91" * 1000 + b"\x01", None),
+        (b"\x81\xa1a" + b"\x91" * 2000 + b"\x01", "invalid msgpack"),
     ],
 )
 def test_compare_handles_msgpack_without_json_equivalent(tmp_path, fields, error):
