@@ -1,6 +1,6 @@
 # "make chat" prompts a small model; "make test" runs the quick tests. Both set up the environment first.
 #
-#   PYTHON=/path/to/python3.12   the Python to use (default: the first on PATH from 3.11 to 3.14)
+#   PYTHON=/path/to/python3.14   the Python to use (default: the one on PATH that .python-version names)
 #   BACKEND=cuda                 the CUDA build of MLX on Linux (default: the CPU build; macOS always has Metal)
 #   GPU_PATH=1                   run the GPU code path on the CPU, in any target: make test GPU_PATH=1
 #   PROMPT="..."                 the prompt for "make chat"

@@ -100,7 +100,7 @@ def _parse_number(value_type: type[int] | type[float], raw: Any, parameter: Any)
         raw = parse_token_count(raw)
     try:
         number = value_type(raw)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         expected = "an integer" if value_type is int else "a number"
         raise typer.BadParameter(f"{raw!a:.60} is not {expected}") from None
     if value_type is float and not math.isfinite(number):

@@ -34,7 +34,7 @@ class GenerationBody(Protocol):
 class ServerContext:
     """The node client, configuration, running requests and metrics of one server."""
 
-    node: "AsyncClient"
+    node: AsyncClient
     access_policy: AccessPolicy = field(default_factory=AccessPolicy)
     aliases: Mapping[str, str] = field(default_factory=dict[str, str])
     auto_place: bool = False
@@ -45,8 +45,8 @@ class ServerContext:
     warnings: list[str] = field(default_factory=list[str])
     """The distinct warnings of all responses so far, each prefixed with its model."""
     is_stopping: bool = False
-    back_up_preset: "Callable[[rpc.Model], Path] | None" = None
-    create_tls_context: "Callable[[str], SSLContext] | None" = None
+    back_up_preset: Callable[[rpc.Model], Path] | None = None
+    create_tls_context: Callable[[str], SSLContext] | None = None
     """With HTTPS, returns the context for a connection to a local IP address."""
 
     def may_place(self, model: str) -> bool:
@@ -58,7 +58,7 @@ class ServerContext:
         """The reason to give a client that may not change a model."""
         return "paths and aliases are managed locally" if self.auto_place else "the server runs without --auto-place"
 
-    def build_node_request(self, body: "GenerationBody") -> NodeRequest:
+    def build_node_request(self, body: GenerationBody) -> NodeRequest:
         """Translate an HTTP body into an RPC request, applying aliases and auto-placement."""
         request = body.to_node_request(self.aliases.get(body.model, body.model))
         if not self.may_place(body.model):

@@ -45,7 +45,7 @@ class NodeRequest:
     def account_id(self) -> object:
         return self.choices[0].get("account_id") if self.choices else None
 
-    def with_params(self, params: Mapping[str, object]) -> "NodeRequest":
+    def with_params(self, params: Mapping[str, object]) -> NodeRequest:
         """Return a copy in which every choice also has `params`."""
         return NodeRequest(self.method, [{**choice, **params} for choice in self.choices])
 
@@ -73,7 +73,7 @@ GenerationEvent = ChoiceDelta | ChoiceResult
 class Generation:
     """A running request. Call `start`, then `receive_events` until it returns None or raises."""
 
-    def __init__(self, generation_id: str, node: "AsyncClient", request: NodeRequest) -> None:
+    def __init__(self, generation_id: str, node: AsyncClient, request: NodeRequest) -> None:
         self.generation_id = generation_id
         self._node = node
         self.request = request
@@ -134,7 +134,7 @@ class Generation:
             return events
         return []
 
-    async def _stream_choice(self, choice: int, send: "trio.MemorySendChannel[GenerationEvent]") -> None:
+    async def _stream_choice(self, choice: int, send: trio.MemorySendChannel[GenerationEvent]) -> None:
         """Run one choice's RPC, and send its deltas and then its result. Status events only update the wait reason."""
         client_params = {"client": CLIENT_NAME} if self.request.is_inference else {}
         params = {**client_params, **self.request.choices[choice]}
@@ -164,7 +164,7 @@ class Generation:
             await send.send(result)
 
     async def _stream_choices(
-        self, pending: Iterator[int], scope: trio.CancelScope, send: "trio.MemorySendChannel[GenerationEvent]"
+        self, pending: Iterator[int], scope: trio.CancelScope, send: trio.MemorySendChannel[GenerationEvent]
     ) -> None:
         """Run choices from the shared queue until it is empty. Any error aborts the whole generation."""
         with scope, send:

@@ -14,7 +14,7 @@ import trio
 
 from exo_cli.api import UsageError
 from exo_serve.body_limits import BodyBudget, weigh_json
-from exo_serve.validation import Body, parse_body
+from exo_serve.validation import RequestModel, parse_body
 
 if TYPE_CHECKING:  # `exo batch` uses the serializers, which import this module, without the serve extra.
     from starlette.requests import Request
@@ -44,7 +44,7 @@ class Exchange:
     Tasks started in `nursery` are canceled when the handler returns and must not raise.
     """
 
-    def __init__(self, request: "Request", send: "Send", nursery: trio.Nursery, budget: BodyBudget) -> None:
+    def __init__(self, request: Request, send: Send, nursery: trio.Nursery, budget: BodyBudget) -> None:
         self.request = request
         self.nursery = nursery
         self.caller = Caller()
@@ -70,7 +70,7 @@ class Exchange:
         self._budget.reserve(self, size_bytes, is_guest=self.caller.is_guest)
         self.size_bytes = max(self.size_bytes, size_bytes)
 
-    async def parse_body(self, body_type: type[Body]) -> Body:
+    async def parse_body[Body: RequestModel](self, body_type: type[Body]) -> Body:
         """Read the body, and parse it if there is room for the result. Raises ExoError."""
         data = await self.read_body()
         if body_type.media_type == "application/json":
@@ -160,7 +160,7 @@ class Endpoint:
     handler: Callable[[Exchange], Awaitable[None]]
     budget: BodyBudget = field(default_factory=BodyBudget)
 
-    async def __call__(self, scope: "Scope", receive: "Receive", send: "Send") -> None:
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         from starlette.requests import Request
 
         async with trio.open_nursery() as nursery:

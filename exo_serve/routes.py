@@ -51,7 +51,7 @@ def build_openapi_document() -> JsonObject:
     }
 
 
-def _build_openapi_operation(route: "Route") -> JsonObject:
+def _build_openapi_operation(route: Route) -> JsonObject:
     responses = {"200": "Successful response", "default": "Error, in this API's format"}
     operation: JsonObject = {
         "summary": route.summary,

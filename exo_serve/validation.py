@@ -7,7 +7,7 @@ would constrain the answer is rejected by name.
 import logging
 import re
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, ParamSpec, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, cast, get_args
 
 from pydantic import (
     AfterValidator,
@@ -27,7 +27,6 @@ from pydantic_core import ErrorDetails, core_schema
 from exo_cli.api import JsonObject, UsageError, chat_options, quote, rpc
 from exo_serve.multipart import parse_multipart_form
 
-Body = TypeVar("Body", bound="RequestModel")
 MAX_CHOICES = 128
 # Matches the union branch labels that pydantic puts between field names in an error location.
 _UNION_BRANCH_PATTERN = re.compile(r"(constrained-)?(str|int|float|bool)$|[a-z-]+\[|[A-Z]")
@@ -70,7 +69,6 @@ _UNSUPPORTED_CONSTRAINTS = {
     ),
 }
 """Maps each field that would constrain the answer to the error for an endpoint that does not declare it."""
-_Keywords = ParamSpec("_Keywords")
 
 
 def warn_ignored(kind: str, name: str) -> None:
@@ -241,7 +239,7 @@ class CommonSampling(_DeclaredSampling):
         return sampling | build_sampling_params(self.temperature, self.top_p)
 
 
-def parse_body(data: bytes, body_type: type[Body], content_type: str = "") -> Body:
+def parse_body[Body: RequestModel](data: bytes, body_type: type[Body], content_type: str = "") -> Body:
     """Parse and validate a request body.
 
     Raises:
@@ -266,7 +264,7 @@ def _replace_lone_surrogates(data: bytes) -> bytes:
     return bytes(repaired)
 
 
-def parse_query(query: Sequence[tuple[str, str]], query_type: type[Body]) -> Body:
+def parse_query[Body: RequestModel](query: Sequence[tuple[str, str]], query_type: type[Body]) -> Body:
     """Parse a query string. A repeated parameter takes its last value, but all must be valid. Raises UsageError."""
     last_values = dict(query)
     try:
@@ -309,9 +307,9 @@ def drop_none(**fields: Any) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def _dropping_none(_keys: Callable[_Keywords, object]) -> Callable[_Keywords, JsonObject]:
+def _dropping_none[**Keywords](_keys: Callable[Keywords, object]) -> Callable[Keywords, JsonObject]:
     """Return `drop_none` with the signature of a TypedDict, so that mypy checks the keys."""
-    return cast("Callable[_Keywords, JsonObject]", drop_none)
+    return cast("Callable[Keywords, JsonObject]", drop_none)
 
 
 chat_params = _dropping_none(rpc.ChatRequest)

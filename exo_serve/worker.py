@@ -169,7 +169,7 @@ class _Connection(TCPServer):
             with trio.fail_after(IDLE_TIMEOUT_SECONDS):
                 first_byte = await connection.recv(1, socket.MSG_PEEK)
             local_address, peer_address = connection.getsockname()[0], connection.getpeername()[0]
-        except (OSError, trio.TooSlowError):
+        except OSError, trio.TooSlowError:
             raise ClientDisconnectedError from None
         if first_byte == _TLS_HANDSHAKE or peer_address != local_address:
             context = create_context(local_address)

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 
 import hypothesis
 import pytest
+import trio
 from hypothesis.internal.conjecture import providers
 
 from exo_cli.engine.system.home.paths import KERNEL_CACHE_VARIABLE
@@ -183,3 +184,14 @@ def isolated_home(homes_root, monkeypatch):
     monkeypatch.setenv("EXO_SKIP_SPEED_PROBE", "1")
     monkeypatch.setenv("EXO_NODE_START_IDLE_TIMEOUT", "0")  # An on-demand node must not outlive its test.
     return home
+
+
+@pytest.fixture
+def inline_threads(monkeypatch):
+    """Run `to_thread` calls in place. An autojump clock would otherwise jump while it waits for one."""
+
+    async def run_sync(function, *args, **_options):
+        await trio.lowlevel.checkpoint()
+        return function(*args)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)

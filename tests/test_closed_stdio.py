@@ -11,7 +11,7 @@ from tests.support.cli_fixtures import PROGRAM
 from tests.support.fake_rpc_server import reply_with
 
 
-def run_with_closed_fds(closed: str, *argv: str) -> "subprocess.CompletedProcess[str]":
+def run_with_closed_fds(closed: str, *argv: str) -> subprocess.CompletedProcess[str]:
     """Run the CLI with the file descriptors in `closed` (one digit each) closed."""
     line = 'exec "$0" "$@" ' + " ".join(f"{fd}>&-" for fd in closed)
     return subprocess.run(

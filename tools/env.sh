@@ -23,14 +23,14 @@ case "${2:-}:$installed_lock" in
     chat: | chat:requirements/chat*) lock=requirements/chat$suffix.txt ;;
     *) lock=requirements/lock$suffix.txt ;;
 esac
-sum=$(cat "$lock" pyproject.toml tools/env.sh | cksum)
+sum=$(cat "$lock" .python-version pyproject.toml tools/env.sh | cksum)
 
 describe_python() {
     "$1" -c 'import sys; print(sys.version_info[:3], sys.base_prefix)' 2>/dev/null || true
 }
 
 venv_python_matches() {
-    [ "$(read_key_line 1)" = "$PWD" ] && [ -x .venv/bin/python ] &&
+    [ "$(read_key_line 1)" = "$PWD" ] && [ -x ".venv/bin/python$(cat .python-version)" ] &&
         { [ -z "${PYTHON:-}" ] || [ "$(describe_python .venv/bin/python)" = "$(describe_python "$PYTHON")" ]; }
 }
 

@@ -4,7 +4,7 @@ set -eu
 cd "$(dirname "$0")/.."
 
 compile() {
-    sh tools/uv.sh pip compile --quiet --universal --python-version 3.11 --generate-hashes \
+    sh tools/uv.sh pip compile --quiet --universal --python-version "$(cat .python-version)" --generate-hashes \
         --no-emit-index-url --no-emit-find-links --no-header --no-annotate ${UPGRADE:+--upgrade} "$@"
 }
 

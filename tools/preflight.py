@@ -9,7 +9,7 @@ import platform
 import shutil
 import sys
 
-MIN_PYTHON, MAX_PYTHON = (3, 11), (3, 14)
+PYTHON = (3, 14)
 MIN_GLIBC = (2, 35)
 MIN_MACOS = 14
 MIN_DISK_BYTES = 3 * 10**9
@@ -17,9 +17,9 @@ MIN_DISK_BYTES = 3 * 10**9
 
 def check_python(version):
     message = "Python " + ".".join(str(part) for part in version)
-    if MIN_PYTHON <= tuple(version[:2]) <= MAX_PYTHON:
+    if tuple(version[:2]) == PYTHON:
         return True, message
-    advice = "3.11 to 3.14 is required; install one and run: make env PYTHON=/path/to/python3.12"
+    advice = "%d.%d is required; install it and run: make env PYTHON=/path/to/python" % PYTHON
     return False, message + ": " + advice
 
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Check that every supported installation resolves to wheels at the locked versions, on the oldest and newest Python.
+# Check that every supported installation resolves to wheels at the locked versions.
 # This fetches only package metadata.
 set -eu
 cd "$(dirname "$0")/.."
@@ -15,10 +15,8 @@ resolve() {
 check() {
     label=$1
     shift
-    for python in 3.11 3.14; do
-        resolve --python-version $python --offline "$@" 2>/dev/null || resolve --python-version $python "$@" ||
-            { echo "error: $label with Python $python does not resolve to wheels" >&2 && exit 1; }
-    done
+    resolve --offline "$@" 2>/dev/null || resolve "$@" ||
+        { echo "error: $label does not resolve to wheels" >&2 && exit 1; }
 }
 
 for version in 14 15; do

@@ -28,7 +28,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - name: Install micromamba, which provides the llama.cpp programs
         uses: mamba-org/setup-micromamba@v2
         with:

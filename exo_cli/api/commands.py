@@ -41,7 +41,6 @@ from exo_cli.engine.core.lib.units import format_count, format_elapsed, format_l
 from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
 from exo_cli.engine.core.limits import MAX_VALUES, REASONING_CUT_WARNING
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.rpc.request import EventT, ResultT
 from exo_cli.engine.system.filesystem.files import lock_target, open_atomic, open_private, write_error
 from exo_cli.engine.system.home.paths import Paths, ensure_dir, find_paths
 from exo_cli.engine.system.serve_address import (
@@ -155,7 +154,7 @@ class PluginInfo(Protocol):
     summary: str
     status: str
 
-    def run(self, host: "Host", arguments: list[str]) -> int: ...
+    def run(self, host: Host, arguments: list[str]) -> int: ...
 
 
 class Host(OutputPrinter):
@@ -193,7 +192,7 @@ class Host(OutputPrinter):
         self.console.json_output = value
 
     @staticmethod
-    def of(ctx: typer.Context) -> "Host":
+    def of(ctx: typer.Context) -> Host:
         """Return the host of the running command."""
         host = ctx.find_object(Host)
         assert host is not None, "commands run under the app, which puts a Host into the context"
@@ -231,7 +230,7 @@ class Host(OutputPrinter):
         self._handshake_seconds = RESPONSE_TIMEOUT_SECONDS
         return client
 
-    def call(
+    def call[ResultT](
         self, request: rpc.Request[ResultT, Any], *, deadline_seconds: float = RESPONSE_TIMEOUT_SECONDS
     ) -> ResultT:
         """Send one request, such as `rpc.nodes()`, on a new connection and return its result."""
@@ -365,7 +364,7 @@ class Host(OutputPrinter):
                 return client
         return self.connect_or_start(purpose, start=start, timeout_seconds=timeout_seconds)
 
-    def async_client(self) -> "AsyncClient":
+    def async_client(self) -> AsyncClient:
         """Create a trio client for concurrent requests to the node."""
         from exo_cli.engine.client.async_client import AsyncClient
 
@@ -397,11 +396,11 @@ class Host(OutputPrinter):
 
         try:
             user = getpass.getuser()
-        except (OSError, KeyError):
+        except OSError, KeyError:
             user = None
         return {"command_id": f"c-{os.urandom(8).hex()}", "client": PRODUCT, "user": user}
 
-    def offer_model(self, client: Client, purpose: str, default: str | None = None) -> "ModelChoice | None":
+    def offer_model(self, client: Client, purpose: str, default: str | None = None) -> ModelChoice | None:
         """On a terminal, ask which model to use for `purpose`: chat, vision or agent. Exit if the user declines.
 
         Return None without asking if a language model is placed, or if the model `default` is already downloaded.
@@ -515,7 +514,7 @@ class Host(OutputPrinter):
         nodes = ", ".join(map(self.console.names.substitute, item.get("nodes") or ()))
         return {**item, "model": shorten_model_name(str(item.get("model"))), "nodes": cast("Any", nodes)}
 
-    def follow(
+    def follow[EventT, ResultT](
         self, stream: Generator[EventT, None, ResultT], on_event: Callable[[EventT], None] | None = None
     ) -> ResultT:
         """Consume an RPC stream and return its result. Each event goes to `on_event`, by default `show_progress`."""
@@ -561,7 +560,7 @@ class Host(OutputPrinter):
         raise typer.Exit(exit_code)
 
 
-def call_model_rpc(host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
+def call_model_rpc[ResultT](host: Host, request: rpc.Request[ResultT, Any]) -> ResultT:
     """Call a model RPC on the node. If no node is running and no endpoint was selected, run the handler in process."""
     if client := _connect_for_models(host, is_removal=request.method is rpc.remove_model):
         from exo_cli.engine.client.daemon import stop_unused_node
@@ -716,7 +715,7 @@ def _set_fields(ctx: typer.Context, value: str | None) -> None:
     _check_fields(ctx, host, "fields", host.fields)
 
 
-def _check_fields(ctx: typer.Context, host: "Host", option: str, paths: Sequence[str]) -> None:
+def _check_fields(ctx: typer.Context, host: Host, option: str, paths: Sequence[str]) -> None:
     """Raise UsageError if a field path given to `option` is unknown, or the output format excludes `--fields`."""
     if paths:
         _check_paths_exist(ctx, option, paths)

@@ -77,7 +77,7 @@ def reconcile_adopted(
     return results
 
 
-def _build_server(host: Host, table: AdoptedTable, engine: str | None) -> tuple["RemoteServer", bool]:
+def _build_server(host: Host, table: AdoptedTable, engine: str | None) -> tuple[RemoteServer, bool]:
     """Return a table's server, and whether its key is new. The node's record fills in what the table omits."""
     from exo_cli.engine.system.remote_server import RemoteServer
 

@@ -26,7 +26,7 @@ _TOOL_REMEDIES = {
 }
 
 
-def adopt_model(host: Host, client: Client, server: "RemoteServer", name: str | None) -> rpc.Instance:
+def adopt_model(host: Host, client: Client, server: RemoteServer, name: str | None) -> rpc.Instance:
     """Adopt `server.model`, or else the server's only model, under `name`. Return its ready instance."""
     server, matches = find_models(server)
     if len(matches) > 1:
@@ -36,7 +36,7 @@ def adopt_model(host: Host, client: Client, server: "RemoteServer", name: str | 
     return place_model(host, client, server, name)
 
 
-def find_models(server: "RemoteServer") -> tuple["RemoteServer", list[str]]:
+def find_models(server: RemoteServer) -> tuple[RemoteServer, list[str]]:
     """Return the server's base address, and its names for `server.model` or for all models. Raises NotFoundError."""
     model = server.model
     server, names = _list_models(server.amend(model=""))
@@ -46,11 +46,11 @@ def find_models(server: "RemoteServer") -> tuple["RemoteServer", list[str]]:
     return server, matches
 
 
-def _format_listing(server: "RemoteServer", names: list[str]) -> str:
+def _format_listing(server: RemoteServer, names: list[str]) -> str:
     return f"{server.url} has {', '.join(map(ascii, names[:20])) or 'no models'}"
 
 
-def place_model(host: Host, client: Client, server: "RemoteServer", name: str | None) -> rpc.Instance:
+def place_model(host: Host, client: Client, server: RemoteServer, name: str | None) -> rpc.Instance:
     """Record a server on the node, replace any outdated instance of its model, and return the ready one."""
     model_id = name or derive_name(server.url, server.model)
     placed = client.call(rpc.instances(model=model_id))
@@ -99,7 +99,7 @@ def parse_url(text: str) -> str:
     raise UsageError(message, Hint("exo adopt http://pc:11434", "a key goes in --api-key-file"))
 
 
-def _list_models(server: "RemoteServer") -> tuple["RemoteServer", list[str]]:
+def _list_models(server: RemoteServer) -> tuple[RemoteServer, list[str]]:
     """Return `server` with its base URL, and its models' names. A final `/api` is a proxy's prefix, or else a route."""
     from exo_cli.engine.system.server_probe import list_models
 
@@ -112,7 +112,7 @@ def _list_models(server: "RemoteServer") -> tuple["RemoteServer", list[str]]:
         raise failure from None
 
 
-def inspect_model(host: Host, server: "RemoteServer", *, requires_context: bool) -> "RemoteServer":
+def inspect_model(host: Host, server: RemoteServer, *, requires_context: bool) -> RemoteServer:
     """Return `server` with its kind and its model's limits and features, and warn about those that hinder clients."""
     from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
     from exo_cli.engine.system.server_probe import identify_server, run_model, take_turn
@@ -146,7 +146,7 @@ def inspect_model(host: Host, server: "RemoteServer", *, requires_context: bool)
     return server
 
 
-def _explain_failure(server: "RemoteServer", error: OSError) -> ExoError:
+def _explain_failure(server: RemoteServer, error: OSError) -> ExoError:
     from ssl import SSLCertVerificationError, SSLError
 
     from exo_cli.engine.system.remote_server import StatusError
@@ -189,5 +189,5 @@ def derive_name(url: str, model: str) -> str:
     return f"{hostname}/{name or 'model'}:{tag}".removesuffix(":")
 
 
-def _format_command(server: "RemoteServer") -> str:
+def _format_command(server: RemoteServer) -> str:
     return " ".join(["exo adopt", *map(quote, filter(None, (server.url, server.model)))])

@@ -33,7 +33,7 @@ def parse_position(text: str, option: str, *, after: int | datetime | None = Non
                 return min(at for at in _list_occurrences(time_of_day, after) if at >= after)
             return max(at for at in _list_occurrences(time_of_day, now) if at <= now)
         timestamp = datetime.fromisoformat(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         message = f"{option}: invalid index or timestamp: {text!a} (expected {POSITION_HELP})"
         raise UsageError(message, "exo replay --events --from 10m") from None
     return timestamp if timestamp.tzinfo is not None else timestamp.replace(tzinfo=UTC)

@@ -87,7 +87,7 @@ def adopt(
     host.show_field(views.INSTANCE, {"revision": revision, "item": instance}, "instance_id")
 
 
-def _adopt_all(host: Host, client: Client, server: "RemoteServer") -> None:
+def _adopt_all(host: Host, client: Client, server: RemoteServer) -> None:
     """Adopt and print each chat model that works. Then raise the error of the first that does not."""
     server, names = find_models(server)
     instances, errors = list[rpc.Instance](), list[ExoError]()

@@ -127,7 +127,7 @@ def network(
         raise FailedError(_describe_network_failures(failures), "exo doctor network -o wide", code="network")
 
 
-def _describe_network_failures(failures: Sequence["PortProbe"]) -> str:
+def _describe_network_failures(failures: Sequence[PortProbe]) -> str:
     """Name each distinct failure, then add a line of detail for each firewall, link or packet problem."""
     summaries = dict.fromkeys(f"{item['peer']}: {item['status']}" for item in failures)
     detail_lines = dict.fromkeys(
@@ -139,7 +139,7 @@ def _describe_network_failures(failures: Sequence["PortProbe"]) -> str:
 
 
 @waiting_for("the peers to answer")
-def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) -> list["PortProbe"]:
+def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) -> list[PortProbe]:
     """Probe the ports of each node, with nodes in parallel. Raises ExoError if the secret is unreadable.
 
     `with_ring` also tests what a split model needs: a port for its ring of ranks, and the path's MTU and packet loss.
@@ -149,7 +149,7 @@ def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) ->
 
     secret = load_node_secret(host.paths)
 
-    def probe(address: str) -> list["PortProbe"]:
+    def probe(address: str) -> list[PortProbe]:
         items = probe_node_ports(address, secret)
         if not with_ring:
             return items
@@ -163,7 +163,7 @@ def probe_peers(host: Host, addresses: list[str], *, with_ring: bool = False) ->
         return [item for results in pool.map(probe, addresses) for item in results]
 
 
-def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
+def _inspect_links(host: Host) -> tuple[list[str], list[PortProbe]]:
     """Read the cluster's links from the node. Return the addresses to probe, and a result row for each known failure.
 
     The addresses are those of links that start at this node. Links from other nodes cannot be probed from here, so
@@ -193,7 +193,7 @@ def _inspect_links(host: Host) -> tuple[list[str], list["PortProbe"]]:
     return addresses_to_probe, failure_rows
 
 
-def _failed_link_row(link: rpc.Link) -> "PortProbe":
+def _failed_link_row(link: rpc.Link) -> PortProbe:
     """Convert another node's failed link to a row of `exo doctor network`."""
     from exo_cli.engine.client.port_probe import describe_ring_firewall
     from exo_cli.engine.core.topology import RING_PORTS
@@ -211,7 +211,7 @@ def _failed_link_row(link: rpc.Link) -> "PortProbe":
     }
 
 
-def _link_fault_row(fault: rpc.Fault) -> "PortProbe":
+def _link_fault_row(fault: rpc.Fault) -> PortProbe:
     """Convert a link fault from the cluster status to a row of `exo doctor network`."""
     return {
         "peer": fault.get("host", fault["id"]),
@@ -270,7 +270,7 @@ def _filter_valid_addresses(addresses: Iterable[str | None]) -> list[str]:
 
 
 @waiting_for("multicast discovery")
-def _probe_multicast(has_secret: bool) -> list["PortProbe"]:
+def _probe_multicast(has_secret: bool) -> list[PortProbe]:
     """Check that each interface receives its own discovery beacon, and return one item per interface."""
     import trio
 
@@ -284,7 +284,7 @@ def _probe_multicast(has_secret: bool) -> list["PortProbe"]:
         finally:
             beacon.close()
 
-    def build_item(peer: str, status: str, detail: str | None) -> "PortProbe":
+    def build_item(peer: str, status: str, detail: str | None) -> PortProbe:
         return {
             "peer": peer,
             "port": BEACON_PORT,

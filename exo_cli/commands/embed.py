@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from queue import Queue
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -24,7 +24,6 @@ DEFAULT_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 _MAX_LINE_BYTES = 1 << 20
 _TASKS_PER_REPLICA = 3
 _STALL_NOTICE_SECONDS = 10.0
-T = TypeVar("T")
 Line = tuple[int, str]
 
 
@@ -174,7 +173,7 @@ def _embed_lines(
     yield from _run_concurrently((run_task(batch) for batch in _batch_lines(lines)), max_in_flight)
 
 
-def _run_concurrently(tasks: Iterable[Iterator[T]], max_in_flight: int) -> Iterator[T]:
+def _run_concurrently[T](tasks: Iterable[Iterator[T]], max_in_flight: int) -> Iterator[T]:
     """Run up to `max_in_flight` (at least 3) generators at once, each on its own thread. Yield their items in order.
 
     `_Prefetcher(items, size)` starts a thread that iterates over `items`, and pauses while `size` items are queued.
@@ -197,7 +196,7 @@ def _batch_lines(lines: Iterable[Line]) -> Iterator[list[Line]]:
             yield list(islice(remaining, len(group)))
 
 
-class _Prefetcher(Generic[T]):
+class _Prefetcher[T]:
     """Runs an iterator up to `size` items ahead, in a daemon thread so that a blocked read cannot delay the exit."""
 
     def __init__(self, items: Iterable[T], size: int) -> None:

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar, cast
+from typing import Annotated, Any, Literal, cast
 
 import typer
 
@@ -36,7 +36,6 @@ from exo_cli.ui import confirm, recommendations, views
 from exo_cli.ui.console import sanitize
 from exo_cli.ui.display_names import shorten_model_name
 
-_CopyT = TypeVar("_CopyT", bound=rpc.ModelCopy)
 _EXPORT_HINT = "exo models show NAME -o json > card.json"
 
 PresetNameArgument = Annotated[
@@ -213,7 +212,7 @@ def list_models(
         host.console.info(f"no response from {unresponsive_node}")
 
 
-def _select_models(items: Sequence[_CopyT], order: str | None, prefix: str | None) -> list[_CopyT]:
+def _select_models[CopyT: rpc.ModelCopy](items: Sequence[CopyT], order: str | None, prefix: str | None) -> list[CopyT]:
     """Return the models whose full or short name starts with `prefix`, ignoring case, sorted by `order`."""
 
     def has_prefix(model: str) -> bool:
@@ -235,7 +234,7 @@ def _is_cached_conversion(item: rpc.ModelCopy) -> bool:
     return item.get("source") == "cache"
 
 
-def _hide_conversions(host: Host, items: list[_CopyT], *, cache: bool) -> list[_CopyT]:
+def _hide_conversions[CopyT: rpc.ModelCopy](host: Host, items: list[CopyT], *, cache: bool) -> list[CopyT]:
     """Drop cached GGUF conversions from a list, unless --cache is set or the output is JSON, which marks them."""
     return items if cache or host.json_output else [item for item in items if not _is_cached_conversion(item)]
 

@@ -144,6 +144,6 @@ def _probe_import(plugin: PluginInfo) -> JsonObject:
         result: JsonObject = json.loads(process.stdout.splitlines()[-1])
     except subprocess.TimeoutExpired:
         return {"error": f"import timed out after {IMPORT_TIMEOUT_SECONDS:.0f} s"}
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return {"error": f"import exited with code {process.returncode}"}
     return result

@@ -33,7 +33,7 @@ ValueKind = str | tuple[str, ...] | list[str]
 """A type name, a tuple of choices, or a list of choices that may be joined by commas."""
 
 
-def run_completion(argv: list[str], plugins: "Callable[[], Candidates]" = list) -> int:
+def run_completion(argv: list[str], plugins: Callable[[], Candidates] = list) -> int:
     """Print one `value<TAB>description` line per candidate and then `:done`, or `:files` to complete file names.
 
     bash passes the partial line and its word-break characters, and receives only values; zsh and fish pass words.
@@ -53,7 +53,7 @@ def run_completion(argv: list[str], plugins: "Callable[[], Candidates]" = list) 
     return 0
 
 
-def _format_candidates(shell: str, current: str, breaks: str, matches: "Candidates | None", prefix: str) -> str:
+def _format_candidates(shell: str, current: str, breaks: str, matches: Candidates | None, prefix: str) -> str:
     """Return the output for the shell's script: a line per match and `:done`, or `:files` if `matches` is None.
 
     `current` is the word being completed, `breaks` has bash's word-break characters, and `prefix` precedes each value.
@@ -84,9 +84,7 @@ def _parse_request(argv: list[str]) -> tuple[str, list[str], str, str]:
     return shell, words[:-1], current, ""
 
 
-def find_candidates(
-    words: list[str], current: str, plugins: "Callable[[], Candidates]"
-) -> "tuple[Candidates | None, str]":
+def find_candidates(words: list[str], current: str, plugins: Callable[[], Candidates]) -> tuple[Candidates | None, str]:
     """Return the candidates for the word `current` after `words`, and the text to insert before any candidate.
 
     For `--output=js`, the candidates are json and jsonl, and the text is "--output=". None stands for file names.
@@ -110,7 +108,7 @@ def find_candidates(
     return _filter_by_prefix(_complete_argument(parsed, current), current), ""
 
 
-def _list_subcommands(command: "dict[str, Any]", plugins: "Callable[[], Candidates]") -> Candidates:
+def _list_subcommands(command: dict[str, Any], plugins: Callable[[], Candidates]) -> Candidates:
     """Return a command's subcommands with their help. The root also gets the Ollama-style aliases and plugins."""
     names = {name: child["help"] for name, child in command["commands"].items()}
     if command is load_command_table():
@@ -126,7 +124,7 @@ def _filter_by_prefix(candidates: Candidates | None, prefix: str) -> Candidates 
     return [(value, description) for value, description in candidates if value.startswith(prefix)]
 
 
-def _complete_option_name(command: "dict[str, Any]", current: str) -> Candidates | None:
+def _complete_option_name(command: dict[str, Any], current: str) -> Candidates | None:
     """Return the options that start with `current`. Short options are offered only after a lone dash."""
     options = [
         (name, text) for name, (text, _) in command["options"].items() if name.startswith("--") or current == "-"
@@ -298,7 +296,7 @@ def _query_node(path: str, kind: str, timeout_seconds: float) -> list[str] | Non
         _hello, response, *_ = buffer.split(b"\n")
         lines = json.loads(response)["result"]["lines"]
         return [line for line in lines if isinstance(line, str)]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
     finally:
         connection.close()
@@ -332,7 +330,7 @@ def _list_catalog(kind: str) -> Candidates:
     return [(row["name"], row["repository"]) for row in rows if kind in {"model", _classify_catalog_row(row)}]
 
 
-def _classify_catalog_row(row: "dict[str, Any]") -> str:
+def _classify_catalog_row(row: dict[str, Any]) -> str:
     return "embedding-model" if "embedding" in row["purposes"] else "completion-model"
 
 

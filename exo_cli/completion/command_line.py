@@ -22,7 +22,7 @@ class CommandLine:
         incomplete_option: The last word, if that is an option that lacks its value.
     """
 
-    def __init__(self, argv: "Sequence[str]", root: "dict[str, Any] | None" = None) -> None:
+    def __init__(self, argv: Sequence[str], root: dict[str, Any] | None = None) -> None:
         self.path: list[str] = []
         self.command = root or load_command_table()
         self.arguments: list[str] = []
@@ -40,7 +40,7 @@ class CommandLine:
             else:
                 self.arguments.append(word)
 
-    def _read_option(self, word: str, next_words: "Iterator[str]") -> tuple[str, list[str]]:
+    def _read_option(self, word: str, next_words: Iterator[str]) -> tuple[str, list[str]]:
         """Return the name and words of the option that starts with `word`, consuming its value if that is separate."""
         name = word.partition("=")[0] if word.startswith("--") else word[:2]  # --name=value or -nVALUE
         if word == name and self.value_kind(name) is not None:
@@ -65,7 +65,7 @@ class CommandLine:
     def words(self) -> list[str]:
         return [*self.path, *self.arguments, *self.option_words]
 
-    def value_kind(self, name: str) -> "Any":
+    def value_kind(self, name: str) -> Any:
         """Return the kind of an option's value, or None for a flag or an unknown option."""
         _, kind = self.command["options"].get(name, ("", None))
         return kind

@@ -16,29 +16,29 @@ if TYPE_CHECKING:
 
 _IMPORT_ROOT = __file__.removesuffix("exo_cli/completion/table.py")
 _CACHE_NAME = f"commands.{sys.implementation.cache_tag}.marshal"
-_table: "dict[str, Any]" = {}
+_table: dict[str, Any] = {}
 
 
-def load_command_table() -> "dict[str, Any]":
+def load_command_table() -> dict[str, Any]:
     """Return the root command's entry, as `render_completion_table` describes it. Raises InternalError."""
     if not _table:
         _table.update(_read_cached_table() or _generate_table())
     return _table
 
 
-def _read_cached_table() -> "dict[str, Any] | None":
+def _read_cached_table() -> dict[str, Any] | None:
     for path in _iter_cache_paths():
         try:
             with open(path, "rb") as file:
                 stamp, table = marshal.loads(file.read())
             if stamp == _stamp_sources(table["sources"]):
                 return dict(table)
-        except (OSError, EOFError, ValueError, TypeError, KeyError):  # The cache is missing or damaged.
+        except OSError, EOFError, ValueError, TypeError, KeyError:  # The cache is missing or damaged.
             continue
     return None
 
 
-def _generate_table() -> "dict[str, Any]":
+def _generate_table() -> dict[str, Any]:
     """Generate and cache the table. A new process does it, as this one may have imported code that has changed."""
     import ast
     import subprocess
@@ -59,12 +59,12 @@ def _generate_table() -> "dict[str, Any]":
     return table
 
 
-def _stamp_sources(sources: "Iterable[str]") -> tuple[str, list[tuple[int, int]]]:
+def _stamp_sources(sources: Iterable[str]) -> tuple[str, list[tuple[int, int]]]:
     stats = [os.stat(_IMPORT_ROOT + source) for source in sources]
     return _IMPORT_ROOT, [(stat.st_mtime_ns, stat.st_size) for stat in stats]
 
 
-def _iter_cache_paths() -> "Iterator[str]":
+def _iter_cache_paths() -> Iterator[str]:
     yield f"{_IMPORT_ROOT}exo_cli/completion/__pycache__/{_CACHE_NAME}"
     from exo_cli.engine.system.home.paths import find_paths
 

@@ -186,7 +186,7 @@ class FileLister:
                 if head.startswith(b"%PDF-") or "\0" in head.decode(encoding, "replace"):
                     return SkipReason.NOT_TEXT
                 text = (head + stream.read(MAX_REQUEST_BYTES)).decode(encoding, "replace")
-        except (OSError, UnicodeError):  # The caller reports that when it reads the file.
+        except OSError, UnicodeError:  # The caller reports that when it reads the file.
             return None
         if _SECRET_TEXT.search(text):
             return SkipReason.SECRET

@@ -2,23 +2,21 @@
 
 import inspect
 from collections.abc import Callable
-from typing import Annotated, Any, Literal, TypeVar, get_args, get_type_hints
+from typing import Annotated, Any, Literal, get_args, get_type_hints
 
 import typer
 
 from exo_cli.engine.core.options import HelpGroup, Option
 from exo_cli.engine.core.placement_options import options_of
 
-_CommandT = TypeVar("_CommandT", bound=Callable[..., None])
 
-
-def with_option_flags(*scopes: type) -> Callable[[_CommandT], _CommandT]:
+def with_option_flags[CommandT: Callable[..., None]](*scopes: type) -> Callable[[CommandT], CommandT]:
     """Decorate a command with a flag for each field of the classes `scopes`. `**flags` gets the values.
 
     A field is annotated with an `Option`, or else with a `typer.Option`, whose default is then None.
     """
 
-    def decorate(command: _CommandT) -> _CommandT:
+    def decorate(command: CommandT) -> CommandT:
         declared = inspect.signature(command).parameters.values()
         parameters = [parameter for parameter in declared if parameter.kind is not parameter.VAR_KEYWORD]
         for scope in scopes:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from exo_cli.engine.core import limits
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
@@ -30,6 +30,9 @@ from exo_cli.engine.system.filesystem.text import (
     decode_text,
     open_text,
 )
+
+if TYPE_CHECKING:
+    from tomllib import TOMLDecodeError
 
 IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif")
 _IMAGE_SIGNATURE = re.compile(rb"\x89PNG\r\n|\xff\xd8\xff|GIF8|RIFF....WEBP", re.DOTALL)
@@ -187,7 +190,7 @@ def parse_toml(text: str, file: str, hint: str, *, option: str = "") -> dict[str
     try:
         table = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise _syntax_error("TOML", _explain_toml_error(str(error), text), file, option, hint) from None
+        raise _syntax_error("TOML", _explain_toml_error(error), file, option, hint) from None
     except ValueError:  # An integer exceeds Python's digit limit.
         raise _limit_error(limits.TOO_MANY_DIGITS, file, option) from None
     except RecursionError:
@@ -237,17 +240,11 @@ def _create_escaper(file: str, option: str, warn: Warn | None) -> StrayByteEscap
     return StrayByteEscaper(partial(warn, message))
 
 
-def _explain_toml_error(message: str, text: str) -> TextError:
-    """Locate a tomllib error and name the likely mistake. Before Python 3.14, only its message has the position."""
-    reason, _, location = message.rpartition(" (at ")
-    position = len(text)  # The only location without a line is `end of document`.
-    if match := re.match(r"line (\d+), column (\d+)", location):
-        line, column = map(int, match.groups())  # Both count from 1.
-        *_earlier_lines, text_from_line = text.split("\n", maxsplit=line - 1)
-        line_start = len(text) - len(text_from_line)
-        position = line_start + column - 1
-    text_before = text[:position]
-    text_after = text[position:]
+def _explain_toml_error(error: TOMLDecodeError) -> TextError:
+    """Locate a tomllib error and name the likely mistake."""
+    reason = error.msg
+    text_before = error.doc[: error.pos]
+    text_after = error.doc[error.pos :]
 
     if reason.startswith("Expected ']'") and text_after.startswith(("/", ":", "@")):  # as in [models.org/name]
         reason = f"a name that contains {text_after[0]!a} must be quoted"

@@ -143,7 +143,7 @@ def read_config(file: Path) -> dict[str, Any]:
             from exo_cli.engine.core.limits import MAX_FILE_BYTES
 
             content = stream.read(MAX_FILE_BYTES + 1)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     except OSError as error:
         raise path_error(file, error, "cannot read") from None

@@ -43,7 +43,7 @@ class Plugin:
         """Return the fields stored in the discovery cache."""
         return (self.name, self.source, self.target, self.dist, self.version, self.summary)
 
-    def run(self, host: "Host", arguments: list[str]) -> int:
+    def run(self, host: Host, arguments: list[str]) -> int:
         """Run the plugin with the given arguments and return its exit code."""
         from exo_cli.plugins.loader import run_plugin
 
@@ -94,7 +94,7 @@ def find_entry_points() -> list[Plugin]:
         if cached_key == key:
             cell_rows = [row.split("\t") for row in rows]
             return [Plugin(*cells) for cells in cell_rows if len(cells) == _CACHE_COLUMNS]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
 
     plugins = scan_entry_points(sys.path)

@@ -448,7 +448,7 @@ class Console:
         try:
             terminal = self.out if self.out.isatty() else self.err
             return os.get_terminal_size(terminal.fileno()).columns or 80
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 80
 
 

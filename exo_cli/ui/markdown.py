@@ -189,7 +189,7 @@ class _ListItem(markdown.ListItem):
     marker = Text()
 
     @classmethod
-    def create(cls, markdown: markdown.Markdown, token: Token) -> "_ListItem":
+    def create(cls, markdown: markdown.Markdown, token: Token) -> _ListItem:
         item = cls()
         item.marker = Text(f"{token.info:>2}{token.markup} " if token.info else f" {token.markup} ", "cyan")
         return item

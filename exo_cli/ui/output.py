@@ -7,7 +7,7 @@ for tables and `jsonl`.
 
 from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
-from typing import TypeVar, cast
+from typing import cast
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.lib.json_values import JsonObject, get_json_path
@@ -64,7 +64,6 @@ def _format_raw_value(value: object, path: str) -> Iterator[str]:
             yield format_json(value)
 
 
-FormatT = TypeVar("FormatT", bound=StrEnum)
 TABLE_FORMATS = frozenset({Format.TABLE, Format.PLAIN, Format.WIDE})
 
 
@@ -93,7 +92,7 @@ class OutputPrinter:
         """Whether tables are fitted to the terminal width."""
         return self.format is Format.TABLE
 
-    def resolve_format(self, own: FormatT, *, is_given: bool) -> FormatT:
+    def resolve_format[FormatT: StrEnum](self, own: FormatT, *, is_given: bool) -> FormatT:
         """Choose between the global `--output` format and `own`, the value of a command's own `--output` option.
 
         `own` wins if the user gave it explicitly (`is_given`), or if the command does not support the global format.

@@ -141,7 +141,7 @@ def _format_position(at: str | None, index: int | None) -> str:
         return f"record {index}"
     try:
         local = datetime.fromisoformat(at).astimezone()
-    except (ValueError, OverflowError):  # A damaged journal, or a year at the end of the calendar.
+    except ValueError, OverflowError:  # A damaged journal, or a year at the end of the calendar.
         return at
     return local.isoformat(timespec="seconds").replace("+00:00", "Z")
 

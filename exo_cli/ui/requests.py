@@ -23,7 +23,7 @@ def _latency_formatter(key: str) -> Callable[[Item], str]:
 def _format_local_time(at: str | None, pattern: str) -> str:
     try:
         return datetime.fromisoformat(at or "").astimezone().strftime(pattern)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return at or "-"
 
 
@@ -66,12 +66,12 @@ FINISHED_TASK = Kind(
 )
 
 
-def format_request_report(report: "RequestReport", name: Callable[[str], str]) -> Iterator[str]:
+def format_request_report(report: RequestReport, name: Callable[[str], str]) -> Iterator[str]:
     """State where a request's time went, then list its phases and what overlapped it. `name` replaces IDs in a text."""
     return map(sanitize, _format_report(report, name))
 
 
-def _format_cache_miss_report(report: "RequestReport") -> Iterator[str]:
+def _format_cache_miss_report(report: RequestReport) -> Iterator[str]:
     """Yield the cause, cost and remedy of the request's prefix cache miss, if it had one."""
     explanation = report["cache_miss"]
     miss = report["task"].get("cache_miss")
@@ -84,7 +84,7 @@ def _format_cache_miss_report(report: "RequestReport") -> Iterator[str]:
         yield from (f"  {line}" for line in format_hint(explanation["remedy"]))
 
 
-def _format_routing(report: "RequestReport") -> Iterator[str]:
+def _format_routing(report: RequestReport) -> Iterator[str]:
     """Yield why the request went to its replica, and a table of the replicas that were considered."""
     routing = report["routing"]
     if routing is None:
@@ -106,7 +106,7 @@ def _format_routing(report: "RequestReport") -> Iterator[str]:
         yield f"  {replica['instance_id']:<16}{times}{counts}  {', '.join(replica['hosts'])}"
 
 
-def _format_report(report: "RequestReport", substitute_names: Callable[[str], str]) -> Iterator[str]:
+def _format_report(report: RequestReport, substitute_names: Callable[[str], str]) -> Iterator[str]:
     """Yield a request's outcome, its actual and usual time per phase, its routing, cache miss and concurrent events."""
     task = report["task"]
     model = substitute_names(task["model"] or "")
@@ -125,7 +125,7 @@ def _format_report(report: "RequestReport", substitute_names: Callable[[str], st
     yield from _format_overlaps(report)
 
 
-def _format_phases(report: "RequestReport") -> Iterator[str]:
+def _format_phases(report: RequestReport) -> Iterator[str]:
     if not report["phases"]:
         return
     yield ""
@@ -138,7 +138,7 @@ def _format_phases(report: "RequestReport") -> Iterator[str]:
         yield f"  (medians of {format_count(n_compared, 'other request')}, scaled to these token counts)"
 
 
-def _format_overlaps(report: "RequestReport") -> Iterator[str]:
+def _format_overlaps(report: RequestReport) -> Iterator[str]:
     """Yield what else happened on the request's hosts while it ran, with other requests last."""
     yield ""
     yield "meanwhile, on its hosts:" if report["overlaps"] else "the log has nothing else on its hosts at that time"

@@ -45,7 +45,7 @@ class Screen:
     def is_supported() -> bool:
         return sys.stdin.isatty() and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
 
-    def __enter__(self) -> "Screen":
+    def __enter__(self) -> Screen:
         self._saved_termios = termios.tcgetattr(self._fd)
         for signum in _HANDLED_SIGNALS:
             self._saved_handlers[signum] = signal.signal(signum, self._on_signal)

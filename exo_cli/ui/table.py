@@ -37,7 +37,7 @@ class Table:
     value_labels: Mapping[int, Mapping[str, str]] = field(default_factory=dict[int, Mapping[str, str]], hash=False)
     roles: Mapping[int, Role] = field(default_factory=dict[int, Role], hash=False)
 
-    def with_labels(self) -> "Table":
+    def with_labels(self) -> Table:
         """Return the table as shown on a terminal, with labels in place of values."""
         rows = tuple(
             tuple(self.value_labels.get(index, {}).get(cell, cell) for index, cell in enumerate(row))

@@ -156,7 +156,7 @@ def _decode_text_file(url: str) -> str | None:
         return None
     try:
         return decode_text_file(base64.b64decode(data), Path("file_data"), max_bytes=len(data))
-    except (ValueError, BadDataError):
+    except ValueError, BadDataError:
         return None
 
 

@@ -309,7 +309,7 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
 
     def resolve_references(
         self, store: ResponseStore, reserve: Callable[[int], None] = lambda _size_bytes: None
-    ) -> "ResponseRequest":
+    ) -> ResponseRequest:
         """Return this request with the whole conversation in `input`. Raises UsageError for an unknown ID."""
         items = list[InputItem]()
         loader = _ItemLoader(store, reserve)

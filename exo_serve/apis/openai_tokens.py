@@ -37,7 +37,7 @@ class _Vocabulary:
         self._retry_at = -math.inf
         self._failure = ""
 
-    async def load(self) -> "Encoding":
+    async def load(self) -> Encoding:
         """Return the vocabulary. Raises _UnavailableError if it is not on disk, and cannot or may not be downloaded."""
         if self._encoding is not None:
             return self._encoding
@@ -88,13 +88,13 @@ def _is_cached() -> bool:
     return bool(directory) and os.access(Path(directory, _CACHE_FILE), os.R_OK)
 
 
-def _get_encoding() -> "Encoding":
+def _get_encoding() -> Encoding:
     import tiktoken
 
     return tiktoken.get_encoding("cl100k_base")
 
 
-def _decode_if_round_trips(encoding: "Encoding", token_ids: list[int]) -> str | None:
+def _decode_if_round_trips(encoding: Encoding, token_ids: list[int]) -> str | None:
     """Return the text of the token IDs, or None if encoding that text does not give the same IDs.
 
     A long input may be a slice of a document, cut inside a word or character, so its edge tokens need not match.
@@ -102,7 +102,7 @@ def _decode_if_round_trips(encoding: "Encoding", token_ids: list[int]) -> str | 
     try:
         text = encoding.decode(token_ids, errors="ignore")
         reencoded = encoding.encode_ordinary(text)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
     if len(token_ids) < _MIN_SLICE_TOKENS:
         return text if reencoded == token_ids else None

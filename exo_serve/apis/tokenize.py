@@ -39,7 +39,7 @@ class TokenizerBody(RequestModel):
         """Build the response body. Raises UsageError if the engine ignored the query, as plugins may."""
         try:
             return self.format_answer(json.loads(join_delta_text(deltas)))
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             raise UsageError("this model's engine does not expose its tokenizer", code="unsupported") from None
 
 

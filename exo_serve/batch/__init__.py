@@ -181,7 +181,7 @@ def _check_output(ctx: typer.Context, out: Path | None, delimiter: str | None, p
 def _check_encoding(name: str) -> None:
     try:
         "a".encode(name)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise UsageError(f"--encoding: unknown encoding {name!a}", HELP_HINT) from None
 
 

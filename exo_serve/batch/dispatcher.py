@@ -196,7 +196,7 @@ class Dispatcher:
         """Run a row, append its result or failure to the journal, and free its slot in the concurrency window."""
         try:
             record = await self._generate_with_retries(model, key, request)
-        except (InternalError, NotFoundError, UnavailableError):
+        except InternalError, NotFoundError, UnavailableError:
             raise  # The next row would fail too.
         except ExoError as error:
             record = self._record_failure(key, request, error)

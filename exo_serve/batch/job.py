@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from itertools import chain
 from pathlib import Path
-from typing import TypeVar
 
 from exo_cli.api import (
     BadDataError,
@@ -43,7 +42,6 @@ from exo_serve.batch.rows import HELP_HINT, SKIP_HINT, Row, strip_position
 from exo_serve.batch.template import format_value
 from exo_serve.instances import select_matches
 
-_T = TypeVar("_T")
 _DELIMITER_BY_SUFFIX = {".csv": ",", ".tsv": "\t", ".xlsx": None}
 _SKIPPED_FILE = Kind("SkippedFile", "file", "path", ())
 _ROWS_PER_PROGRESS_UPDATE = 1000
@@ -133,7 +131,7 @@ class Job:
             try:
                 with self._connect() as client:
                     self._run_pending(client, journal)
-            except (KeyboardInterrupt, ExoError, OSError):
+            except KeyboardInterrupt, ExoError, OSError:
                 if suffix == ".xlsx" and self._n_answered and (journal.has_new_records or not has_content):
                     try:
                         self._write_workbook(path, journal_path, layout)
@@ -181,7 +179,7 @@ class Job:
                 f"at that rate, all {n_total} take {format_elapsed(seconds * n_total / n_answered)}"
             )
 
-    def _track(self, verb: str, items: Iterable[_T]) -> Iterator[_T]:
+    def _track[T](self, verb: str, items: Iterable[T]) -> Iterator[T]:
         """Yield the items, and show their count if there are many."""
         for count, item in enumerate(items, 1):
             if count % _ROWS_PER_PROGRESS_UPDATE == 0:

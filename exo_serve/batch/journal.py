@@ -103,7 +103,7 @@ class Journal:
                 return result if RECORD_ID.fullmatch(result["id"]) and "error" in result else None
             delimiter = _CSV_ID.findall(record)[-1].decode()
             [cells] = csv.reader([record.decode()], delimiter=delimiter, strict=True)
-        except (ValueError, LookupError, TypeError, AttributeError, RecursionError, csv.Error):
+        except ValueError, LookupError, TypeError, AttributeError, RecursionError, csv.Error:
             return None
         # Search from the end, because the input may be the output of another job.
         for end in range(len(cells), len(RESULT_COLUMNS) - 1, -1):

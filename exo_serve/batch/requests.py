@@ -193,7 +193,7 @@ class RowRequest(NamedTuple):
             choices.append([("image", self.row.image_digest)])
         return json.dumps([weights, self.url, self.custom_id is None, choices, response_options])
 
-    def to_former(self) -> "RowRequest":
+    def to_former(self) -> RowRequest:
         """Return the request that exo 0.6.0 built for this row."""
         row = self.row.former
         if row is None:

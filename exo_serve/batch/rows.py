@@ -88,7 +88,7 @@ class Row(NamedTuple):
     delimiter: str | None = None
     image_digest: str | None = None
     is_optional: bool = False
-    former: "Row | None" = None
+    former: Row | None = None
 
     @property
     def position(self) -> str:

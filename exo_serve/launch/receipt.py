@@ -31,7 +31,7 @@ class Receipt:
             self._n_requests += 1
             self._pending_ids.update(task_ids)
 
-    async def update(self, node: "AsyncClient", timeout_seconds: float) -> None:
+    async def update(self, node: AsyncClient, timeout_seconds: float) -> None:
         """Fetch the timings of the pending tasks, and give up on those that the node has not logged in time."""
         missing_ids = set(self._pending_ids)
         with trio.move_on_after(timeout_seconds), suppress(ExoError):
@@ -46,7 +46,7 @@ class Receipt:
         self._pending_ids -= missing_ids
         self._n_untimed_tasks += len(missing_ids)
 
-    async def keep_updated(self, node: "AsyncClient") -> None:
+    async def keep_updated(self, node: AsyncClient) -> None:
         """Fetch timings during the session, so that few are left for its exit, and before the log is archived."""
         while True:
             await trio.sleep(_UPDATE_INTERVAL_SECONDS)

@@ -82,12 +82,12 @@ class CommandResult:
         """The `items` field of the JSON output."""
         return json.loads(self.out)["items"]
 
-    def ok(self) -> "CommandResult":
+    def ok(self) -> CommandResult:
         """Assert that the command succeeded and return self."""
         assert self.code == 0, self
         return self
 
-    def failed(self, code: int, *messages: str) -> "CommandResult":
+    def failed(self, code: int, *messages: str) -> CommandResult:
         """Assert the exit code and that stderr contains every message and no traceback. Return self."""
         assert self.code == code, self
         assert all(text in self.err for text in messages), self
@@ -221,7 +221,7 @@ class Home:
         self,
         *argv: object,
         engine: Path | None = None,
-        peer: "Home | None" = None,
+        peer: Home | None = None,
         name: str = "",
         core: int | None = None,
     ) -> Item:

@@ -65,7 +65,7 @@ def as_nobody(public_dir):
 
     try:
         run(PROGRAM, "--version").check_returncode()
-    except (PermissionError, subprocess.CalledProcessError):
+    except PermissionError, subprocess.CalledProcessError:
         pytest.skip("not run: other users cannot read this checkout")
     yield run
     run(PROGRAM, "node", "stop")

@@ -140,7 +140,7 @@ class ServerHandle:
         self.port, self.stop, self.wait_stopped = port, stop, wait_stopped
 
     @classmethod
-    async def start(cls, context: ServerContext, nursery: trio.Nursery) -> "ServerHandle":
+    async def start(cls, context: ServerContext, nursery: trio.Nursery) -> ServerHandle:
         """Start an in-process server on a free port."""
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         stopping, stopped = trio.Event(), trio.Event()

@@ -4,7 +4,7 @@ import os
 import socket
 import struct
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 import trio
@@ -171,7 +171,8 @@ async def test_closed_socket_has_no_owner(lookup, resets):
         client.close()
         assert await peer.Peer(accepted).find_uid() is None
         if resets:  # Linux then answers with whoever listens on the client's port.
-            with socket.create_server(addresses[0]):
+            # Another connection may share the client's port, which then cannot be bound.
+            with suppress(OSError), socket.create_server(addresses[0]):
                 assert peer._find_uid(*addresses) is None
 
 

@@ -47,7 +47,7 @@ async def api(context, certificates, nursery):
 
 def trust(bundle):
     context = ssl.create_default_context(cafile=bundle)
-    context.verify_flags |= ssl.VERIFY_X509_STRICT  # As from Python 3.13.
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
     return context
 
 

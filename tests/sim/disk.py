@@ -27,7 +27,7 @@ class Disk:
     While `is_failing`, only appends fail. While `is_read_only`, every write does. While `is_hung`, none completes.
     """
 
-    def __init__(self, node: "SimNode") -> None:
+    def __init__(self, node: SimNode) -> None:
         self.node, self.world = node, node.world
         self.header: bytes | None = None
         self.vote = Vote()

@@ -26,7 +26,7 @@ _REPORT_SECONDS = 1.0
 class DowntimeRecord:
     """The models that were down at each log position, by the nodes' view and by the processes themselves."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.world = world
         self.by_nodes: dict[tuple[int, int], set[str]] = {}
         self.by_processes: dict[tuple[int, int], set[str]] = {}
@@ -54,11 +54,11 @@ class DowntimeRecord:
         self.by_processes[state.index, state.term] = _find_down_models(state, ready)
 
 
-def _works(process: "SimRunner") -> bool:
+def _works(process: SimRunner) -> bool:
     return process.status in _ANSWERING and not process.was_told_to_stop
 
 
-def _is_settled(node: "SimNode", running: "list[SimNode]") -> bool:
+def _is_settled(node: SimNode, running: list[SimNode]) -> bool:
     """Return whether a node follows one master with all others, knows who runs, and has nothing left to report."""
     state = node.replica.state
     other = running[0].replica.state
@@ -106,7 +106,7 @@ def _is_cut(state: State, instance) -> bool:
     return False
 
 
-def check_downtime(world: "World", records: list[Record]) -> None:
+def check_downtime(world: World, records: list[Record]) -> None:
     """Check that replaying a history, from its first record, gives the downtime that the simulator recorded."""
     fold = LogFold()
     for record in records:

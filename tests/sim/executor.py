@@ -71,7 +71,7 @@ class SimRunner:
 class SimExecutor:
     """Executes planner actions for one incarnation of a node."""
 
-    def __init__(self, node: "SimNode") -> None:
+    def __init__(self, node: SimNode) -> None:
         self.node, self.world, self.incarnation = node, node.world, node.incarnation
         self.processes: dict[str, SimRunner] = {}
         self.active_downloads: dict[str, object] = {}

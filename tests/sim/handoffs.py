@@ -16,7 +16,7 @@ COPY_SECONDS = 6.0
 class Handoffs:
     """The handoffs of one incarnation of a node. `outcomes` has "done" or "lost" for each that has ended."""
 
-    def __init__(self, node: "SimNode") -> None:
+    def __init__(self, node: SimNode) -> None:
         self._node = node
         self._tracker = HandoffTracker(node.name)
         self.sending: dict[str, tuple[Instance, Instance, float]] = {}

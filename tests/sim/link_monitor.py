@@ -22,7 +22,7 @@ BYTES_PER_SECOND = 1_000_000
 class SimLinkMonitor:
     """Behaves like the health probes of `LinkProber`, for one incarnation of a node."""
 
-    def __init__(self, node: "SimNode") -> None:
+    def __init__(self, node: SimNode) -> None:
         self.node, self.world, self.health = node, node.world, LinkHealth(node.name)
         self._next_beacon_at = -inf
 
@@ -48,7 +48,7 @@ class SimLinkMonitor:
     def _record(self, probe: PathProbe, sample: PathSample) -> None:
         self.health.record(probe, sample, self.node.now().seconds)
 
-    def _connect(self, address: str) -> "SimNode | None":
+    def _connect(self, address: str) -> SimNode | None:
         """Return the node that accepts a TCP connection, which needs packets in both directions."""
         world, name, peer = self.world, self.node.name, self.world.find_node(address)
         if peer is None or not peer.is_alive or (world.links and not world.links.has_route(name, peer.name, address)):

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 class Monitors:
     """Watches one incarnation of a node. Like real monitors, it keeps running while a write blocks the replica."""
 
-    def __init__(self, node: "SimNode") -> None:
+    def __init__(self, node: SimNode) -> None:
         self.node, self.world, self.board = node, node.world, ConditionBoard(node.name)
         self.links, self._next_link_poll_at = SimLinkMonitor(node), self.world.now
         self._next_sample_at = self.world.now

@@ -86,7 +86,7 @@ class SimNode:
 
     tick_seconds = TICK_SECONDS
 
-    def __init__(self, world: "World", name: str, seeds: tuple[str, ...]) -> None:
+    def __init__(self, world: World, name: str, seeds: tuple[str, ...]) -> None:
         self.world, self.name, self.seeds = world, name, seeds
         self.address = f"{name}:7101"
         self.facts = make_node_facts(name, memory_bytes=world.rng.choice([2048, 2048, 4096]) * MIB)
@@ -287,7 +287,7 @@ class SimNode:
             self.world.fail(f"{self.name} stopped unexpectedly: {effects.stop.reason}")
         self._is_busy = False
 
-    def _send(self, send: "Publish | SendRequest | SendResponse | Subscribe") -> None:
+    def _send(self, send: Publish | SendRequest | SendResponse | Subscribe) -> None:
         match send:
             case Publish():
                 self.world.publish(self, send)

@@ -38,7 +38,7 @@ _BY_JOURNAL_KIND = {
 }
 
 
-def find_rare_states(node: "SimNode", effects: Effects) -> Iterator[RareState]:
+def find_rare_states(node: SimNode, effects: Effects) -> Iterator[RareState]:
     """Yield the rare states that the effects of one step show. `Disk` counts those of its own."""
     peers = [peer for peer in node.world.nodes.values() if peer.is_alive and peer is not node]
     yield from (_BY_JOURNAL_KIND[entry.kind] for entry in effects.journal if entry.kind in _BY_JOURNAL_KIND)

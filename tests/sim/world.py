@@ -92,7 +92,7 @@ class World:
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._sequence = 0
 
-    def make_stepper(self, node: "SimNode") -> "Replica | Recorder":
+    def make_stepper(self, node: SimNode) -> Replica | Recorder:
         """Return the node's replica, wrapped in a Recorder if recording is enabled."""
         if self.recording_dir is None:
             return node.replica
@@ -143,7 +143,7 @@ class World:
     def can_connect(self, source: str, target: str) -> bool:
         return source == target or not (target in self.refusing or self.is_partitioned(source, target))
 
-    def _is_passable(self, source: "SimNode", target: "SimNode", address: str, payload: bytes) -> bool:
+    def _is_passable(self, source: SimNode, target: SimNode, address: str, payload: bytes) -> bool:
         """Return whether a message gets from `source` to `target` on the network of `address`."""
         pair = (source.name, target.name)
         if (pair in self.small_mtu and len(payload) > MTU_BYTES) or self.chance(self.packet_loss.get(pair, 0.0)):
@@ -156,13 +156,13 @@ class World:
             return self.rng.uniform(0.5, 7.0)
         return self.rng.uniform(0.0005, self.delay_seconds)
 
-    def _addresses(self, node: "SimNode") -> list[str]:
+    def _addresses(self, node: SimNode) -> list[str]:
         return list(self.links.addresses(node).values()) if self.links else [node.address]
 
-    def find_node(self, address: str) -> "SimNode | None":
+    def find_node(self, address: str) -> SimNode | None:
         return next((node for node in self.nodes.values() if address in self._addresses(node)), None)
 
-    def routes(self, node: "SimNode") -> RouteTable:
+    def routes(self, node: SimNode) -> RouteTable:
         """Return a running node's route table, with its subscriptions up to date."""
         if node.name not in self._routes:
             self._routes[node.name] = RouteTable()
@@ -172,16 +172,16 @@ class World:
             (subscribers.add if change.enabled else subscribers.discard)(node.name)
         return routes
 
-    def subscribe(self, node: "SimNode", subscription: Subscribe) -> None:
+    def subscribe(self, node: SimNode, subscription: Subscribe) -> None:
         self.routes(node).set_subscription(subscription)
         self.routes(node)
 
-    def disconnect(self, node: "SimNode") -> None:
+    def disconnect(self, node: SimNode) -> None:
         self._routes.pop(node.name, None)
         for subscribers in self.subscribers.values():
             subscribers.discard(node.name)
 
-    def publish(self, source: "SimNode", publish: Publish) -> None:
+    def publish(self, source: SimNode, publish: Publish) -> None:
         """Send a message to every subscriber on every link, with independent loss, delay and duplication."""
         self.routes(source)
         self._published += 1
@@ -189,7 +189,7 @@ class World:
         payload = encode_envelope(envelope)
         received = decode_envelope(payload)
 
-        def deliver(target: "SimNode", address: str) -> None:
+        def deliver(target: SimNode, address: str) -> None:
             if source.name not in self.refusing and self._is_passable(source, target, address, payload):
                 target.receive_message(received, publish.topic, address)
 
@@ -200,7 +200,7 @@ class World:
                     if not self.chance(self.drop_probability):
                         self.call_later(self._sample_delay(), partial(deliver, self.nodes[name], address))
 
-    def send_request(self, source: "SimNode", request: SendRequest) -> None:
+    def send_request(self, source: SimNode, request: SendRequest) -> None:
         """Send a request, hedged like `PeerNetwork.request`. The sender receives exactly one response or error."""
         routes, envelope = self.routes(source), source.replica.build_envelope(request.message)
         candidates = routes.candidates(source.replica.state, source.name, request.address, request.message)

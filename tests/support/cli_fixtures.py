@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -80,11 +81,11 @@ def program() -> Callable[..., CommandResult]:
 
 
 @pytest.fixture
-def start_program() -> Iterator[Callable[..., "subprocess.Popen[bytes]"]]:
+def start_program() -> Iterator[Callable[..., subprocess.Popen[bytes]]]:
     """Start the CLI as a background subprocess, which is killed at teardown."""
     processes: list[subprocess.Popen[bytes]] = []
 
-    def start(*argv: str, **popen_options: Any) -> "subprocess.Popen[bytes]":
+    def start(*argv: str, **popen_options: Any) -> subprocess.Popen[bytes]:
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         processes.append(fork_server.spawn([PROGRAM, *argv], **{**pipes, **popen_options}))
         return processes[-1]
@@ -95,7 +96,8 @@ def start_program() -> Iterator[Callable[..., "subprocess.Popen[bytes]"]]:
         process.wait()
         for pipe in (process.stdin, process.stdout, process.stderr):
             if pipe is not None:
-                pipe.close()
+                with suppress(BrokenPipeError):  # The process did not read all its input.
+                    pipe.close()
 
 
 @pytest.fixture

@@ -156,7 +156,7 @@ class FakeNode:
             assert time.monotonic() < deadline, f"{self._active_clients} clients are still connected"
             time.sleep(0.01)
 
-    def __enter__(self) -> "FakeNode":
+    def __enter__(self) -> FakeNode:
         return self
 
     def __exit__(self, *_: object) -> None:

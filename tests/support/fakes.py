@@ -54,7 +54,7 @@ class FakeRunnerHost:
     async def run(
         self,
         assign: Assign,
-        on_start: Callable[["FakeRunner"], None],
+        on_start: Callable[[FakeRunner], None],
         on_report: Callable[[Report], Awaitable[None]],
     ) -> None:
         await trio.lowlevel.checkpoint()
@@ -140,7 +140,7 @@ class FakeRunner:
         return self._exit_status
 
     async def run_until_exit(
-        self, on_start: Callable[["FakeRunner"], None], on_report: Callable[[Report], Awaitable[None]]
+        self, on_start: Callable[[FakeRunner], None], on_report: Callable[[Report], Awaitable[None]]
     ) -> None:
         try:
             async with trio.open_nursery() as nursery:

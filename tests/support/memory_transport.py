@@ -52,7 +52,7 @@ class MemoryNetwork:
     def heal(self) -> None:
         self._cut_links.clear()
 
-    def attach(self, transport: "MemoryTransport") -> None:
+    def attach(self, transport: MemoryTransport) -> None:
         """Register a transport at its address. Raises ConflictError if the address is in use."""
         if transport.address in self._transports:
             raise ConflictError(
@@ -61,10 +61,10 @@ class MemoryNetwork:
         self._transports[transport.address] = transport
         self._attach_waiters.unpark_all()
 
-    def detach(self, transport: "MemoryTransport") -> None:
+    def detach(self, transport: MemoryTransport) -> None:
         self._transports.pop(transport.address, None)
 
-    async def dial(self, address: str, timeout_seconds: float) -> "MemoryTransport":
+    async def dial(self, address: str, timeout_seconds: float) -> MemoryTransport:
         """Wait for a transport to attach at `address` and return it. Raises BrokenResourceError on timeout."""
         with trio.move_on_after(timeout_seconds):
             while address not in self._transports:
@@ -172,7 +172,7 @@ class MemoryTransport:
         handler: Handler,
         data_handler: Handler,
         *,
-        task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         with self._cancel_on_close():
             async with trio.open_nursery() as nursery:
@@ -189,7 +189,7 @@ class MemoryTransport:
             with trio.fail_at(deadline):
                 return await self._round_trip(peer, payload, data)
 
-    async def _round_trip(self, peer: "MemoryTransport", payload: bytes, data: bool) -> bytes:
+    async def _round_trip(self, peer: MemoryTransport, payload: bytes, data: bool) -> bytes:
         """Carry a request to `peer` and its response back, with simulated delay and loss in each direction."""
         network = self._network
         faults = self._network.faults

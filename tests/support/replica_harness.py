@@ -47,7 +47,7 @@ class ReplicaHarness:
         self.log: list[Record] = []
         self.effects = Effects()
 
-    def start(self) -> "ReplicaHarness":
+    def start(self) -> ReplicaHarness:
         self._apply_effects(self.replica.start(self._now()))
         return self
 
@@ -84,7 +84,7 @@ class ReplicaHarness:
     def sent_requests(self, effects: Effects | None = None) -> list[Message]:
         return [effect.message for effect in (effects or self.effects).messages if isinstance(effect, SendRequest)]
 
-    def deliver_response(self, kind: type[Message], message: Message | None, master: "ReplicaHarness") -> Effects:
+    def deliver_response(self, kind: type[Message], message: Message | None, master: ReplicaHarness) -> Effects:
         """Deliver the response to the most recent request of type `kind`."""
         (request,) = [
             effect
@@ -95,7 +95,7 @@ class ReplicaHarness:
             ResponseReceived(request.request_id, master.replica.build_envelope(message) if message else None)
         )
 
-    def deliver_heartbeat(self, head: int, master: "ReplicaHarness") -> Effects:
+    def deliver_heartbeat(self, head: int, master: ReplicaHarness) -> Effects:
         heartbeat = Heartbeat(term=master.replica.context.log.term, master="a", head=head)
         return self.step(MessageReceived(master.replica.build_envelope(heartbeat)))
 

@@ -355,7 +355,7 @@ def _run_single_prompt(host: Host, conversation: Conversation, start: bool, type
             choose_model(host, client, conversation)
             attach_named_images(host, client, conversation, typed_text)
             stream_response(host, client, conversation)
-        except (KeyboardInterrupt, BrokenPipeError):  # The reader of a pipe may leave early, as head does.
+        except KeyboardInterrupt, BrokenPipeError:  # The reader of a pipe may leave early, as head does.
             is_unanswered = conversation.messages[-1]["role"] == "user"
             if is_unanswered and conversation.on_answer and conversation.keep_partial_answer():
                 conversation.on_answer(conversation.messages.pop()["content"])

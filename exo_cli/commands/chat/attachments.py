@@ -89,7 +89,7 @@ class Attachments:
     def _add_if_readable(self, file: str) -> bool:
         try:
             self._add("./-" if file == "-" else file)
-        except (BadDataError, NotFoundError):
+        except BadDataError, NotFoundError:
             self._lister.skipped[file] = SkipReason.NOT_TEXT
             return False
         return True

@@ -131,7 +131,7 @@ def _read_plain_line(host: Host, prompt: str) -> str:
         host.console.err.write(prompt)
         host.console.err.flush()
         return input()
-    except (EOFError, KeyboardInterrupt):
+    except EOFError, KeyboardInterrupt:
         host.console.info("")
         raise
 

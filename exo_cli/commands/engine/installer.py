@@ -101,7 +101,7 @@ def is_node_running() -> bool:
     """Whether the local node runs, even if it does not respond. An unused on-demand node is stopped instead."""
     try:
         check_no_node_running()
-    except (ConflictError, UnavailableError):
+    except ConflictError, UnavailableError:
         return True
     return False
 

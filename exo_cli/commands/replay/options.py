@@ -6,7 +6,7 @@ from datetime import datetime
 from enum import StrEnum
 from functools import cached_property
 from itertools import chain
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 import typer
 
@@ -15,8 +15,6 @@ from exo_cli.cmdutil.log_position import parse_position, parse_stop_point
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.replay.reports import Result
 from exo_cli.ui import views
-
-_ReportT = TypeVar("_ReportT", bound=Mapping[str, object])
 
 
 class ReplayFormat(StrEnum):
@@ -168,7 +166,9 @@ class ReplayArgs(ReplayOptions):
         else:
             self.host.console.document(value)
 
-    def print_report(self, kind: str, result: Result[_ReportT], print_text: Callable[[_ReportT], object]) -> int:
+    def print_report[ReportT: Mapping[str, object]](
+        self, kind: str, result: Result[ReportT], print_text: Callable[[ReportT], object]
+    ) -> int:
         """Print a report as text or as a JSON document of `kind`, and return its exit code."""
         if self.output is ReplayFormat.TEXT:
             print_text(result["item"])

@@ -63,8 +63,13 @@ def run_show(args: ReplayArgs) -> int:
     path = Names(result["item"]["hosts"]).resolve_path(args.show or "", state["downloads"])
     part, earlier_part = get_json_path(state, path), None
     if args.first is not None:
-        skips = {"skip_bad": args.skip_bad, "skip_unknown": args.skip_unknown}
-        earlier = replay(args.path, at=args.first_index, cache=args.host.paths.sidecars, **skips)
+        earlier = replay(
+            args.path,
+            at=args.first_index,
+            cache=args.host.paths.sidecars,
+            skip_bad=args.skip_bad,
+            skip_unknown=args.skip_unknown,
+        )
         earlier_part = get_json_path(earlier["item"]["state"], path)
     if part is None and earlier_part is None:
         raise NotFoundError(f"path {args.show!a} not found in the state", "exo replay LOG -o json")

@@ -33,7 +33,7 @@ from exo_cli.engine.core.errors import ExoError, UnavailableError, WaitTimeoutEr
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.keywords import build_request
-from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT
+from exo_cli.engine.core.protocol.rpc.request import Request
 from exo_cli.engine.system.process_status import is_suspended
 from exo_cli.engine.system.waits import waiting_for
 
@@ -169,7 +169,7 @@ class Client:
         return [item for item in self.call(rpc.instances())["items"] if item["instance_id"] not in leftover_ids]
 
     @overload
-    def call(self, method: Request[ResultT, Any], /, *, deadline_seconds: float = ...) -> ResultT: ...
+    def call[ResultT](self, method: Request[ResultT, Any], /, *, deadline_seconds: float = ...) -> ResultT: ...
     @overload
     def call(self, method: str, /, *, deadline_seconds: float = ..., **params: Any) -> JsonObject: ...
     def call(self, method: Any, /, *, deadline_seconds: float | None = None, **params: Any) -> Any:
@@ -183,7 +183,7 @@ class Client:
         return consume_stream(self._send(request, deadline_seconds), lambda _event: None)
 
     @overload
-    def stream(
+    def stream[ResultT, EventT](
         self, method: Request[ResultT, EventT], /, *, deadline_seconds: float | None = ...
     ) -> Generator[EventT, None, ResultT]: ...
     @overload
@@ -220,14 +220,16 @@ class Client:
         """Close the connection."""
         self._connection.close()
 
-    def __enter__(self) -> "Client":
+    def __enter__(self) -> Client:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
 
-def consume_stream(stream: Generator[EventT, None, ResultT], on_event: Callable[[EventT], object]) -> ResultT:
+def consume_stream[EventT, ResultT](
+    stream: Generator[EventT, None, ResultT], on_event: Callable[[EventT], object]
+) -> ResultT:
     """Pass each event of a stream to `on_event` and return the result. An exception cancels the request."""
     with closing(stream):
         while True:

@@ -7,7 +7,7 @@ Requests to HOST:PORT use the blocking client, one thread each.
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from typing import Any, Generic, cast, overload
+from typing import Any, cast, overload
 
 import trio
 
@@ -27,14 +27,14 @@ from exo_cli.engine.client.endpoint import (
 from exo_cli.engine.client.version_check import require_same_version
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.rpc.keywords import build_request
-from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT
+from exo_cli.engine.core.protocol.rpc.request import Request
 
 # Stay below the node's listen backlog: beyond it, connect can appear to succeed without connecting.
 _MAX_CONCURRENT_CONNECTS = 64
 _CONSUMER_GONE_ERRORS = (trio.BrokenResourceError, trio.Cancelled, trio.RunFinishedError)
 
 
-class AsyncResponseStream(Generic[EventT, ResultT]):
+class AsyncResponseStream[EventT, ResultT]:
     """An async iterator over the events of one request. `result` is set once it is exhausted."""
 
     def __init__(self, receive: Callable[[], Awaitable[JsonObject]]) -> None:
@@ -66,7 +66,7 @@ class AsyncClient:
         self._connect_limiter = trio.CapacityLimiter(_MAX_CONCURRENT_CONNECTS)
 
     @overload
-    async def call(self, method: Request[ResultT, Any], /, *, deadline_seconds: float = ...) -> ResultT: ...
+    async def call[ResultT](self, method: Request[ResultT, Any], /, *, deadline_seconds: float = ...) -> ResultT: ...
     @overload
     async def call(self, method: str, /, *, deadline_seconds: float = ..., **params: Any) -> JsonObject: ...
     async def call(self, method: Any, /, *, deadline_seconds: float | None = None, **params: Any) -> Any:
@@ -86,7 +86,7 @@ class AsyncClient:
         raise unavailable_error(self.endpoint, "the node is not responding", reason="hung")
 
     @overload
-    def stream(
+    def stream[ResultT, EventT](
         self, method: Request[ResultT, EventT], /
     ) -> AbstractAsyncContextManager[AsyncResponseStream[EventT, ResultT]]: ...
     @overload
@@ -113,7 +113,7 @@ class AsyncClient:
                 raise unavailable_error(self.endpoint, "the node closed the connection", "lost") from None
             yield AsyncResponseStream(reader.receive)
 
-    async def _handshake(self, stream: trio.SocketStream, reader: "_FrameReader", request: Request[Any, Any]) -> None:
+    async def _handshake(self, stream: trio.SocketStream, reader: _FrameReader, request: Request[Any, Any]) -> None:
         """Check the node's hello and send the request. Raises trio.TooSlowError."""
         with trio.fail_after(RESPONSE_TIMEOUT_SECONDS):  # the node may be busy with other clients
             hello = parse_hello(self.endpoint, await reader.receive())

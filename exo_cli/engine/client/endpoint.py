@@ -175,6 +175,6 @@ def find_node_pid(endpoint: Endpoint) -> int | None:
         return None
     try:
         pid = find_paths().lock.read_text().strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return int(pid) if pid.isdecimal() else None

@@ -4,7 +4,6 @@ import json
 import socket
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from exo_cli.engine.core.errors import AuthError, UnavailableError
 from exo_cli.engine.core.hints import Hint
@@ -38,7 +37,6 @@ _REJECTION_MESSAGES = {
     "old": "the join code has expired",
     "closed": "the join code was revoked after too many failed attempts",
 }
-_MessageT = TypeVar("_MessageT", bound=FrozenModel)
 
 
 @waiting_for("the other machine to accept the join code")
@@ -124,7 +122,7 @@ class _PairingChannel:
     def send(self, message: FrozenModel) -> None:
         self._connection.sendall(message.model_dump_json().encode() + b"\n")
 
-    def receive(self, message_type: type[_MessageT]) -> _MessageT:
+    def receive[MessageT: FrozenModel](self, message_type: type[MessageT]) -> MessageT:
         """Receive a message of the expected type. Raises AuthError if the server rejects the code."""
         line = bytearray()
         while not line.endswith(b"\n"):
@@ -138,7 +136,7 @@ class _PairingChannel:
             if is_rejection:
                 raise _rejection_error(PairingRejection.model_validate_json(bytes(line)))
             return message_type.model_validate_json(bytes(line))
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             raise self.protocol_error() from None
 
     def protocol_error(self) -> UnavailableError:

@@ -11,7 +11,7 @@ from exo_cli.engine.core.errors import UnavailableError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.rpc.keywords import build_request
-from exo_cli.engine.core.protocol.rpc.request import EventT, Request, ResultT
+from exo_cli.engine.core.protocol.rpc.request import Request
 
 # These change constantly, so they do not count as modifications.
 _METRIC_FIELDS = frozenset({"memory_available_bytes", "tokens", "tokens_per_second", "age_seconds"})
@@ -104,7 +104,9 @@ class ReconnectingClient:
         # An on-demand node does not come back.
         self._reconnect_seconds = 0.0 if "on_demand" in client.hello else reconnect_seconds
 
-    def stream(self, method: Request[ResultT, EventT] | str, /, **params: Any) -> Generator[EventT, None, ResultT]:
+    def stream[ResultT, EventT](
+        self, method: Request[ResultT, EventT] | str, /, **params: Any
+    ) -> Generator[EventT, None, ResultT]:
         """Call `Client.stream`, resuming after disconnects. A `timeout_seconds` parameter spans all attempts.
 
         Raises:

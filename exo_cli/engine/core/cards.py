@@ -145,7 +145,7 @@ class ModelCard(FrozenModel):
         """Return whether the model can serve this kind of request, given a suitable engine."""
         return capability in (self.capabilities or TEXT_ONLY)
 
-    def unpinned(self) -> "ModelCard":
+    def unpinned(self) -> ModelCard:
         """Return the card without its digest, so that it matches files by path or name alone."""
         return self.model_copy(update={"digest": None})
 

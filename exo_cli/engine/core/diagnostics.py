@@ -25,11 +25,11 @@ class Diagnostic(NamedTuple):
         """What a person has to do before, or by, running the command. It may be empty."""
         return split_hint(self.remedy)[1]
 
-    def fill(self, **values: object) -> "Diagnostic":
+    def fill(self, **values: object) -> Diagnostic:
         """Replace the `{name}` fields of a template."""
         return Diagnostic(self.cause.format_map(values), fill_hint(self.remedy, **values))
 
-    def add_evidence(self, evidence: str) -> "Diagnostic":
+    def add_evidence(self, evidence: str) -> Diagnostic:
         """Append an error message or a measurement, if there is one, to the cause."""
         return self._replace(cause=f"{self.cause}: {evidence}") if evidence else self
 

@@ -178,7 +178,7 @@ def rejection_to_error(rejection: RejectionLike) -> ExoError:
     )
 
 
-def format_validation_error(error: "ValidationError") -> str:
+def format_validation_error(error: ValidationError) -> str:
     """Format the first pydantic validation error as `FIELD: problem`."""
     problem = error.errors()[0]
     field_path = ".".join(map(str, problem["loc"]))

@@ -7,7 +7,7 @@ runner's batch, which one running request occupies.
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from itertools import count
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated
 
 from pydantic import Field
 
@@ -20,7 +20,6 @@ BACKGROUND_ACCOUNT = "background"
 """The account that all background requests share. It gets the slots that nobody else wants."""
 DECODE_SECONDS_PER_PREFILL_SECOND = 0.5
 """Other clients' streams get a third of the time. Prefill gets the rest, and loses some of it to the interruptions."""
-T = TypeVar("T")
 
 
 def _get_account(client: ClientId) -> ClientId:
@@ -42,7 +41,7 @@ def _count_by_level(clients: Iterable[ClientId]) -> Counter[ClientId]:
     return Counter(level for client in clients for level in set(_list_levels(client)))
 
 
-def select_excess(holders: Mapping[T, ClientId]) -> T:
+def select_excess[T](holders: Mapping[T, ClientId]) -> T:
     """Return the item to drop when there are too many. `holders` maps each item to its client, oldest item first.
 
     Take the account with the most items, then that account's client with the most items, then that client's newest
@@ -87,7 +86,7 @@ class ClientRotation:
         return self._turns[_get_account(client)], self._turns[client]
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T]:
     """Tasks that wait for a slot, and those that hold one.
 
     A free slot goes to the client that holds the fewest, round-robin among equals. A client's tasks keep their order.

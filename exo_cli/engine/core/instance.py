@@ -307,7 +307,7 @@ class Instance(ResolvedOptions):
         return self.adapter or self.model_card
 
     @property
-    def adapter_instance(self) -> "Instance | None":
+    def adapter_instance(self) -> Instance | None:
         """The LoRA adapter, if any, as a one-layer instance on every node, so its files are handled like a model's."""
         if self.adapter is None:
             return None
@@ -315,31 +315,31 @@ class Instance(ResolvedOptions):
         return self._make_component(self.adapter, tuple(shard.model_copy(update=all_layers) for shard in self.shards))
 
     @property
-    def draft_instance(self) -> "Instance | None":
+    def draft_instance(self) -> Instance | None:
         """The draft model as an unsplit instance on rank 0, so that its files are handled like any model's."""
         return self._make_rank0_component(self.draft) if isinstance(self.draft, ModelCard) else None
 
     @property
-    def weights_instance(self) -> "Instance":
+    def weights_instance(self) -> Instance:
         """The instance that says which weight files each node needs: this one, or with RPC all files on rank 0."""
         if self.is_adopted:  # Under its own name, its empty download would pass for the files of a native replica.
             return self._make_rank0_component(self.model_card.model_copy(update={"model_id": "adopted"}))
         return self._make_rank0_component(self.model_card) if self.uses_rpc else self
 
-    def _make_rank0_component(self, card: ModelCard) -> "Instance":
+    def _make_rank0_component(self, card: ModelCard) -> Instance:
         shard = self.shards[0].model_copy(
             update={"world_size": 1, "end_layer": card.n_layers, "n_layers": card.n_layers}
         )
         return self._make_component(card, (shard,))
 
-    def _make_component(self, card: ModelCard, shards: tuple[Shard, ...]) -> "Instance":
+    def _make_component(self, card: ModelCard, shards: tuple[Shard, ...]) -> Instance:
         """Return a copy of this instance that stands for the files of `card` alone, with no draft or adapter."""
         context_tokens = min(self.context_tokens, card.context_length)
         fields = {"model_card": card, "shards": shards, "context_tokens": context_tokens}
         return self.model_copy(update=fields | {"draft": None, "adapter": None})
 
     @property
-    def components(self) -> "tuple[Instance, ...]":
+    def components(self) -> tuple[Instance, ...]:
         """One instance for each set of files that this one needs: the weights, then any draft model and adapter."""
         if self.draft is None and self.adapter is None:
             return (self.weights_instance,)

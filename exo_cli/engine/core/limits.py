@@ -91,7 +91,7 @@ def check_size(size_bytes: int) -> None:
         raise limit_error(TOO_LARGE)
 
 
-def check_generation(params: "GenerationParams") -> None:
+def check_generation(params: GenerationParams) -> None:
     """Raise UsageError if a validated chat or image request, or the JSON schema in it, exceeds a limit.
 
     Checking the raw request is not enough: validation converts strings to numbers, and presets add messages.

@@ -20,7 +20,7 @@ class PromptChecksums(FrozenModel):
     block_chars: int = Field(ge=_MIN_BLOCK_CHARS)
     values: str = Field(max_length=_MAX_BLOCKS * _DIGITS)
 
-    def measure_shared_prefix(self, other: "PromptChecksums") -> float:
+    def measure_shared_prefix(self, other: PromptChecksums) -> float:
         """Return the length of the prefix shared with `other`, in whole blocks, as a fraction of this prompt."""
         block_chars = max(self.block_chars, other.block_chars)
         shared_chars = 0

@@ -20,7 +20,7 @@ def _identify_cable(port_key: tuple[str, str, str]) -> list[str]:
     return sorted((uuid, peer_uuid))
 
 
-def rdma_links(nodes: "Mapping[str, NodeFacts]") -> dict[str, dict[str, str]]:
+def rdma_links(nodes: Mapping[str, NodeFacts]) -> dict[str, dict[str, str]]:
     """Return `links[node_id][peer_id]`, the local RDMA device whose cable leads to that peer.
 
     A cable counts only if both ends report it and run the same OS version.
@@ -44,7 +44,7 @@ def rdma_links(nodes: "Mapping[str, NodeFacts]") -> dict[str, dict[str, str]]:
     return links
 
 
-def explain_incomplete_mesh(nodes: "Mapping[str, NodeFacts]") -> str | None:
+def explain_incomplete_mesh(nodes: Mapping[str, NodeFacts]) -> str | None:
     """Return why the nodes are not a full RDMA mesh, or None if they are."""
     links = rdma_links(nodes)
     unlinked_pairs = [(nodes[a], nodes[b]) for a, b in permutations(nodes, 2) if b not in links[a]]
@@ -63,7 +63,7 @@ def explain_incomplete_mesh(nodes: "Mapping[str, NodeFacts]") -> str | None:
     return f"no Thunderbolt 5 cable connects {first.name} and {second.name}"
 
 
-def device_matrix(state: "State", node_ids: Sequence[str]) -> DeviceMatrix:
+def device_matrix(state: State, node_ids: Sequence[str]) -> DeviceMatrix:
     """Return the device matrix for nodes in rank order. Raises ValueError unless they are a full mesh."""
     if lost := [node_id for node_id in node_ids if node_id not in state.nodes]:
         raise ValueError(f"node {lost[0]} is not in the cluster")

@@ -18,7 +18,7 @@ class Sampling(SamplingOptions, OptionsModel, FrozenModel):
 
         def __init__(self, **values: float | None) -> None: ...
 
-    def with_defaults(self, other: "Sampling") -> "Sampling":
+    def with_defaults(self, other: Sampling) -> Sampling:
         return other.model_copy(update=self.model_dump(exclude_none=True))
 
 

@@ -9,7 +9,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from datetime import datetime
-from typing import TypeVar, cast, dataclass_transform
+from typing import cast, dataclass_transform
 
 from pydantic import ConfigDict, Field, TypeAdapter
 
@@ -34,11 +34,8 @@ MAX_DELETED_DECLARATIONS = 200
 MAX_ENDED_PLACEMENTS = 1000
 
 
-_T = TypeVar("_T")
-
-
 @dataclass_transform(frozen_default=True)
-def _statically_frozen_dataclass(cls: type[_T]) -> type[_T]:
+def _statically_frozen_dataclass[T](cls: type[T]) -> type[T]:
     """Create a dataclass that is frozen only for type checkers; `frozen=True` would triple construction time."""
     return dataclass(slots=True)(cls)
 
@@ -183,7 +180,7 @@ class State:
     cordon_generations: dict[str, int] = field(default_factory=dict[str, int])
     declarations: dict[str, Declaration] = field(default_factory=dict[str, Declaration])
 
-    def copy(self) -> "State":
+    def copy(self) -> State:
         """Return an independent copy of the state that shares only immutable values."""
         clone = State(self.index, self.term, self.cluster_id, self.master, self.voters)
         clone.successor = self.successor

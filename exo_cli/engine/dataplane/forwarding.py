@@ -68,7 +68,7 @@ class RemoteRequests:
         upload_seconds = _payload_chars(request.params) / SLOW_LINK_BYTES_PER_SECOND
         try:
             return await self._send_request(address, request, 10.0 + upload_seconds)
-        except (trio.BrokenResourceError, trio.TooSlowError):
+        except trio.BrokenResourceError, trio.TooSlowError:
             message = f"rank 0's node at {address} cannot be reached"
             raise UnavailableError(message, "exo node list", code="node_lost") from None
 
@@ -76,7 +76,7 @@ class RemoteRequests:
         """Cancel a remote task. Raises UnavailableError if the cancellation is not confirmed."""
         try:
             response = await self._send_request(address, CancelGeneration(task_id=task_id), 5.0)
-        except (trio.BrokenResourceError, trio.TooSlowError):
+        except trio.BrokenResourceError, trio.TooSlowError:
             error_message = f"the node at {address}, which is running {task_id}, cannot be reached"
             raise UnavailableError(error_message, "exo node list") from None
         if isinstance(response, ErrorResponse):
@@ -95,19 +95,19 @@ class RemoteRequests:
         finally:
             group.remove_stream(task_id)
 
-    def _find_shared_group(self, address: str) -> "_PollGroup":
+    def _find_shared_group(self, address: str) -> _PollGroup:
         """Return the first of a node's numbered poll groups that has room for a stream, which may be a new one."""
         groups = (self._ensure_poll_group(address, number) for number in itertools.count())
         return next(group for group in groups if len(group.streams) < MAX_STREAMS_PER_POLL)
 
-    def _ensure_poll_group(self, address: str, group_id: str | int) -> "_PollGroup":
+    def _ensure_poll_group(self, address: str, group_id: str | int) -> _PollGroup:
         key = (address, group_id)
         if key not in self._poll_groups:
             self._poll_groups[key] = _PollGroup(address)
             self._nursery.start_soon(self._run_poll_loop, key, self._poll_groups[key])
         return self._poll_groups[key]
 
-    async def _run_poll_loop(self, key: tuple[str, str | int], group: "_PollGroup") -> None:
+    async def _run_poll_loop(self, key: tuple[str, str | int], group: _PollGroup) -> None:
         """Poll for a group's frames and deliver them until it has no streams left, then remove the group."""
         while group.streams:
             try:
@@ -118,13 +118,13 @@ class RemoteRequests:
             await trio.sleep_until(group.polled_at + MIN_POLL_INTERVAL_SECONDS)
         del self._poll_groups[key]
 
-    async def _poll_frames(self, group: "_PollGroup") -> PollResponse:
+    async def _poll_frames(self, group: _PollGroup) -> PollResponse:
         """Long-poll rank 0's node for frames, retrying until it has been unreachable for the timeout."""
         while True:
             message = PollRequest(after=group.last_sequences, wait_seconds=POLL_SECONDS)
             try:
                 response = await self._send_request(group.address, message, POLL_SECONDS + 3.0)
-            except (trio.BrokenResourceError, trio.TooSlowError):
+            except trio.BrokenResourceError, trio.TooSlowError:
                 if trio.current_time() > group.last_contact_at + UNREACHABLE_TIMEOUT_SECONDS:
                     error_message = f"the node at {group.address} serving this request cannot be reached"
                     raise UnavailableError(error_message, "exo node list", code="node_lost") from None

@@ -188,7 +188,7 @@ class RequestManager:
             return "is lost", False
         try:
             response = await self._send_request(node.facts.addresses[0], message, 5.0)
-        except (trio.BrokenResourceError, trio.TooSlowError):
+        except trio.BrokenResourceError, trio.TooSlowError:
             return "cannot be reached", False
         if isinstance(response, ErrorResponse):
             return f"rejected the request: {response.reason}", True
@@ -386,9 +386,7 @@ class RequestManager:
                     return PollResponse()
         return PollResponse(frames=collect_frames(streams, last_received), unknown=unknown)
 
-    async def read_frames(
-        self, task_id: str, address: str | None, *, dedicated: bool = False
-    ) -> AsyncGenerator[Frame, None]:
+    async def read_frames(self, task_id: str, address: str | None, *, dedicated: bool = False) -> AsyncGenerator[Frame]:
         """Yield a task's frames through the terminal one, from the node at `address` or locally if it is None.
 
         A `dedicated` remote stream is polled separately, so that its large frames do not delay other streams.

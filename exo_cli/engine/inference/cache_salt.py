@@ -9,9 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
-_Function = TypeVar("_Function", bound=Callable[..., object])
 _current_salt = ContextVar("cache_salt", default="")
 _TOKEN_ID_LIMIT = 2**31
 
@@ -31,10 +30,10 @@ def salted_digest(text: str) -> bytes:
     return hashlib.sha256(f"{_current_salt.get()}\n{text}".encode(errors="surrogatepass")).digest()
 
 
-def salted_lru_cache(max_size: int) -> Callable[[_Function], _Function]:
+def salted_lru_cache[Function: Callable[..., object]](max_size: int) -> Callable[[Function], Function]:
     """Like `lru_cache`, with the current salt in each key."""
 
-    def decorate(function: _Function) -> _Function:
+    def decorate(function: Function) -> Function:
         @lru_cache(max_size)
         def call_cached(_salt: str, *args: Any, **kwargs: Any) -> object:
             return function(*args, **kwargs)
@@ -43,7 +42,7 @@ def salted_lru_cache(max_size: int) -> Callable[[_Function], _Function]:
         def call(*args: Any, **kwargs: Any) -> object:
             return call_cached(_current_salt.get(), *args, **kwargs)
 
-        return cast("_Function", call)
+        return cast("Function", call)
 
     return decorate
 

@@ -1,7 +1,7 @@
 """The minimal request with which an engine shows that it can still answer, and the failures that call for it."""
 
 from collections.abc import Iterable
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, EmbeddingParams
@@ -19,7 +19,6 @@ MINIMAL_CHAT = ChatParams(
 """It needs no template and leaves the prefix cache alone. Its logprobs show whether the logits are finite."""
 _TASK_ID = "health-check"
 _KNOWN_CAUSE_CODES = frozenset({"bad_request", "bad_template", "context_overflow", "unsupported", "group_lost"})
-_ParamsT_contra = TypeVar("_ParamsT_contra", contravariant=True)
 
 
 @runtime_checkable
@@ -30,8 +29,8 @@ class CheckableEngine(Protocol):
         """Run a minimal request, and raise its error. That fails the runner."""
 
 
-class _TaskScheduler(Protocol[_ParamsT_contra]):
-    def add_request(self, task_id: str, params: _ParamsT_contra, cancelled: Cancelled) -> None: ...
+class _TaskScheduler[ParamsT](Protocol):
+    def add_request(self, task_id: str, params: ParamsT, cancelled: Cancelled) -> None: ...
 
     def step(self) -> Iterable[tuple[str, EngineOutput]]: ...
 
@@ -48,7 +47,7 @@ def build_minimal_embedding(*, is_reranker: bool) -> EmbeddingParams:
     return EmbeddingParams(inputs=("a",), query="a" if is_reranker else None)
 
 
-def run_request(scheduler: _TaskScheduler[_ParamsT_contra], params: _ParamsT_contra, cancelled: Cancelled) -> None:
+def run_request[ParamsT](scheduler: _TaskScheduler[ParamsT], params: ParamsT, cancelled: Cancelled) -> None:
     """Run a request to its end, and raise its error if it fails. Leftover outputs of other tasks are discarded."""
     scheduler.add_request(_TASK_ID, params, cancelled)
     while True:

@@ -43,7 +43,7 @@ class PrefixEntry:
             return limit
         return max((position for position in self.checkpoints if position <= limit), default=0)
 
-    def supersedes(self, old: "PrefixEntry") -> bool:
+    def supersedes(self, old: PrefixEntry) -> bool:
         """Return whether this entry makes `old` redundant, as a later turn or another response to the same prompt."""
         # An entry that cannot be rewound serves only prompts that contain all of its tokens, so `old` stays useful.
         can_rewind = self.is_trimmable or bool(self.checkpoints)

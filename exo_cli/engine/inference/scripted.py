@@ -123,7 +123,7 @@ class Directive:
     text: str = ""
     number: float = 0
     count: int | None = None
-    inner: "Directive | None" = None
+    inner: Directive | None = None
 
 
 @dataclass(slots=True)

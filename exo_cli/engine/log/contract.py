@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 class EventLog(Protocol):
     """A node's ordered, single-writer event log, on disk or in memory."""
 
-    header: "SegmentHeader"
+    header: SegmentHeader
     """The header of the newest segment, with the snapshot that its records apply to."""
 
     @property
@@ -24,14 +24,14 @@ class EventLog(Protocol):
     def first_index(self) -> int:
         """Index of the oldest readable record, or of the next record if the log is empty."""
 
-    def append(self, records: "Sequence[Record]") -> None:
+    def append(self, records: Sequence[Record]) -> None:
         """Append a batch atomically and durably, with one fdatasync.
 
         Raises:
             OSError: the write failed and was rolled back.
         """
 
-    def read(self, first_index: int, *, limit_bytes: int = 1 << 20) -> "list[Record]":
+    def read(self, first_index: int, *, limit_bytes: int = 1 << 20) -> list[Record]:
         """Return about `limit_bytes` of records starting at `first_index`, at least one if any exist.
 
         Raises:
@@ -42,28 +42,28 @@ class EventLog(Protocol):
     def term_at(self, index: int) -> int | None:
         """Return the term at `index`, or None outside [first_index - 1, last_index]. Raises BadDataError."""
 
-    def list_stamps(self) -> "list[Stamp]":
+    def list_stamps(self) -> list[Stamp]:
         """Return the index and time of the readable records, or of a `StampSample` of them, in order."""
 
     @property
     def is_full(self) -> bool:
         """Whether the newest segment is due for rotation."""
 
-    def rotate(self, header: "SegmentHeader") -> None:
+    def rotate(self, header: SegmentHeader) -> None:
         """Start a new segment from a snapshot taken at the last record. The oldest segments may be deleted.
 
         Raises:
             OSError: rotation failed; the current segment stays in use.
         """
 
-    def restart(self, header: "SegmentHeader") -> None:
+    def restart(self, header: SegmentHeader) -> None:
         """Reset the log to a snapshot that shares no history with it. Existing segments move to `abandoned/`."""
 
-    def repair(self, common_index: int, records: "Sequence[Record]", header: "SegmentHeader") -> None:
+    def repair(self, common_index: int, records: Sequence[Record], header: SegmentHeader) -> None:
         """Atomically replace the records after `common_index` with `records`, and start a segment at `header`.
 
         If the records end before the snapshot, `read` serves only what follows the gap.
         """
 
-    def close(self, closing: "SegmentFooter | None" = None) -> None:
+    def close(self, closing: SegmentFooter | None = None) -> None:
         """Write the closing line (the final state hash), if any, and release the file and its lock."""

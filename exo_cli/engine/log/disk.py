@@ -72,7 +72,7 @@ class DiskLog:
         visit: Callable[[SegmentLine], None] | None = None,
         sync: bool = True,
         limits: LogLimits | None = None,
-    ) -> "DiskLog":
+    ) -> DiskLog:
         """Open the log in `directory`, or create one with a header from `header_factory`.
 
         A torn tail is truncated and reported in `warnings`. `visit` receives every line of the newest segment, header
@@ -318,7 +318,7 @@ class DiskLog:
         try:
             data = (self.directory / name).read_bytes()
             line = decode_line(data)
-        except (FileNotFoundError, BadLineError):
+        except FileNotFoundError, BadLineError:
             return None
         return line if isinstance(line, SegmentHeader) and data.endswith(b"\n") else None
 

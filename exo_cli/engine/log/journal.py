@@ -55,7 +55,7 @@ class Journal:
             timestamp = self._clock().isoformat(timespec="milliseconds").replace("+00:00", "Z")
             entry = {"at": timestamp, "kind": kind} | {name: _truncate_value(value) for name, value in fields.items()}
             line = json.dumps(entry, separators=(",", ":")).encode() + b"\n"
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             self.dropped_lines += 1
             return
         self._lines.append(line)

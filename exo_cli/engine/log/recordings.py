@@ -32,7 +32,7 @@ def extract_log(recording: Iterable[bytes]) -> Iterator[bytes]:
         try:
             step = from_json(line)
             step_input, effects = step["input"], step["effects"]
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             raise ValueError(f"line {number} is not a step") from None
         if step_input["type"] == "Appended":
             for record in unstable:

@@ -3,16 +3,16 @@
 import errno
 import fcntl
 import os
+import shutil
 import sys
 from array import array
 from collections.abc import Iterator
+from compression import zstd
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
 from pathlib import Path
-
-import zstandard
 
 from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.events import Record
@@ -99,7 +99,7 @@ class Segment:
         end = data.find(next_record_start)
         return data if end < 0 else data[: end + 1]
 
-    def follows_gap(self, previous: "Segment") -> bool:
+    def follows_gap(self, previous: Segment) -> bool:
         """Return whether this segment starts at another node's snapshot, and `previous` ends before that snapshot."""
         header = self.read_header()
         if header is None or header.adopted_from is None:  # The snapshot is not known to be another node's.
@@ -126,7 +126,7 @@ class Segment:
             f"{location} is corrupt: {reason}", f"exo replay --skip-bad {quote_path(self.path)}", details=details
         )
 
-    def _load_offsets(self) -> "array[int]":
+    def _load_offsets(self) -> array[int]:
         """Return the sparse index, scanning the file to build it on first use."""
         if self._offsets is None:
             self._offsets = array("Q")
@@ -266,12 +266,17 @@ def compress_segment(path: Path) -> None:
     compressed = path.with_name(path.name + ZSTD_SUFFIX)
     temporary = compressed.with_name(compressed.name + _TMP_SUFFIX)
     # Records repeat within a short distance. The default window needs 3 MiB, which malloc keeps after each rotation.
-    parameters = zstandard.ZstdCompressionParameters.from_level(
-        3, window_log=16, hash_log=14, chain_log=14, write_checksum=True
-    )
+    parameter = zstd.CompressionParameter
+    options: dict[int, int] = {
+        parameter.window_log: 16,
+        parameter.hash_log: 14,
+        parameter.chain_log: 14,
+        parameter.checksum_flag: 1,
+    }
     try:
         with path.open("rb") as source, temporary.open("wb") as file:
-            zstandard.ZstdCompressor(compression_params=parameters).copy_stream(source, file)
+            with zstd.ZstdFile(file, "w", options=options) as compressor:
+                shutil.copyfileobj(source, compressor)
             file.flush()
             sync_file(file.fileno())
     except OSError:

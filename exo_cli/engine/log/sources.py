@@ -9,11 +9,10 @@ import io
 import json
 import re
 from collections.abc import Callable, Iterator
+from compression import zstd
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import BinaryIO, Literal, cast
-
-import zstandard
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError
 from exo_cli.engine.core.hints import Hint
@@ -24,9 +23,6 @@ from exo_cli.engine.system.filesystem.text import find_declared_encoding
 SourceFormat = Literal["ours", "frames", "array"]
 ZSTD_SUFFIX = ".zst"
 _ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
-# Compression ratios can exceed 30,000:1, and the output of one chunk must fit in memory.
-_CHUNK_BYTES = 256
-_WINDOW_BYTES = 128 << 20
 _PEEK_BYTES = 64
 _MSGPACK_FIXMAPS = (0x81, 0x82)  # Maps with one or two keys.
 _UNMARKED_UTF16 = re.compile(rb'\0?[\s{\[]\0[\s"{]\0')
@@ -52,54 +48,28 @@ def log_read_error(name: str, error: OSError) -> BadDataError:
 
 
 class ZstdReader(io.RawIOBase):
-    """A streaming decompressor for concatenated zstd frames."""
+    """A decompressing stream that owns its input, and raises BadDataError if that is damaged."""
 
     def __init__(self, compressed: BinaryIO, name: str) -> None:
         self._compressed = compressed
         self._name = name
-        self._decompressor = self._new_decompressor()
-        self._unused_input = b""
-        self._output = memoryview(b"")
-        self._in_frame = False
-
-    def _new_decompressor(self) -> "zstandard.ZstdDecompressionObj":
-        return zstandard.ZstdDecompressor(max_window_size=_WINDOW_BYTES).decompressobj()
+        self._file = zstd.ZstdFile(compressed)
 
     def readable(self) -> bool:
         return True
 
     def close(self) -> None:
-        if not self.closed:
-            self._compressed.close()
+        self._file.close()
+        self._compressed.close()
         super().close()
 
-    def readinto(self, buffer: "bytearray | memoryview") -> int:  # type: ignore[override]
-        while not self._output:
-            if not self._decompress_chunk():
-                return 0
-        n = min(len(buffer), len(self._output))
-        buffer[:n] = self._output[:n]
-        self._output = self._output[n:]
-        return n
-
-    def _decompress_chunk(self) -> bool:
-        """Decompress the next chunk of input into `_output`. Return False at the end of the input."""
-        chunk = self._unused_input or self._compressed.read(_CHUNK_BYTES)
-        if not chunk:
-            if self._in_frame:
-                raise self._corruption_error("truncated zstd frame")
-            return False
+    def readinto(self, buffer: bytearray | memoryview) -> int:  # type: ignore[override]
         try:
-            self._output = memoryview(self._decompressor.decompress(chunk))
-        except zstandard.ZstdError as error:
+            return self._file.readinto1(buffer)
+        except EOFError:
+            raise self._corruption_error("truncated zstd frame") from None
+        except zstd.ZstdError as error:
             raise self._corruption_error(f"corrupt zstd frame ({error})") from None
-        self._in_frame = not self._decompressor.eof
-        self._unused_input = b""
-        if self._decompressor.eof:
-            # A decompressor handles one frame. The rest of the chunk starts the next.
-            self._unused_input = self._decompressor.unused_data
-            self._decompressor = self._new_decompressor()
-        return True
 
     def _corruption_error(self, reason: str) -> BadDataError:
         return BadDataError(f"cannot read {self._name}: {reason}", f"zstd --test {quote_path(self._name)}")
@@ -116,7 +86,7 @@ class _PrefetchedStream(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: "bytearray | memoryview") -> int:  # type: ignore[override]
+    def readinto(self, buffer: bytearray | memoryview) -> int:  # type: ignore[override]
         """Fill `buffer` from the prefetched head while that lasts, and then from the stream."""
         chunk = self._head or self._stream.read(len(buffer))
         n = min(len(buffer), len(chunk))

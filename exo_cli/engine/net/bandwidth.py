@@ -97,7 +97,7 @@ async def measure_bandwidth(host: str, offer: BandwidthTestOffer) -> int | None:
     try:
         with trio.fail_after(_CONNECT_SECONDS):
             stream = await trio.open_tcp_stream(host, offer.port)
-    except (OSError, trio.TooSlowError):
+    except OSError, trio.TooSlowError:
         return None
     with stream.socket, trio.fail_after(TEST_SECONDS):
         await stream.send_all(offer.token.encode())

@@ -32,7 +32,7 @@ class FaultyTransport:
         handler: Handler,
         data_handler: Handler,
         *,
-        task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Serve requests until canceled, without injecting faults."""
         await self._transport.serve(handler, data_handler, task_status=task_status)

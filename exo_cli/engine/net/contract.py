@@ -30,7 +30,7 @@ class TopicMessage(tuple[str, bytes]):
 
     address: str
 
-    def __new__(cls, topic: str, payload: bytes, address: str = "") -> "TopicMessage":
+    def __new__(cls, topic: str, payload: bytes, address: str = "") -> TopicMessage:
         message = super().__new__(cls, (topic, payload))
         message.address = address
         return message
@@ -48,7 +48,7 @@ class Transport(Protocol):
     def rejection_counts(self) -> dict[str, int]:
         """Connections and messages rejected since startup, by reason. Counts are best effort."""
 
-    async def serve(self, handler: Handler, data_handler: Handler, *, task_status: "trio.TaskStatus[None]") -> None:
+    async def serve(self, handler: Handler, data_handler: Handler, *, task_status: trio.TaskStatus[None]) -> None:
         """Serve requests until canceled, at least 16 concurrently. `data_handler` serves the data socket.
 
         If a handler raises, the requester gets BrokenResourceError and serving continues.
@@ -81,7 +81,7 @@ class Transport(Protocol):
     def reconnect(self) -> None:
         """Re-establish all outgoing connections. In-flight requests fail with BrokenResourceError."""
 
-    def rekey(self, secret: "Secret") -> None:
+    def rekey(self, secret: Secret) -> None:
         """Switch to a new cluster secret and re-establish all connections.
 
         In-flight requests fail with BrokenResourceError.

@@ -114,7 +114,7 @@ class Beacon:
         self.send_errors: dict[str, str] = {}
 
     @classmethod
-    async def open(cls, port: int = BEACON_PORT) -> "Beacon":
+    async def open(cls, port: int = BEACON_PORT) -> Beacon:
         """Bind the port for every available address family. Raises OSError if all of them fail."""
         channels = list[_MulticastChannel]()
         last_error = OSError(errno.EAFNOSUPPORT, "no network")

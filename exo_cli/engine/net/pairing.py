@@ -9,7 +9,6 @@ import logging
 import secrets
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import trio
 from pydantic import ValidationError
@@ -44,7 +43,6 @@ _REJECTION_REASONS = {
     "closed": "revoked join code",
 }
 _LOG = logging.getLogger(__name__)
-_MessageT = TypeVar("_MessageT", bound=FrozenModel)
 
 
 def generate_join_code() -> JoinCode:
@@ -108,7 +106,7 @@ class PairingServer:
                 try:
                     request = await self._receive_request(stream, scope)
                     await self._handle_request(stream, request, _peer_host(stream))
-                except (trio.BrokenResourceError, trio.ClosedResourceError, ValueError):
+                except trio.BrokenResourceError, trio.ClosedResourceError, ValueError:
                     pass  # the client disconnected or violated the protocol
                 except Exception:
                     _LOG.exception("pairing connection failed")
@@ -202,7 +200,7 @@ def _peer_host(stream: trio.SocketStream) -> str:
         return "an unknown address"
 
 
-async def _receive_message(stream: trio.SocketStream, message_type: type[_MessageT]) -> _MessageT:
+async def _receive_message[MessageT: FrozenModel](stream: trio.SocketStream, message_type: type[MessageT]) -> MessageT:
     """Read a message of the expected type. Raises ValueError, which never quotes the input."""
     line = bytearray()
     while not line.endswith(b"\n"):

@@ -45,7 +45,7 @@ class SessionKey:
         except InvalidTag:
             raise ValueError("decryption failed: wrong key") from None
 
-    def _cipher(self) -> "ChaCha20Poly1305":
+    def _cipher(self) -> ChaCha20Poly1305:
         from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
         return ChaCha20Poly1305(self._derive_subkey(b"exo seal"))

@@ -298,7 +298,7 @@ class NngTransport:
         advertised: str | None = None,
         limits: TransportLimits | None = None,
         wait_readable: WaitReadable = trio.lowlevel.wait_readable,
-    ) -> "NngTransport":
+    ) -> NngTransport:
         """Bind PORT, PORT+1 and PORT+2 and run a publish/subscribe self-test, setting `warning` if it fails.
 
         Only peers that share `secret` can connect. `advertised` overrides the address announced to peers.
@@ -359,7 +359,7 @@ class NngTransport:
         handler: Handler,
         data_handler: Handler,
         *,
-        task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Run the request workers and the connection maintenance until canceled or closed."""
         async with trio.open_nursery() as nursery:

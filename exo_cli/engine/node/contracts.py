@@ -21,10 +21,10 @@ class RunnerHandle(Protocol):
 
     pid: int
 
-    async def send(self, command: "RunnerCommand") -> None:
+    async def send(self, command: RunnerCommand) -> None:
         """Send a command to the runner. Raises BrokenResourceError if the process has exited."""
 
-    def ping(self) -> "Liveness | None":
+    def ping(self) -> Liveness | None:
         """Ask for a sign of life, and return those since the last call. None means that they cannot be judged now."""
 
     def fail(self, error: str, *, is_network_error: bool = False) -> None:
@@ -39,9 +39,9 @@ class RunnerHost(Protocol):
 
     async def run(
         self,
-        assign: "Assign",
-        on_start: "Callable[[RunnerHandle], None]",
-        on_report: "Callable[[Report], Awaitable[None]]",
+        assign: Assign,
+        on_start: Callable[[RunnerHandle], None],
+        on_report: Callable[[Report], Awaitable[None]],
     ) -> None:
         """Spawn a runner and pass its reports to `on_report` in order, until the process is reaped.
 
@@ -53,27 +53,27 @@ class RunnerHost(Protocol):
 class Store(Protocol):
     """Model files on this machine."""
 
-    async def resolve(self, name: str) -> "ModelCard":
+    async def resolve(self, name: str) -> ModelCard:
         """Resolve a model name, directory or GGUF file to a model card, without downloading weights.
 
         Raises:
             ExoError: NotFoundError, AuthError, UsageError or UnavailableError (offline), each with a hint.
         """
 
-    def find(self, card: "ModelCard", layers: range | None = None) -> Path | None:
+    def find(self, card: ModelCard, layers: range | None = None) -> Path | None:
         """Return the model's path if all files for `layers` (default: all layers) are present, else None."""
 
-    def local_layers(self, card: "ModelCard") -> "LayerRanges | None":
+    def local_layers(self, card: ModelCard) -> LayerRanges | None:
         """Return the layers present for a partially downloaded model, or None if the model is complete."""
 
-    def download_progress(self, card: "ModelCard", layers: range | None = None) -> tuple[int, int]:
+    def download_progress(self, card: ModelCard, layers: range | None = None) -> tuple[int, int]:
         """Return (downloaded, total) bytes of the files for `layers`, or (0, 0) if not yet known."""
 
-    def list_incomplete_files(self, card: "ModelCard", layers: range | None) -> list[str]:
+    def list_incomplete_files(self, card: ModelCard, layers: range | None) -> list[str]:
         """Return the files for `layers` that a local copy lacks, or has only in part."""
 
     async def fetch(
-        self, card: "ModelCard", on_progress: Callable[[int, int], None], layers: range | None = None
+        self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None
     ) -> Path:
         """Download the files for `layers` and return the model's path. Cancellation stops the download.
 
@@ -84,9 +84,9 @@ class Store(Protocol):
         """
 
     async def check_files(
-        self, card: "ModelCard", on_progress: Callable[[int, int], None], layers: range | None = None
+        self, card: ModelCard, on_progress: Callable[[int, int], None], layers: range | None = None
     ) -> None:
         """Verify the files present for `layers`, discarding damaged downloads. Raises ExoError for other damage."""
 
-    async def compare_ranks(self, instance: "Instance") -> None:
+    async def compare_ranks(self, instance: Instance) -> None:
         """Raise ExoError if this node's files differ from those of the instance's other ranks."""

@@ -160,7 +160,7 @@ class DownloadManager:
         if download.scope.cancelled_caught:
             await self._enqueue(DownloadChanged(tracker.pending_progress()))
 
-    async def _download(self, instance: Instance, tracker: "DownloadTracker") -> Path | None:
+    async def _download(self, instance: Instance, tracker: DownloadTracker) -> Path | None:
         """Verify and fetch a shard's files, and report the outcome. Return their path, or None if unavailable."""
         try:
             tracker.damaged_files = await self._detect_and_discard_damage(instance)
@@ -184,7 +184,7 @@ class DownloadManager:
         await self._enqueue(DownloadChanged(failure))
         return None
 
-    async def _verify_ranks_have_same_files(self, instance: Instance, tracker: "DownloadTracker") -> None:
+    async def _verify_ranks_have_same_files(self, instance: Instance, tracker: DownloadTracker) -> None:
         """Raise ExoError if the other ranks have different files. On any error, `tracker` lists no usable layers."""
         usable_layers = tracker.layers
         tracker.layers = None
@@ -220,7 +220,7 @@ class DownloadManager:
         """Return whether all the files that this node's shard needs are on disk."""
         return await self.find(instance) is not None
 
-    async def _load_existing_progress(self, instance: Instance, tracker: "DownloadTracker") -> None:
+    async def _load_existing_progress(self, instance: Instance, tracker: DownloadTracker) -> None:
         """Initialize the tracker with the bytes and layers already on disk."""
         if reads_model_files(instance.engine):
             card = instance.model_card
@@ -242,13 +242,13 @@ class DownloadManager:
             partial(self._report_progress, tracker),
         )
 
-    async def _fetch(self, instance: Instance, tracker: "DownloadTracker") -> None:
+    async def _fetch(self, instance: Instance, tracker: DownloadTracker) -> None:
         await run_with_background(
             partial(self._store.fetch, instance.model_card, tracker.update, self._shard_layers(instance)),
             partial(self._report_progress, tracker),
         )
 
-    async def _report_progress(self, tracker: "DownloadTracker") -> None:
+    async def _report_progress(self, tracker: DownloadTracker) -> None:
         while True:
             if (progress := tracker.poll()) is not None:
                 await self._enqueue(DownloadChanged(progress))

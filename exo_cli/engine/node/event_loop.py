@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from time import time_ns
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -76,7 +76,6 @@ WARNINGS = {
     "snapshot refused": "rejected the master's snapshot: {why}",
 }
 _MAX_TRACKED_WARNINGS = 256
-_ResultT = TypeVar("_ResultT")
 _LOG = logging.getLogger(__name__)
 
 
@@ -157,7 +156,7 @@ class EventLoop:
         on_stop: Callable[[StopNode], None],
         persist_vote: Callable[[Vote], None],
         *,
-        recorder: "Recorder | None" = None,
+        recorder: Recorder | None = None,
     ) -> None:
         """Connect the replica to its I/O.
 
@@ -226,7 +225,7 @@ class EventLoop:
 
         return await self.read_log(read)
 
-    async def read_log(self, read: Callable[[EventLog, EventCursor], _ResultT]) -> _ResultT:
+    async def read_log[ResultT](self, read: Callable[[EventLog, EventCursor], ResultT]) -> ResultT:
         """Call `read` with the locked log and the state's position, which may be behind it. Raises BadDataError."""
         async with self._disk_lock:
             operation = partial(read, self.log, get_head(self.replica.state))

@@ -126,7 +126,7 @@ async def _answers(url: str) -> bool:
     return False
 
 
-async def _read_lines(stream: trio.abc.ReceiveStream) -> AsyncGenerator[str, None]:
+async def _read_lines(stream: trio.abc.ReceiveStream) -> AsyncGenerator[str]:
     """Yield a stream's lines as text. An overlong line discards what is buffered."""
     buffer = LineBuffer(_MAX_LINE_BYTES)
     async for chunk in stream:

@@ -244,7 +244,7 @@ class LinkProber:
             result = await self._measure(link)
         except _TRANSPORT_ERRORS:
             result = ProbeStatus.BUSY  # the peer's kernel accepted a connection, but its node did not answer
-        except (_WrongPeerError, ValueError, socket.gaierror):  # includes an invalid address or response
+        except _WrongPeerError, ValueError, socket.gaierror:  # includes an invalid address or response
             result = ProbeStatus.WRONG_PEER
         except OSError:
             result = ProbeStatus.FAILED

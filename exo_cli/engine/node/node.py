@@ -28,7 +28,6 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.event_cursor import EventCursor
 from exo_cli.engine.core.protocol.messages import CommandResult, Envelope, InvalidMessageError, Message
-from exo_cli.engine.core.protocol.rpc.request import ResultT
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.scheduler.parking import is_lasting
 from exo_cli.engine.core.scheduler.planner import Action, CancelDownload
@@ -238,7 +237,7 @@ class Node:
         else:
             log.close()
 
-    async def _serve(self, log: DiskLog, journal: Journal, recorder: "Recorder | None") -> None:
+    async def _serve(self, log: DiskLog, journal: Journal, recorder: Recorder | None) -> None:
         """Start the event loop and all services, and shut them down once a stop is requested."""
         environment = partial(runner_environment, self.options, self.paths)
         await trio.to_thread.run_sync(environment)  # Set up OpenBLAS now, so that the first runner need not wait.
@@ -528,7 +527,7 @@ class Node:
     def now(self) -> Now:
         return self.event_loop.now()
 
-    async def read_log(self, read: Callable[[EventLog, EventCursor], ResultT]) -> ResultT:
+    async def read_log[ResultT](self, read: Callable[[EventLog, EventCursor], ResultT]) -> ResultT:
         return await self.event_loop.read_log(read)
 
     async def read_records(self, first_index: int) -> list[Record]:

@@ -273,7 +273,7 @@ class PeerDownloader:
             request = GetFileChunk(model_id=self.card.model_id, commit=manifest.commit, file=file, start=start)
             try:
                 response = await self.request_peer(address, request, PIECE_TIMEOUT_SECONDS)
-            except (trio.BrokenResourceError, trio.TooSlowError):
+            except trio.BrokenResourceError, trio.TooSlowError:
                 return start > initial_bytes  # A peer that sent some data before the link failed is not blamed.
             received_at = trio.current_time()
             expected_bytes = min(TRANSFER_CHUNK_BYTES, offered_bytes - start)

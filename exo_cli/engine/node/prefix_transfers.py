@@ -133,7 +133,7 @@ class PrefixTransfers:
             return await self.handle_request(request)
         try:
             response = await self._send(peer_address(self._node, node_id), request, request.timeout_seconds)
-        except (trio.BrokenResourceError, trio.TooSlowError, UnavailableError):
+        except trio.BrokenResourceError, trio.TooSlowError, UnavailableError:
             return _refuse(f"node {node_id} cannot be reached")
         return response if isinstance(response, TransferResponse) else _refuse(f"node {node_id} refused the transfer")
 

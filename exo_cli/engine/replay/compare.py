@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 
-from exo_cli.engine.core.errors import BadDataError, ExitCode, UsageError
+from exo_cli.engine.core.errors import ExitCode, UsageError
 from exo_cli.engine.core.events import Record, TermStarted
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.invariants.findings import UNREPORTED
@@ -31,7 +31,6 @@ from exo_cli.engine.replay.abandoned import list_abandoned_logs
 from exo_cli.engine.replay.journal import read_journal_entries, read_node_id
 from exo_cli.engine.replay.query import ReplayQuery, finding_mentions
 from exo_cli.engine.replay.source import LogSource, SkipPolicy, is_pipe
-from exo_cli.engine.system.filesystem.files import quote_path
 
 # The journal is a 16 MiB ring; only its most recent failures are looked up.
 MAX_JOURNAL_FAILURES = 10_000
@@ -164,11 +163,7 @@ def _iter_upstream_records(source: LogSource) -> Iterator[ComparableRecord]:
     for index, entry in enumerate(source.iter_upstream_events()):
         if isinstance(entry, TornTail):
             return
-        try:
-            text = _serialize_upstream_event(entry)
-        except RecursionError:
-            why = f"{source.name}: event {index} (byte {entry.offset}) is nested too deeply"
-            raise BadDataError(why, f"ls -l {quote_path(source.name)}") from None
+        text = _serialize_upstream_event(entry)
         yield ComparableRecord(index, term=0, content=(entry.kind, text), type=entry.kind, text=text)
 
 

@@ -437,7 +437,7 @@ def _parse_predicate(text: str, names: Names) -> Callable[[State], bool] | None:
 def _parse_literal(text: str) -> object:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 

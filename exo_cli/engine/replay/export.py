@@ -6,12 +6,11 @@ Those without an equivalent become a no-op VotersChanged record, which preserves
 
 import sys
 from collections.abc import Iterator
+from compression import zstd
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, cast
-
-import zstandard
 
 from exo_cli import __version__
 from exo_cli.engine.core.errors import BadDataError, UsageError
@@ -101,7 +100,7 @@ def _open_output(file: str) -> Iterator[BinaryIO]:
         if path.suffix != ZSTD_SUFFIX:
             yield stream
             return
-        with zstandard.ZstdCompressor(write_checksum=True).stream_writer(stream, closefd=False) as compressed_stream:
+        with zstd.ZstdFile(stream, "w", options={zstd.CompressionParameter.checksum_flag: 1}) as compressed_stream:
             yield cast("BinaryIO", compressed_stream)
 
 

@@ -78,7 +78,7 @@ def _find_start_segment(segments: list[Path], first: int) -> Path:
     return segments[0]
 
 
-def _on_idle(fold: LogFold, reporter: "_FindingReporter", wait: Callable[[], None]) -> None:
+def _on_idle(fold: LogFold, reporter: _FindingReporter, wait: Callable[[], None]) -> None:
     """Advance the clock to report expired convergence deadlines, then wait for the next poll."""
     # The local wall clock is close enough to the node's for a one-minute deadline.
     fold.advance_time(datetime.fromtimestamp(time.clock_gettime(time.CLOCK_REALTIME), UTC))

@@ -10,12 +10,11 @@ import json
 import os
 import sqlite3
 from collections.abc import Iterable, Iterator
+from compression import zstd
 from contextlib import closing, suppress
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
-
-import zstandard
 
 from exo_cli import __version__
 from exo_cli.engine.core.errors import ExoError
@@ -83,7 +82,7 @@ class Sidecar:
             with closing(sqlite3.connect(self._path)) as database:
                 self._restore(database, fold, before_index)
             os.utime(self._path)  # `prune_sidecars` keeps the most recently used.
-        except (OSError, sqlite3.Error, zstandard.ZstdError, ValueError):
+        except OSError, sqlite3.Error, zstd.ZstdError, ValueError:
             with suppress(OSError):
                 self._path.unlink()
         if self._start is None:
@@ -101,7 +100,7 @@ class Sidecar:
         if latest is None:
             return
         [(line_number, data)] = database.execute("SELECT line, fold FROM checkpoint WHERE digest = ?", (latest.digest,))
-        metadata, state, incidents = zstandard.decompress(data).split(b"\n")
+        metadata, state, incidents = zstd.decompress(data).split(b"\n")
         fold.resume(load(json.loads(state)), json.loads(metadata), IncidentTracker.load(incidents))
         self._start = ScanPosition(latest.path, latest.offset, line_number, fold.state.index, fold.log_format)
 
@@ -122,7 +121,11 @@ class Sidecar:
         if fold.torn_tail is not None:  # It names a path, which the digest does not cover.
             return
         parts = (json.dumps(fold.checkpoint()).encode(), json.dumps(fold.state.dump()).encode(), fold.incidents.dump())
-        data = zstandard.ZstdCompressor(level=1, write_checksum=True).compress(b"\n".join(parts))
+        options: dict[int, int] = {
+            zstd.CompressionParameter.compression_level: 1,
+            zstd.CompressionParameter.checksum_flag: 1,
+        }
+        data = zstd.compress(b"\n".join(parts), options=options)
         row = (boundary.position, boundary.digest, fold.state.index, line_number, data)
         with suppress(OSError, sqlite3.Error, OverflowError):  # The cache is full, unwritable or in use.
             if not self._path.exists():

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Collection, Mapping
 from functools import lru_cache
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.history import EntityKey
@@ -13,7 +13,6 @@ NAMED_TYPES = ("node", "model", "download")
 _WORD = re.compile(r"[\w./@-]*\w")
 # Output fields that are prose. Others, such as suggested commands, must keep their IDs.
 _PROSE_KEYS = frozenset({"what", "why", "final_state", "by", "reason"})
-_T = TypeVar("_T")
 
 
 @lru_cache(maxsize=1024)
@@ -32,7 +31,7 @@ class Names:
         self.hosts = hosts
 
     @classmethod
-    def of_fold(cls, fold: LogFold) -> "Names":
+    def of_fold(cls, fold: LogFold) -> Names:
         """Return a live view of the names that a fold has seen, including those of lost nodes."""
         return cls(fold.incidents.host_names)
 
@@ -78,17 +77,17 @@ class Names:
             return f"{self.format_host(node_id)}{slash}{shorten_model_name(model_id)}"
         return shorten_model_name(word) if slash else word
 
-    def substitute_prose(self, value: _T) -> _T:
+    def substitute_prose[T](self, value: T) -> T:
         """Return a copy of a JSON value in which the prose fields (`_PROSE_KEYS`) have names instead of IDs."""
         if isinstance(value, list):
-            return cast("_T", [self.substitute_prose(child) for child in value])
+            return cast("T", [self.substitute_prose(child) for child in value])
         if not isinstance(value, dict):
             return value
         fields: dict[str, Any] = {}
         for key, child in value.items():
             is_prose = key in _PROSE_KEYS and isinstance(child, str)
             fields[key] = self.substitute(child) if is_prose else self.substitute_prose(child)
-        return cast("_T", fields)
+        return cast("T", fields)
 
     def resolve_path(self, path: str, downloads: Mapping[str, Collection[str]]) -> str:
         """Replace the names in a state path, such as `nodes.HOST.facts` or `downloads.HOST.MODEL`, with IDs."""

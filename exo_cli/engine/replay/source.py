@@ -12,7 +12,7 @@ from functools import cached_property
 from io import BufferedReader, BytesIO
 from itertools import chain, islice
 from pathlib import Path
-from typing import BinaryIO, ClassVar, NamedTuple, TypeVar, cast
+from typing import BinaryIO, ClassVar, NamedTuple, cast
 from urllib.parse import urlsplit
 
 from pydantic import ValidationError
@@ -158,9 +158,6 @@ class SkipPolicy(NamedTuple):
     skip_unknown: bool = False
 
 
-_EntryT = TypeVar("_EntryT", ScanItem, RawUpstreamEvent | TornTail)
-
-
 class LogSource:
     """An open event log: a single stream, a directory of segments or an upstream exo server."""
 
@@ -255,9 +252,9 @@ class LogSource:
         # A full window may have dropped events since the state was fetched.
         return events if len(events) <= self.remote.index or len(events) == WINDOW_EVENTS else None
 
-    def _iter_with_progress(
-        self, entries: Iterator[_EntryT], on_progress: Callable[[int, float | None], None]
-    ) -> Iterator[_EntryT]:
+    def _iter_with_progress[EntryT: (ScanItem, RawUpstreamEvent | TornTail)](
+        self, entries: Iterator[EntryT], on_progress: Callable[[int, float | None], None]
+    ) -> Iterator[EntryT]:
         """Yield entries unchanged, periodically reporting progress."""
         sizes = {str(path): path.stat().st_size for path in self.files}
         for n_lines, entry in enumerate(entries):
@@ -275,7 +272,7 @@ class LogSource:
         bytes_into_file = 0 if path.endswith(ZSTD_SUFFIX) else offset
         return (preceding_bytes + bytes_into_file) / max(1, sum(sizes.values()))
 
-    def __enter__(self) -> "LogSource":
+    def __enter__(self) -> LogSource:
         return self
 
     def __exit__(self, *_exc_info: object) -> None:

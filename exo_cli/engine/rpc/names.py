@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import trio
 
@@ -35,12 +35,10 @@ from exo_cli.engine.store.locations import find_sole_gguf
 from exo_cli.engine.store.name_suggestions import resolve_tagged_name
 from exo_cli.engine.store.presets import Preset
 
-_ItemT = TypeVar("_ItemT", bound=Mapping[str, Any])
 
-
-def resolve_item(
-    query: str, items: Sequence[_ItemT], keys: tuple[str, ...], kind: str, hint: str, *, identity: str | None = None
-) -> _ItemT:
+def resolve_item[ItemT: Mapping[str, Any]](
+    query: str, items: Sequence[ItemT], keys: tuple[str, ...], kind: str, hint: str, *, identity: str | None = None
+) -> ItemT:
     """Return the item whose value for one of `keys` equals `query` or uniquely starts with it.
 
     Exact matches take precedence over prefixes, and earlier keys over later ones. Items with the same value for

@@ -2,18 +2,16 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import trio
 
 from exo_cli.engine.core.errors import ExoError, UnavailableError, rejection_to_error
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.messages import ControlRequest, ControlResponse, ErrorResponse, InvalidMessageError
-from exo_cli.engine.core.protocol.rpc.request import ResultT
 from exo_cli.engine.core.protocol.rpc.validation import sanitize_item
 from exo_cli.engine.rpc.context import ModelHost, RpcContext
 
-_ItemT = TypeVar("_ItemT")
 PEER_TIMEOUT_SECONDS = 5.0
 
 
@@ -25,7 +23,7 @@ def peer_address(node: ModelHost, node_id: str) -> str:
     return peer.facts.addresses[0]
 
 
-async def call_peer(
+async def call_peer[ResultT](
     node: RpcContext, address: str, request: rpc.Request[ResultT, Any], seconds: float = PEER_TIMEOUT_SECONDS
 ) -> ResultT:
     """Call an RPC method on the node at `address` and return its result, which is not validated.
@@ -48,18 +46,18 @@ async def call_peer(
             raise UnavailableError("unexpected response", "exo node list")
 
 
-async def gather_items(
+async def gather_items[ItemT](
     node: RpcContext,
     nodes: list[rpc.Node],
-    request: rpc.Request[rpc.ListResult[_ItemT], Any],
-    local_handler: Callable[[Any, object], Awaitable[rpc.ListResult[_ItemT]]],
+    request: rpc.Request[rpc.ListResult[ItemT], Any],
+    local_handler: Callable[[Any, object], Awaitable[rpc.ListResult[ItemT]]],
     item_type: type,
-) -> dict[str, list[_ItemT]]:
+) -> dict[str, list[ItemT]]:
     """Call a listing method on all `nodes` concurrently and return their items by node ID.
 
     Unresponsive nodes are omitted. `local_handler` serves this node. Peer items are reduced to `item_type`.
     """
-    items_by_node = dict[str, list[_ItemT]]()
+    items_by_node = dict[str, list[ItemT]]()
 
     async def query_peer(node_id: str, address: str) -> None:
         with suppress(ExoError):

@@ -93,7 +93,7 @@ class Recommender:
     may_overcommit: bool = False
 
     @classmethod
-    def for_idle_cluster(cls, state: State, engine: str, stored_ids: Collection[str]) -> "Recommender":
+    def for_idle_cluster(cls, state: State, engine: str, stored_ids: Collection[str]) -> Recommender:
         """Ignore what is placed, so that running a recommended model does not change the recommendation."""
         return cls(without_instances(state, list(state.instances.values())), engine, stored_ids, can_overcommit(state))
 
@@ -160,7 +160,7 @@ class Recommender:
             return items + upgrades, None
         return items, f"one more node like {node_name} would {self._describe_gain(with_extra_node)}"
 
-    def _describe_gain(self, with_extra_node: "Recommender") -> str:
+    def _describe_gain(self, with_extra_node: Recommender) -> str:
         gain = "run a second model at the same time"
         new_largest = with_extra_node._find_largest()
         if new_largest is None or new_largest is self._find_largest():
@@ -230,7 +230,7 @@ class Recommender:
         facts = {node_id: node.facts for node_id, node in self.state.nodes.items()}
         return max(facts, key=lambda node_id: (not facts[node_id].is_client, facts[node_id].memory_bytes))
 
-    def _simulate_extra_node(self) -> tuple[str, "Recommender"]:
+    def _simulate_extra_node(self) -> tuple[str, Recommender]:
         """Return the name of the node with the most memory, and a recommender for a cluster with a copy of it."""
         original_id = self._find_largest_node()
         original = self.state.nodes[original_id].facts

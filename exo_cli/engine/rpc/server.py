@@ -33,7 +33,6 @@ from exo_cli.engine.core.protocol.messages import (
     Message,
 )
 from exo_cli.engine.core.protocol.rpc.keywords import check_keywords
-from exo_cli.engine.core.protocol.rpc.request import EventT, ParamsT, ResultT
 from exo_cli.engine.core.protocol.rpc.validation import validate_params
 from exo_cli.engine.system.home.paths import ensure_private_dir
 from exo_cli.engine.system.random_ids import random_id
@@ -69,7 +68,7 @@ def error_frame(error: ExoError) -> rpc.Failure:
     }
 
 
-def bind(
+def bind[ParamsT, ResultT, EventT](
     method: rpc.Method[..., ParamsT, ResultT, EventT],
     handler: Callable[[ParamsT, rpc.Emit[EventT]], Awaitable[ResultT]],
 ) -> dict[str, RpcMethod]:
@@ -191,7 +190,7 @@ class ControlServer:
             async with stream:
                 with self._open_session(self._methods) as methods:
                     await _Connection(stream, methods).run(self._hello())
-        except* (trio.BrokenResourceError, trio.ClosedResourceError):
+        except* trio.BrokenResourceError, trio.ClosedResourceError:
             pass  # The client disconnected, which cancelled its requests.
         except* Exception:
             _LOG.exception("closed a control connection after an unexpected error")
@@ -241,7 +240,7 @@ class _Connection:
             frame = json.loads(text)
             if SURROGATE_ESCAPE.search(text):
                 frame = replace_lone_surrogates(frame)
-        except (json.JSONDecodeError, UnicodeDecodeError):
+        except json.JSONDecodeError, UnicodeDecodeError:
             close_connection()
         except RecursionError:
             self._reject(line, limits.TOO_DEEP, nursery)

@@ -1,7 +1,6 @@
 """Tells a client why it is waiting, whenever a streaming method has had nothing to show for a while."""
 
 from collections.abc import Awaitable, Callable, Collection
-from typing import Generic, TypeVar
 
 import trio
 
@@ -23,14 +22,12 @@ from exo_cli.engine.system.concurrency import run_with_background
 
 NOTICE_SECONDS = 15.0
 MAX_CAUSES = 2
-_ResultT = TypeVar("_ResultT")
-_EventT = TypeVar("_EventT")
 
 
-class WaitNotifier(Generic[_EventT]):
+class WaitNotifier[EventT]:
     """Sends a notice after every `NOTICE_SECONDS` of silence. Call `reset` whenever the client sees progress."""
 
-    def __init__(self, emit: rpc.Emit[_EventT], build_notice: Callable[[float], _EventT]) -> None:
+    def __init__(self, emit: rpc.Emit[EventT], build_notice: Callable[[float], EventT]) -> None:
         """`build_notice` takes the seconds of silence. If it raises an error, that ends the wait."""
         self._emit = emit
         self._build_notice = build_notice
@@ -40,7 +37,7 @@ class WaitNotifier(Generic[_EventT]):
     def reset(self) -> None:
         self._silent_since = self._last_message_at = trio.current_time()
 
-    async def send(self, event: _EventT) -> None:
+    async def send(self, event: EventT) -> None:
         """Send an event. Time spent blocked on a slow client does not count as silence."""
         self._is_sending = True
         try:
@@ -48,9 +45,9 @@ class WaitNotifier(Generic[_EventT]):
         finally:
             self._is_sending = False
 
-    async def run(self, operation: Callable[[], Awaitable[_ResultT]]) -> _ResultT:
+    async def run[ResultT](self, operation: Callable[[], Awaitable[ResultT]]) -> ResultT:
         """Return the result of `operation`, and send notices while it runs."""
-        results: list[_ResultT] = []
+        results: list[ResultT] = []
 
         async def run_operation() -> None:
             results.append(await operation())

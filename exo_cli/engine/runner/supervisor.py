@@ -124,7 +124,7 @@ class LineBuffer:
         self._limit_bytes = limit_bytes
         self._buffer = bytearray()
 
-    def feed(self, chunk: bytes) -> "Iterator[bytes]":
+    def feed(self, chunk: bytes) -> Iterator[bytes]:
         """Append `chunk` and yield the completed lines.
 
         Raises:
@@ -188,8 +188,8 @@ class ProcessHost:
         self,
         log_dir: Path,
         *,
-        environment: "Callable[[], Mapping[str, str]]" = dict,
-        command: "Sequence[str]" = RUNNER_ARGV,
+        environment: Callable[[], Mapping[str, str]] = dict,
+        command: Sequence[str] = RUNNER_ARGV,
         shutdown_timeouts: ShutdownTimeouts | None = None,
         stall_timeouts: StallTimeouts | None = None,
         package: Package | None = None,
@@ -213,8 +213,8 @@ class ProcessHost:
     async def run(
         self,
         assign: Assign,
-        on_start: "Callable[[RunnerSupervisor], None]",
-        on_report: "Callable[[Report], Awaitable[None]]",
+        on_start: Callable[[RunnerSupervisor], None],
+        on_report: Callable[[Report], Awaitable[None]],
     ) -> None:
         """Spawn a runner, forward its reports until it is reaped, then report its final status."""
         if self._package and (change := await trio.to_thread.run_sync(self._package.describe_change)):
@@ -323,8 +323,8 @@ class RunnerSupervisor:
     async def supervise(
         self,
         assign: Assign,
-        on_start: "Callable[[RunnerSupervisor], None]",
-        on_report: "Callable[[Report], Awaitable[None]]",
+        on_start: Callable[[RunnerSupervisor], None],
+        on_report: Callable[[Report], Awaitable[None]],
     ) -> None:
         """Send `assign`, then forward commands and reports until the process is reaped."""
         try:
@@ -425,7 +425,7 @@ class RunnerSupervisor:
         await trio.sleep(self._shutdown_timeouts.kill_seconds)
         wait_scope.cancel()  # The process is stuck in the kernel. Release the waiters anyway.
 
-    async def _read_reports(self, on_report: "Callable[[Report], Awaitable[None]]") -> None:
+    async def _read_reports(self, on_report: Callable[[Report], Awaitable[None]]) -> None:
         """Parse and forward reports until the pipe ends. An invalid one kills the runner."""
         lines = LineBuffer(MAX_REPORT_BYTES)
         while chunk := await self._reports.receive():
@@ -440,7 +440,7 @@ class RunnerSupervisor:
         # Discard any line truncated by the exit. A runner that closed its pipe but is still alive must be stopped.
         self._stopping.set()
 
-    async def _handle_report(self, report: Report, on_report: "Callable[[Report], Awaitable[None]]") -> None:
+    async def _handle_report(self, report: Report, on_report: Callable[[Report], Awaitable[None]]) -> None:
         """Forward a report to `on_report`, unless it is a Pong or a terminal status.
 
         A terminal status starts the runner's shutdown. The first such status is saved, to be reported after the exit.
@@ -523,7 +523,7 @@ def _describe_invalid_report(error: ValidationError | OverlongLineError) -> str:
     return error.errors(include_url=False, include_context=False, include_input=False)[0]["msg"][:200]
 
 
-async def run_oneshot(*arguments: str | Path, on_progress: "Callable[[int, int], Awaitable[None]]") -> None:
+async def run_oneshot(*arguments: str | Path, on_progress: Callable[[int, int], Awaitable[None]]) -> None:
     """Run a one-shot job of the runner program and wait for it. Cancellation terminates the process.
 
     `on_progress` receives the numbers of each `progress DONE TOTAL` line that the job prints.

@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import partial
-from typing import TypeVar
 
 from exo_cli.engine.core.protocol.secret import parse_secret
 from exo_cli.engine.core.tasks import MAX_TRANSFER_ERROR_CHARS, TransferResult
@@ -22,7 +21,6 @@ from exo_cli.engine.runner.protocol import Transfer
 from exo_cli.engine.runner.worker import Inbox
 from exo_cli.engine.system import ring_sockets
 
-_T = TypeVar("_T")
 _SILENCE_SECONDS = 10.0
 """How long to wait for the other end, wherever it need not wait for its engine."""
 _LENGTH_BYTES = 8
@@ -132,7 +130,7 @@ class TransferEnd:
                     self._call(partial(cache.end_import, offer, parts))
                 self._write(_HELD)
 
-    def _call(self, cache_method: Callable[[], _T]) -> _T:
+    def _call[T](self, cache_method: Callable[[], T]) -> T:
         """Call the cache. That of a server is thread-safe, and would block the main thread while the server works."""
         if isinstance(self._engine, ServerEngine):
             return cache_method()

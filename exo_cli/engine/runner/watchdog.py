@@ -29,7 +29,7 @@ from exo_cli.engine.runner.protocol import (
 
 STALL_VARIABLE = "EXO_STALL_SECONDS"
 # For each setup command: the status that completes it, the name of the phase, and its timeout.
-_SETUP_PHASES: dict[type[RunnerCommand], tuple[type[RunnerStatus], str, Callable[["StallTimeouts"], float]]] = {
+_SETUP_PHASES: dict[type[RunnerCommand], tuple[type[RunnerStatus], str, Callable[[StallTimeouts], float]]] = {
     Assign: (RunnerIdle, "starting", lambda timeouts: timeouts.starting),
     Connect: (RunnerConnected, "connecting to its group", lambda timeouts: timeouts.connecting),
     Load: (RunnerLoaded, "loading", lambda timeouts: timeouts.loading),
@@ -54,7 +54,7 @@ class StallTimeouts:
     accepting: float = 60.0
 
     @classmethod
-    def from_environment(cls, environ: Mapping[str, str] = os.environ) -> "StallTimeouts":
+    def from_environment(cls, environ: Mapping[str, str] = os.environ) -> StallTimeouts:
         """Use EXO_STALL_SECONDS for every phase if it is positive (`inf` disables timeouts), else the defaults."""
         seconds = read_stall_override(environ)
         if not seconds:

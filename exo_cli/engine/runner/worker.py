@@ -12,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -57,7 +57,6 @@ from exo_cli.engine.runner.protocol import (
 )
 from exo_cli.engine.system.machine.cpu_threads import thread_limit
 
-_T = TypeVar("_T")
 _CHUNK_BYTES = 1 << 16
 _UNKNOWN_CLIENT: ClientId = ()
 _TASK_ID: TypeAdapter[str] = TypeAdapter(Identifier)
@@ -182,9 +181,9 @@ class Inbox:
         """Queue a fatal error, from any thread."""
         self._entries.put(EngineFailure(error))
 
-    def call_between_steps(self, function: Callable[[], _T]) -> _T:
+    def call_between_steps[T](self, function: Callable[[], T]) -> T:
         """From another thread, run a function on the main thread, ahead of any waiting requests."""
-        future = Future[_T]()
+        future = Future[T]()
         self._calls.append((function, future))
         self.wake()
         return future.result()

@@ -50,14 +50,14 @@ class CatalogEntry:
         """The models that the short name can mean."""
         return tuple(filter(None, (self.repository, self.gguf, self.headless_gguf)))
 
-    def prefer_stored(self, stored_ids: Collection[str]) -> "CatalogEntry":
+    def prefer_stored(self, stored_ids: Collection[str]) -> CatalogEntry:
         """Return the entry with its headless file as `gguf` if only that is stored, which saves a second download."""
         if self.headless_gguf in stored_ids and self.gguf not in stored_ids:
             return replace(self, gguf=self.headless_gguf, headless_gguf=None)
         return self
 
     @cached_property
-    def card(self) -> "ModelCard":
+    def card(self) -> ModelCard:
         """The model card, built on first use because resolving a name needs none."""
         from exo_cli.engine.core.cards import card_from_config  # imports pydantic, which would slow down the CLI
 
@@ -66,11 +66,11 @@ class CatalogEntry:
         return card_from_config(self.repository, self.config, self.storage_bytes)
 
     @cached_property
-    def gguf_card(self) -> "ModelCard | None":
+    def gguf_card(self) -> ModelCard | None:
         """An estimate of the GGUF model's card, derived from the MLX model's, or None without a GGUF model."""
         return self._estimate_gguf_card(self.gguf) if self.gguf else None
 
-    def _estimate_gguf_card(self, model_id: str) -> "ModelCard":
+    def _estimate_gguf_card(self, model_id: str) -> ModelCard:
         from exo_cli.engine.core.cards import card_from_config
         from exo_cli.engine.core.models.gguf_estimate import estimate_gguf_card
 

@@ -45,7 +45,7 @@ def check_readable(path: Path) -> FileFault | None:
         else:
             with path.open("rb", buffering=0) as file:
                 file.read(1)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return FileFault(FailureCause.FILE_MISSING, path, "was not found")
     except OSError as error:
         return FileFault(FailureCause.FILE_UNREADABLE, path, f"cannot be read ({error.strerror})")

@@ -96,7 +96,7 @@ def is_adapter_folder(folder: Path) -> bool:
     """Return whether a directory holds a LoRA adapter without a model, complete or not."""
     try:
         return (folder / ADAPTER_CONFIG).is_file() and is_adapter(list_expected_names(folder))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
@@ -119,7 +119,7 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
             absent = diffusers_layout.missing_components(list_file_names(folder))
             incomplete_paths = [relative_name(folder, file) for file in weights if not _is_complete_safetensors(file)]
             return absent + incomplete_paths
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return [MANIFEST]
 
     incomplete_weights = [file.name for file in weights if not _is_complete_safetensors(file)]
@@ -174,7 +174,7 @@ def read_parameter_count(folder: Path) -> int | None:
     """Return the parameter count that the safetensors index states, or None if it is absent or implausible."""
     try:
         count = as_mapping(read_json(folder / INDEX).get("metadata")).get("total_parameters")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return count if type(count) is int and 0 < count < _PARAMETER_COUNT_LIMIT else None
 
@@ -264,7 +264,7 @@ def _file_size_or_none(file: Path) -> int | None:
 def _is_complete_safetensors(file: Path) -> bool:
     try:
         return safetensors_size(file) == file.stat().st_size
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
@@ -284,7 +284,7 @@ def safetensors_data_bytes(header: Mapping[str, object]) -> int:
     entries = (entry for entry in header.values() if isinstance(entry, dict) and "data_offsets" in entry)
     try:
         return max((int(entry["data_offsets"][1]) for entry in entries), default=0)  # Offsets are [start, end].
-    except (LookupError, TypeError, OverflowError):
+    except LookupError, TypeError, OverflowError:
         raise ValueError("the header has invalid offsets") from None
 
 
@@ -321,7 +321,6 @@ def gguf_parts(file: Path) -> list[Path]:
 
 
 _CHUNK_BYTES = 1 << 24
-_FICLONE = 0x40049409  # `fcntl` has this constant only from Python 3.12.
 
 
 def import_model_files(
@@ -406,7 +405,7 @@ def _clone(source: Path, target: Path) -> bool:
     if sys.platform == "darwin":
         return not ctypes.CDLL(None).clonefile(os.fsencode(source), os.fsencode(target), 0)
     with suppress(OSError), source.open("rb") as reader, target.open("xb") as writer:
-        fcntl.ioctl(writer, _FICLONE, reader.fileno())
+        fcntl.ioctl(writer, fcntl.FICLONE, reader.fileno())
         return True
     return False
 

@@ -145,7 +145,7 @@ def read_capabilities(path: Path, name: str = "") -> tuple[Capability, ...]:
             return _read_gguf_capabilities(path_to_load, name)
         card = card_from_folder(path, name="model", source="folder")  # The name does not affect the capabilities.
         return card.capabilities or TEXT_ONLY
-    except (OSError, AuthError, BadDataError):
+    except OSError, AuthError, BadDataError:
         return ()
 
 
@@ -213,7 +213,7 @@ def gguf_matches_card(file: Path, card: ModelCard) -> bool:
         return False
     try:
         stored, headers = read_gguf(file, card.model_id)
-    except (AuthError, BadDataError):
+    except AuthError, BadDataError:
         return False
     if card.projector_bytes is not None and card.projector_bytes != stored.projector_bytes:
         return False
@@ -285,7 +285,7 @@ class StoredModel:
         """When the file, or the list of files in the directory, last changed."""
         try:
             return datetime.fromtimestamp(self.folder.stat().st_mtime, UTC)
-        except (OSError, ValueError, OverflowError):
+        except OSError, ValueError, OverflowError:
             return None
 
 

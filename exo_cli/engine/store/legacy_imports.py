@@ -59,5 +59,5 @@ def may_be_corrupt(folder: Path) -> bool:
         if len(weights) < n_expected:  # Only the first part of a split file was read.
             return True
         return any(weight["dtype"] == "F16" and len(weight["shape"]) > 1 for weight in weights)  # A float16 matrix.
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return False

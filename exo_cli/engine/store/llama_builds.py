@@ -94,8 +94,6 @@ def _remove_build(folder: Path) -> None:
 def unpack_archive(archive: Path, folder: Path) -> None:
     """Unpack the contents of an archive's top-level folder into `folder`, keeping the files already there.
 
-    Entries are checked here because tarfile has no extraction filters before Python 3.11.4.
-
     Raises:
         BadDataError: The archive is damaged, or has an entry that could reach outside the folder.
         OSError: A file cannot be written.

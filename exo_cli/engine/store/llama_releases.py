@@ -270,7 +270,7 @@ def _shared_client() -> httpx2.Client:
             timeout=RETRY_POLICY.stall_seconds,
             event_hooks={"request": [_reject_insecure_redirect]},
         )
-    except (OSError, ValueError, httpx2.InvalidURL):
+    except OSError, ValueError, httpx2.InvalidURL:
         raise UsageError("a proxy or certificate variable is invalid", "env | grep -iE '_proxy|^SSL_CERT'") from None
 
 

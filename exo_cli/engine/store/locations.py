@@ -136,7 +136,7 @@ def find_sole_gguf(folder: Path) -> Path | None:
         files = sorted(file for file in folder.glob("*.gguf") if file.is_file() and not file.name.startswith("._"))
         if not files or (folder / CONFIG).exists() or (folder / MANIFEST).exists():
             return None
-    except OSError:
+    except OSError, ValueError:  # The name may have a NUL.
         return None
     without_projectors = [file for file in files if not is_projector_file(file.name)]
     model_files = without_projectors or files  # Projectors count only if there is nothing else.

@@ -80,7 +80,7 @@ class Manifest:
         """The first part of a GGUF model, or None for a safetensors model."""
         return min(self.gguf_parts, default=None)
 
-    def select(self, selection: FileSelection) -> "Manifest":
+    def select(self, selection: FileSelection) -> Manifest:
         files = {file: size for file, size in self.files.items() if selection.includes(file, self.layers.get(file))}
         return replace(self, files=files)
 
@@ -108,7 +108,7 @@ def read_manifest(folder: Path) -> Manifest | None:
     """Read a directory's manifest, or return None if it is missing or invalid."""
     try:
         return parse_manifest(read_json(folder / MANIFEST))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

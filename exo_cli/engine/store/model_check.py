@@ -65,7 +65,7 @@ class ModelChecker:
             await self._wait(card, folder, marker)
         try:
             return SplitReport.model_validate_json(await trio.Path(marker).read_bytes()).apply(card)
-        except (OSError, ValueError):  # The check was inconclusive, or the model needs no report.
+        except OSError, ValueError:  # The check was inconclusive, or the model needs no report.
             return card
 
     async def _wait(self, card: ModelCard, folder: Path | None, marker: Path) -> None:

@@ -139,7 +139,7 @@ class PinnedModels:
         name_without_revision, _, _ = card.model_id.partition("@")
         try:
             return build_manifest(name_without_revision, commit=content_digest(hashes), files=files, hashes=hashes)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def find_original(self, card: ModelCard) -> tuple[Path, Manifest, dict[str, Path]] | None:

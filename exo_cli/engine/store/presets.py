@@ -96,7 +96,7 @@ class PresetStore:
         self._folder = folder
 
     @classmethod
-    def in_model_directory(cls, models: Path) -> "PresetStore":
+    def in_model_directory(cls, models: Path) -> PresetStore:
         return cls(models / ".presets")
 
     def get(self, name: str) -> Preset | None:

@@ -6,7 +6,6 @@ These steps lie deep below a request's handler, so the handler's listener reache
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
 
 import trio
 
@@ -15,7 +14,6 @@ from exo_cli.engine.system.concurrency import run_with_background
 
 REPORT_SECONDS = 2.0
 """A step that is faster reports nothing."""
-_T = TypeVar("_T")
 Listener = Callable[[str], Awaitable[None]]
 _listener = ContextVar[Listener | None]("progress_listener", default=None)
 
@@ -43,9 +41,9 @@ async def report_progress(text: str) -> None:
         await listener(text)
 
 
-async def run_with_progress(step: Callable[[], Awaitable[_T]], describe: Callable[[], str]) -> _T:
+async def run_with_progress[T](step: Callable[[], Awaitable[T]], describe: Callable[[], str]) -> T:
     """Run `step` and return its result. Report `describe()` at intervals meanwhile."""
-    results = list[_T]()
+    results = list[T]()
 
     async def run() -> None:
         results.append(await step())

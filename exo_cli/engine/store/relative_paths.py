@@ -18,7 +18,7 @@ def is_model_path(argument: str) -> bool:
         return False
     try:
         return argument.removeprefix("model/") not in ModelStore(find_paths().models).names()
-    except (OSError, ValueError):  # The known names cannot be listed, so the path counts.
+    except OSError, ValueError:  # The known names cannot be listed, so the path counts.
         return True
 
 

@@ -98,7 +98,7 @@ class _ChunkStream(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: "bytearray | memoryview") -> int:  # type: ignore[override]
+    def readinto(self, buffer: bytearray | memoryview) -> int:  # type: ignore[override]
         with _translate_errors():
             chunk = self._unread or next(self._chunks, b"")
         n = min(len(buffer), len(chunk))

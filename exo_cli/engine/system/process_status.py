@@ -17,7 +17,7 @@ def _read_status(pid: int) -> str | None:
 
     try:
         return psutil.Process(pid).status()
-    except (psutil.NoSuchProcess, OverflowError):
+    except psutil.NoSuchProcess, OverflowError:
         return psutil.STATUS_DEAD
     except psutil.AccessDenied:
         return None

@@ -71,7 +71,7 @@ class RemoteServer(ServerProfile):
         """Read the record of an engine. Raises NotFoundError if it is missing or damaged."""
         try:
             return cls.model_validate_json(_locate_record(paths, engine).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             hint = Hint("exo adopt URL", "on the node's own machine")
             raise NotFoundError(f"this node has not adopted {engine!a}", hint) from None
 

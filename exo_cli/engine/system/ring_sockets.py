@@ -1,18 +1,15 @@
 """Mutually authenticated TCP connections between ranks, for tensor parallelism and llama.cpp's RPC.
 
 An all-reduce cannot afford the thread handoffs of nng, so these are plain sockets. A TLS 1.3 handshake authenticates
-both ends and delivers a session key. Python has no pre-shared keys before 3.13, so both ends derive one certificate
-from the hop's key, and trust only that one.
+both ends with the hop's pre-shared key, and delivers a session key.
 """
 
 import secrets
 import socket
 import ssl
-import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime
 from functools import partial
 from typing import NamedTuple
 
@@ -20,7 +17,8 @@ from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret
 
 CONNECT_SECONDS = 60.0
 _HANDSHAKE_SECONDS, _RETRY_SECONDS = 10.0, 0.05
-_CERTIFICATE_ALERTS = ("TLSV1_ALERT_UNKNOWN_CA", "TLSV1_ALERT_DECRYPT_ERROR", "SSLV3_ALERT_BAD_CERTIFICATE")
+# The server's error, and the alerts that different versions of OpenSSL send the client.
+_KEY_MISMATCHES = ("BINDER_DOES_NOT_VERIFY", "TLSV1_ALERT_DECRYPT_ERROR", "SSLV3_ALERT_ILLEGAL_PARAMETER")
 
 
 class Connection(NamedTuple):
@@ -101,10 +99,7 @@ def _connect_with_retries(
 
 
 def _is_key_mismatch(error: OSError | None) -> bool:
-    """Return whether this end rejected the peer's certificate, or the peer rejected ours."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return True
-    return isinstance(error, ssl.SSLError) and getattr(error, "reason", None) in _CERTIFICATE_ALERTS
+    return isinstance(error, ssl.SSLError) and getattr(error, "reason", None) in _KEY_MISMATCHES
 
 
 def _explain_failure(handshake_error: OSError | None, port_label: str) -> str:
@@ -139,34 +134,13 @@ def _shake_hands(connection: socket.socket, context: ssl.SSLContext, *, is_serve
 
 
 def _create_context(key: Secret, *, is_server: bool) -> ssl.SSLContext:
-    """Return a TLS context that presents a self-signed certificate derived from `key`, and trusts only that one.
-
-    The certificate is valid from 1970 to 9999, so a wrong clock cannot fail the handshake.
-    """
-    from cryptography import x509  # Slow to import, and every CPU runner loads this module.
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-    from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
-
-    private_key = Ed25519PrivateKey.from_private_bytes(key.key)
-    name = x509.Name.from_rfc4514_string("CN=exo")
-    builder = x509.CertificateBuilder(
-        issuer_name=name, subject_name=name, public_key=private_key.public_key(), serial_number=1,
-        not_valid_before=datetime(1970, 1, 1, tzinfo=UTC), not_valid_after=datetime(9999, 1, 1, tzinfo=UTC),
-    )  # fmt: skip
-    certificate = builder.sign(private_key, algorithm=None).public_bytes(Encoding.PEM)  # Ed25519 has its own hash.
-
+    """Return a TLS context in which only `key` authenticates: it has no certificate, and trusts none."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_REQUIRED
     if is_server:
         context.num_tickets = 0  # Sessions are never resumed.
-    context.load_verify_locations(cadata=certificate.decode())
-
-    password = key.text.encode()
-    with tempfile.NamedTemporaryFile() as file:  # Python loads keys only from files, so this one is encrypted.
-        file.write(certificate)
-        file.write(private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password)))
-        file.flush()
-        context.load_cert_chain(file.name, password=password)
+        context.set_psk_server_callback(lambda _identity: key.key)
+    else:
+        context.set_psk_client_callback(lambda _hint: ("exo", key.key))
     return context

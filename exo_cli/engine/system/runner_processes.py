@@ -42,7 +42,7 @@ def read_home_id(paths: Paths) -> str | None:
     try:
         node_id = paths.node_id.read_text("ascii").strip()
         lock = paths.lock.stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return f"{node_id}:{lock.st_dev}:{lock.st_ino}"
 

@@ -39,7 +39,7 @@ def list_models(server: RemoteServer, route: str = "/v1/models") -> dict[str, di
     try:
         entries = reply["data"] if "data" in reply else reply["models"]
         return {str(entry.get("id") or entry["name"]): entry for entry in entries or ()}
-    except (AttributeError, KeyError, TypeError):
+    except AttributeError, KeyError, TypeError:
         raise ConnectionError("the response is not a list of models") from None
 
 
@@ -220,5 +220,5 @@ def _call_if_present(server: RemoteServer, route: str, body: dict[str, Any] | No
 def _check_reply() -> Iterator[None]:
     try:
         yield
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except AttributeError, LookupError, TypeError, ValueError:
         raise ConnectionError("its description of the model is invalid") from None

@@ -184,7 +184,7 @@ def test_history_survives_failed_and_interrupted_commands(start_session, node, t
     fake_node = node(chat=reply_with_chat("Hello."))
     saved_file, surrogate_file = tmp_path / "saved.json", tmp_path / "surrogate.json"
     surrogate_file.write_text('[{"role": "user", "content": "half \\ud83d"}]')
-    (tmp_path / "deep.json").write_text("[" * 5000)
+    (tmp_path / "deep.json").write_text("[" * 5000 + "]" * 5000)
     (tmp_path / "none.json").write_text("{}")
     os.mkfifo(tmp_path / "slow")
     chat = start_session()

@@ -348,7 +348,7 @@ class ThreadedNode:
             nursery.cancel_scope.cancel()
         await node.aclose()
 
-    def __enter__(self) -> "ThreadedNode":
+    def __enter__(self) -> ThreadedNode:
         self._thread.start()
         assert self._ready.wait(60)
         return self

@@ -91,7 +91,7 @@ class FullLog(MemoryLog):
         raise OSError(28, "No space left on device")
 
 
-async def test_segment_rotation_backs_off_when_disk_is_full(nursery, autojump_clock):
+async def test_segment_rotation_backs_off_when_disk_is_full(nursery, autojump_clock, inline_threads):
     log = FullLog(make_header(-1), limits=LogLimits(segment_bytes=0))
     replica = FakeReplica(Effects())
     replica.build_header = lambda: make_header(-1)

@@ -79,7 +79,7 @@ def build_request(entry, options):
 def try_place(node, entry, **options):
     try:
         return node.place(entry.name, **options)["item"]
-    except (InfeasibleError, UsageError):
+    except InfeasibleError, UsageError:
         return None
 
 

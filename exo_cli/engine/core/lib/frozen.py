@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from inspect import get_annotations
 from operator import not_
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -35,13 +35,10 @@ def is_none(value: object) -> bool:
     return value is None
 
 
-_V = TypeVar("_V", bound=FrozenModel)
-
-
 _setattr = object.__setattr__
 
 
-def copy_with(value: _V, updates: Mapping[str, object]) -> _V:
+def copy_with[V: FrozenModel](value: V, updates: Mapping[str, object]) -> V:
     """Return a copy of `value` with the field updates in `updates`.
 
     This is twice as fast as `model_copy(update=...)`, which matters because replay calls it for every task.

@@ -13,7 +13,7 @@ def adds_only_defaults(returned: str, generated: str, schema: Mapping[str, Any])
         if returned_value == generated_value:
             return False
         return _is_completion(returned_value, generated_value, schema)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

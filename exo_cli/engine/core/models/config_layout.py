@@ -100,7 +100,7 @@ def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> Mo
     return ModelLayout.from_layers(layers)
 
 
-def _apportion_storage(card: CardDimensions, config: "_Config", blocks: list[tuple[_Block, _Block]]) -> list[int]:
+def _apportion_storage(card: CardDimensions, config: _Config, blocks: list[tuple[_Block, _Block]]) -> list[int]:
     """Return each layer's bytes: a share of the model's total size, in proportion to the layer's estimated bits."""
     mixer_bits_per_weight = config.layer_bits(_MIXER_MATRIX, n_matrices=4)  # query, key, value and output projections
     mlp_bits_per_weight = config.layer_bits(_MLP_MATRIX, n_matrices=3)  # gate, up and down projections

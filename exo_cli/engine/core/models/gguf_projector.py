@@ -20,7 +20,7 @@ _GENERIC_NAMES = ("", "model")
 
 
 def select_projector(
-    model: str, paths: Collection[str], read_header: "Callable[[str], Header | None]", *, is_repository: bool = False
+    model: str, paths: Collection[str], read_header: Callable[[str], Header | None], *, is_repository: bool = False
 ) -> str | None:
     """Return the path of a model's projector, or None if none matches.
 
@@ -54,7 +54,7 @@ def select_projector(
     return fallbacks[0] if fallbacks and is_only_model else None
 
 
-def _names_no_model(path: str, projector: "Header") -> bool:
+def _names_no_model(path: str, projector: Header) -> bool:
     return _parse_name_from_path(path) in _GENERIC_NAMES and not _read_name_from_header(projector)
 
 
@@ -65,7 +65,7 @@ def _has_other_models(paths: Collection[str], model_name: str) -> bool:
     return any(_parse_name_from_path(path) != model_name for path in model_paths)
 
 
-def _headers_name_same_model(projector: "Header", model: "Header") -> bool:
+def _headers_name_same_model(projector: Header, model: Header) -> bool:
     name_in_projector = _read_name_from_header(projector)
     return name_in_projector != "" and name_in_projector == _normalize(model.metadata.get("general.name"))
 
@@ -79,7 +79,7 @@ def _rank_projector(path: str, model_name: str) -> tuple[bool, int, int, str]:
     return has_other_name, -depth, type_rank, path
 
 
-def projects_into(projector: "Header", model: "Header") -> bool:
+def projects_into(projector: Header, model: Header) -> bool:
     """Return whether a file is a vision encoder whose output has the width of a model's embeddings."""
     if projector.metadata.get("clip.has_vision_encoder") is not True:
         return False
@@ -90,14 +90,14 @@ def projects_into(projector: "Header", model: "Header") -> bool:
     return any(width in tensor.shape for tensor in projector.tensors if not tensor.name.startswith("v."))
 
 
-def add_projector(card: "ModelCard", projector_bytes: int | None) -> "ModelCard":
+def add_projector(card: ModelCard, projector_bytes: int | None) -> ModelCard:
     """Return the card of a GGUF model with the size of its projector, if it has one, and with image input."""
     if not projector_bytes or not card.supports("completion"):
         return card
     return card.model_copy(update={"projector_bytes": projector_bytes, "capabilities": ("completion", "vision")})
 
 
-def _is_legacy(projector: "Header") -> bool:
+def _is_legacy(projector: Header) -> bool:
     """Return whether the header's name and dimensions are those of the vision encoder, not of the language model."""
     return projector.metadata.get("general.type") not in ("mmproj", "clip-vision")
 
@@ -106,7 +106,7 @@ def _is_beside_or_above(path: str, model: str) -> bool:
     return not dirname(path) or model.startswith(f"{dirname(path)}/")
 
 
-def _read_name_from_header(projector: "Header") -> str:
+def _read_name_from_header(projector: Header) -> str:
     return "" if _is_legacy(projector) else _normalize(projector.metadata.get("general.name"))
 
 

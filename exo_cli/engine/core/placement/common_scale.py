@@ -6,7 +6,7 @@ has, which leaves the two in the ratio of their predictions.
 """
 
 from collections.abc import Mapping, Sequence, Set
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from exo_cli.engine.core.placement.workloads import RequestTime
 
@@ -14,7 +14,6 @@ MIN_SPEED_RATIO = 1.25
 """Speeds that differ by less than this are within the error of a measurement."""
 _MAX_SHARED_SLOWDOWN = 5
 """Beyond this, a slowdown is the hardware's own, as on a GPU with a bad driver, and other kinds do not borrow it."""
-_Key = TypeVar("_Key")
 
 
 class Evidence(NamedTuple):
@@ -73,7 +72,7 @@ def _borrow_seconds(prediction: Prediction, references: Sequence[Prediction]) ->
     return borrowed
 
 
-def extend_rates(priors: Mapping[_Key, float], known: Mapping[_Key, float]) -> dict[_Key, float]:
+def extend_rates[Key](priors: Mapping[Key, float], known: Mapping[Key, float]) -> dict[Key, float]:
     """Return the rates of processors of one kind: those that are `known`, and the other `priors` on their scale."""
     predictions = list[Prediction]()
     for key, prior in priors.items():

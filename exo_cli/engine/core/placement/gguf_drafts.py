@@ -26,7 +26,7 @@ _HEAD_INPUT_COPIES = 3
 """The hidden states that a head reads are in the model's output, in the drafter and in the head's batch."""
 
 
-def defaults_to_lookup(command: "PlaceInstance", layout: GgufLayout, *, is_split: bool) -> bool:
+def defaults_to_lookup(command: PlaceInstance, layout: GgufLayout, *, is_split: bool) -> bool:
     """Return whether prompt lookup drafts without `--draft`. A runner measures it, and recovery ends a loss."""
     if command.draft is not None or layout.pooling:  # A model with pooling embeds or reranks, and generates no tokens.
         return False

@@ -44,7 +44,7 @@ class GgufMemory:
     max_logit_rows: int | None = None
 
     @classmethod
-    def for_plan(cls, instance: Instance, card: ModelCard, plan: OffloadPlan) -> "GgufMemory":
+    def for_plan(cls, instance: Instance, card: ModelCard, plan: OffloadPlan) -> GgufMemory:
         """Return the memory of an instance's server. An older instance's own card may lack the layout of `card`."""
         return cls(card, plan.cache_tokens, plan.n_slots, plan.batch_tokens, instance.kv_bits)
 

@@ -48,7 +48,7 @@ class NodeMemory:
         """The memory available to a new placement."""
         return max(0, self.free_bytes - self.margin_bytes - self.reserved_bytes)
 
-    def limited_to(self, limit_bytes: int | None) -> "NodeMemory":
+    def limited_to(self, limit_bytes: int | None) -> NodeMemory:
         """Return a copy with `free_bytes` capped at `limit_bytes`, or this object if it is within the limit."""
         if limit_bytes is None or limit_bytes >= self.free_bytes:
             return self

@@ -125,7 +125,7 @@ class Rate(NamedTuple):
     source: SpeedSource = "estimated"
     overhead: float = 1.0
 
-    def scale_to(self, bytes_per_second: float) -> "Rate":
+    def scale_to(self, bytes_per_second: float) -> Rate:
         """Estimate the rate of a processor of the same kind that has another bandwidth."""
         return Rate(bytes_per_second, self.prefill_weights_per_second * bytes_per_second / self.bytes_per_second)
 

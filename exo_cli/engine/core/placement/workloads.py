@@ -34,7 +34,7 @@ class RequestTime(NamedTuple):
     def seconds(self) -> float:
         return self.prefill_seconds + self.decode_seconds
 
-    def scale(self, actual: "RequestTime", predicted: "RequestTime") -> "RequestTime":
+    def scale(self, actual: RequestTime, predicted: RequestTime) -> RequestTime:
         """Multiply each phase by its slowdown, which is `actual` over `predicted`. An empty phase stays empty."""
         return RequestTime(
             self.prefill_seconds * actual.prefill_seconds / (predicted.prefill_seconds or 1),

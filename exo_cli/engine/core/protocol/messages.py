@@ -584,7 +584,7 @@ def _classify_decode_error(payload: bytes, error: ValidationError) -> InvalidMes
     """Return the error for an envelope that failed validation: a protocol mismatch if its `v` differs, or malformed."""
     try:
         document = json.loads(payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return InvalidMessageError("malformed", "invalid JSON")
     if isinstance(document, dict) and document.get("v", PROTOCOL_VERSION) != PROTOCOL_VERSION:
         return _protocol_mismatch_error(document["v"], document.get("source"), document.get("incarnation"))

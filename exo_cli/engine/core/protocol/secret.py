@@ -29,11 +29,11 @@ class Secret:
     def __repr__(self) -> str:
         return f"<Secret {self.fingerprint}>"
 
-    def derive_ring_key(self, instance_id: str) -> "Secret":
+    def derive_ring_key(self, instance_id: str) -> Secret:
         """Return the key for one instance's ranks, which admits neither to the cluster nor to another instance."""
         return Secret(hmac.digest(self.key, f"exo ring {instance_id}".encode(), "sha256"))
 
-    def derive_hop_key(self, ports: Sequence[int], receiver: int) -> "Secret":
+    def derive_hop_key(self, ports: Sequence[int], receiver: int) -> Secret:
         """Derive from a ring key the key for connections to one rank, in the group that listens on `ports`."""
         return Secret(hmac.digest(self.key, f"exo hop {receiver} of {','.join(map(str, ports))}".encode(), "sha256"))
 

@@ -4,19 +4,17 @@ Scripts depend on class and key names: add keys, but do not rename them.
 """
 
 from collections.abc import Mapping
-from typing import Any, Generic, NotRequired, TypedDict, TypeVar
+from typing import Any, NotRequired, TypedDict
 
 from exo_cli.engine.core.invariants.findings import FindingJson, FindingRange
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.rpc import FinishedTask, Reason
 
-_ItemT = TypeVar("_ItemT")
 
-
-class Result(TypedDict, Generic[_ItemT]):
+class Result[ItemT](TypedDict):
     """A report, the index of the last record behind it, and the command's exit code."""
 
-    item: _ItemT
+    item: ItemT
     revision: int | None
     exit_code: int
 

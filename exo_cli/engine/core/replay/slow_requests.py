@@ -78,7 +78,7 @@ def _mark_ended(request: LoggedRequest, end: TaskStatusUpdated, at: datetime) ->
 def _subtract(at: datetime, seconds: float) -> datetime:
     try:
         return at - timedelta(seconds=seconds)
-    except (OverflowError, ValueError):  # a damaged log
+    except OverflowError, ValueError:  # a damaged log
         return at
 
 

@@ -114,7 +114,7 @@ def parse_event_time(fields: Fields) -> datetime | None:
     try:
         at = datetime.fromisoformat(text)
         return at.astimezone(UTC) if at.tzinfo else at.replace(tzinfo=UTC)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise ValueError(f"{str(text)[:64]!a} is not a valid time") from None
 
 

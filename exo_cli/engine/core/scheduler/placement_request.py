@@ -88,13 +88,13 @@ class Outcome(NamedTuple):
         """Why there is no plan, however much memory there is."""
         return rejection_to_error(self.rejection) if self.rejection else self.variant.error
 
-    def with_default_context(self) -> "Outcome":
+    def with_default_context(self) -> Outcome:
         """Return the outcome with the plan that would be placed, unless its command has a context."""
         if self.candidate is None:
             return self
         return self._replace(candidate=self.candidate._replace(plan=default_context_plan(self.candidate.plan)))
 
-    def explain_loss(self, winner: "Outcome") -> str:
+    def explain_loss(self, winner: Outcome) -> str:
         """Return why this variant lost, as a phrase such as `is slower`."""
         if self.candidate and winner.candidate:
             return explain_loss(self.candidate, winner.candidate)

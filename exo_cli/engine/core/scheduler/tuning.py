@@ -56,11 +56,11 @@ class Profile:
     def median_seconds(self) -> float:
         return median(self.seconds)
 
-    def has_better_median(self, other: "Profile") -> bool:
+    def has_better_median(self, other: Profile) -> bool:
         """Return whether the median run beats that of `other` by a margin."""
         return _MIN_TUNING_GAIN * self.median_seconds <= other.median_seconds
 
-    def is_clearly_faster(self, other: "Profile") -> bool:
+    def is_clearly_faster(self, other: Profile) -> bool:
         """Return whether every run beats every run of `other`, and the median does so by a margin."""
         return max(self.seconds) < min(other.seconds) and self.has_better_median(other)
 

@@ -16,7 +16,7 @@ class Strategy(Protocol):
     architectures: frozenset[str]
     """The architectures that the MLX engine can shard with this strategy."""
 
-    def validate(self, card: "ModelCard", n_nodes: int) -> str | None:
+    def validate(self, card: ModelCard, n_nodes: int) -> str | None:
         """Return an error message if the model cannot be sharded across `n_nodes`, otherwise None."""
 
     def tensor_parallel_size(self, n_nodes: int) -> int:

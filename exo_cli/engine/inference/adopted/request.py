@@ -32,7 +32,7 @@ def build_request(
         raise EngineError(f"a model adopted from {server.name} does not support {feature}", "unsupported")
     try:
         schema = json.loads(params.json_schema or "null")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise EngineError("the schema is not valid JSON", "bad_request") from None
     if schema is True:
         schema = {}

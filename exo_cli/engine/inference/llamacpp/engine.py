@@ -441,7 +441,7 @@ class LlamaCppEngine:
             payload = request.build_payload()
             try:
                 create_completion(payload).run(request.resumed_output)
-            except (EngineError, ImportError):  # A grammar raises ImportError if llguidance is not installed.
+            except EngineError, ImportError:  # A grammar raises ImportError if llguidance is not installed.
                 # If the grammar is optional, dropping it sets `must_resume`, so the loop retries without the grammar.
                 was_grammar_dropped = request.drop_constraint()
                 if not was_grammar_dropped:

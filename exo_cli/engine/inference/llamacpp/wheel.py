@@ -28,7 +28,7 @@ class WheelBackend(Backend):
     """Only starts the server. Its socket serves more than the bindings do, and this build has llguidance."""
 
     enforces_grammars = True
-    _server: "xllamacpp.Server | None" = None
+    _server: xllamacpp.Server | None = None
 
     def start(self, cancelled: Cancelled) -> None:
         """Start the server, which blocks until the model is loaded. Its stderr explains a failure or a fallback."""
@@ -56,7 +56,7 @@ class WheelBackend(Backend):
         super().close()
 
 
-def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
+def build_params(settings: ServerSettings) -> xllamacpp.CommonParams:
     """Return the wheel's server options, which match the command line that `server_arguments` gives llama-server.
 
     `_select_devices` raises EngineError if the wheel cannot use the planned GPUs.
@@ -121,7 +121,7 @@ def build_params(settings: ServerSettings) -> "xllamacpp.CommonParams":
     return params
 
 
-def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]) -> None:
+def _select_devices(params: xllamacpp.CommonParams, gpu_layers: dict[str, int]) -> None:
     """Put the layers on the planned GPUs. Raises EngineError if the wheel lacks one, or has them in another order."""
     from xllamacpp import llama_split_mode
 
@@ -148,7 +148,7 @@ def _select_devices(params: "xllamacpp.CommonParams", gpu_layers: dict[str, int]
         params.main_gpu = -1  # the CPU
 
 
-def _configure_speculation(params: "xllamacpp.CommonParams", settings: ServerSettings) -> None:
+def _configure_speculation(params: xllamacpp.CommonParams, settings: ServerSettings) -> None:
     """Turn on the sources of drafts: prompt lookup (n-grams), a draft model or a head."""
     from xllamacpp import common_speculative_type
 

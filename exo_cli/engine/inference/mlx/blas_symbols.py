@@ -7,7 +7,7 @@ from typing import cast
 from exo_cli.engine.system.software.openblas_wheel import SYMBOL_PREFIX, find_wheel_library
 
 
-def find_blas_function(name: str) -> "ctypes._NamedFuncPointer | None":
+def find_blas_function(name: str) -> ctypes._NamedFuncPointer | None:
     """Return a function of the preloaded BLAS, else of the OpenBLAS wheel, else of the BLAS that MLX links."""
     if (function := getattr(ctypes.CDLL(None), name, None)) is not None:
         return cast("ctypes._NamedFuncPointer", function)

@@ -107,7 +107,7 @@ class MlxEngine:
         if self._ring.group is not None:
             authenticate_group(self._ring.group, self._config.resources.require_ring_key(), () if channel else ring)
 
-    def _open_channel(self, ring: Sequence[str], rank: int) -> "Channel | None":
+    def _open_channel(self, ring: Sequence[str], rank: int) -> Channel | None:
         """Connect over the instance's transport. Return None to use MLX's TCP."""
         from exo_cli.engine.inference.mlx.parallel.channels import TlsChannel
         from exo_cli.engine.inference.mlx.parallel.jaccl import JacclChannel
@@ -371,18 +371,18 @@ class MlxEngine:
         return self._ring is not None and self._tasks_finished == self._tasks_received
 
     @property
-    def _rank_cache(self) -> "RankCache | None":
+    def _rank_cache(self) -> RankCache | None:
         rank = self._follower if self._leader is None else self._leader.model_runner
         return None if rank is None else rank.rank_cache
 
     @property
-    def _active_scheduler(self) -> "Scheduler":
+    def _active_scheduler(self) -> Scheduler:
         if self._scheduler is None:
             raise EngineError("no model is loaded", "not_ready")
         return self._scheduler
 
     @property
-    def _loaded(self) -> "LeaderShard":
+    def _loaded(self) -> LeaderShard:
         if self._leader is None:
             raise EngineError("no model is loaded", "not_ready")
         return self._leader

@@ -70,7 +70,7 @@ class ChatTemplate:
         self._default_effort = default_effort
         self._compiled: dict[str, RenderFunction] = {}
 
-    def with_default_effort(self, level: str | None) -> "ChatTemplate":
+    def with_default_effort(self, level: str | None) -> ChatTemplate:
         """Return a template that reasons at `level` unless a request names another."""
         return ChatTemplate(self.source, self._variables, self.tool_source, self._override, level)
 
@@ -168,7 +168,7 @@ def is_valid_template(source: str) -> bool:
     """Check that a template exists and parses. Unlike compiling, this evaluates none of its expressions."""
     try:
         _create_environment().parse(source)
-    except (jinja2.TemplateSyntaxError, RecursionError, ValueError):
+    except jinja2.TemplateSyntaxError, RecursionError, ValueError:
         return False
     return bool(source)
 

@@ -149,7 +149,7 @@ def _make_enforceable(text: str, rewrites: tuple[Callable[[Schema], None], ...],
         root = json.loads(text)
         if not may_shrink:
             check_schema_limits(text)
-    except (ValueError, RecursionError):  # Python cannot parse the text, so the schema cannot be rewritten.
+    except ValueError, RecursionError:  # Python cannot parse the text, so the schema cannot be rewritten.
         validate_schema(text)  # This raises EngineError unless llguidance can enforce the text as it is.
         return text
 

@@ -210,7 +210,7 @@ _GRAMMAR_CACHE_SIZE = 128
 _VALIDATION_CACHE_SIZE = 512
 _LARK_HEADER = "%llguidance {}"
 # These override a schema's own "x-guidance" options.
-_COMPILE_OPTIONS: "JsonCompileOptions" = {
+_COMPILE_OPTIONS: JsonCompileOptions = {
     "whitespace_flexible": True,
     "whitespace_pattern": r" |\n {0,20}",
     "lenient": False,
@@ -234,7 +234,7 @@ GAP = "\0"
 class OneOf:
     """One of several sequences."""
 
-    branches: tuple[tuple["Part", ...], ...]
+    branches: tuple[tuple[Part, ...], ...]
 
 
 Part = str | Choice | OneOf
@@ -263,7 +263,7 @@ class Grammar:
     """A logits processor that enforces a constraint. The caller appends to `output_tokens` while decoding."""
 
     def __init__(
-        self, matcher: "LLMatcher", output_tokens: Sequence[int], spellings: Mapping[int, list[int]] | None = None
+        self, matcher: LLMatcher, output_tokens: Sequence[int], spellings: Mapping[int, list[int]] | None = None
     ) -> None:
         """`spellings` maps a special token, such as `<think>`, to the ordinary tokens that spell the same text.
 
@@ -286,7 +286,7 @@ class Grammar:
         self._consume_new_tokens()
         return self._matcher.is_accepting()
 
-    def __call__(self, logits: "mx.array") -> "mx.array":
+    def __call__(self, logits: mx.array) -> mx.array:
         """Mask disallowed tokens in `logits` [1, V], where V may exceed the tokenizer's vocabulary size.
 
         Raises:
@@ -335,7 +335,7 @@ class GrammarCompiler:
         self._compile_lark_cached = salted_lru_cache(_GRAMMAR_CACHE_SIZE)(self._compile_lark)
 
     @cached_property
-    def _tokenizer(self) -> "LLTokenizer":
+    def _tokenizer(self) -> LLTokenizer:
         """The llguidance tokenizer, which is slow to build and therefore built on first use."""
         from llguidance import LLTokenizer, TokenizerWrapper
 
@@ -368,7 +368,7 @@ class GrammarCompiler:
         return spellings
 
     @convert_panics()
-    def create_matcher(self, constraint: Constraint) -> "LLMatcher":
+    def create_matcher(self, constraint: Constraint) -> LLMatcher:
         """Return a matcher that has consumed the constraint's prefix. Raises like `create_grammar`."""
         matcher = self.compile(constraint).deep_copy()
         prefix = constraint.prefix if isinstance(constraint, Step) else ""
@@ -377,7 +377,7 @@ class GrammarCompiler:
         return matcher
 
     @convert_panics()
-    def compile(self, constraint: Constraint) -> "LLMatcher":
+    def compile(self, constraint: Constraint) -> LLMatcher:
         """Compile and cache a constraint, from any thread. Raises EngineError if the schema is rejected."""
         if isinstance(constraint, Choice):
             return self._compile_lark_cached(constraint)
@@ -395,15 +395,15 @@ class GrammarCompiler:
         """Return the schema as compiled, with any added format patterns. Raises EngineError if it is rejected."""
         return self._compile_schema_cached(schema)[1]
 
-    def _compile_schema(self, schema: str) -> "tuple[LLMatcher, str]":
+    def _compile_schema(self, schema: str) -> tuple[LLMatcher, str]:
         """Return a matcher and the schema that it enforces: with tightened formats, or the original if that fails."""
         try:
             tightened = tighten_formats(schema)
             return self._build_matcher(_to_json_grammar(tightened)), tightened
-        except (EngineError, ValueError, RecursionError):
+        except EngineError, ValueError, RecursionError:
             return self._build_matcher(_to_json_grammar(schema)), schema
 
-    def _compile_lark(self, choice: Choice | Step) -> "LLMatcher":
+    def _compile_lark(self, choice: Choice | Step) -> LLMatcher:
         """Compile a choice or step to a Lark grammar that knows the IDs of the special tokens in its literals."""
         tokens = set(self._tokenizer.tokenize_str(_join_literals(choice), parse_special=True))
         special_token_ids = {
@@ -411,7 +411,7 @@ class GrammarCompiler:
         }
         return self._build_matcher(_to_lark(choice, special_token_ids, _COMPILE_OPTIONS))
 
-    def _build_matcher(self, grammar: str) -> "LLMatcher":
+    def _build_matcher(self, grammar: str) -> LLMatcher:
         """Create a matcher for a grammar. Raises EngineError if the grammar is invalid or allows no first token."""
         from llguidance import LLMatcher, LLParserLimits
 
@@ -425,7 +425,7 @@ class GrammarCompiler:
 class TokenChecker:
     """Checks tokens that were sampled elsewhere against a grammar. Methods raise EngineError if the matcher fails."""
 
-    def __init__(self, matcher: "LLMatcher", tokenizer: "LLTokenizer") -> None:
+    def __init__(self, matcher: LLMatcher, tokenizer: LLTokenizer) -> None:
         self._matcher = matcher
         self._tokenizer = tokenizer
 
@@ -669,16 +669,16 @@ def _schema_error(reason: str) -> EngineError:
     return EngineError(f"invalid or unsupported JSON schema: {' '.join(reason.split())}", "bad_request")
 
 
-def _enforcement_error(matcher: "LLMatcher") -> EngineError:
+def _enforcement_error(matcher: LLMatcher) -> EngineError:
     return EngineError(f"cannot enforce the JSON schema: {_format_matcher_error(matcher)}")
 
 
-def _compute_token_mask(matcher: "LLMatcher") -> bytes:
+def _compute_token_mask(matcher: LLMatcher) -> bytes:
     """Return one byte per token (0 if disallowed), or empty bytes if no token is allowed."""
     allowed = b"" if matcher.is_error() else matcher.compute_logit_bias()
     return b"" if matcher.is_error() or allowed.count(0) == len(allowed) else allowed
 
 
-def _format_matcher_error(matcher: "LLMatcher") -> str:
+def _format_matcher_error(matcher: LLMatcher) -> str:
     message = matcher.get_error().partition("<non-verbose/>")[0].strip()
     return "no value satisfies the schema" if not message or message.startswith("NoExtension") else message

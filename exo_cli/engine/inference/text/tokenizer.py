@@ -70,7 +70,7 @@ class ModelTokenizer:
     def supports_grammar(self) -> bool:
         return self.grammar_compiler is not None and bool(self.eos_token_ids)
 
-    def without_eos(self) -> "ModelTokenizer":
+    def without_eos(self) -> ModelTokenizer:
         return replace(self, eos_token_ids=frozenset())
 
     def apply_chat_template(
@@ -79,7 +79,7 @@ class ModelTokenizer:
         """Render and tokenize a conversation. Raises like `ChatTemplate.render`."""
         return self.encode(self.template.render(messages, tools, think))
 
-    def create_detokenizer(self, *, continues_text: bool = False) -> "StreamingDetokenizer":
+    def create_detokenizer(self, *, continues_text: bool = False) -> StreamingDetokenizer:
         """Return a detokenizer for one response. If it `continues_text`, its first token keeps a leading space."""
         detokenizer = StreamingDetokenizer(self.decode)
         if continues_text:

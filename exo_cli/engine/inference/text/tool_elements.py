@@ -17,7 +17,7 @@ _INVOKE = re.compile(r"""invoke name=["']?(?P<name>[^"']+)["']?""")
 class _Element:
     name: str
     text: str = ""
-    children: list["_Element"] = field(default_factory=list)
+    children: list[_Element] = field(default_factory=list)
 
 
 def parse_element_calls(marker: str, text: str, schemas: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -139,7 +139,7 @@ _PROBE_QUESTION = ChatMessage(role="user", content="Probe question")
 
 
 @lru_cache(1)
-def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
+def detect_tool_format(template: ChatTemplate) -> ToolCallFormat:
     """Return the format in which a chat template renders tool calls, or else the generic `<tool_call>` JSON format.
 
     Detection renders a made-up *probe* tool and a call to it. If the result has `needs_tool_prompt` set, as
@@ -164,7 +164,7 @@ def detect_tool_format(template: "ChatTemplate") -> ToolCallFormat:
     return GENERIC_FORMAT
 
 
-def _find_format_that_parses_probe_call(template: "ChatTemplate", generation_prompt: str) -> ToolCallFormat | None:
+def _find_format_that_parses_probe_call(template: ChatTemplate, generation_prompt: str) -> ToolCallFormat | None:
     """Render a probe call with the template, and return the first format that parses it back, if any."""
     render_turn = cache(partial(_render_probe_turn, template))  # Most formats share a call ID.
     for tool_format in TOOL_FORMATS.values():
@@ -185,7 +185,7 @@ def _is_probe_call(text: str, tool_format: ToolCallFormat) -> bool:
     return decoded_calls == [(_PROBE_TOOL.name, _PROBE_ARGUMENTS)] and not untyped_parser.issues["repaired"]
 
 
-def _render_probe_turn(template: "ChatTemplate", call_id: str) -> str:
+def _render_probe_turn(template: ChatTemplate, call_id: str) -> str:
     """Render a probe tool call and return the assistant's turn, or "" if the template fails or omits the result."""
     call = _PROBE_CALL.model_copy(update={"id": call_id})
     call_message = ChatMessage(role="assistant", content="", reasoning="Probe reasoning", calls=(call,))

@@ -182,7 +182,7 @@ class GuidedCalls:
                 self.abandon()
                 return
             self._set_step_grammar(grammar)
-        except (EngineError, ImportError):
+        except EngineError, ImportError:
             if self._tool and self._tool.strict:
                 raise
             self.abandon()

@@ -410,7 +410,7 @@ class ToolCallParser:
             if not all(map(self._is_allowed, parsed)):
                 return []
             calls = [self.create_call(*call) for call in parsed]
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             return []
         self.issues["repaired"] += len(calls) if is_repaired else 0
         self.issues["unknown_tool"] += sum(call.name not in self.tools for call in calls)

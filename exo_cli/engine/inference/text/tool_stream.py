@@ -73,7 +73,7 @@ class CallStreamer:
             if not stable_json:
                 return
             completed_calls = [self._parser.create_call(*call) for call in newly_completed]
-        except (ValueError, RecursionError):  # Some arguments are not valid JSON.
+        except ValueError, RecursionError:  # Some arguments are not valid JSON.
             return
         self._n_completed_in_section += len(completed_calls)
         for call in completed_calls:

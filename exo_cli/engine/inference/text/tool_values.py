@@ -112,7 +112,7 @@ def _convert_type(value: Any, json_type: str) -> Any:
         json_text = value.lower() if json_type == "boolean" else value  # Accept "True" as well as "true".
         try:
             value = DECODER.decode(json_text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return value
     if json_type == "integer" and isinstance(value, float) and value.is_integer():  # 5.0 or 1e3
         # The float may be rounded, so check the number as it was written.

@@ -120,7 +120,7 @@ class DrainHandlers:
     def _offline_item(self, node_id: str) -> rpc.Node:
         return {"node_id": node_id, "name": self._node.discovery.known_peers.lost_names.get(node_id, node_id)}
 
-    def _node_response(self, node_id: str, result: "CommandResult") -> rpc.ItemResult[rpc.Node]:
+    def _node_response(self, node_id: str, result: CommandResult) -> rpc.ItemResult[rpc.Node]:
         members = {item["node_id"]: item for item in node_items(self._node)}
         node_item = members.get(node_id) or self._offline_item(node_id)
         return {"revision": self._node.state.index, "item": {**node_item, "changed": result.changed}}

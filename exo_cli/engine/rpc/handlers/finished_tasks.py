@@ -83,7 +83,7 @@ class FinishedTaskHandlers:
                     break
         return task_ends, tasks
 
-    async def _read_backwards(self, last_index: int) -> AsyncGenerator[Record, None]:
+    async def _read_backwards(self, last_index: int) -> AsyncGenerator[Record]:
         """Yield the log's records from `last_index` down, reading them forwards in windows."""
         while last_index >= self._node.event_log.first_index:
             start = max(self._node.event_log.first_index, last_index + 1 - _WINDOW_RECORDS)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import TypeVar, cast
+from typing import cast
 
 import trio
 
@@ -107,7 +107,6 @@ from exo_cli.engine.system.software.llama_server import WHEEL
 from exo_cli.engine.system.software.wheel_notice import runs_wheel, take_wheel_notice
 
 _QUICK_HASH_SECONDS = 10.0
-_ItemT = TypeVar("_ItemT", bound=rpc.Outcome)
 
 
 def cards_without_digest(command: PlaceInstance) -> dict[str, ModelCard]:
@@ -282,7 +281,7 @@ class InstanceHandlers:
     def __init__(self, node: RpcContext) -> None:
         self._node = node
 
-    def _respond(self, item: _ItemT, result: CommandResult) -> rpc.ItemResult[_ItemT]:
+    def _respond[ItemT: rpc.Outcome](self, item: ItemT, result: CommandResult) -> rpc.ItemResult[ItemT]:
         item["changed"] = result.changed
         item["replicated"] = result.replicated
         return {"revision": self._node.state.index, "item": item}

@@ -28,7 +28,6 @@ from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.placement.engines import AUTO
 from exo_cli.engine.core.placement.memory import estimate_parameter_count
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.engine.core.protocol.rpc.request import ResultT
 from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.rpc.catalog_names import resolve_catalog_name, resolve_removed_name, resolve_stored_name
@@ -127,7 +126,7 @@ class LocalModelHandlers:
         if await self._find_complete(name) is None:
             await self._fetch(name, await self._resolve_card(name, emit), emit)
 
-    async def _resolve_card(self, name: str, emit: rpc.Emit[rpc.ProgressEvent]) -> "ModelCard":
+    async def _resolve_card(self, name: str, emit: rpc.Emit[rpc.ProgressEvent]) -> ModelCard:
         """Return a model's card, after checking that the mlx engine can load the model. Emit progress meanwhile."""
         with listen_to_progress(lambda text: emit(progress_event(name, "fetching", text))):
             card = await self._node.store.resolve(name)
@@ -141,11 +140,11 @@ class LocalModelHandlers:
             raise not_stored_error(name)
         return {"revision": self._node.state.index, "item": self._model_item(complete)}
 
-    async def _find_complete(self, name: str) -> "StoredModel | None":
+    async def _find_complete(self, name: str) -> StoredModel | None:
         stored = await trio.to_thread.run_sync(self._node.store.models, name)
         return next((model for model in stored if model.is_complete), None)
 
-    async def _fetch(self, name: str, card: "ModelCard", emit: rpc.Emit[rpc.ProgressEvent]) -> None:
+    async def _fetch(self, name: str, card: ModelCard, emit: rpc.Emit[rpc.ProgressEvent]) -> None:
         """Download a model, emitting progress once per second."""
         meter = _DownloadMeter(name)
         if warning := await trio.to_thread.run_sync(self._node.store.describe_download_fallback, card):
@@ -274,7 +273,7 @@ class LocalModelHandlers:
         node = self._node
         local = [instance for instance in node.state.instance_components() if instance.shard_on_node(node.node_id)]
 
-        def uses_files(instance: "Instance") -> bool:
+        def uses_files(instance: Instance) -> bool:
             card = instance.model_card
             if card.path and any(Path(card.path).is_relative_to(folder) for folder in node.store.own_folders(name)):
                 return True  # It was placed by a path inside one of the model's folders.
@@ -284,7 +283,7 @@ class LocalModelHandlers:
         instances = await trio.to_thread.run_sync(lambda: list(filter(uses_files, local)))
         return [instance.instance_id for instance in instances]
 
-    def _model_item(self, stored: "StoredModel") -> rpc.Model:
+    def _model_item(self, stored: StoredModel) -> rpc.Model:
         return {**stored_model_item(stored), "instances": self._instances_using(stored.name)}
 
 
@@ -368,7 +367,7 @@ def make_progress_callback(emit: rpc.Emit[rpc.ProgressEvent], name: str, status:
     return on_progress
 
 
-async def _emit_download_progress(meter: "_DownloadMeter", emit: rpc.Emit[rpc.ProgressEvent]) -> None:
+async def _emit_download_progress(meter: _DownloadMeter, emit: rpc.Emit[rpc.ProgressEvent]) -> None:
     while True:
         if (event := meter.poll_event(trio.current_time())) is not None:
             await emit(event)
@@ -495,7 +494,7 @@ class ModelImportHandlers:
         return await self._local_models.complete_model_response(name)
 
 
-def _check_quantizable(name: str, card: "ModelCard") -> None:
+def _check_quantizable(name: str, card: ModelCard) -> None:
     """Raise UsageError unless a model is a 16-bit text generator that needs no remote code."""
     has_foreign_quantization = bool(card.loaded_bytes)  # It is set only for another library's quantized formats.
     if has_foreign_quantization or (card.bits or 16) < 16:
@@ -560,7 +559,7 @@ class StandaloneHost:
         return requested or AUTO
 
 
-def call_without_node(request: rpc.Request[ResultT, Any], on_event: Callable[[Any], None]) -> ResultT:
+def call_without_node[ResultT](request: rpc.Request[ResultT, Any], on_event: Callable[[Any], None]) -> ResultT:
     """Run one of `model_methods` in this process, passing events to `on_event`. Ctrl-C aborts it immediately.
 
     A method that fails raises the same ExoError as on a node.

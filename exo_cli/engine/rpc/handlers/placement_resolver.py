@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, NamedTuple, cast
 
 import trio
 from pydantic import ValidationError
@@ -79,8 +79,6 @@ from exo_cli.engine.system.hardware import supports_architecture
 from exo_cli.engine.system.remote_server import RemoteServer
 from exo_cli.engine.system.software.engine_plugins import check_engine_argument, is_disabled
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _MAX_STAND_IN_CONTEXT = 1 << 17
 _OPTIONS = options_of(PlacementOptions)
 _PARAM_FLAGS = {"planned_at": "--plan"} | {key: option.flag for key, option in _OPTIONS.items()}
@@ -159,9 +157,9 @@ def _resolve_node_id(name: str, nodes: list[rpc.Node], *, flag: str, saved_plan_
         raise UsageError(f"{flag}: {error.message}", *error.hints, code=error.code if is_ambiguous else None) from None
 
 
-async def plan_in_thread(
-    node: RpcContext, plan: Callable[Concatenate[State, _P], _T], *args: _P.args, **kwargs: _P.kwargs
-) -> _T:
+async def plan_in_thread[**P, T](
+    node: RpcContext, plan: Callable[Concatenate[State, P], T], *args: P.args, **kwargs: P.kwargs
+) -> T:
     """Call `plan` on a copy of the state. A search for alternatives can take seconds, and must not delay heartbeats."""
     return await trio.to_thread.run_sync(partial(plan, node.state.copy(), *args, **kwargs))
 
@@ -350,11 +348,11 @@ class PlacementResolver:
         name = str(params["model"])
         command = (await self._resolve_files(name, cast("rpc.PlaceParams", params), typed_name=name)).command
 
-        async def renew(old: _T, new: _T) -> _T:
+        async def renew[T](old: T, new: T) -> T:
             if not isinstance(old, ModelCard) or not isinstance(new, ModelCard) or old not in changed:
                 return old
             card = await node.store.add_digest(new) if len(node.state.nodes) > 1 else new
-            return cast("_T", card.model_copy(update={"model_id": old.model_id}))
+            return cast("T", card.model_copy(update={"model_id": old.model_id}))
 
         return ReloadInstance(
             instance_id=instance.instance_id,
@@ -422,7 +420,7 @@ class PlacementResolver:
         """
         try:
             resolved = await self._resolve_files(new_id, too_large.params, typed_name=typed_name)
-        except (AuthError, NotFoundError, UnavailableError):
+        except AuthError, NotFoundError, UnavailableError:
             return too_large._replace(request=replace(too_large.request, formats=too_large.request.formats[:1]))
         old_id = too_large.command.model_card.model_id
         resolved.notes["format_note"] = f"{typed_name} is {new_id} here, because {old_id} does not fit"

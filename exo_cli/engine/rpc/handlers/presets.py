@@ -166,14 +166,14 @@ def _merge_with_parent(preset: Preset, parent: Preset) -> Preset:
 async def preset_items(node: ModelHost, name: str | None) -> list[rpc.Model]:
     """List the named preset (None: all), with its settings and the model copy it would run."""
 
-    def load_presets() -> "list[tuple[Preset, list[StoredModel]]]":
+    def load_presets() -> list[tuple[Preset, list[StoredModel]]]:
         presets = node.store.presets.all() if name is None else [node.store.presets.get(name)]
         return [(preset, node.store.models(preset.name)) for preset in presets if preset]
 
     return [_preset_item(node, preset, copies) for preset, copies in await trio.to_thread.run_sync(load_presets)]
 
 
-def _preset_item(node: ModelHost, preset: Preset, copies: "list[StoredModel]") -> rpc.Model:
+def _preset_item(node: ModelHost, preset: Preset, copies: list[StoredModel]) -> rpc.Model:
     """Describe a preset for the model list. `copies` are the local copies of its base model, the preferred first."""
     instance_ids = [
         instance.instance_id
@@ -218,7 +218,7 @@ def warning_field(card: ModelCard) -> rpc.Warned:
     return {"warning": warning} if card.has_unused_adapter else {}
 
 
-def stored_model_item(stored: "StoredModel") -> rpc.Model:
+def stored_model_item(stored: StoredModel) -> rpc.Model:
     """Describe a local model copy."""
     modified_at = stored.modified_at
     item: rpc.Model = {

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from difflib import get_close_matches
 from functools import partial
-from typing import Any, Generic, NamedTuple, NoReturn, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, cast
 
 import trio
 
@@ -65,10 +65,9 @@ from exo_cli.engine.rpc.wait_notices import WaitNotifier, format_notice
 
 _STOPPED_RUNNER_STATUSES = {"RunnerShuttingDown", "RunnerShutdown", "RunnerFailed"}
 _STARTED_TASK_STATUSES = {TaskStatus.RUNNING, TaskStatus.COMPLETE}
-_ItemT = TypeVar("_ItemT")
 
 
-class ResourceKind(NamedTuple, Generic[_ItemT]):
+class ResourceKind[ItemT](NamedTuple):
     """How to list and evaluate one kind of resource that clients can wait for.
 
     `keys` are the identifying fields, ID first. Every item has a `status`. `terminal_error` takes the ID and the item
@@ -77,10 +76,10 @@ class ResourceKind(NamedTuple, Generic[_ItemT]):
 
     keys: tuple[str, ...]
     hint: str
-    items: Callable[[RpcContext, State], list[_ItemT]]
-    is_ready: Callable[[_ItemT, State], bool]
-    is_running: Callable[[_ItemT, State], bool]
-    terminal_error: Callable[[str, _ItemT | None, State], ExoError | None]
+    items: Callable[[RpcContext, State], list[ItemT]]
+    is_ready: Callable[[ItemT, State], bool]
+    is_running: Callable[[ItemT, State], bool]
+    terminal_error: Callable[[str, ItemT | None, State], ExoError | None]
 
     @property
     def id_key(self) -> str:
@@ -261,7 +260,7 @@ class StateCursor:
         if not self._pending_records:
             try:
                 self._pending_records.extend(await self._node.read_records(self.state.index + 1))
-            except (NotFoundError, BadDataError):  # the log no longer retains these records, or cannot be read
+            except NotFoundError, BadDataError:  # the log no longer retains these records, or cannot be read
                 self._skip_to_latest()
                 return True
         if self._node.state is not self._live_state:  # The node has installed a snapshot, possibly during the read.

@@ -7,7 +7,7 @@ import contextlib
 import re
 import ssl
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import httpx2
@@ -25,7 +25,6 @@ from exo_cli.engine.system.software.installation import hf_command
 if TYPE_CHECKING:
     from huggingface_hub import HfApi
 
-T = TypeVar("T")
 _TRANSIENT_CLIENT_STATUSES = {408, 416, 425, 429}  # Timeout, bad range, too early, rate limit.
 _ETAG = re.compile(r'(?:W/)?"?(.*?)(?:[-;:+]{1,2}(?:gzip|br|zstd|deflate))?"?')
 
@@ -59,7 +58,7 @@ class HubEndpoint:
         )
         try:
             self._session = huggingface_hub.get_session()
-        except (OSError, ValueError, httpx2.InvalidURL):
+        except OSError, ValueError, httpx2.InvalidURL:
             hint = Hint("env | grep -iE '_proxy|^SSL_CERT'", "on the downloading node")
             raise UsageError("a proxy or certificate variable is invalid", hint, details=PERMANENT) from None
 
@@ -73,7 +72,7 @@ class HubEndpoint:
     def _is_endpoint_url(self, url: httpx2.URL | str) -> bool:
         return _origin(str(url)) == _origin(self.address)
 
-    def call_api(self, name: str, call: Callable[["HfApi"], T]) -> T:
+    def call_api[T](self, name: str, call: Callable[[HfApi], T]) -> T:
         """Call the hub API with retries. `name` identifies the model in errors."""
         api = huggingface_hub.HfApi(self.address, token=False, headers=self.headers)
 
@@ -125,7 +124,7 @@ class HubEndpoint:
         match = _ETAG.fullmatch(raw_etag.strip())
         return match[1] if match else ""
 
-    def with_retries(self, subject: str, attempt: Callable[[], T]) -> T:
+    def with_retries[T](self, subject: str, attempt: Callable[[], T]) -> T:
         retrier = self.new_retrier(subject)
         while True:
             try:
@@ -246,7 +245,7 @@ def _origin(address: str) -> tuple[str, str, int | None] | None:
         urlsplit(address)  # It rejects stray brackets, which httpx accepts.
         url = httpx2.URL(address)
         host = url.host
-    except (httpx2.InvalidURL, ValueError):
+    except httpx2.InvalidURL, ValueError:
         return None
     return (url.scheme, host, url.port) if url.scheme in {"http", "https"} and host else None
 

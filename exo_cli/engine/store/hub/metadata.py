@@ -105,7 +105,7 @@ def list_files(hub: HubEndpoint, name: str, *, projector: bool = False) -> Listi
 
 
 def _describe_files(
-    hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, "RepoSibling"], paths: Iterable[str]
+    hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, RepoSibling], paths: Iterable[str]
 ) -> tuple[Manifest, dict[str, str]]:
     """Return the manifest of a repository's `paths`, and each file's URL. A GGUF file is keyed by its base name."""
     sizes = dict[str, int]()
@@ -118,14 +118,14 @@ def _describe_files(
     return Manifest(repository=name.partition("@")[0], commit=commit, files=sizes, hashes=hashes), urls
 
 
-def _has_only_gguf(entries: Mapping[str, "RepoSibling"], top_level: Mapping[str, object]) -> bool:
+def _has_only_gguf(entries: Mapping[str, RepoSibling], top_level: Mapping[str, object]) -> bool:
     has_safetensors = CONFIG in top_level and any(path.endswith(".safetensors") for path in top_level)
     return not has_safetensors and bool(gguf_variants(entries))
 
 
 def _fetch_parsed_header(
-    hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, "RepoSibling"], path: str
-) -> "Header | None":
+    hub: HubEndpoint, name: str, commit: str, entries: Mapping[str, RepoSibling], path: str
+) -> Header | None:
     """Return the header of a GGUF file, or None if it is invalid."""
     from exo_cli.engine.core.models.gguf_header import parse_header  # Imports pydantic.
 
@@ -167,7 +167,7 @@ def _select_diffusion_paths(hub: HubEndpoint, name: str, commit: str, entries: M
     return [*diffusers_layout.select_metadata(entries), *weights]
 
 
-def _fetch_entries(hub: HubEndpoint, name: str) -> tuple[str, dict[str, "RepoSibling"]]:
+def _fetch_entries(hub: HubEndpoint, name: str) -> tuple[str, dict[str, RepoSibling]]:
     """Return the commit of a revision and its files by path, leaving out unsafe paths."""
     repository, _, revision = parse_hub_name(name)
     try:
@@ -238,7 +238,7 @@ def search_models(hub: HubEndpoint, query: str) -> dict[str, object]:
     """Search the hub by name for MLX models and then for GGUF files, each with the most downloaded first."""
     search_terms = re.sub(r"[^\w.-]+", " ", query).strip()
 
-    def search(api: "HfApi") -> list[dict[str, object]]:
+    def search(api: HfApi) -> list[dict[str, object]]:
         summaries = dict[str, dict[str, object]]()
         for library in ("mlx", "gguf"):
             hits = api.list_models(
@@ -257,7 +257,7 @@ def search_models(hub: HubEndpoint, query: str) -> dict[str, object]:
         raise BadDataError(f"the hub at {hub.address} does not support search", details=PERMANENT) from None
 
 
-def _summarize_hit(hit: "ModelInfo") -> dict[str, object]:
+def _summarize_hit(hit: ModelInfo) -> dict[str, object]:
     dtype_counts = hit.safetensors.parameters if hit.safetensors else {}
     bits = _read_bits(hit)
     size = _estimate_bytes(dtype_counts, bits)
@@ -278,7 +278,7 @@ def _estimate_bytes(dtype_counts: Mapping[str, int], bits: int | None) -> int | 
     return int(sum(count * dtype_bytes.get(dtype, 1) for dtype, count in dtype_counts.items()))
 
 
-def _read_bits(hit: "ModelInfo") -> int | None:
+def _read_bits(hit: ModelInfo) -> int | None:
     """Return a search hit's bits per quantized weight, from its config or else its name; None if neither says."""
     match hit.config:
         case {"quantization_config": {"bits": int(bits)}} if 0 < bits <= 8:
@@ -305,7 +305,7 @@ def _require_weight_files(name: str, files: Mapping[str, object], index: Mapping
     return weights
 
 
-def _listed_size_and_hash(entry: "RepoSibling") -> tuple[int, str] | None:
+def _listed_size_and_hash(entry: RepoSibling) -> tuple[int, str] | None:
     """Return the size and hash in a listing entry, or None if a mirror omits them."""
     size, checksum = (entry.lfs.size, entry.lfs.sha256) if entry.lfs else (entry.size, entry.blob_id)
     return (size, checksum.lower()) if isinstance(size, int) and isinstance(checksum, str) else None

@@ -82,7 +82,7 @@ _FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 _STDIO_FDS = (1, 2)
 
 
-def _create_handler(stream: TextIO) -> "logging.StreamHandler[TextIO]":
+def _create_handler(stream: TextIO) -> logging.StreamHandler[TextIO]:
     handler = logging.StreamHandler(stream)
     formatter = logging.Formatter(_FORMAT, "%Y-%m-%dT%H:%M:%SZ")
     formatter.converter = time.gmtime

@@ -26,10 +26,8 @@ def explain_json_error(error: json.JSONDecodeError) -> TextError:
     """Locate a JSON syntax error and name the mistake."""
     before = error.doc[: error.pos]
     rest = error.doc[error.pos :]
-    if "trailing comma" in error.msg:  # Python 3.13 and later
+    if "trailing comma" in error.msg:
         return TextError("trailing comma", before)
-    if rest.startswith(("]", "}")) and before.rstrip().endswith(","):  # Older versions stop at the closing bracket.
-        return TextError("trailing comma", preceding_text=before.rstrip().removesuffix(","))
     parser_message = re.sub("( starting)? at$", "", error.msg)  # As in "Unterminated string starting at".
     return TextError(find_mistake(_JSON_MISTAKES, rest, parser_message), before)
 

@@ -52,7 +52,7 @@ def check_text(text: str, encoding: str) -> None:
         raise TextError(f"not {name} text: {cause}", text[: match.start()])
 
 
-def decode_text(data: bytes, escaper: "StrayByteEscaper | None" = None) -> str:
+def decode_text(data: bytes, escaper: StrayByteEscaper | None = None) -> str:
     """Decode text and convert its line endings to LF. Raises TextError for binary data or another encoding."""
     with open_text(io.BufferedReader(io.BytesIO(data))) as stream:
         text = stream.read().lstrip("\ufeff")

@@ -34,7 +34,7 @@ class Gpu:
     device_id: str
     vendor: str
     name: str
-    backend: "Backend"
+    backend: Backend
     memory_bytes: int = 0
     free_bytes: int = 0
     shares_ram: bool = False

@@ -111,7 +111,7 @@ def _run(argv: Sequence[str]) -> str:
             timeout=_TIMEOUT_SECONDS,
             check=False,
         ).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
 
 

@@ -27,7 +27,7 @@ SOCKETS_VARIABLE = "EXO_RUNNER_SOCKETS"
 _SET_HOME_HINT = "export EXO_HOME=$HOME/exo"
 
 
-def path_error(path: Path, error: OSError, prefix: str = "cannot use") -> "ExoError":
+def path_error(path: Path, error: OSError, prefix: str = "cannot use") -> ExoError:
     """Convert an OSError on `path` to UsageError (wrong file type), AuthError (access denied) or FailedError."""
     from exo_cli.engine.core.errors import AuthError, FailedError, UsageError
 
@@ -92,7 +92,7 @@ def ensure_private_dir(directory: Path) -> Path:
 _NODE_ID_PATTERN = re.compile(r"n-[a-z2-7]{12}")
 
 
-def load_or_create_node_id(paths: "Paths") -> str:
+def load_or_create_node_id(paths: Paths) -> str:
     """Return this node's persistent ID (`n-` and 12 characters, 60 bits), generating it on first use.
 
     Raises:
@@ -436,7 +436,7 @@ class PidLock:
             os.close(self._fd)
             self._fd = None
 
-    def __enter__(self) -> "PidLock":
+    def __enter__(self) -> PidLock:
         return self
 
     def __exit__(self, *_: object) -> None:

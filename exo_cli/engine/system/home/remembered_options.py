@@ -39,7 +39,7 @@ def read_options(paths: Paths) -> JsonObject:
     hint = "exo node start --reset"
     try:
         options = read_json(file)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     except OSError as error:
         raise path_error(file, error, "cannot read") from None

@@ -116,7 +116,7 @@ def _read_integer_sysctl(name: bytes) -> int | None:
     return value.value if _read_sysctl(name, value) else None
 
 
-def _read_sysctl(name: bytes, buffer: "ctypes.c_uint64 | ctypes.Array[ctypes.c_char]") -> bool:
+def _read_sysctl(name: bytes, buffer: ctypes.c_uint64 | ctypes.Array[ctypes.c_char]) -> bool:
     library = _libsystem()
     if library is None:
         return False

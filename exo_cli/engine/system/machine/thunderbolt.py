@@ -52,7 +52,7 @@ def run_tool(command: str) -> str:
             timeout=_TOOL_TIMEOUT_SECONDS,
             check=False,
         ).stdout.decode(errors="replace")
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
 
 
@@ -119,7 +119,7 @@ def _parse_cables(report: str) -> Iterator[_Cable]:
     """Yield the cables to other hosts in system_profiler's JSON report. Docks and drives have no domain UUID."""
     try:
         buses = list(json.loads(report)["SPThunderboltDataType"])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return
     for bus in buses:
         match bus:

@@ -31,7 +31,7 @@ def read_networking_mode() -> str:
             timeout=5,
             check=True,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return "nat"
     return process.stdout.strip().lower() or "nat"
 

@@ -132,7 +132,7 @@ def _source_arguments(package: str, extras: Collection[str]) -> list[str] | None
     try:
         origin = json.loads(_read_package_metadata(package, "direct_url.json"))
         url = origin["url"]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
     subdirectory = origin.get("subdirectory", "")
     if vcs := origin.get("vcs_info"):  # A repository, which pip names like `git+URL@REVISION`.
@@ -159,7 +159,7 @@ def _uv_tool_requirements() -> list[dict[str, Any]]:
     try:
         receipt = tomllib.loads(Path(sys.prefix, "uv-receipt.toml").read_text("utf-8"))
         return list(receipt["tool"]["requirements"])
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return []
 
 

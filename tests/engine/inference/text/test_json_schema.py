@@ -41,7 +41,7 @@ class Dog(BaseModel):
 
 
 class Tree(BaseModel):
-    children: list["Tree"]
+    children: list[Tree]
 
 
 class Open(BaseModel, extra="allow"):

@@ -305,7 +305,7 @@ async def test_wait_distinguishes_nodes_with_same_name():
     assert await run_wait(node, "node/desk", goal="deleted") == ["node/n-1"]
 
 
-async def test_wait_for_deletion_includes_runner_process_exit(autojump_clock):
+async def test_wait_for_deletion_includes_runner_process_exit(autojump_clock, inline_threads):
     node = FakeNode(
         [make_status_event("Shutdown")],
         [InstanceDeleted(instance_id="i")],

@@ -253,7 +253,7 @@ class ModelRevision(TypedDict):
     node: str | None
     has_answered: bool
     why: str
-    differences: "list[Difference]"
+    differences: list[Difference]
     error: str | None
 
 
@@ -297,7 +297,7 @@ class Status(MasterLink):
     cordoned_hosts: NotRequired[list[str]]
     instances: int
     instance_states: dict[str, int]
-    shortened_contexts: "list[Instance]"
+    shortened_contexts: list[Instance]
     downloads: list[Download]
     chats: int
     open_streams: int
@@ -937,7 +937,7 @@ class Logprob(TypedDict):
     token_id: int
     logprob: float
     bytes: list[int] | None
-    top_logprobs: NotRequired[list["Logprob"]]
+    top_logprobs: NotRequired[list[Logprob]]
 
 
 class BenchmarkRank(RankTime):

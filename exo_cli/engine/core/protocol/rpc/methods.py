@@ -4,7 +4,7 @@ A parameter that is null counts as omitted, and an unknown one is an error. Node
 instances and tasks are selected by ID, name or a unique prefix.
 """
 
-from typing import Any, Generic, Literal, Never, NotRequired, Required, TypedDict, TypeVar
+from typing import Any, Literal, Never, NotRequired, Required, TypedDict
 
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol.event_cursor import CURSOR_PATTERN as CURSOR_PATTERN
@@ -13,7 +13,6 @@ from exo_cli.engine.core.protocol.rpc.request import Emit as Emit
 from exo_cli.engine.core.protocol.rpc.request import Method as Method
 from exo_cli.engine.core.protocol.rpc.request import Request as Request
 
-_ItemT = TypeVar("_ItemT")
 MIN_KEEP_ALIVE_SECONDS = 1
 """The shortest idle timeout, since 0 means forever."""
 
@@ -57,16 +56,16 @@ class Revision(TypedDict, total=False):
     revision: int | None
 
 
-class ItemResult(Revision, Generic[_ItemT]):
+class ItemResult[ItemT](Revision):
     """One resource."""
 
-    item: _ItemT
+    item: ItemT
 
 
-class ListResult(Revision, Generic[_ItemT]):
+class ListResult[ItemT](Revision):
     """A list of resources. `silent` names the nodes that did not respond, and `note` says what a list may miss."""
 
-    items: list[_ItemT]
+    items: list[ItemT]
     silent: NotRequired[list[str]]
     note: NotRequired[str]
 

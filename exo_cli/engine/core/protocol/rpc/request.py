@@ -1,7 +1,7 @@
 """The generic types that tie an RPC method to its parameters, result and events."""
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Generic, Never, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Never, cast
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.lib.json_values import JsonObject
@@ -10,20 +10,14 @@ from exo_cli.engine.core.protocol.rpc.calls import format_help
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
-Keywords = ParamSpec("Keywords")
-ParamsT = TypeVar("ParamsT")
-ResultT = TypeVar("ResultT")
-EventT = TypeVar("EventT")
-_ResultT_co = TypeVar("_ResultT_co", covariant=True)
-_EventT_co = TypeVar("_EventT_co", covariant=True)
-Emit = Callable[[EventT], Awaitable[None]]
+type Emit[EventT] = Callable[[EventT], Awaitable[None]]
 
 
-class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
+class Method[**Keywords, ParamsT, ResultT, EventT]:
     """An RPC method. Calling it with the keys of `params` builds a request."""
 
     def __init__(
-        self, name: str, params: Callable[Keywords, ParamsT], result: "TypeForm[ResultT]", event: "TypeForm[EventT]"
+        self, name: str, params: Callable[Keywords, ParamsT], result: TypeForm[ResultT], event: TypeForm[EventT]
     ) -> None:
         """`params`, `result` and `event` are TypedDicts. `event` is `Never` unless the method streams."""
         self.name = name
@@ -39,13 +33,13 @@ class Method(Generic[Keywords, ParamsT, ResultT, EventT]):
     def __repr__(self) -> str:
         return f"<RPC method {self.name}>"
 
-    def __call__(self, *args: Keywords.args, **params: Keywords.kwargs) -> "Request[ResultT, EventT]":
+    def __call__(self, *args: Keywords.args, **params: Keywords.kwargs) -> Request[ResultT, EventT]:
         if args:
             raise UsageError(f"{self.name} takes only keyword arguments")
         return Request(self, params)
 
 
-class Request(Generic[_ResultT_co, _EventT_co]):
+class Request[ResultT_co, EventT_co]:
     """A method with its arguments."""
 
     def __init__(self, method: Method[..., Any, Any, Any], params: JsonObject) -> None:

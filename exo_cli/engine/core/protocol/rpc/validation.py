@@ -13,7 +13,7 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 
 @cache
 def to_pydantic(hint: Any) -> Any:
-    """Replace each TypedDict in a type with a model. Before Python 3.12, pydantic rejects `typing.TypedDict`.
+    """Replace each TypedDict in a type with a model.
 
     A model's name, which schemas show, omits the suffix `Json`.
     """

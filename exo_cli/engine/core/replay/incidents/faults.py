@@ -73,23 +73,23 @@ class Position:
     at: datetime | None
     setback_seconds: float = 0.0
 
-    def seconds_since(self, start: "Position") -> float | None:
+    def seconds_since(self, start: Position) -> float | None:
         """Return the elapsed time, or 0 if `start` is later. Across a backward clock step, this is a lower bound."""
         if self.at is None or start.at is None:
             return None
         return max(0.0, (self.at - start.at).total_seconds() + self.setback_seconds - start.setback_seconds)
 
-    def has_clock_step_since(self, start: "Position") -> bool:
+    def has_clock_step_since(self, start: Position) -> bool:
         """Return whether the clock was set back since `start`, so that the elapsed time is unknown."""
         return self.setback_seconds - start.setback_seconds > CLOCK_STEP_SECONDS
 
-    def earliest(self, other: "Position") -> "Position":
+    def earliest(self, other: Position) -> Position:
         """Return the lower of the two indexes with the earlier of the two times. A condition can be logged late."""
         first, second = (self, other) if self.index <= other.index else (other, self)
         has_second_earlier_time = (first.seconds_since(second) or 0.0) > 0
         return replace(second, index=first.index) if has_second_earlier_time else first
 
-    def is_within(self, seconds: float, start: "Position") -> bool:
+    def is_within(self, seconds: float, start: Position) -> bool:
         """Return whether at most `seconds` passed since `start`, assuming so if the time is unknown."""
         return (self.seconds_since(start) or 0.0) <= seconds
 
@@ -134,7 +134,7 @@ class InstanceInfo:
     place_commands: tuple[str, ...] = ()
 
     @classmethod
-    def from_signal(cls, signal: Signal) -> "InstanceInfo":
+    def from_signal(cls, signal: Signal) -> InstanceInfo:
         """Describe the instance that a signal introduces."""
         return cls(
             signal.model_id, signal.served_id, signal.path, signal.placement_id, signal.node_ids, signal.runner_ids
@@ -229,7 +229,7 @@ class Incident:
     successor_ids: list[str] = field(default_factory=list[str])
     n_migrated: int = 0
     pause_seconds: float = 0.0
-    consequences: list["Incident"] = field(default_factory=list["Incident"])
+    consequences: list[Incident] = field(default_factory=list["Incident"])
     logged: Position | None = None
     latency_seconds: float = DETECTION_SECONDS
     first_start: Position | None = None
@@ -243,7 +243,7 @@ class Incident:
     awaited_ids: list[str] = field(default_factory=list[str])
     is_retired: bool = False
     member_ids: list[str] = field(default_factory=list[str])
-    occurrences: list["Incident"] = field(default_factory=list["Incident"])
+    occurrences: list[Incident] = field(default_factory=list["Incident"])
 
     def __post_init__(self) -> None:
         self.logged = self.logged or self.start
@@ -254,7 +254,7 @@ class Incident:
         return self.logged or self.start
 
     @property
-    def faults(self) -> tuple["Incident", ...]:
+    def faults(self) -> tuple[Incident, ...]:
         """The root cause and its consequences."""
         return self, *self.consequences
 
@@ -324,7 +324,7 @@ class Incident:
         """Record interrupted requests, up to MAX_REQUESTS."""
         self.task_ids = list(dict.fromkeys([*self.task_ids, *task_ids]))[:MAX_REQUESTS]
 
-    def absorb(self, symptom: "Incident") -> None:
+    def absorb(self, symptom: Incident) -> None:
         """Take over the start time and requests of an incident that turned out to be a symptom of this one."""
         self.start = self.start.earliest(symptom.start)
         self.add_requests(symptom.task_ids)

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from exo_cli.engine.core.events import DeleteReason
 from exo_cli.engine.core.replay.incidents.faults import (
@@ -23,7 +22,6 @@ MAX_OCCURRENCES = 20
 CORRELATION_SECONDS = 60.0
 # A request fails just before the record that explains why.
 REQUEST_LEAD_SECONDS = 2.0
-_V = TypeVar("_V")
 
 
 @dataclass(slots=True)
@@ -152,7 +150,7 @@ def _move_interrupted_requests(instance: InstanceInfo, incident: Incident) -> No
     instance.interrupted.clear()
 
 
-def put_bounded(mapping: dict[str, _V], key: str, value: _V, limit: int) -> None:
+def put_bounded[V](mapping: dict[str, V], key: str, value: V, limit: int) -> None:
     """Set a key, and drop the oldest one beyond `limit`."""
     mapping[key] = value
     if len(mapping) > limit:

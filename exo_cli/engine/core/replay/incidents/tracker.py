@@ -54,7 +54,7 @@ class IncidentTracker(FaultHistory):
         return _get_adapter().dump_json(self)
 
     @staticmethod
-    def load(data: bytes) -> "IncidentTracker":
+    def load(data: bytes) -> IncidentTracker:
         """Restore a tracker. Raises ValueError if the data is invalid."""
         return _get_adapter().validate_json(data)
 

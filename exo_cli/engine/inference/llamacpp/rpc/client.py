@@ -6,11 +6,11 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Sequence
+from compression import zstd
 from contextlib import suppress
 from io import BufferedReader
 
 import psutil
-import zstandard
 
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.inference import Cancelled, EngineError, GroupLostError, OperationCancelledError
@@ -183,7 +183,7 @@ class RpcClient:
             # A mask has a value for each cached token, so it soon outweighs the hidden states. Those are not
             # compressed, because their size would then depend on the prompt.
             if _ATTENTION_MASK.match(block):
-                self._tunnel.send(Frame.COMPRESSED, zstandard.compress(block, level=1))
+                self._tunnel.send(Frame.COMPRESSED, zstd.compress(block, level=1))
             else:
                 self._tunnel.send(Frame.DATA, block)
             return

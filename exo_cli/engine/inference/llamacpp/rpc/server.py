@@ -4,9 +4,8 @@ import socket
 import struct
 import threading
 from collections.abc import Callable
+from compression import zstd
 from contextlib import suppress
-
-import zstandard
 
 from exo_cli.engine.inference import EngineError, GroupLostError
 from exo_cli.engine.inference.llamacpp.rpc.tensor_cache import DIGEST_BYTES, TensorCache
@@ -93,7 +92,7 @@ class RpcRelay:
         elif kind is Frame.DATA:
             self._send_to_server(payload)
         elif kind is Frame.COMPRESSED:
-            self._send_to_server(zstandard.decompress(payload))
+            self._send_to_server(zstd.decompress(payload))
         elif kind is Frame.NEW_BLOCK:
             digest, block = payload[:DIGEST_BYTES], payload[DIGEST_BYTES:]
             self._send_weights(block)

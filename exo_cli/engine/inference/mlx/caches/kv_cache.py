@@ -101,7 +101,7 @@ class _BatchCache:
     log: SnapshotLog = field(default_factory=SnapshotLog)
 
     @classmethod
-    def create(cls, cache: PromptCache, n_rows: int) -> "_BatchCache":
+    def create(cls, cache: PromptCache, n_rows: int) -> _BatchCache:
         return cls(cache, list(range(n_rows)))
 
 

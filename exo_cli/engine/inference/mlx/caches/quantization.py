@@ -40,7 +40,7 @@ class QuantizedArray:
     def bits(self) -> int:
         return 32 * self.words.shape[-1] // self.shape[-1]
 
-    def astype(self, dtype: mx.Dtype) -> "QuantizedArray":
+    def astype(self, dtype: mx.Dtype) -> QuantizedArray:
         return replace(self, dtype=dtype)
 
     def to_affine(self, dtype: mx.Dtype) -> tuple[mx.array, mx.array, mx.array]:

@@ -41,7 +41,7 @@ def _quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
 def _shared_property(name: str) -> Any:
     """Return a `QuantizedCache` property for a field that is equal in its two parts: read from one, set on both."""
 
-    def set_field(self: "QuantizedCache", value: object) -> None:
+    def set_field(self: QuantizedCache, value: object) -> None:
         for part in self.parts:
             setattr(part, name, value)
 
@@ -51,10 +51,10 @@ def _shared_property(name: str) -> Any:
 def _paired_property(name: str) -> Any:
     """Return a `QuantizedCache` property for a field's (words, scales) pair, or None while the cache is empty."""
 
-    def get_field(self: "QuantizedCache") -> tuple[mx.array, ...] | None:
+    def get_field(self: QuantizedCache) -> tuple[mx.array, ...] | None:
         return None if self.empty() else tuple(getattr(part, name) for part in self.parts)
 
-    def set_field(self: "QuantizedCache", arrays: Sequence[mx.array]) -> None:
+    def set_field(self: QuantizedCache, arrays: Sequence[mx.array]) -> None:
         for part, array in zip(self.parts, arrays, strict=True):
             setattr(part, name, array)
 
@@ -108,11 +108,11 @@ class QuantizedCache:
         for part in self.parts:
             part.trim(count)
 
-    def merge(self, caches: Sequence["QuantizedCache"]) -> "QuantizedCache":
+    def merge(self, caches: Sequence[QuantizedCache]) -> QuantizedCache:
         words, scales = zip(*(cache.parts for cache in caches), strict=True)
         return QuantizedCache(self.level_bits, words[0].merge(words), scales[0].merge(scales))
 
-    def extend(self, other: "QuantizedCache") -> None:
+    def extend(self, other: QuantizedCache) -> None:
         for part, new in zip(self.parts, other.parts, strict=True):
             part.extend(new)
 
@@ -120,7 +120,7 @@ class QuantizedCache:
         for part in self.parts:
             part.filter(rows)
 
-    def extract(self, row: int) -> "QuantizedCache":
+    def extract(self, row: int) -> QuantizedCache:
         return QuantizedCache(self.level_bits, *(part.extract(row) for part in self.parts))
 
 

@@ -226,7 +226,7 @@ class DecodeBatch:
         request.num_computed_tokens = 0
         self._release_rows([self.requests.index(request)])
 
-    def steal_request(self, source: "DecodeBatch") -> None:
+    def steal_request(self, source: DecodeBatch) -> None:
         """Move the last request of `source` to this batch, together with its KV cache and its latest sampled token.
 
         Neither batch may have a forward pass in flight, or a sampled token whose output has not been emitted yet.

@@ -4,7 +4,7 @@ import json
 import time
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from exo_cli.engine.core.chunks import FinishReason, GeneratedToken, SampledTokenLogprob, TokenLogprob, Usage
 from exo_cli.engine.core.limits import LONG_PROMPT_CHARACTERS
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
 _SLICE_CHARACTERS = 1 << 14
 _TYPICAL_TOKEN_CHARACTERS = 3
-_Logprob = TypeVar("_Logprob", bound=TokenLogprob)
 
 
 class Request:
@@ -54,7 +53,7 @@ class Request:
         cancelled: Cancelled,
         tokenizer: ModelTokenizer,
         context_tokens: int,
-        images: "PromptImages | None" = None,
+        images: PromptImages | None = None,
     ) -> None:
         """Prepare the prompt and sampler. Raises EngineError if the request is invalid or its prompt is too long."""
         self._start_time = time.perf_counter()
@@ -206,7 +205,7 @@ class Request:
             return outputs + attach_tokens(parsed, GeneratedToken(token, logprob))
         return outputs + parsed
 
-    def _add_token_bytes(self, logprob: _Logprob) -> _Logprob:
+    def _add_token_bytes[Logprob: TokenLogprob](self, logprob: Logprob) -> Logprob:
         """Return `logprob` with the raw bytes of each token that is only part of a character, also in its `top`."""
         update: dict[str, object] = {}
         if self._vocabulary is not None and "\N{REPLACEMENT CHARACTER}" in logprob.text:
@@ -300,7 +299,7 @@ class Request:
         except (EngineError, ImportError) as error:
             self._drop_grammar(error)
 
-    def _set_grammar(self, grammar: "Grammar | None") -> None:
+    def _set_grammar(self, grammar: Grammar | None) -> None:
         """Replace the grammar that constrains sampling. None removes the constraint."""
         # While there is a grammar, `_mask_logits` is the last logits processor. It is not left in place as a no-op,
         # because greedy requests can share one batched argmax only if they have no processors at all.

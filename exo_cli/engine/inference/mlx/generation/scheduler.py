@@ -202,7 +202,7 @@ class SchedulerConfig:
     budget: CacheBudget
     available_bytes: Callable[[], int]
     speculation: SpeculationConfig | None = None
-    vision: "VisionEncoder | None" = None
+    vision: VisionEncoder | None = None
     uses_disk: bool = False
     interleaved_chunk_tokens: int = INTERLEAVED_CHUNK_TOKENS
     forward_overhead_tokens: float = _CPU_FORWARD_OVERHEAD_TOKENS

@@ -42,7 +42,7 @@ def convert_gguf_cached(
     return folder
 
 
-def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | None) -> Path:
+def _update_cache(cache_folder: Path, converter: _Converter, layers: range | None) -> Path:
     """Return the folder of the cached conversion, after creating it and writing any files that `layers` still lack.
 
     Also deletes the same model's conversions of outdated format versions.
@@ -63,7 +63,7 @@ def _update_cache(cache_folder: Path, converter: "_Converter", layers: range | N
     return folder
 
 
-def _write_missing_files(folder: Path, converter: "_Converter", layers: range | None) -> None:
+def _write_missing_files(folder: Path, converter: _Converter, layers: range | None) -> None:
     weight_map = load_model_json(folder, INDEX)["weight_map"]
     needed = {file for name, file in weight_map.items() if layers is None or is_needed_by(name, layers)}
     if layers is None or 0 in layers:

@@ -203,7 +203,7 @@ class ModelDirectory:
     path: Path
     config: dict[str, Any]
     sampling: Sampling
-    gguf_weights: "NativeWeights | None" = None
+    gguf_weights: NativeWeights | None = None
     suppressed_tokens: tuple[int, ...] = ()
 
     @property

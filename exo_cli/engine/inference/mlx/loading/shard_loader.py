@@ -6,7 +6,7 @@ from functools import partial
 from importlib import import_module
 from importlib.metadata import version
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from exo_cli.engine.core.fallbacks import FallbackKind
 from exo_cli.engine.core.hints import Hint
@@ -64,7 +64,6 @@ if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, Ring
     from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
 
-_Adapter = TypeVar("_Adapter", bound=ModelAdapter)
 _FALLBACK_CHUNK_TOKENS = INTERLEAVED_CHUNK_TOKENS
 
 
@@ -89,7 +88,7 @@ class ShardLoader:
     """
 
     def __init__(
-        self, config: EngineConfig, ring: "Ring | None", path: Path, on_progress: Progress, cancelled: Cancelled
+        self, config: EngineConfig, ring: Ring | None, path: Path, on_progress: Progress, cancelled: Cancelled
     ) -> None:
         """Load this rank's shard of the model at `path`, which is a model directory or a GGUF file."""
         self._config = config
@@ -217,7 +216,7 @@ class ShardLoader:
         if self._adapter is not None:
             self.model_bytes += self._adapter.size_bytes
 
-    def _open_socket_all_reduce(self) -> "SocketAllReduce | None":
+    def _open_socket_all_reduce(self) -> SocketAllReduce | None:
         """Connect an all-reduce over direct sockets if all tensor-parallel ranks can use one, or else return None."""
         all_have_cpu_kernels = self.precision.float32_activations  # See `negotiate_precision`.
         if not (self._ring and self._is_tensor_parallel and all_have_cpu_kernels):
@@ -237,7 +236,7 @@ class ShardLoader:
 
     # The roles of a loaded shard
 
-    def create_follower(self, ring: "Ring") -> "FollowerRank":
+    def create_follower(self, ring: Ring) -> FollowerRank:
         follower = self._strategy.Follower(self._create_stage(), ring)
         follower.rank_cache.files = self._open_cache_files()
         return follower
@@ -275,7 +274,7 @@ class ShardLoader:
         )
 
     def _create_scheduler_config(
-        self, runner: ModelRunner, speculation: SpeculationConfig | None, vision: "VisionEncoder | None"
+        self, runner: ModelRunner, speculation: SpeculationConfig | None, vision: VisionEncoder | None
     ) -> SchedulerConfig:
         """Return the scheduler's config, with prefill chunks that fit the memory that placement has reserved."""
         instance = self._config.instance
@@ -371,7 +370,7 @@ class ShardLoader:
     def _create_stage(self) -> Stage:
         return self._capture(Stage(self._model, self._stage_spec), self._model, self._path)
 
-    def _capture(self, adapter: _Adapter, model: object, path: Path) -> _Adapter:
+    def _capture[Adapter: ModelAdapter](self, adapter: Adapter, model: object, path: Path) -> Adapter:
         """Return `adapter`, after making it record its forward passes as native programs if fast CPU kernels run."""
         if self.precision.fast_kernels and self.precision.float32_activations:
             from exo_cli.engine.inference.mlx.cpu.graph.replay import ModelReplayer
@@ -435,11 +434,11 @@ class ShardLoader:
         return rank_thread_count(self._config.threads, self._ring.local_ranks if self._ring else 1)
 
     @property
-    def _strategy(self) -> "StrategyModule":
+    def _strategy(self) -> StrategyModule:
         return cast("StrategyModule", import_module(STRATEGIES[self._config.instance.strategy].runtime))
 
 
-def negotiate_precision(config: EngineConfig, tensor_ring: "Ring | None") -> loader.Precision:
+def negotiate_precision(config: EngineConfig, tensor_ring: Ring | None) -> loader.Precision:
     """Select the weight and activation precision. Tensor-parallel ranks must agree on both."""
     requested = config.precision
     if requested == "auto" and config.cpu_dtype is not None and not device.on_gpu():

@@ -12,11 +12,11 @@ if TYPE_CHECKING:
 class StrategyModule(Protocol):
     """The interface that each parallelism strategy module implements."""
 
-    def shard_model(self, model: Any, ring: "Ring", shares: "Sequence[int]" = (), /) -> None:
+    def shard_model(self, model: Any, ring: Ring, shares: Sequence[int] = (), /) -> None:
         """Reduce the model's layers to this rank's shard. Weights are assigned but not yet read from disk."""
 
-    Leader: "Callable[[Stage, Ring], LeaderRank]"
+    Leader: Callable[[Stage, Ring], LeaderRank]
     """Creates rank 0, which presents the distributed model to the scheduler as a single model."""
 
-    Follower: "Callable[[Stage, Ring], FollowerRank]"
+    Follower: Callable[[Stage, Ring], FollowerRank]
     """Creates any other rank."""

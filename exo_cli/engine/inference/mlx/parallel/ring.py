@@ -224,7 +224,7 @@ class Ring:
             if self.all_agree(vote) != recorded_result:
                 raise GroupLostError(f"rank {self.rank} must load again, because the options of another node changed")
 
-    def open_all_reduce(self, is_usable: bool, key: Secret) -> "SocketAllReduce | None":
+    def open_all_reduce(self, is_usable: bool, key: Secret) -> SocketAllReduce | None:
         """Connect an all-reduce over direct sockets. All ranks must call this.
 
         Returns None unless the ring uses MLX's TCP backend and every rank passed a true `is_usable`.

@@ -24,7 +24,7 @@ class _Tile:
     """An image, or a separately encoded part of one. It holds its `features` only while it is being prefilled."""
 
     data: str
-    layout: "ImageLayout"
+    layout: ImageLayout
     index: int
     token_indexes: list[int]
     features: mx.array | None = None
@@ -52,7 +52,7 @@ class PromptImages:
     """
 
     def __init__(
-        self, params: ChatParams, encoder: "VisionEncoder", tokenizer: ModelTokenizer, context_tokens: int
+        self, params: ChatParams, encoder: VisionEncoder, tokenizer: ModelTokenizer, context_tokens: int
     ) -> None:
         """Measure the request's images, and store the request as `self.params` with a marker in place of each image.
 

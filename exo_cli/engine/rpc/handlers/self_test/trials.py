@@ -151,7 +151,7 @@ class TrialRunner:
                 with trio.fail_after(_CLEANUP_SECONDS):
                     for name in names:
                         await self._delete_model_on_peer(node_id, name)
-            except (ExoError, trio.TooSlowError):
+            except ExoError, trio.TooSlowError:
                 failed.append(node_id)
         return failed
 

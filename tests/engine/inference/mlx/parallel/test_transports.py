@@ -254,14 +254,13 @@ def test_tensor_rank_with_another_key_is_refused_and_the_right_one_still_joins(o
         own(waiting.result())
 
 
-def test_tensor_rank_refuses_a_peer_without_a_certificate(own):
+def test_tensor_rank_refuses_a_peer_without_the_key(own):
     listener, context = own(ring_sockets.listen(("127.0.0.1", 0))), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode, done = False, ssl.CERT_NONE, threading.Event()
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(ring_sockets.connect_neighbors, listener, ("", 0), 1, 2, (KEY, KEY), done.is_set)
-        peer = own(context.wrap_socket(socket.create_connection(listener.getsockname(), 30)))
-        with pytest.raises(ssl.SSLError, match="certificate required"):
-            peer.recv(1)
+        with pytest.raises(ssl.SSLError, match="handshake failure"):
+            own(context.wrap_socket(socket.create_connection(listener.getsockname(), 30)))
         done.set()
         assert isinstance(waiting.exception(), TimeoutError)
 

@@ -33,95 +33,95 @@ class Value:
     builder: Any
     ir: Any
 
-    def __add__(self, other: "Value | float") -> "Value":
+    def __add__(self, other: Value | float) -> Value:
         return self._apply("fadd" if self._is_float else "add", other)
 
-    def __sub__(self, other: "Value | float") -> "Value":
+    def __sub__(self, other: Value | float) -> Value:
         return self._apply("fsub" if self._is_float else "sub", other)
 
-    def __mul__(self, other: "Value | float") -> "Value":
+    def __mul__(self, other: Value | float) -> Value:
         return self._apply("fmul" if self._is_float else "mul", other)
 
-    def __truediv__(self, other: "Value | float") -> "Value":
+    def __truediv__(self, other: Value | float) -> Value:
         return self._apply("fdiv", other)
 
-    def __floordiv__(self, other: "Value | int") -> "Value":
+    def __floordiv__(self, other: Value | int) -> Value:
         """Emit an unsigned integer division."""
         return self._apply("udiv", other)
 
-    def __mod__(self, other: "Value | int") -> "Value":
+    def __mod__(self, other: Value | int) -> Value:
         """Emit an unsigned integer remainder."""
         return self._apply("urem", other)
 
-    def __and__(self, other: "Value | int") -> "Value":
+    def __and__(self, other: Value | int) -> Value:
         return self._apply("and_", other)
 
-    def __or__(self, other: "Value | int") -> "Value":
+    def __or__(self, other: Value | int) -> Value:
         return self._apply("or_", other)
 
-    def __xor__(self, other: "Value | int") -> "Value":
+    def __xor__(self, other: Value | int) -> Value:
         return self._apply("xor", other)
 
-    def __rshift__(self, other: int) -> "Value":
+    def __rshift__(self, other: int) -> Value:
         """Emit a logical right shift."""
         return self._apply("lshr", other)
 
-    def __lshift__(self, other: int) -> "Value":
+    def __lshift__(self, other: int) -> Value:
         return self._apply("shl", other)
 
-    def less_than(self, other: "Value | float") -> "Value":
+    def less_than(self, other: Value | float) -> Value:
         """Emit a signed or ordered comparison."""
         compare = self.builder.fcmp_ordered if self._is_float else self.builder.icmp_signed
         return self._wrap(compare("<", self.ir, self.like(other).ir))
 
-    def replace(self, condition: "Value", other: "Value | float") -> "Value":
+    def replace(self, condition: Value, other: Value | float) -> Value:
         """Return `other` in the lanes where `condition` holds, and this value elsewhere."""
         return self._wrap(self.builder.select(condition.ir, self.like(other).ir, self.ir))
 
-    def at_least(self, other: "Value | float") -> "Value":
+    def at_least(self, other: Value | float) -> Value:
         """Emit a maximum that keeps a NaN in this value."""
         return self.replace(self.less_than(other), other)
 
-    def at_most(self, other: "Value | float") -> "Value":
+    def at_most(self, other: Value | float) -> Value:
         """Emit a minimum that keeps a NaN in this value."""
         return self.replace(self.like(other).less_than(self), other)
 
-    def multiply_add(self, factor: "Value", addend: "Value") -> "Value":
+    def multiply_add(self, factor: Value, addend: Value) -> Value:
         return self.math("fmuladd", factor, addend)
 
-    def math(self, name: str, *others: "Value") -> "Value":
+    def math(self, name: str, *others: Value) -> Value:
         """Emit a lane-wise float32 LLVM intrinsic, such as `sqrt`."""
         suffix = f"v{self.lanes}f32" if self.lanes else "f32"
         return self.call(f"llvm.{name}.{suffix}", self.ir.type, *map(self.like, others))
 
-    def call(self, name: str, return_type: Any, *others: "Value") -> "Value":
+    def call(self, name: str, return_type: Any, *others: Value) -> Value:
         """Emit a call with this value as the first argument."""
         return self._wrap(call_external(self.builder, name, return_type, self.ir, *(other.ir for other in others)))
 
-    def exp2(self) -> "Value":
+    def exp2(self) -> Value:
         """Emit the lane-wise 2**x."""
         return self._wrap(exp2(self.builder, self.ir))
 
-    def convert(self, instruction: str, element: Any) -> "Value":
+    def convert(self, instruction: str, element: Any) -> Value:
         """Convert each lane to `element` with an LLVM cast instruction, such as `sitofp`."""
         return self._wrap(getattr(self.builder, instruction)(self.ir, vector_type(element, self.lanes)))
 
-    def to_bfloat16(self) -> "Value":
+    def to_bfloat16(self) -> Value:
         """Round float32 lanes to the bits of the nearest bfloat16, with ties to even."""
         is_nan = self._wrap(self.builder.fcmp_unordered("!=", self.ir, self.ir))
         bits = self.view(INT, self.lanes).replace(is_nan, _QUIET_NAN_BITS)  # Rounding would carry all ones into zero.
         return ((bits + 0x7FFF + (bits >> 16 & 1)) >> 16).convert("trunc", SHORT)
 
-    def view(self, element: Any, lanes: int) -> "Value":
+    def view(self, element: Any, lanes: int) -> Value:
         """Reinterpret the bits as another vector type."""
         return self._wrap(self.builder.bitcast(self.ir, vector_type(element, lanes)))
 
-    def shuffle(self, indices: Sequence[int], other: "Value | None" = None) -> "Value":
+    def shuffle(self, indices: Sequence[int], other: Value | None = None) -> Value:
         """Select lanes from this vector followed by `other`."""
         mask = ir.Constant(vector_type(INT, len(indices)), list(indices))
         return self._wrap(self.builder.shuffle_vector(self.ir, (other or self).ir, mask))
 
-    def reduce(self, combine: Any) -> "Value":
+    def reduce(self, combine: Any) -> Value:
         """Reduce the lanes to a scalar, by repeatedly applying `combine` to the lower and upper half of the vector."""
         if self.lanes == 1:
             return self._wrap(self.builder.extract_element(self.ir, INT(0)))
@@ -129,20 +129,20 @@ class Value:
         combined: Value = combine(self.shuffle(range(half)), self.shuffle(range(half, self.lanes)))
         return combined.reduce(combine)
 
-    def reduce_max(self) -> "Value":
+    def reduce_max(self) -> Value:
         """Reduce the lanes to their maximum, as a scalar."""
         return self.reduce(Value.at_least)
 
-    def sum_in_order(self) -> "Value":
+    def sum_in_order(self) -> Value:
         """Add float32 lanes from first to last, which rounds differently from `reduce`."""
         return self._wrap(FLOAT(0.0)).call(f"llvm.vector.reduce.fadd.v{self.lanes}f32", FLOAT, self)
 
-    def broadcast(self, lanes: int) -> "Value":
+    def broadcast(self, lanes: int) -> Value:
         """Repeat a scalar in `lanes` lanes."""
         empty = ir.Constant(vector_type(self.ir.type, 1), ir.Undefined)
         return self._wrap(self.builder.insert_element(empty, self.ir, INT(0))).shuffle([0] * lanes)
 
-    def like(self, other: "Value | float") -> "Value":
+    def like(self, other: Value | float) -> Value:
         """Match `other` to this value: a number becomes a constant of its type, and a scalar is broadcast."""
         if isinstance(other, Value):
             return other.broadcast(self.lanes) if self.lanes and not other.lanes else other
@@ -157,10 +157,10 @@ class Value:
     def _is_float(self) -> bool:
         return not isinstance(getattr(self.ir.type, "element", self.ir.type), ir.IntType)
 
-    def _apply(self, instruction: str, other: "Value | float") -> "Value":
+    def _apply(self, instruction: str, other: Value | float) -> Value:
         return self._wrap(getattr(self.builder, instruction)(self.ir, self.like(other).ir))
 
-    def _wrap(self, value: Any) -> "Value":
+    def _wrap(self, value: Any) -> Value:
         return Value(self.builder, value)
 
 
@@ -172,12 +172,12 @@ class Pointer:
     ir: Any
     dtype: str = "float32"
 
-    def __add__(self, offset: Value | int) -> "Pointer":
+    def __add__(self, offset: Value | int) -> Pointer:
         """Advance by a number of elements."""
         index = offset.ir if isinstance(offset, Value) else LONG(offset)
         return Pointer(self.builder, self.builder.gep(self.ir, [index], source_etype=IR_TYPES[self.dtype]), self.dtype)
 
-    def cast(self, dtype: str) -> "Pointer":
+    def cast(self, dtype: str) -> Pointer:
         """Return the same address with another element type."""
         return Pointer(self.builder, self.ir, dtype)
 
@@ -198,7 +198,7 @@ class Pointer:
             value = clamped.convert("fptrunc", IR_TYPES["float16"])
         self.builder.store(value.ir, self.ir, align=1)
 
-    def copy_from(self, source: "Pointer", size_bytes: Value) -> None:
+    def copy_from(self, source: Pointer, size_bytes: Value) -> None:
         """Copy memory that does not overlap."""
         args = self.ir, source.ir, size_bytes.ir, ir.IntType(1)(0)
         call_external(self.builder, "llvm.memcpy.p0.p0.i64", ir.VoidType(), *args)

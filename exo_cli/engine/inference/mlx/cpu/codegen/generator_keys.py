@@ -29,7 +29,7 @@ def identify_generator(*values: object) -> str | None:
     pickler.fast = True  # Otherwise the result depends on which equal values are the same object.
     try:
         pickler.dump((build, values))
-    except (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError):
+    except pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError:
         return None
     return hashlib.sha256(stream.getvalue()).hexdigest()
 

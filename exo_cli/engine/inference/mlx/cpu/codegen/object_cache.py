@@ -38,7 +38,7 @@ class ObjectCacheEntry:
                 temporary = file.with_suffix(f".{os.getpid()}-{threading.get_ident()}.tmp")
                 atomic_write(file, _checksum(self._key, code) + code, temporary=temporary, mode=0o600)
 
-    def point_to(self, target: "ObjectCacheEntry") -> None:
+    def point_to(self, target: ObjectCacheEntry) -> None:
         """Store a reference to another entry instead of code, so that builds share the kernels that are equal."""
         self.save(target._key.encode())
 

@@ -219,7 +219,7 @@ class BlockReader:
         self._group_scale_factors = self._decode_group_factors(scale_field, zero_point) if scale_field else None
         self._group_bias_factors = self._decode_group_factors(bias_field, zero_point=0) if bias_field else None
 
-    def open_run(self, run: Value) -> "PackedRun":
+    def open_run(self, run: Value) -> PackedRun:
         words = (self._block + _count_header_bytes(self.format)).cast("int32") + run * (self.format.bits * PANEL_ROWS)
         return PackedRun(self, words, run * (RUN_COLUMNS // self.format.group_size))
 

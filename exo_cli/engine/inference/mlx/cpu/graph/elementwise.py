@@ -39,7 +39,7 @@ class _Formula(NamedTuple):
 
     name: str | int
     dtype: mx.Dtype
-    operands: "tuple[_Formula, ...]" = ()
+    operands: tuple[_Formula, ...] = ()
 
     @property
     def is_input(self) -> bool:

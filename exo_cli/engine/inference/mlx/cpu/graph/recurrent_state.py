@@ -61,7 +61,7 @@ class StateBuffers:
             self.memory += [None if array is None else numpy_view(array) for array in copies]
 
     @classmethod
-    def find(cls, leaves: Sequence[Any]) -> "StateBuffers | None":
+    def find(cls, leaves: Sequence[Any]) -> StateBuffers | None:
         """Return the `StateBuffers` installed in the layer caches `leaves`, or None if there are no usable buffers."""
         if not leaves:
             return None

@@ -32,14 +32,14 @@ class CausalMask:
 class CachedArray:
     """All keys or all values of a cache, of which only the `new` ones are known. Only attention accepts it."""
 
-    cache: "TracedKVCache"
+    cache: TracedKVCache
     new: mx.array
 
     @property
     def dtype(self) -> mx.Dtype:
         return self.new.dtype
 
-    def astype(self, dtype: mx.Dtype) -> "CachedArray":
+    def astype(self, dtype: mx.Dtype) -> CachedArray:
         """Accept a conversion to float32, in which attention is computed anyway."""
         if dtype != mx.float32:
             raise CaptureError(f"a cache is converted to {dtype}")

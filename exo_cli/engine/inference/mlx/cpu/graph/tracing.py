@@ -103,7 +103,7 @@ def pause_gc() -> Iterator[None]:
             gc.enable()
 
 
-def _export(run: Callable[..., Any], specs: Sequence[StateSpec], recorder: "_Recorder") -> list[dict[str, Any]]:
+def _export(run: Callable[..., Any], specs: Sequence[StateSpec], recorder: _Recorder) -> list[dict[str, Any]]:
     """Trace `run` on inputs that match `specs`, with native operations sent to `recorder`, and return MLX's events."""
     events = list[dict[str, Any]]()
     with ExitStack() as stack:
@@ -115,7 +115,7 @@ def _export(run: Callable[..., Any], specs: Sequence[StateSpec], recorder: "_Rec
     return events
 
 
-def _build_graph(events: list[dict[str, Any]], recorder: "_Recorder", old_state_specs: Sequence[StateSpec]) -> Graph:
+def _build_graph(events: list[dict[str, Any]], recorder: _Recorder, old_state_specs: Sequence[StateSpec]) -> Graph:
     """Build a `Graph` from MLX's export events. Raises CaptureError if a recurrent state changes its shape or type.
 
     `old_state_specs` has the shape and type of each recurrent state before the pass, or None for an absent state.

@@ -66,25 +66,25 @@ class View(NamedTuple):
         strides = [stride * size for stride in self.strides]
         return np.ndarray(self.shape, numpy_dtype(self.dtype), memory.data, self.offset * size, strides)
 
-    def broadcast(self, shape: Shape) -> "View":
+    def broadcast(self, shape: Shape) -> View:
         strides = (0 if size == 1 else stride for size, stride in zip(self.shape, self.strides, strict=True))
         return self._restride(shape, (0,) * (len(shape) - len(self.shape)) + tuple(strides))
 
-    def transpose(self, axes: Sequence[int]) -> "View":
+    def transpose(self, axes: Sequence[int]) -> View:
         return self._restride(tuple(self.shape[axis] for axis in axes), tuple(self.strides[axis] for axis in axes))
 
-    def slice(self, starts: Sequence[int], shape: Shape, steps: Sequence[int] | None = None) -> "View":
+    def slice(self, starts: Sequence[int], shape: Shape, steps: Sequence[int] | None = None) -> View:
         strides = tuple(map(int.__mul__, self.strides, steps)) if steps else self.strides
         return self._restride(shape, strides, sum(map(int.__mul__, self.strides, starts)))
 
-    def narrow(self, axis: int, start: int, size: int) -> "View":
+    def narrow(self, axis: int, start: int, size: int) -> View:
         return self._restride(replace_axis(self.shape, axis, size), self.strides, start * self.strides[axis])
 
-    def reshape(self, shape: Shape) -> "View":
+    def reshape(self, shape: Shape) -> View:
         """Raises ValueError if the elements would have to move."""
         return self._restride(shape, _reshape_strides(self.shape, self.strides, shape))
 
-    def _restride(self, shape: Shape, strides: Shape, offset: int = 0) -> "View":
+    def _restride(self, shape: Shape, strides: Shape, offset: int = 0) -> View:
         return View(self.buffer, self.dtype, shape, strides, self.offset + offset)
 
 
@@ -94,7 +94,7 @@ class Expression(NamedTuple):
     name: str
     dtype: mx.Dtype
     shape: Shape
-    operands: "tuple[View | Expression, ...]" = ()
+    operands: tuple[View | Expression, ...] = ()
     size: int = 0
     """The number of functions in the tree."""
 

@@ -125,7 +125,7 @@ class ModuleMatmul:
         """Multiply x [..., I] by the weights and return [..., O]."""
         return mx.array(self._fuser.matmul(self.matrix, x).reshape(*x.shape[:-1], -1))
 
-    def with_weight(self, weight: mx.array) -> "ModuleMatmul":
+    def with_weight(self, weight: mx.array) -> ModuleMatmul:
         """Return the same operations on another weight, such as a LoRA factor. It must suit `supports_module`."""
         module = nn.Module()
         module.weight = weight

@@ -25,7 +25,7 @@ def load_openssl() -> ctypes.CDLL | None:
     try:
         library = ctypes.CDLL(getattr(importlib.import_module("_ssl"), "__file__", None))
         library.EVP_CIPHER_CTX_new.restype = library.EVP_aes_256_gcm.restype = ctypes.c_void_p
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
     return library if all(hasattr(library, name) for name in _TASK_FUNCTIONS) else None
 

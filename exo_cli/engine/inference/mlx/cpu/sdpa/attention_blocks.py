@@ -86,7 +86,7 @@ class WordFormat(NamedTuple):
     lanes: int
 
     @classmethod
-    def select(cls, kind: AttentionKind) -> "WordFormat":
+    def select(cls, kind: AttentionKind) -> WordFormat:
         """Choose int16 for a float16 or quantized cache on AVX2, if the row widths allow it, and otherwise float32."""
         widths = kind.key_width, kind.rope_width, kind.value_width
         min_int16_vector = 8  # The narrowest multiply instruction takes this many int16 values.
@@ -394,11 +394,11 @@ class Softmax(NamedTuple):
     total: Value
 
     @classmethod
-    def from_sink(cls, sink: Value) -> "Softmax":
+    def from_sink(cls, sink: Value) -> Softmax:
         score = sink * LOG2_E
         return cls(score.at_least(MASKED_SCORE), score.like(1.0).replace(score.less_than(MASKED_SCORE), 0.0))
 
-    def merge(self, part: "Softmax") -> tuple["Softmax", Callable[[Value, Value], Value]]:
+    def merge(self, part: Softmax) -> tuple[Softmax, Callable[[Value, Value], Value]]:
         """Merge two online softmax states. Also return a function that merges their sums of weighted values."""
         highest = self.highest.at_least(part.highest)
         own_factor = softmax_weight(self.highest - highest)

@@ -72,7 +72,7 @@ class QuantizedRow:
     scales: Pointer
     column: Value
 
-    def __add__(self, offset: Value | int) -> "QuantizedRow":
+    def __add__(self, offset: Value | int) -> QuantizedRow:
         return replace(self, column=self.column + offset)
 
     def load(self, lanes: int) -> Value:
