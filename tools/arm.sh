@@ -1,6 +1,6 @@
 #!/bin/sh
-# Run pytest with the given arguments on emulated aarch64 CPUs, using qemu-user, Debian's arm64 Python and the locked
-# aarch64 wheels. It needs a Debian host but not root, and installs everything in build/arm (1.5 GB).
+# Run pytest with the given arguments on emulated aarch64 CPUs, using qemu-user, conda-forge's Python and the locked
+# aarch64 wheels. It needs a Debian host and micromamba but not root, and installs everything in build/arm (1.5 GB).
 #
 # CPUS selects from dotprod (Neoverse N1), i8mm (Neoverse V1) and neon (Cortex-A72, which has no int8 dot product).
 set -eu
@@ -30,7 +30,7 @@ private_apt() {
 install_emulator() {
     unpack_debian_packages "$(dpkg --print-architecture)" "$arm/qemu" qemu-user-static
     find "$arm/qemu/usr/bin" -name 'qemu-*' ! -name qemu-aarch64 ! -name qemu-aarch64-static -delete
-    unpack_debian_packages arm64 "$arm/root" python3 libatomic1 libgomp1 libstdc++6
+    unpack_debian_packages arm64 "$arm/root" libatomic1 libgomp1 libstdc++6
     [ -e "$arm/root/lib" ] || ln -s usr/lib "$arm/root/lib"
 }
 
@@ -43,15 +43,17 @@ END
     chmod +x "$arm/venv/bin/$1"
 }
 
-install_python_packages() {
-    python=$(readlink "$arm/root/usr/bin/python3")
-    site=$arm/venv/lib/$python/site-packages
-    sh tools/uv.sh pip install --quiet --python .venv/bin/python --target "$site" --python-version "${python#python}" \
+install_python() {
+    version=$(cat .python-version)
+    micromamba create --quiet --yes --root-prefix "$PWD/build/micromamba" --prefix "$arm/python" \
+        --override-channels --channel conda-forge --platform linux-aarch64 --no-pyc "python=$version"
+    site=$arm/venv/lib/python$version/site-packages
+    sh tools/uv.sh pip install --quiet --python .venv/bin/python --target "$site" \
         --python-platform aarch64-manylinux_2_35 --only-binary :all: --require-hashes --no-deps -r requirements/lock.txt
     sh tools/uv.sh pip install --quiet --python .venv/bin/python --target "$site" --no-deps --editable .
     mkdir -p "$arm/venv/bin"
-    echo "home = $arm/root/usr/bin" >"$arm/venv/pyvenv.cfg"
-    write_launcher python "$arm/root/usr/bin/$python"
+    echo "home = $arm/python/bin" >"$arm/venv/pyvenv.cfg"
+    write_launcher python "$arm/python/bin/python$version"
     write_launcher patchelf "$site/bin/patchelf"
 }
 
@@ -77,11 +79,11 @@ if ! grep -qs '^ID=debian$' /etc/os-release; then
     echo "error: this needs Debian, whose apt sources have arm64 packages: use a Debian container" >&2
     exit 1
 fi
-key="$arm $(cat requirements/lock.txt tools/arm.sh | cksum)"
+key="$arm $(cat .python-version requirements/lock.txt tools/arm.sh | cksum)"
 if [ "$(cat "$arm/key" 2>/dev/null || true)" != "$key" ]; then
     rm -rf "$arm"
     install_emulator
-    install_python_packages
+    install_python
     printf '%s\n' "$key" >"$arm/key"
 fi
 
