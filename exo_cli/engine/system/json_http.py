@@ -1,7 +1,6 @@
 """One JSON request per HTTP connection, with a response that is read like a file."""
 
 import io
-import json
 import logging
 import socket
 import ssl
@@ -11,6 +10,8 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from pydantic_core import to_json
+
+from exo_cli.engine.core.lib.json_values import parse_untrusted_json
 
 _CONNECTED_EVENTS = frozenset({"connection.connect_tcp.complete", "connection.start_tls.complete"})
 
@@ -110,7 +111,7 @@ class _ChunkStream(io.RawIOBase):
 def parse_object(data: bytes) -> dict[str, Any]:
     """Parse a response or one of its events. Raises ConnectionError unless it is a JSON object."""
     with suppress(ValueError, RecursionError):
-        value = json.loads(data.decode(errors="replace"))
+        value = parse_untrusted_json(data.decode(errors="replace"))
         if isinstance(value, dict):
             return value
     raise ConnectionError("the response is not a JSON object")

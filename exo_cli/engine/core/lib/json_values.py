@@ -8,6 +8,22 @@ from typing import Any, cast
 
 JsonObject = dict[str, Any]
 JsonChange = tuple[str, object, object]
+_MAX_PARSED_DEPTH = 200  # As in pydantic's parser.
+
+
+def parse_untrusted_json(text: str | bytes) -> Any:
+    """Parse like `json.loads`, but raise RecursionError for nesting that recursive code could not handle later.
+
+    `json.loads` is limited only by the C stack, so it accepts more levels than `repr` and `json.dumps` do.
+    """
+    document = json.loads(text)
+    level = [document]
+    for _ in range(_MAX_PARSED_DEPTH + 1):
+        containers = [value for value in level if type(value) in (dict, list)]
+        if not containers:
+            return document
+        level = [child for value in containers for child in (value.values() if type(value) is dict else value)]
+    raise RecursionError("the JSON is nested too deeply")
 
 
 def diff_json(before: object, after: object, path: str = "") -> Iterator[JsonChange]:

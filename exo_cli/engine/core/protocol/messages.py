@@ -4,7 +4,6 @@ Every `Message` travels in an `Envelope`. A message that is malformed, belongs t
 protocol version is rejected whole. The `type` tags are part of the wire format and may differ from the class names.
 """
 
-import json
 from typing import Annotated, Literal
 
 from pydantic import Field, ValidationError
@@ -16,6 +15,7 @@ from exo_cli.engine.core.errors import format_validation_error
 from exo_cli.engine.core.health import MAX_CONDITIONS, Condition
 from exo_cli.engine.core.ids import Identifier, ModelName
 from exo_cli.engine.core.lib.frozen import FrozenModel, copy_with, is_none, stored_as
+from exo_cli.engine.core.lib.json_values import parse_untrusted_json
 from exo_cli.engine.core.protocol.commands import Submission
 from exo_cli.engine.core.protocol.model_sharing import FetchStatus
 from exo_cli.engine.core.tasks import (
@@ -583,7 +583,7 @@ def _protocol_mismatch_error(peer_version: object, source: object, incarnation: 
 def _classify_decode_error(payload: bytes, error: ValidationError) -> InvalidMessageError:
     """Return the error for an envelope that failed validation: a protocol mismatch if its `v` differs, or malformed."""
     try:
-        document = json.loads(payload)
+        document = parse_untrusted_json(payload)
     except ValueError, RecursionError:
         return InvalidMessageError("malformed", "invalid JSON")
     if isinstance(document, dict) and document.get("v", PROTOCOL_VERSION) != PROTOCOL_VERSION:

@@ -22,7 +22,7 @@ from jinja2.runtime import Context, LoopContext
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 from jinja2.utils import Namespace
 
-from exo_cli.engine.core.lib.json_values import SURROGATE_ESCAPE, replace_lone_surrogates
+from exo_cli.engine.core.lib.json_values import SURROGATE_ESCAPE, parse_untrusted_json, replace_lone_surrogates
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
@@ -335,7 +335,7 @@ def _parse_replayed_arguments(call: ToolCall) -> dict[str, Any]:
     Clients resend their history, so an error would block every later turn.
     """
     with suppress(ValueError, RecursionError):
-        arguments = json.loads(call.arguments)
+        arguments = parse_untrusted_json(call.arguments)
         if SURROGATE_ESCAPE.search(call.arguments):
             arguments = replace_lone_surrogates(arguments)
         if isinstance(arguments, dict):

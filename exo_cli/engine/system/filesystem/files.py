@@ -17,6 +17,7 @@ from typing import BinaryIO
 
 from exo_cli.engine.core.errors import FailedError, UsageError
 from exo_cli.engine.core.hints import quote
+from exo_cli.engine.core.lib.json_values import parse_untrusted_json
 from exo_cli.engine.system.filesystem.syntax_errors import explain_json_error
 
 
@@ -209,7 +210,7 @@ def read_json(file: Path) -> dict[str, object]:
 def parse_json_object(text: bytes | str, name: str) -> dict[str, object]:
     """Parse a JSON object. Raises ValueError, prefixed with `name`, for any other input."""
     try:
-        value: object = json.loads(text)
+        value: object = parse_untrusted_json(text)
     except RecursionError:
         raise ValueError(f"{name}: invalid JSON: nested too deeply") from None
     except json.JSONDecodeError as error:
