@@ -20,7 +20,7 @@ from exo_cli.cmdutil.transcript import load_transcript
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_bytes
-from exo_cli.engine.system.home.paths import ensure_dir
+from exo_cli.engine.system.home.paths import ensure_dir, is_missing
 from exo_cli.engine.system.software.installation import upgrade_command
 
 LARGE_STORE_BYTES = 1 << 30
@@ -195,10 +195,11 @@ def _connect(path: Path, *, writes: bool) -> sqlite3.Connection:
         path.touch(mode=0o600)  # SQLite gives its journal the same mode.
     if writes or (os.access(path, os.W_OK) and os.access(path.parent, os.W_OK)):
         return sqlite3.connect(path, timeout=_LOCK_TIMEOUT_SECONDS)
-    copy = sqlite3.connect(":memory:")
-    if path.exists():
-        with closing(sqlite3.connect(path, timeout=_LOCK_TIMEOUT_SECONDS)) as original:
-            original.backup(copy)
+    if is_missing(path):
+        return sqlite3.connect(":memory:")
+    with closing(sqlite3.connect(path, timeout=_LOCK_TIMEOUT_SECONDS)) as original:
+        copy = sqlite3.connect(":memory:")
+        original.backup(copy)
     return copy
 
 

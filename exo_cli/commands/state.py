@@ -8,6 +8,7 @@ from exo_cli.api import EndpointOption, Host, NotFoundError, UsageError
 from exo_cli.cmdutil.log_position import parse_stop_point
 from exo_cli.engine.core.lib.json_values import get_json_path
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.engine.system.home.paths import is_missing
 from exo_cli.engine.system.waits import waiting_for
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -54,7 +55,7 @@ def _replay_state(host: Host, at: int | str) -> object:
     if host.endpoint.socket_path != str(host.paths.control_socket):
         raise UsageError("--at reads the local event log and cannot target another node", "exo state --at INDEX")
     log = host.paths.log
-    if not log.exists():
+    if is_missing(log):
         raise NotFoundError(f"no event log on this machine yet ({log})", "exo node start --detach")
     result = replay(str(log), at=at, cache=host.paths.sidecars, warn=host.console.warning)
     return get_json_path(result, "item.state")

@@ -28,7 +28,7 @@ from exo_cli.engine.store.llama_releases import (
 )
 from exo_cli.engine.system.filesystem.files import create_once
 from exo_cli.engine.system.gpu.gpus import Gpu, list_gpus
-from exo_cli.engine.system.home.paths import ensure_dir, path_error
+from exo_cli.engine.system.home.paths import ensure_dir, is_missing, path_error
 from exo_cli.engine.system.software.llama_server import AUTO, PINNED_RELEASE, SERVER_NAME, choose_build
 
 _SYSTEM_LIBRARIES = {"libgomp.so.1": "libgomp1", "libssl.so.3": "libssl3"}
@@ -139,7 +139,7 @@ class Installer:
         """Make a local archive the source and return its package. Verify it if its digest is known."""
         self._source = archive.absolute().parent
         metadata = archive.parent / METADATA_FILE
-        if not archive.exists():
+        if is_missing(archive):
             raise NotFoundError(f"--archive: {archive} does not exist", f"ls {quote(archive.parent)}")
         try:
             package = read_local_package(archive)

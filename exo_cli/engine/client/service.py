@@ -20,7 +20,7 @@ from typing import ClassVar
 from exo_cli.engine.client.daemon import NODE_ARGV, START_TIMEOUT_SECONDS, build_startup_error, try_connect
 from exo_cli.engine.client.endpoint import local_endpoint
 from exo_cli.engine.core.errors import ExitCode, FailedError, UsageError, WaitTimeoutError
-from exo_cli.engine.system.home.paths import Paths, ensure_dir, path_error
+from exo_cli.engine.system.home.paths import Paths, ensure_dir, is_missing, path_error
 from exo_cli.engine.system.node_environment import select_service_variables
 from exo_cli.engine.system.waits import waiting_for
 from exo_cli.engine.system.working_directory import make_paths_absolute
@@ -138,7 +138,7 @@ def uninstall_service(service: Service) -> bool:
     """Stop and remove the service, and return whether it existed. Raises FailedError, UsageError or AuthError."""
     from exo_cli.engine.system.filesystem.files import check_replaceable
 
-    if not service.file.exists():
+    if is_missing(service.file):
         return False
     try:
         check_replaceable(service.file, service.signature)

@@ -38,7 +38,7 @@ from exo_cli.engine.log.segment import (
 from exo_cli.engine.log.sources import ZSTD_SUFFIX
 from exo_cli.engine.log.times import Stamp
 from exo_cli.engine.system.filesystem.files import sync_path
-from exo_cli.engine.system.home.paths import PidLock
+from exo_cli.engine.system.home.paths import PidLock, is_missing
 
 _NEW_SEGMENT_TMP = "new.tmp"
 _RESET_TMP = "restart.tmp"
@@ -163,7 +163,7 @@ class DiskLog:
 
     def _compact(self) -> None:
         self.warnings += compact_segments(self.directory, self.limits)
-        self._segments = [segment for segment in self._segments if segment.path.exists()]
+        self._segments = [segment for segment in self._segments if not is_missing(segment.path)]
 
     def restart(self, header: SegmentHeader) -> None:
         """Reset the log to a snapshot, moving existing segments to `abandoned/<time>-<term>-<index>/`.

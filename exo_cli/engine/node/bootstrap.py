@@ -41,7 +41,7 @@ from exo_cli.engine.runner.launch import RUNNER_ARGV
 from exo_cli.engine.system.filesystem.files import atomic_write
 from exo_cli.engine.system.home.cluster_files import generate_secret
 from exo_cli.engine.system.home.known_peers import read_peer_addresses
-from exo_cli.engine.system.home.paths import Paths
+from exo_cli.engine.system.home.paths import Paths, is_missing
 from exo_cli.engine.system.home.saved_prefixes import delete_saved_prefixes
 from exo_cli.engine.system.node_options import NodeOptions
 
@@ -248,7 +248,7 @@ def next_incarnation(file: Path, logged_incarnation: int) -> int:
 
     The log's value is a lower bound, because a power loss may leave the file empty.
     """
-    stored = file.read_text(errors="replace").strip() if file.exists() else ""
+    stored = "" if is_missing(file) else file.read_text(errors="replace").strip()
     stored_incarnation = int(stored) if stored.isdecimal() else 0
     incarnation = max(stored_incarnation, logged_incarnation) + 1
     atomic_write(file, f"{incarnation}\n".encode())

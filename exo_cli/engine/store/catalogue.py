@@ -12,6 +12,7 @@ head, `gguf` has the head, and `headless_gguf` is the other.
 
 import json
 import re
+import stat
 import sys
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
@@ -22,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
 from exo_cli.engine.core.models.weight_files import get_text_config
-from exo_cli.engine.system.home.paths import find_paths
+from exo_cli.engine.system.home.paths import find_paths, is_missing
 
 if TYPE_CHECKING:
     from exo_cli.engine.core.cards import ModelCard
@@ -116,7 +117,7 @@ def load_catalog() -> Mapping[str, CatalogEntry]:
     builtin = load_builtin_catalog()
     content = b""
     try:
-        if not file.is_file():
+        if is_missing(file) or not stat.S_ISREG(file.stat().st_mode):
             return builtin
         content = file.read_bytes()
         return {**builtin, **_parse_user_entries(content, file)}

@@ -16,6 +16,7 @@ from exo_cli.engine.store.files import is_weight_file, missing_files
 from exo_cli.engine.store.integrity import list_model_files
 from exo_cli.engine.store.locations import ModelLocation, find_gguf_file, find_model_folders, load_path, read_commit
 from exo_cli.engine.system.filesystem.file_identity import identify_file
+from exo_cli.engine.system.home.paths import is_missing
 
 
 def stamp_card(locations: Sequence[ModelLocation], card: ModelCard, node_id: str) -> ModelCard:
@@ -28,7 +29,7 @@ def stamp_card(locations: Sequence[ModelLocation], card: ModelCard, node_id: str
 
 def find_source(locations: Sequence[ModelLocation], card: ModelCard) -> tuple[str, Path] | None:
     """Return the name or path that a card was resolved from, and what it stands for now. None if that is gone."""
-    if card.path and format_model_argument(card) == card.path and Path(card.path).exists():
+    if card.path and format_model_argument(card) == card.path and not is_missing(Path(card.path)):
         return card.path, Path(card.path)
     if card.source != "folder":
         folders = list(find_model_folders(locations, card.model_id))

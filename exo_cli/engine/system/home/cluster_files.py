@@ -12,7 +12,7 @@ from exo_cli.engine.core.errors import AuthError, BadDataError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.protocol.secret import SECRET_BYTES, Secret, parse_secret
 from exo_cli.engine.system.filesystem.text import TextError, decode_text
-from exo_cli.engine.system.home.paths import Paths, ensure_dir, find_paths, path_error
+from exo_cli.engine.system.home.paths import Paths, ensure_dir, find_paths, is_missing, path_error
 
 # The log, vote and peer addresses are valid in one cluster only. The node ID and models outlive membership.
 _CLUSTER_FILES = ("log", "vote", "peers")
@@ -28,7 +28,7 @@ def archive_cluster_files(paths: Paths, name: str) -> Path | None:
     try:
         for filename in _CLUSTER_FILES:
             source = paths.data / filename
-            if source.exists():
+            if not is_missing(source):
                 shutil.move(source, ensure_dir(archive_dir) / filename)
         for file in (paths.previous_beacon_key, paths.next_secret, paths.secret):
             file.unlink(missing_ok=True)

@@ -27,6 +27,15 @@ SOCKETS_VARIABLE = "EXO_RUNNER_SOCKETS"
 _SET_HOME_HINT = "export EXO_HOME=$HOME/exo"
 
 
+def is_missing(path: Path) -> bool:
+    """Return whether `path` is known not to exist. `Path.exists` is also false after a permission or I/O error."""
+    try:
+        path.stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
+
+
 def path_error(path: Path, error: OSError, prefix: str = "cannot use") -> ExoError:
     """Convert an OSError on `path` to UsageError (wrong file type), AuthError (access denied) or FailedError."""
     from exo_cli.engine.core.errors import AuthError, FailedError, UsageError
