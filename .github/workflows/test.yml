@@ -23,14 +23,14 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
       - name: Install micromamba, which provides the llama.cpp programs
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: make env llamacpp llama-server
@@ -54,7 +54,7 @@ jobs:
       run:
         shell: bash # sets pipefail
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Install uv
@@ -95,7 +95,7 @@ jobs:
         if: steps.install.outcome == 'success' && always()
         timeout-minutes: 5
         run: exo doctor --report evidence/report.json
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: first-run-macos-${{ github.run_attempt }}
