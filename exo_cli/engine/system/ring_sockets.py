@@ -141,6 +141,6 @@ def _create_context(key: Secret, *, is_server: bool) -> ssl.SSLContext:
     if is_server:
         context.num_tickets = 0  # Sessions are never resumed.
         context.set_psk_server_callback(lambda _identity: key.key)
-    else:
+    else:  # PROTOCOL_TLS_CLIENT verifies certificates, so a server cannot ignore the key and present one instead.
         context.set_psk_client_callback(lambda _hint: ("exo", key.key))
     return context
