@@ -60,4 +60,5 @@ def _dump(value: object) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-AIDER = Agent("aider", _configure, "pipx install aider-chat", min_context_tokens=8192)
+# aider needs Python 3.12 or older. On a newer one, pip silently falls back to aider 0.16.
+AIDER = Agent("aider", _configure, "uv tool install --python 3.12 aider-chat", min_context_tokens=8192)

@@ -59,11 +59,18 @@ def install_debian_packages(package_by_program):
     run("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "install", "--yes", "--no-install-recommends", *missing)
 
 
-def install_python_packages(venv_name, *packages):
+def install_conda_package(prefix, package):
+    folders = ("--root-prefix", BUILD_DIR / "micromamba", "--prefix", prefix)
+    run(
+        "micromamba", "create", "--quiet", "--yes", *folders, "--override-channels", "--channel", "conda-forge", package
+    )
+
+
+def install_python_packages(venv_name, *packages, python=sys.executable):
     """Install packages into an environment of their own, and return the folder of its programs."""
     programs = BUILD_DIR / venv_name / "bin"
-    if not (programs / "pip").exists():
-        run(sys.executable, "-m", "venv", programs.parent)
+    if not (programs / "pip").exists() or (programs / "python").resolve() != Path(python).resolve():
+        run(python, "-m", "venv", "--clear", programs.parent)
     run(programs / "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile", *packages)
     return programs
 
@@ -91,12 +98,19 @@ def install_libreoffice():
     install_debian_packages({"soffice": "libreoffice-calc-nogui"})
 
 
+def install_aider():
+    python = BUILD_DIR / "python3.12" / "bin" / "python"  # The newest that aider supports.
+    if not python.exists():
+        install_conda_package(python.parents[1], "python=3.12")
+    return install_python_packages("aider", AIDER, python=python) / "aider"
+
+
 def install_agents():
     folder = BUILD_DIR / "agents"
     run("npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", folder, *NPM_AGENTS)
     programs = folder / "node_modules" / ".bin"
     # The agents run without the caller's PATH.
-    for program in (install_python_packages("aider", AIDER) / "aider", Path(shutil.which("node"))):
+    for program in (install_aider(), Path(shutil.which("node"))):
         (programs / program.name).unlink(missing_ok=True)
         (programs / program.name).symlink_to(program)
     return programs
@@ -123,9 +137,7 @@ def install_lm_eval():
 def install_ollama():
     prefix = BUILD_DIR / "ollama"
     if not (prefix / "bin" / "ollama").exists():
-        folders = ("--root-prefix", BUILD_DIR / "micromamba", "--prefix", prefix)
-        channel = ("--override-channels", "--channel", "conda-forge")
-        run("micromamba", "create", "--quiet", "--yes", *folders, *channel, "ollama=*=cpu*")
+        install_conda_package(prefix, "ollama=*=cpu*")
     return prefix / "bin" / "ollama"
 
 
