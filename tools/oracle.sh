@@ -6,6 +6,6 @@ cd "$(dirname "$0")/.."
 
 env=build/oracle
 version=$(.venv/bin/python -c 'from importlib.metadata import version; print(version("transformers"))')
-[ -x "$env/bin/pip" ] || .venv/bin/python -m venv "$env"
+[ -x "$env/bin/pip$(cat .python-version)" ] || .venv/bin/python -m venv --clear "$env"
 "$env/bin/pip" install --quiet --disable-pip-version-check torch==2.13.0 "transformers==$version"
 exec "$env/bin/python" -m tests.oracle.generate "$@"
