@@ -97,7 +97,7 @@ def _read_input(host: Host, texts: list[str], file: str | None) -> Iterator[Line
         hints = [
             Hint(f"exo batch {quote(name)} --embed --input-format files --out vectors.jsonl", "embeds whole files")
         ]
-        if os.path.isfile(name):  # noqa: PTH113 - this never raises
+        if os.path.isfile(name):  # noqa: PTH113
             hints.insert(0, Hint(f"exo embed --file {quote(name)}", "embeds each line"))
         host.console.warning(f"embedding the name {name}, not its content", *hints)
     if texts:

@@ -153,7 +153,7 @@ def _check_destination(host: Host, out: str | None, count: int) -> None:
             raise UsageError("--out -: stdout is a terminal", hint)
         return
     path = Path("image.png" if out is None else out)
-    if path.suffix.lower() != ".png" or os.path.isdir(path):  # noqa: PTH112 - Path.is_dir raises on permission errors
+    if path.suffix.lower() != ".png" or path.is_dir():
         raise UsageError(f"--out: expected the name of a .png file, got {out!a}", hint)
     if not os.access(f"{path.parent}/", os.W_OK | os.X_OK):
         raise UsageError(f"--out: {path.parent.absolute()} is not a writable directory", hint)

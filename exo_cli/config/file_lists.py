@@ -22,7 +22,7 @@ from exo_cli.engine.core.limits import MAX_FILE_BYTES, MAX_REQUEST_BYTES
 from exo_cli.engine.system.filesystem.files import quote_path
 from exo_cli.engine.system.filesystem.text import find_declared_encoding
 
-# ruff: noqa: PTH112, PTH113, PTH114 - pathlib raises for inaccessible paths
+# ruff: noqa: PTH112, PTH113, PTH114 - pathlib normalizes what the user typed
 _GENERATED_FOLDERS = ("node_modules", "site-packages", "__pycache__")
 _GENERATED_FOLDER_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 _SECRET_NAME = re.compile(

@@ -5,6 +5,7 @@ They encode the turns' text rather than token IDs, so they need no tokenizer and
 
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import batched
 
 from exo_serve.body_limits import MAX_BODY_OBJECTS
 from exo_serve.validation import field_error
@@ -19,8 +20,7 @@ def encode_context(turns: Sequence[str]) -> list[int]:
     """Encode alternating prompts and responses."""
     data = b"".join(turn.encode(errors="replace") + _END_OF_TURN for turn in turns)
     data += b" " * (-len(data) % _BYTES_PER_INTEGER)
-    starts = range(0, len(data), _BYTES_PER_INTEGER)
-    return [int.from_bytes(data[start : start + _BYTES_PER_INTEGER]) for start in starts]
+    return [int.from_bytes(group) for group in batched(data, _BYTES_PER_INTEGER, strict=True)]
 
 
 def decode_context(context: Sequence[int]) -> list[str]:

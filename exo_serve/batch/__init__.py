@@ -1,6 +1,5 @@
 """`exo batch`: run a file of requests on all replicas of a model, with the output file as the journal."""
 
-import os
 from functools import cache, partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -165,12 +164,11 @@ def _check_output(ctx: typer.Context, out: Path | None, delimiter: str | None, p
         if preview:
             return
         raise UsageError("missing option --out", Hint.advice("add --out results.csv, or --preview 3 to try a few rows"))
-    exists = os.path.exists(out)  # noqa: PTH110  Unlike Path.exists, this never raises.
-    if str(out) == "-" or str(out.parent) in ("/dev", "/dev/fd") or (exists and not out.is_file()):
+    if str(out) == "-" or str(out.parent) in ("/dev", "/dev/fd") or (out.exists() and not out.is_file()):
         hint = Hint.advice("use --out results.jsonl, or --preview 3 to see answers here")
         error_type = UsageError if str(out) == "-" else ConflictError
         raise error_type("--out must be a regular file, since a job resumes from it", hint)
-    if out.suffix.lower() in (".xls", ".xlsm", ".ods", ".numbers", ".parquet") and not exists:
+    if out.suffix.lower() in (".xls", ".xlsm", ".ods", ".numbers", ".parquet") and not out.exists():
         raise UsageError(f"--out: cannot write {out.suffix} files", Hint.advice("use .xlsx, .csv, .tsv or .jsonl"))
     if delimiter not in (None, ",", ";", "|"):
         raise UsageError("--delimiter must be ',', ';' or '|'", Hint.advice("for tabs, name the output *.tsv"))

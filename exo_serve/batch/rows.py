@@ -182,7 +182,7 @@ class RowReader:
             suffix = Path(path).suffix.lower()
             if os.path.realpath(path) in own_files:
                 raise ConflictError(f"{path} is both input and output", Hint.advice("choose another --out"))
-            if os.path.isdir(path):  # noqa: PTH112  Unlike Path.is_dir, this never raises.
+            if os.path.isdir(path):  # noqa: PTH112
                 files = self.lister.walk(path, binary_suffixes=binary_suffixes, outputs=own_files)
                 inputs += [(file, "files") for file in files]
             elif (len(paths) > 1 and not are_tables) or suffix in (*IMAGE_SUFFIXES, *TARGET_BY_UNREADABLE_SUFFIX):

@@ -310,7 +310,7 @@ def _read_files(host: Host, conversation: Conversation, values: Sequence[str], i
 
     attachments = Attachments(host, "--file")
     attachments.read([value.split(NAME_SEPARATOR) for value in values])
-    if any(value != "-" and not os.path.isfile(value) for value in values):  # noqa: PTH113 - this never raises
+    if any(value != "-" and not os.path.isfile(value) for value in values):  # noqa: PTH113
         host.console.note(attachments.describe())
     conversation.pending_images += attachments.images
     conversation.skipped_files += attachments.list_skipped()
@@ -340,7 +340,7 @@ def _warn_if_image_named(host: Host, piped_text: str) -> None:
     """Warn if piped text names an image file. Such text is untrusted, so the image is not attached."""
     if image_paths := find_image_paths(piped_text):
         path = image_paths[0]
-        if os.path.isfile(path):  # noqa: PTH113 - Path.is_file raises for an inaccessible path
+        if os.path.isfile(path):  # noqa: PTH113
             host.console.warning(f"only the name of {path} is sent; to attach it, add --image {quote(path)}")
 
 

@@ -13,7 +13,7 @@ from exo_cli.config.input_files import IMAGE_SUFFIXES, is_image_name, read_image
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.limits import MAX_INPUT_IMAGES, MAX_REQUEST_BYTES
 
-# ruff: noqa: PTH112, PTH114, PTH207 - pathlib raises for inaccessible paths, and has no absolute patterns
+# ruff: noqa: PTH112, PTH114, PTH207 - pathlib normalizes what the user typed, and has no absolute patterns
 MAX_FILES = 1000
 MAX_ENTRIES = 20_000
 """How many files and folders to look through in one folder, including the skipped ones."""

@@ -13,7 +13,7 @@ from exo_cli.api import Host, JsonObject, quote
 from exo_cli.config.file_lists import format_names
 from exo_cli.config.input_files import is_image_name
 
-# ruff: noqa: PTH110, PTH207 - pathlib raises for inaccessible paths
+# ruff: noqa: PTH110, PTH207 - pathlib normalizes what the user typed
 NAME_SEPARATOR = "\0"
 """Joins the names that follow one option. No argument can contain it."""
 _MAX_SCANNED_CHARACTERS = 1000

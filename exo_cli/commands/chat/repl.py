@@ -396,8 +396,7 @@ def _show_or_set_system_prompt(repl: Repl, argument: str) -> str:
 def _save_conversation(repl: Repl, argument: str) -> str:
     """Save the messages to a file. Ask before overwriting, unless this conversation was saved to or loaded from it."""
     path = parse_path_argument(argument, "/save chat.json")
-    # Path.is_file raises for an inaccessible path, which `save_transcript` reports.
-    is_unrelated_file = os.path.isfile(path) and path.resolve() not in repl.own_files  # noqa: PTH113
+    is_unrelated_file = path.is_file() and path.resolve() not in repl.own_files
     if is_unrelated_file and not _confirm(repl, f"{path} already exists; overwrite it?"):
         return "not saved"
     save_transcript(path, repl.conversation.messages)

@@ -44,7 +44,7 @@ def _locate_base_model(name: str | None, folder: Path | None) -> str | None:
     if folder:
         for parent in folder.parents:
             path = os.path.normpath(parent / name)
-            if os.path.isfile(f"{path}/{CONFIG}"):  # noqa: PTH113 - never raises
+            if Path(path, CONFIG).is_file():
                 return path
     name_error = validate_model_name(name)
     return None if name_error else name

@@ -121,7 +121,7 @@ def _is_broken_symlink(path: Path) -> bool:
         path.stat()
     except OSError as error:
         has_no_target = error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
-        return has_no_target and os.path.islink(path)  # noqa: PTH114 - Path.is_symlink raises for some errors
+        return has_no_target and path.is_symlink()
     return False
 
 

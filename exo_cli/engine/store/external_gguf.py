@@ -1,6 +1,5 @@
 """Find the GGUF models that Ollama, LM Studio and Hugging Face clients downloaded. Unreadable entries are skipped."""
 
-import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -135,4 +134,4 @@ def _find_blob(root: Path, descriptor: JsonObject) -> Path | None:
     if not re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
         return None
     blob = root / "blobs" / digest.replace(":", "-")
-    return blob if os.path.isfile(blob) else None  # noqa: PTH113 - Path.is_file raises on permission errors
+    return blob if blob.is_file() else None

@@ -125,8 +125,8 @@ def missing_files(folder: Path, selection: FileSelection = FULL_MODEL) -> list[s
     incomplete_weights = [file.name for file in weights if not _is_complete_safetensors(file)]
     if is_adapter_folder(folder):  # It uses the config and vocabulary of its base model.
         return incomplete_weights
-    missing_metadata = [] if _is_file(folder / CONFIG) else [CONFIG]
-    if not any(_is_file(folder / name) for name in VOCAB_FILES):
+    missing_metadata = [] if (folder / CONFIG).is_file() else [CONFIG]
+    if not any((folder / name).is_file() for name in VOCAB_FILES):
         missing_metadata.append(VOCAB_FILES[0])
     if not weights:
         return [*missing_metadata, "*.safetensors"]
@@ -137,7 +137,7 @@ def missing_snapshot_files(folder: Path) -> list[str]:
     """Return the settings files that a snapshot in the Hugging Face cache lacks, or may lack."""
     possible = list_possible_files(folder) if find_repository(folder) else []
     # A stale index is ignored, and the weights that a current one lists are checked by themselves.
-    return [name for name in possible if is_metadata_file(name) and name != INDEX and not _is_file(folder / name)]
+    return [name for name in possible if is_metadata_file(name) and name != INDEX and not (folder / name).is_file()]
 
 
 def _missing_manifest_files(folder: Path, manifest: Mapping[str, object], selection: FileSelection) -> list[str]:
@@ -248,10 +248,6 @@ def folder_has_remote_code(folder: Path, config: Mapping[str, object]) -> bool:
         OSError, ValueError: the tokenizer config cannot be read.
     """
     return requires_remote_code(config, read_json(folder / TOKENIZER) if (folder / TOKENIZER).is_file() else {})
-
-
-def _is_file(path: Path) -> bool:
-    return os.path.isfile(path)  # noqa: PTH113 - Path.is_file raises on permission errors
 
 
 def _file_size_or_none(file: Path) -> int | None:

@@ -1,7 +1,6 @@
 """Find the image projector of a GGUF model on disk."""
 
 import logging
-import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -34,7 +33,7 @@ def find_projector(model_path: Path, name: str = "") -> Path | None:
 
 def is_projector(file: Path) -> bool:
     """Return whether `file`, which need not exist, is a GGUF image projector."""
-    header = _read_header(file) if os.path.isfile(file) else None  # noqa: PTH113  # Path raises without permission.
+    header = _read_header(file) if file.is_file() else None
     return header is not None and header.metadata.get("general.architecture") == PROJECTOR_ARCHITECTURE
 
 

@@ -74,7 +74,7 @@ _MAX_DERIVED_NAME_LENGTH = 95
 def card_from_path(path: Path) -> ModelCard:
     """Build the card of a model directory or GGUF file given by path."""
     path = Path(os.path.abspath(path))  # noqa: PTH100 - resolve() would follow links, and names come from paths
-    if not os.path.isdir(path):  # noqa: PTH112 - Path.is_dir raises on permission errors
+    if not path.is_dir():
         if is_gguf_file(path):
             return card_from_gguf_file(path, model_name_from_path(path))
         raise diagnose_path(path)

@@ -137,7 +137,7 @@ class ProgramBackend(Backend):
         if self.settings.first_device:
             environment["MTMD_BACKEND_DEVICE"] = self.settings.first_device
         config_home = Path(environment.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"))  # noqa: PTH111
-        if os.path.exists(config_home / "llama.cpp" / "config.ini"):  # noqa: PTH110  # Path raises without permission.
+        if (config_home / "llama.cpp" / "config.ini").exists():
             environment["XDG_CONFIG_HOME"] = str(self.folder.path)
         return environment
 

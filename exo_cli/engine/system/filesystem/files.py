@@ -184,10 +184,9 @@ def remove_files(folder: Path, is_own: Callable[[Path], object]) -> None:
     Use this instead of `rmtree` wherever a user can put files. It follows no link in `folder`. Raises OSError.
     """
     emptied = {folder}
-    for parent, subfolders, files in os.walk(folder, topdown=False):
-        directory = Path(parent)
-        for path in (directory / name for name in (*subfolders, *files)):
-            if (path.is_symlink() or not path.is_dir()) and is_own(path):
+    for directory, _, names in folder.walk(top_down=False):  # It lists a link to a directory among the files.
+        for path in (directory / name for name in names):
+            if is_own(path):
                 path.unlink(missing_ok=True)
                 emptied.update(path.parents)
         if directory in emptied:
@@ -230,7 +229,7 @@ def check_new_file(path: Path, hint: str, detail: str = "") -> None:
     """Check that `path` can be created: raise UsageError if it exists, or FailedError if its directory does not."""
     if os.path.lexists(path):
         raise UsageError(f"{quote_path(path)} already exists{detail}; not overwriting it", hint)
-    if not os.path.isdir(path.absolute().parent):  # noqa: PTH112 - Path.is_dir raises PermissionError
+    if not path.absolute().parent.is_dir():
         raise write_error(path, "no such directory")
 
 

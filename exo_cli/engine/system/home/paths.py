@@ -311,7 +311,7 @@ def find_paths(environment: Mapping[str, str] | None = None) -> Paths:
 
         absolute = Path(os.path.abspath(home.expanduser()))  # noqa: PTH100 - resolve() would follow links
         raise UsageError(f"EXO_HOME must be an absolute path, got {raw_home!a}", f"export EXO_HOME={quote(absolute)}")
-    if os.path.exists(home) and not os.path.isdir(home):  # noqa: PTH110, PTH112 - Path methods can raise
+    if home.exists() and not home.is_dir():
         from exo_cli.engine.core.errors import UsageError
 
         raise UsageError(f"EXO_HOME is not a directory: {home}", "unset EXO_HOME")

@@ -129,7 +129,7 @@ def locate_program(setting: str | None = None) -> Path | None:
 def find_installed_program() -> Path | None:
     """Return the `llama-server` that `exo engine install` has made the current one."""
     folder = find_paths().llama_builds / CURRENT_LINK
-    return folder.resolve() / SERVER_NAME if os.path.isdir(folder) else None  # noqa: PTH112  # Path may raise.
+    return folder.resolve() / SERVER_NAME if folder.is_dir() else None
 
 
 def find_rpc_server(llama_server: Path) -> Path | None:
