@@ -1,14 +1,15 @@
 #!/bin/sh
 # Build the Debian system that tests/numerics/test_operating_system.py boots, in build/debian (4 GB), unless it is
 # up to date.
-# It is the host's release, from the host's apt source, with exo's dependencies but without exo. This needs root.
+# It is the host's release, from the host's apt source, with conda-forge's Python and exo's dependencies but without
+# exo. This needs root and micromamba.
 set -eu
 cd "$(dirname "$0")/.."
 
 debian=$PWD/build/debian
 root=$debian/root
 packages=linux-image-cloud-amd64,systemd-sysv,iproute2,libpam-systemd,dbus,dbus-user-session,polkitd,openssh-server,sudo,curl,procps
-packages=$packages,python3-pip,libgomp1,zstd
+packages=$packages,libgomp1,zstd
 
 install_debian() {
     release=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
@@ -33,17 +34,19 @@ configure_system() {
 }
 
 install_dependencies() {
-    python=$(readlink "$root/usr/bin/python3")
-    site=/usr/local/lib/$python/dist-packages
-    sh tools/uv.sh pip install --quiet --python .venv/bin/python --target "$root$site" --python-version "${python#python}" \
+    version=$(cat .python-version) prefix=/opt/python
+    micromamba create --quiet --yes --root-prefix "$PWD/build/micromamba" --prefix "$root$prefix" \
+        --relocate-prefix $prefix --override-channels --channel conda-forge "python=$version" pip
+    site=$prefix/lib/python$version/site-packages
+    sh tools/uv.sh pip install --quiet --python .venv/bin/python --target "$root$site" \
         --only-binary :all: -r pyproject.toml --extra cpu --extra llamacpp --extra serve \
         -c requirements/lock.txt -c requirements/llamacpp.txt
-    ln -s "$site/bin/patchelf" "$root/usr/local/bin/"
+    ln -s $prefix/bin/python3 "$site/bin/patchelf" "$root/usr/local/bin/"
     # Compiling under emulation would take many times as long. Few of transformers' models are ever imported.
     chroot "$root" python3 -m compileall -q -x '/tests/|/modeling_|/modular_' "$site"
 }
 
-key=$(cat /etc/os-release requirements/lock.txt requirements/llamacpp.txt tools/debian-image.sh | cksum)
+key=$(cat /etc/os-release .python-version requirements/lock.txt requirements/llamacpp.txt tools/debian-image.sh | cksum)
 if [ "$(cat "$debian/key" 2>/dev/null || true)" != "$key" ]; then
     rm -rf --one-file-system "$debian"
     mkdir -p "$root"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).parents[2]
 DEBIAN = REPOSITORY / "build" / "debian"
-PROGRAMS = ("qemu-system-x86_64", "qemu-img", "debootstrap", "mke2fs", "ssh")
+PROGRAMS = ("qemu-system-x86_64", "qemu-img", "debootstrap", "micromamba", "mke2fs", "ssh")
 USER = "alice"
 TIMEOUT_SECONDS = 1800
 
@@ -28,8 +28,8 @@ def create_disks(folder, files):
     _run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", home)
     _run("chown", "-R", "1000:1000", home)
     wheel = next(home.glob("*.whl")).name
-    install = f"pip install -q --user --break-system-packages --no-index '/home/{USER}/{wheel}[cpu,llamacpp,serve]'"
-    as_user = f'chroot --userspec=1000:1000 "$1" env -i HOME=/home/{USER} PATH=/usr/bin'
+    install = f"python3 -m pip install -q --user --no-index '/home/{USER}/{wheel}[cpu,llamacpp,serve]'"
+    as_user = f'chroot --userspec=1000:1000 "$1" env -i HOME=/home/{USER} PATH=/usr/local/bin'
     script = f'mount --bind "$0" "$1/home" && {as_user} {install}'
     _run("unshare", "--mount", "sh", "-c", script, home.parent, DEBIAN / "root")
     _run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / "key")

@@ -31,7 +31,7 @@ os._exit(0)
 def guest(tmp_path_factory):
     is_debian = Path("/etc/debian_version").exists() and platform.freedesktop_os_release()["ID"] == "debian"
     if not (is_debian and platform.machine() == "x86_64" and os.getuid() == 0 and all(map(shutil.which, PROGRAMS))):
-        pytest.skip("needs root on x86_64 Debian, with qemu-system-x86, qemu-utils, debootstrap and openssh-client")
+        pytest.skip("needs root on x86_64 Debian, with " + ", ".join(PROGRAMS))
     folder = tmp_path_factory.mktemp("guest")
     create_disks(folder, {"real.gguf": smollm.gguf_file()})
     machine = VirtualMachine(folder)

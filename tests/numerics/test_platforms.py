@@ -1,6 +1,7 @@
 """Run other tests again on emulated platforms: the GPU code path on a CPU, and aarch64 CPUs under qemu."""
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -37,6 +38,7 @@ def test_long_mlx_tests_on_the_gpu_path(environment):
 
 
 @pytest.mark.skipif(not Path("/etc/debian_version").exists(), reason="not run: needs Debian")
+@pytest.mark.skipif(not shutil.which("micromamba"), reason="not run: needs micromamba")
 @pytest.mark.parametrize("cpu", ["dotprod", "i8mm"])
 def test_kernels_on_aarch64(environment, cpu):
     run(environment, "make", "test-arm", f"CPUS={cpu}")
