@@ -62,36 +62,28 @@ def replay(
     if isinstance(at, str):
         at = _resolve_time(path, at, warn)
     skip_policy = SkipPolicy(skip_bad, skip_unknown)
-    # Timelines and entity histories (`explain`) include findings, so they need the invariant checks too.
-    needs_checks = check or query.timeline or query.explain is not None
+    lists_past_findings = check or query.needs_findings
     with LogSource(path) as source:
-        lists_only_active = not needs_checks
-        needs_checks |= source.is_upstream or not source.files  # Only our own files are worth reading twice.
         # A running upstream server that sends its whole log. Its index is -1 before the first event.
         remote = source.remote if source.window is None else None
         if at is None and remote is not None and remote.index >= 0:
             at = remote.index  # Stop at the state that the server reported, since its log may have grown.
-        fold = create_fold(source, check=needs_checks)
+        # The checks slow a replay. Our own files can be read again, so they get them only if they end badly.
+        is_checked = lists_past_findings or source.is_upstream or not source.files
+        fold = create_fold(source, check=is_checked)
         # A checkpoint has neither the state of the checks nor the effect of skipped lines.
-        is_plain_fold = not (needs_checks or any(skip_policy) or source.is_upstream)
-        if cache is not None and is_plain_fold and source.files:
-            sidecar = Sidecar(source, cache)
-            has_resumed = sidecar.resume(fold, query.find_first_needed_index(at))
-            required_index = query.attach(fold, at)
-            if not fold_lines(fold, sidecar.iter_lines(fold), skip_policy) and not has_resumed:
-                raise make_empty_log_error(source)
-        else:
-            required_index = query.attach(fold, at)
-            fold_source(fold, source, skip_policy, strict=strict)
+        if is_checked or any(skip_policy):
+            cache = None
+        required_index = _run_query(query, fold, source, at, skip_policy, cache, strict=strict)
     for warning in iter_upstream_warnings(fold, source):
         warn(warning)
     if isinstance(at, str) and not fold.timed:
         raise make_no_timestamps_error()
     _check_stop_point(path, fold, exact_index=required_index, max_index=query.stop_index)
     fold.dismiss_splice_before(query.first)
-    if not needs_checks and scan_violations(fold.state):
+    if not is_checked:
         _add_stale_state(fold, path, skip_policy)
-    if lists_only_active:
+    if not lists_past_findings:
         fold.findings.resolved = [each for each in fold.findings.resolved if each.id == LOG_ENTITY_ID]
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
     if remote is not None:
@@ -99,8 +91,33 @@ def replay(
     return result
 
 
+def _run_query(
+    query: ReplayQuery,
+    fold: LogFold,
+    source: LogSource,
+    at: int | str | None,
+    skip_policy: SkipPolicy,
+    cache: Path | None,
+    *,
+    strict: bool,
+) -> int | None:
+    """Feed a log to a fold and its query, from a checkpoint if `cache` has one. Return as `ReplayQuery.attach` does."""
+    if cache is None:
+        required_index = query.attach(fold, at)
+        fold_source(fold, source, skip_policy, strict=strict)
+        return required_index
+    sidecar = Sidecar(source, cache)
+    has_resumed = sidecar.resume(fold, query.find_first_needed_index(at))
+    required_index = query.attach(fold, at)
+    if not fold_lines(fold, sidecar.iter_lines(fold), skip_policy) and not has_resumed:
+        raise make_empty_log_error(source)
+    return required_index
+
+
 def _add_stale_state(fold: LogFold, path: str, skip_policy: SkipPolicy) -> None:
-    """Read a log again with the checks, which tell since when its final state has been wrong. They slow a replay."""
+    """If a log's final state is wrong, read the log again with the checks, which tell since when."""
+    if not scan_violations(fold.state):
+        return
     with LogSource(path) as source:
         checked = create_fold(source, check=True)
         checked.stop_at(fold.state.index)

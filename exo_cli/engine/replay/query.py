@@ -89,6 +89,11 @@ class ReplayQuery:
         return at
 
     @property
+    def needs_findings(self) -> bool:
+        """Whether a result includes the findings of the past, as timelines and entity histories do."""
+        return self.timeline or self.explain is not None
+
+    @property
     def stop_index(self) -> int | None:
         """The last index to replay, which may lie beyond the end of the log."""
         return None if self.timeline else self.last

@@ -66,17 +66,8 @@ def _iter_remedies(
     declaration = state.declarations.get(incident.model_id)
     if incident.root_cause == "change" and incident.cleared is None and declaration and declaration.obstacle:
         yield suggest_rollout_remedy(state, declaration)
-    is_impaired = incident.condition is not None and incident.cleared is None
     for outage in outages:
-        deleted = fold.incidents.deleted_instances.get(outage.latest_instance_id)
-        instance = state.instances.get(outage.latest_instance_id)
-        pending = state.pending_placements.get(outage.placement_id)
-        if deleted and outage.status == "unplaced":
-            yield _suggest_place_command(deleted, fold)
-        elif instance and (not is_impaired or has_given_up(outage, fold)):  # Else it waits for the impairment to end.
-            yield from list_failure_hints(state, instance, is_retried=True)
-        elif pending and not _is_kept_away(incident):
-            yield diagnose_placement(fold, pending).remedy
+        yield from _iter_replica_remedies(incident, outage, fold)
     # Skip prevention if a model is no longer retried, since it would stay down anyway.
     if is_recurring and not any(outage.status == "down" and has_given_up(outage, fold) for outage in outages):
         yield _suggest_prevention(incident, fold, names)
@@ -85,6 +76,21 @@ def _iter_remedies(
         if instance := state.instances.get(outage.latest_instance_id):
             yield from list_failure_hints(state, instance, is_retried=not has_given_up(outage, fold))
         yield Hint(f"exo wait {quote(shorten_model_name(outage.model_id))}", "the cluster is still trying")
+
+
+def _iter_replica_remedies(incident: Incident, outage: Outage, fold: LogFold) -> Iterator[str]:
+    """Yield the remedies for what has become of an outage's replica: it has ended, has an instance, or awaits one."""
+    state = fold.state
+    deleted = fold.incidents.deleted_instances.get(outage.latest_instance_id)
+    instance = state.instances.get(outage.latest_instance_id)
+    pending = state.pending_placements.get(outage.placement_id)
+    is_impaired = incident.condition is not None and incident.cleared is None
+    if deleted and outage.status == "unplaced":
+        yield _suggest_place_command(deleted, fold)
+    elif instance and (not is_impaired or has_given_up(outage, fold)):  # Else it waits for the impairment to end.
+        yield from list_failure_hints(state, instance, is_retried=True)
+    elif pending and not _is_kept_away(incident):
+        yield diagnose_placement(fold, pending).remedy
 
 
 def _suggest_place_command(lost: InstanceInfo, fold: LogFold) -> str:
