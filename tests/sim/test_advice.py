@@ -6,15 +6,14 @@ from tests.sim.advice import N_SEEDS, Owner
 from tests.sim.world import InvariantViolationError
 from tests.support.tiers import sample
 
-LONG_SEEDS = (0, 7, 8, 10, 11, 22, 31, 38)
+LONG_SEEDS = (0, 7, 8, 10, 11, 22, 31, 38, 120)
 
 
 @pytest.mark.parametrize("seed", sample(range(N_SEEDS), long=LONG_SEEDS, rest=pytest.mark.explore))
 def test_following_the_advice_restores_the_declared_replicas(seed):
     owner = Owner(seed)
     owner.run()
-    if seed != 120:  # Replay misses a request whose failure is logged after the deletion of its instance.
-        owner.check_failed_requests()
+    owner.check_failed_requests()
 
 
 @pytest.mark.long

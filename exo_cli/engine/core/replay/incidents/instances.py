@@ -138,7 +138,26 @@ def _open_outage_if_address_changed(
 
 def on_task_failed(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Record a failed request, so that an incident of its instance can be blamed for it."""
-    _record_interrupted_requests(history, signal, now)
+    [task_id] = signal.task_ids
+    deleted = history.deleted_instances.get(signal.instance_id)
+    if deleted is None or history.list_open_outages(signal.instance_id):
+        _record_interrupted_requests(history, signal, now)
+    elif task_id not in deleted.interrupted:  # Its node had not yet learned of the deletion when the request began.
+        if incident := _find_request_incident(history, task_id, signal.instance_id, now):
+            incident.add_requests([task_id])
+        else:
+            put_bounded(deleted.interrupted, task_id, now, MAX_REQUESTS)
+
+
+def _find_request_incident(history: FaultHistory, task_id: str, instance_id: str, now: Position) -> Incident | None:
+    """Return the incident that has interrupted a request, or else a recent one that had its instance down."""
+    if known := next((each for each in reversed(history.incidents) if task_id in each.task_ids), None):
+        return known
+    for incident in reversed(history.incidents):
+        is_recent = incident.end is None or now.is_within(CORRELATION_SECONDS, incident.end)
+        if is_recent and any(instance_id in outage.instance_ids for outage in incident.outages):
+            return incident
+    return None
 
 
 def _record_interrupted_requests(history: FaultHistory, signal: Signal, now: Position) -> None:
@@ -154,12 +173,8 @@ def _record_interrupted_requests(history: FaultHistory, signal: Signal, now: Pos
 def on_task_migrated(history: FaultHistory, signal: Signal, now: Position) -> None:
     """Count a resumed request in the incident that interrupted it, or in a new incident if there is none."""
     task_id, successor_id = signal.task_ids
-    for incident in reversed(history.incidents):
-        is_recent = incident.end is None or now.is_within(CORRELATION_SECONDS, incident.end)
-        has_outage = any(signal.instance_id in outage.instance_ids for outage in incident.outages)
-        if task_id in incident.task_ids or (is_recent and has_outage):
-            break
-    else:
+    incident = _find_request_incident(history, task_id, signal.instance_id, now)
+    if incident is None:
         incident = Incident("request_migrated", root_cause="other", start=now, node_id="", cause=signal.detail)
         incident.cleared = now  # The request has resumed, so the fault is already over.
         history.add_incident(incident)
