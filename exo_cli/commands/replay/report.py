@@ -2,13 +2,14 @@
 
 import shlex
 import sys
+from difflib import unified_diff
 from typing import Final
 
 from exo_cli.api import Host
 from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
-from exo_cli.engine.core.errors import NotFoundError
+from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, FindingJson
-from exo_cli.engine.core.lib.json_values import diff_json, get_json_path
+from exo_cli.engine.core.lib.json_values import JsonObject, diff_json, get_json_path
 from exo_cli.engine.core.lib.units import format_count
 from exo_cli.engine.core.replay.reports import Diagnosis, EventRow, History, Incident, Replay, Result, TornTail
 from exo_cli.engine.core.scheduler.cluster_file import format_cluster_file
@@ -54,31 +55,40 @@ def run_report(args: ReplayArgs) -> int:
 
 
 def run_show(args: ReplayArgs) -> int:
-    """Print the part of the state selected by --show as JSON, or with --from how it has changed."""
-    result = replay_log(args, ReplayQuery(last=args.last_index))
-    state = result["item"]["state"]
-    if args.show == _PLACEMENT_FILE:
-        args.host.console.data("\n".join(format_cluster_file(load(state), {})))
-        return result["exit_code"]
-    path = Names(result["item"]["hosts"]).resolve_path(args.show or "", state["downloads"])
-    part, earlier_part = get_json_path(state, path), None
-    if args.first is not None:
-        earlier = replay(
-            args.path,
-            at=args.first_index,
-            cache=args.host.paths.sidecars,
-            skip_bad=args.skip_bad,
-            skip_unknown=args.skip_unknown,
-        )
-        earlier_part = get_json_path(earlier["item"]["state"], path)
-    if part is None and earlier_part is None:
-        raise NotFoundError(f"path {args.show!a} not found in the state", "exo replay LOG -o json")
-    if args.first is not None:
-        part = [
-            {"path": key, "old": old, "new": new} for key, old, new in diff_json(earlier_part, part, path.strip("."))
-        ]
-    args.print_json(part)
+    """Print the part of the state selected by --show, or with --from how the records from there on changed it."""
+    is_file = args.show == _PLACEMENT_FILE
+    if is_file and args.output is not ReplayFormat.TEXT and "output" not in args.implicit_options:
+        raise UsageError(f"--show {_PLACEMENT_FILE} prints only TOML", "exo replay --show declarations")
+    query = ReplayQuery(state_only=True, first=args.first_index, last=args.last_index)
+    result = replay_log(args, query)
+    item = result["item"]
+    start_state = None if args.first is None else query.start_state or item["state"]  # The range may be empty.
+    if is_file:
+        _print_placement_file(args, start_state, item["state"])
+    else:
+        _print_state_part(args, start_state, item)
     return result["exit_code"]
+
+
+def _print_placement_file(args: ReplayArgs, start_state: JsonObject | None, state: JsonObject) -> None:
+    lines = format_cluster_file(load(state), {})
+    if start_state is not None:
+        old_lines = format_cluster_file(load(start_state), {})
+        lines = list(unified_diff(old_lines, lines, "before", "after", n=len(lines), lineterm=""))
+    for line in lines:
+        args.host.console.data(sanitize(line))
+
+
+def _print_state_part(args: ReplayArgs, start_state: JsonObject | None, item: Replay) -> None:
+    path = Names(item["hosts"]).resolve_path(args.show or "", item["state"]["downloads"])
+    old_part, part = get_json_path(start_state, path), get_json_path(item["state"], path)
+    if part is None and old_part is None:
+        raise NotFoundError(f"path {args.show!a} not found in the state", "exo replay LOG -o json")
+    if start_state is None:
+        args.print_json(part)
+    else:
+        changes = diff_json(old_part, part, path.strip("."))
+        args.print_json([{"path": key, "old": old, "new": new} for key, old, new in changes])
 
 
 def replay_log(args: ReplayArgs, query: ReplayQuery) -> Result[Replay]:

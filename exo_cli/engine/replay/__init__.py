@@ -81,7 +81,7 @@ def replay(
         raise make_no_timestamps_error()
     _check_stop_point(path, fold, exact_index=required_index, max_index=query.stop_index)
     fold.dismiss_splice_before(query.first)
-    if not is_checked:
+    if not is_checked and not query.state_only:
         _add_stale_state(fold, path, skip_policy)
     if not lists_past_findings:
         fold.findings.resolved = [each for each in fold.findings.resolved if each.id == LOG_ENTITY_ID]

@@ -17,6 +17,7 @@ from exo_cli.engine.core.consensus.terms import format_term
 from exo_cli.engine.core.errors import BadDataError, NotFoundError, UsageError
 from exo_cli.engine.core.ids import extract_ids, instance_id_from_runner_id
 from exo_cli.engine.core.invariants.findings import FindingJson
+from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.replay.fold import LogFold, UpstreamFold
 from exo_cli.engine.core.replay.history import (
     EntityHistory,
@@ -60,6 +61,7 @@ class ReplayQuery:
     reported records (negative counts from the end). Replay stops at `last`, except for a timeline, whose findings may
     depend on later records. `peer_logs` are other nodes' logs whose journals are also searched. `names` holds the host
     names seen so far. `since` and `until` are the times, if any, that `first` and `last` stand for.
+    With `state_only`, no findings are sought, and `start_state` gets the state before the first record of the range.
     """
 
     explain: str | None = None
@@ -67,6 +69,7 @@ class ReplayQuery:
     node: str | None = None
     stats: bool = False
     timeline: bool = False
+    state_only: bool = False
     filters: Sequence[str] = ()
     first: int | None = None
     last: int | None = None
@@ -75,6 +78,7 @@ class ReplayQuery:
     since: datetime | None = None
     until: datetime | None = None
     names: Names = field(default_factory=lambda: Names({}), init=False)
+    start_state: JsonObject | None = field(default=None, init=False)
     _fold: LogFold = field(default_factory=LogFold, init=False)
     _history: EntityHistory | None = field(default=None, init=False)
     _last_match_before_range: int | None = field(default=None, init=False)
@@ -120,6 +124,8 @@ class ReplayQuery:
         if self.timeline:
             self._timeline = TimelineBuilder(self.first, self.last)
             fold.add_observer(lambda state, entry, _size: self._timeline.observe(state, entry))
+        if self.state_only and self.first is not None:
+            fold.add_observer(self._keep_start_state)
         if self.on_event is not None:
             for key, value in map(_parse_filter, self.filters):
                 self._filter_values.setdefault(key, set()).add(value)
@@ -145,6 +151,10 @@ class ReplayQuery:
 
     def _is_in_range(self, index: int) -> bool:
         return (self.first is None or index >= self.first) and (self.last is None or index <= self.last)
+
+    def _keep_start_state(self, state: State, entry: IndexedEvent, _size: int) -> None:
+        if self.start_state is None and self._is_in_range(entry.index):
+            self.start_state = state.dump()
 
     def _collect_history(self, state: State, entry: IndexedEvent, _size: int) -> None:
         """Add an event to the `--explain` history if it is in range and concerns an entity that matches the query."""
@@ -202,6 +212,8 @@ class ReplayQuery:
         indexes = [index for index in (at, self.stop_index) if index is not None]
         if self.stats or self.on_event is not None:
             indexes.append(self.first or 0)
+        if self.state_only and self.first is not None:
+            indexes.append(self.first)
         return min(indexes, default=math.inf)
 
     @property

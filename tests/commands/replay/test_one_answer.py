@@ -1,7 +1,9 @@
 """Replay leads with stale state, names the change before a fault, and answers questions about the past."""
 
 import json
+import os
 import tomllib
+from pathlib import Path
 
 import pytest
 
@@ -68,15 +70,32 @@ def test_reverted_rollout_is_one_incident_with_its_values_and_failed_requests():
     assert [each["status"] for each in list_incidents()] != ["ongoing"]
 
 
-def test_show_compares_two_moments(exo, write_log):
-    log = write_log([*SERVING, CRASH])
-    changes = json.loads(exo("replay", log, "--show", "runners", "--from", str(len(SERVING) - 1)).out)
+@pytest.mark.parametrize("start", [str(len(SERVING)), "-1", f"2026-01-01T00:00:{0.2 * len(SERVING) - 0.1:04.1f}Z"])
+def test_show_lists_the_changes_from_a_record_or_time(exo, write_log, start):
+    changes = json.loads(exo("replay", write_log([*SERVING, CRASH]), "--show", "runners", "--from", start).out)
     assert {"path": "runners.i-old-1.status.type", "old": "RunnerReady", "new": "RunnerFailed"} in changes
 
 
+def test_show_lists_no_changes_after_the_end(exo, write_log):
+    assert json.loads(exo("replay", write_log(SERVING), "--show", ".", "--from", "2026-01-02T00:00:00Z").out) == []
+
+
+def test_show_lists_the_changes_in_a_pipe(exo, write_log):
+    [segment] = Path(write_log([*SERVING, CRASH])).iterdir()
+    options = ("--show", "runners", "--from", str(len(SERVING)))
+    reader, writer = os.pipe()
+    with open(reader, "rb"):
+        with open(writer, "wb") as pipe:
+            pipe.write(segment.read_bytes())
+        assert exo("replay", f"/dev/fd/{reader}", *options).out == exo("replay", str(segment), *options).out != ""
+
+
 def test_show_prints_the_placement_file_of_a_moment(exo):
-    text = exo("replay", str(V0_8 / "home"), "--show", "placement-file", "--at", "30").out
-    assert tomllib.loads(text)["models"]["pair"]["replicas"] == 2
+    command = ("replay", str(V0_8 / "home"), "--show", "placement-file", "--at", "30")
+    assert tomllib.loads(exo(*command).out)["models"]["pair"]["replicas"] == 2
+    assert "\n+[models.pair]\n+replicas = 2\n" in exo(*command, "--from", "0").out
+    assert exo(*command, "--from", "31").out == ""
+    assert exo(*command, "-o", "json").code == 2
 
 
 def test_why_says_what_the_master_would_do(exo, write_log):
