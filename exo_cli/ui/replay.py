@@ -104,7 +104,7 @@ def build_replay_summary(item: reports.Replay, *, checked: bool) -> Table:
     ]
     if differences is not None:
         rows.append(("upstream state", _format_state_differences(differences)))
-    rows.append(("findings", str(len(findings)) if checked or findings else "not checked (use --check)"))
+    rows.append(("findings", str(len(findings)) if checked else f"{len(findings)} now (--check adds those of the past)"))
     rows.append(("incidents", str(len(item["incidents"]) + item["incidents_omitted"])))
     return Table(("", ""), tuple(rows))
 

@@ -64,7 +64,7 @@ def test_replay_json_has_expected_fields(exo, write_log):
 def test_summary_shows_event_and_finding_counts(exo, write_log):
     lines = exo("replay", write_log(_make_record_line(0), _make_record_line(1)), "--verbose").out.splitlines()
     assert "events      2 (0 to 1)" in lines
-    assert "findings    not checked (use --check)" in lines
+    assert "findings    0 now (--check adds those of the past)" in lines
     assert "findings    0" in exo("replay", write_log(_make_record_line(0)), "--check").out.splitlines()
 
 
