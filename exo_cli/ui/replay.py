@@ -104,7 +104,9 @@ def build_replay_summary(item: reports.Replay, *, checked: bool) -> Table:
     ]
     if differences is not None:
         rows.append(("upstream state", _format_state_differences(differences)))
-    rows.append(("findings", str(len(findings)) if checked else f"{len(findings)} now (--check adds those of the past)"))
+    rows.append(
+        ("findings", str(len(findings)) if checked else f"{len(findings)} now (--check adds those of the past)")
+    )
     rows.append(("incidents", str(len(item["incidents"]) + item["incidents_omitted"])))
     return Table(("", ""), tuple(rows))
 

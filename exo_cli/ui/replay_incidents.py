@@ -16,6 +16,7 @@ MAX_CONSEQUENCES_LISTED = 5
 MAX_RELATED_LISTED = 3
 MAX_BRIEF_CAUSES = 3
 MAX_BRIEF_INCIDENTS = 2
+_WAITING_STATUSES = frozenset({"not ready", "pending", "not as declared"})
 _UTC_TIME = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z")
 
 
@@ -199,8 +200,10 @@ def format_causes(
         verb = "was" if cause["status"] == "deleted" else "is"
         reason = _UTC_TIME.sub(lambda match: _format_position(match[0], None), cause["cause"])
         yield sanitize(f"{subject} ({cause['id']}) {verb} {cause['status']}: {reason}")
-        if cause["status"] != "ready" and (steps := cause.get("next_steps")) is not None:
-            yield sanitize(f"  the master's next step: {'; '.join(steps) or 'none'}")
+        if steps := cause.get("next_steps"):
+            yield sanitize(f"  the master's next step: {'; '.join(steps)}")
+        elif steps is not None and cause["status"] in _WAITING_STATUSES:
+            yield "  the master has no next step while this lasts"
     if statuses := Counter(cause["status"] for cause in causes if cause not in shown):
         yield f"and {statuses.total()} more: {', '.join(f'{count} {status}' for status, count in statuses.items())}"
     for model in dict.fromkeys(cause["model"] for cause in shown):

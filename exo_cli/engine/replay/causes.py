@@ -118,13 +118,14 @@ def _explain_unloaded(fold: LogFold, query: str, names: Names) -> Iterator[Cause
 
 
 def _add_next_steps(fold: LogFold, causes: Sequence[Cause], names: Names) -> None:
-    """Add to each model's first cause what the reconciler would do for it. Upstream exo has its own scheduler."""
-    if not causes or not fold.timed or fold.last_at is None:
+    """Add to each model's first cause, if possible an unready one, what the reconciler would do for it."""
+    if not causes or not fold.timed or fold.last_at is None:  # Upstream exo has its own scheduler.
         return
     steps = {shorten_model_name(key): each for key, each in list_next_steps(fold.state, fold.last_at).items()}
-    first_causes = {cause["model"]: cause for cause in reversed(causes)}
+    unready_first = sorted(causes, key=lambda cause: (cause["status"] == "ready", cause["status"] == "deleted"))
+    first_causes = {cause["model"]: cause for cause in reversed(unready_first) if cause["model"]}
     for model, cause in first_causes.items():
-        cause["next_steps"] = list(map(names.substitute, steps.get(model or "", ())))
+        cause["next_steps"] = list(map(names.substitute, steps.get(model, ())))
 
 
 def _explain_dropped(query: str, names: Names, incidents: Sequence[Incident]) -> Iterator[Cause]:

@@ -9,7 +9,16 @@ import pytest
 
 from exo_cli.engine.core import events
 from exo_cli.engine.replay.incident_report import describe_incidents
-from tests.commands.replay.test_incidents import CRASH, LOSS, RECORDINGS, SERVING, join, read_incidents, write_log
+from tests.commands.replay.test_incidents import (
+    CRASH,
+    LOSS,
+    RECORDINGS,
+    SERVING,
+    join,
+    read_incidents,
+    report,
+    write_log,
+)
 from tests.compat.fixtures import V0_8
 from tests.sim.diagnosis import replay_log
 from tests.sim.laws import MODEL, LawScenario, Version
@@ -102,3 +111,15 @@ def test_why_says_what_the_master_would_do(exo, write_log):
     result = exo("replay", write_log([*SERVING, *LOSS]), "--why", "qwen3-4b", "-o", "json")
     [cause] = json.loads(result.out)["item"]["causes"]
     assert " of qwen3-4b placed: " in cause["next_steps"][0]
+
+
+def test_why_names_a_restart_as_the_next_step(exo, write_log):
+    crash = report("i-old-1", "Failed", error_message="killed", cause="signal")
+    assert "the master's next step: " in exo("replay", write_log([*SERVING, crash]), "--why", "qwen3-4b").out
+
+
+def test_why_says_that_the_master_can_do_nothing(exo, write_log):
+    log = write_log([*SERVING, events.NodeCordoned(node_id="n-a"), events.NodeCordoned(node_id="n-c"), *LOSS])
+    lines = exo("replay", log, "--why", "qwen3-4b").out.splitlines()
+    assert "cordoned" in lines[0]
+    assert lines[1] == "  the master has no next step while this lasts"
