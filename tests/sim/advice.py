@@ -170,8 +170,6 @@ class Owner(LawScenario):
     def read_remedies(self) -> list[str]:
         """Return the remedies for what is wrong now, and note all that are printed."""
         items = self.list_incidents() if self.reader == "replay" else self.gateway.status()["faults"]
-        if self.reader == "replay":  # It has no incident for a blocked rollout yet.
-            items = [*items, *(each for each in self.gateway.status()["faults"] if " is blocked: " in each["what"])]
         remedies = []
         for item in items:
             is_ongoing = item.get("status", "ongoing") == "ongoing"

@@ -51,7 +51,12 @@ MAX_REJECTIONS = 20
 _RECORDS_BEFORE = 5
 _RECORDS_AFTER = 10
 _NO_RECORD = Position(-1, None)
-_KINDS_THAT_NEED_A_MASTER = HOST_KINDS - {"version_mismatch"} | {"cluster_down", "placement_pending", "placement_lost"}
+_KINDS_THAT_NEED_A_MASTER = HOST_KINDS - {"version_mismatch"} | {
+    "cluster_down",
+    "placement_pending",
+    "placement_lost",
+    "rollout_blocked",
+}
 _ROLLED_BACK_INSTANCE = re.compile(r"created (i-\w+)[,)]")
 REPLAY_COMMAND = "exo replay LOG"
 """The start of a suggested replay command. The CLI substitutes the path that it was given."""
@@ -159,6 +164,7 @@ def _collect_incidents(fold: LogFold, missing_since: Mapping[str, datetime]) -> 
     tracker = fold.incidents
     incidents = group_by_root_cause(tracker.incidents, tracker.deleted_instances | tracker.instances)
     incidents = [combine(root, rest) if rest else root for root, rest in tracker.changes.group_reverts(incidents)]
+    incidents += tracker.changes.iter_blocked_rollouts(state)
     is_locked_out = any(fault.root_cause == "other" for fault in tracker.iter_uncleared("condition"))
     if not missing_since or is_locked_out:  # Its peers then have a master, and a second one would split the cluster.
         return incidents
@@ -527,7 +533,7 @@ def _suggest_query(incident: Incident, fold: LogFold, names: Names) -> list[str]
     start = incident.start
     from_option = ["--from", str(max(0, start.index - _RECORDS_BEFORE))]
     is_from_snapshot = (fold.timed and start.at is None) or start.index < (fold.first_index or 0)
-    if incident.kind == "rollout_reverted":
+    if incident.root_cause == "change":
         return ["--explain", incident.model_id, *from_option]
     has_no_subject = not incident.node_id or incident.kind in {"master_changed", "request_migrated", "clock_jumped"}
     if is_from_snapshot or has_no_subject:

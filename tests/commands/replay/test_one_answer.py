@@ -20,6 +20,7 @@ from tests.commands.replay.test_incidents import (
     write_log,
 )
 from tests.compat.fixtures import V0_8
+from tests.sim.advice import Owner
 from tests.sim.diagnosis import replay_log
 from tests.sim.laws import MODEL, LawScenario, Version
 
@@ -77,6 +78,21 @@ def test_reverted_rollout_is_one_incident_with_its_values_and_failed_requests():
     assert incident["cause"].startswith(f"revision 2 of {MODEL} (context 256 -> 512")
     scenario.apply(Version(replicas=2))
     assert [each["status"] for each in list_incidents()] != ["ongoing"]
+
+
+@pytest.mark.long
+def test_blocked_rollout_is_an_incident_while_it_lasts():
+    owner = Owner(31)
+    owner.inject("blocked_rollout")
+    [incident] = owner.list_incidents()
+    assert (incident["kind"], incident["status"], incident["effect"]) == (
+        "rollout_blocked",
+        "ongoing",
+        f"{MODEL} is down",
+    )
+    assert incident["remedy"].startswith("exo node uncordon ")
+    owner.follow_advice()
+    assert owner.list_incidents() == []
 
 
 @pytest.mark.parametrize("start", [str(len(SERVING)), "-1", f"2026-01-01T00:00:{0.2 * len(SERVING) - 0.1:04.1f}Z"])

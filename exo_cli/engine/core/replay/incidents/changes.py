@@ -1,16 +1,18 @@
 """Track what the owner changed, since a change may be the cause of an incident: revisions, drains and upgrades."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from exo_cli.engine.core.declaration import Declaration
+from exo_cli.engine.core.desired_state import serving_instances
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.replay.incidents.faults import RUNNER_KINDS, Incident, Position
 from exo_cli.engine.core.scheduler.revision_json import compare_revisions
-from exo_cli.engine.core.scheduler.rollout_status import STOPPED_ADVICE, STOPPED_REMEDY
+from exo_cli.engine.core.scheduler.rollout_status import STOPPED_ADVICE, STOPPED_REMEDY, rollout_item
 from exo_cli.engine.core.scheduler.spec_differences import format_differences
 from exo_cli.engine.core.state import State
 
+_REVISION_FAULTS = RUNNER_KINDS | {"download_failed", "rollout_blocked"}
 MAX_CHANGES = 200
 SUSPECT_SECONDS = 600.0
 """How long after a change a fault may be its effect. A reverted revision is the cause until its revert."""
@@ -34,7 +36,7 @@ class Change:
             is_same_subject = incident.node_id == self.node_id and not incident.is_deliberate
         else:
             model_ids = {incident.model_id, *(outage.served_id for outage in incident.outages)}
-            is_same_subject = self.model_id in model_ids and incident.kind in {*RUNNER_KINDS, "download_failed"}
+            is_same_subject = self.model_id in model_ids and incident.kind in _REVISION_FAULTS
         if self.revert:
             return is_same_subject and incident.start.index <= self.revert.start.index
         return is_same_subject and incident.start.is_within(SUSPECT_SECONDS, self.start)
@@ -46,6 +48,7 @@ class ChangeHistory:
 
     changes: list[Change] = field(default_factory=list[Change])
     revision_numbers: dict[str, int] = field(default_factory=dict[str, int])
+    blocked_since: dict[str, Position] = field(default_factory=dict[str, Position])
     cordoned_ids: list[str] = field(default_factory=list[str])
     versions: dict[str, str] = field(default_factory=dict[str, str])
 
@@ -54,6 +57,10 @@ class ChangeHistory:
         for model_id, declaration in state.declarations.items():
             if self.revision_numbers.get(model_id, declaration.revision.number) != declaration.revision.number:
                 self._add_revision(state, declaration, now)
+            if declaration.obstacle:
+                self.blocked_since.setdefault(model_id, now)
+            else:
+                self.blocked_since.pop(model_id, None)
         for change in self.changes:
             if change.revert and change.revert.cleared is None:
                 current = state.declarations.get(change.model_id)
@@ -81,11 +88,20 @@ class ChangeHistory:
             last.revert = Incident("rollout_reverted", "change", now, "", cause, model_id=model_id)
             last.revert.note = f"the cluster went back to revision {revision.restores}"
             last.revert.remedy = Hint(STOPPED_REMEDY, STOPPED_ADVICE)
-        if (
-            previous.specs and declaration.specs
-        ):  # A first placement or a deletion says nothing that the fault does not.
+        # A first placement or a deletion says nothing that the fault does not.
+        if previous.specs and declaration.specs:
             values = format_differences(compare_revisions(state, previous.specs, declaration.specs))
             self.changes.append(Change(now, f"revision {revision.number} of {model_id} ({values})", model_id))
+
+    def iter_blocked_rollouts(self, state: State) -> Iterator[Incident]:
+        """Yield an ongoing incident for each rollout whose next replica cannot be placed in the last state."""
+        for model_id, since in self.blocked_since.items():
+            declaration = state.declarations.get(model_id)
+            if declaration and (item := rollout_item(state, declaration))["status"] == "blocked":
+                incident = Incident("rollout_blocked", "change", since, "", item["progress"], model_id=model_id)
+                is_serving = serving_instances(state, (*declaration.placed_ids, *declaration.obsolete_ids))
+                incident.note = f"{model_id} keeps serving" if is_serving else f"{model_id} is down"
+                yield incident
 
     def find_preceding(self, incident: Incident) -> Change | None:
         """Return the latest change that may have caused an incident."""

@@ -47,6 +47,7 @@ IncidentKind = Literal[
     "placement_lost",
     "download_failed",
     "rollout_reverted",
+    "rollout_blocked",
     "request_migrated",
     "log_gap",
     "clock_jumped",
