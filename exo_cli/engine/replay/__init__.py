@@ -8,7 +8,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.errors import ExitCode, NotFoundError
 from exo_cli.engine.core.invariants.convergence import scan_violations
-from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID
+from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, Key
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.reports import Replay, Result
 from exo_cli.engine.core.replay.upstream import diff_upstream_state
@@ -82,7 +82,7 @@ def replay(
     _check_stop_point(path, fold, exact_index=required_index, max_index=query.stop_index)
     fold.dismiss_splice_before(query.first)
     if not is_checked and not query.state_only:
-        _add_stale_state(fold, path, skip_policy)
+        _add_stale_state(fold, path, skip_policy, cache)
     if not lists_past_findings:
         fold.findings.resolved = [each for each in fold.findings.resolved if each.id == LOG_ENTITY_ID]
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
@@ -114,16 +114,29 @@ def _run_query(
     return required_index
 
 
-def _add_stale_state(fold: LogFold, path: str, skip_policy: SkipPolicy) -> None:
+def _add_stale_state(fold: LogFold, path: str, skip_policy: SkipPolicy, cache: Path | None) -> None:
     """If a log's final state is wrong, read the log again with the checks, which tell since when."""
-    if not scan_violations(fold.state):
+    violations = scan_violations(fold.state)
+    if not violations or (cache is not None and _are_recent(violations, fold.state.index, path, cache)):
         return
     with LogSource(path) as source:
         checked = create_fold(source, check=True)
         checked.stop_at(fold.state.index)
         fold_source(checked, source, skip_policy, strict=False)
     checked.result()
-    fold.findings.active |= checked.findings.active
+    fold.findings.active |= {key: each for key, each in checked.findings.active.items() if key in violations}
+
+
+def _are_recent(violations: set[Key], last_index: int, path: str, cache: Path) -> bool:
+    """Return whether the records since the last checkpoint show that no violation is overdue, as in a shutdown."""
+    with LogSource(path) as source:
+        checked, sidecar = create_fold(source, check=True), Sidecar(source, cache)
+        if not sidecar.resume(checked, last_index) or violations & scan_violations(checked.state):
+            return False
+        checked.stop_at(last_index)
+        fold_lines(checked, source.iter_lines(SkipPolicy(), sidecar.start), SkipPolicy())
+    checked.result()
+    return violations.isdisjoint(checked.findings.active)
 
 
 def _resolve_time(path: str, at: str, warn: Warn) -> int | str | None:

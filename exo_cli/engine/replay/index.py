@@ -72,7 +72,7 @@ class Sidecar:
         name = hashlib.sha256(os.fsencode((source.directory or Path(source.name)).resolve())).hexdigest()[:32]
         self._path = cache / f"{name}.sqlite"
         self._boundaries = iter_boundaries(source.files)
-        self._start: ScanPosition | None = None
+        self.start: ScanPosition | None = None  # Where the log continues after `resume`.
 
     def resume(self, fold: LogFold, before_index: float) -> bool:
         """Restore an empty fold from the last valid checkpoint before a record index. Return whether there is one."""
@@ -85,9 +85,9 @@ class Sidecar:
         except OSError, sqlite3.Error, zstd.ZstdError, ValueError:
             with suppress(OSError):
                 self._path.unlink()
-        if self._start is None:
+        if self.start is None:
             self._boundaries = iter_boundaries(self._source.files)
-        return self._start is not None
+        return self.start is not None
 
     def _restore(self, database: sqlite3.Connection, fold: LogFold, before_index: float) -> None:
         records = dict(database.execute("SELECT digest, record FROM checkpoint").fetchall())
@@ -102,11 +102,11 @@ class Sidecar:
         [(line_number, data)] = database.execute("SELECT line, fold FROM checkpoint WHERE digest = ?", (latest.digest,))
         metadata, state, incidents = zstd.decompress(data).split(b"\n")
         fold.resume(load(json.loads(state)), json.loads(metadata), IncidentTracker.load(incidents))
-        self._start = ScanPosition(latest.path, latest.offset, line_number, fold.state.index, fold.log_format)
+        self.start = ScanPosition(latest.path, latest.offset, line_number, fold.state.index, fold.log_format)
 
     def iter_lines(self, fold: LogFold) -> Iterator[ScanItem]:
         """Yield the lines that `fold` has yet to see. Save it whenever it has consumed the line before a boundary."""
-        entries = self._source.iter_lines(SkipPolicy(), self._start)
+        entries = self._source.iter_lines(SkipPolicy(), self.start)
         for boundary in self._boundaries:
             for entry in entries:
                 yield entry

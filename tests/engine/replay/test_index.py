@@ -11,8 +11,10 @@ import pytest
 
 from bench.synthetic_logs import SyntheticCluster, generate_events, write_segments
 from exo_cli.engine.core.errors import ExoError
+from exo_cli.engine.core.invariants.convergence import scan_violations
 from exo_cli.engine.core.protocol.log_format import decode_line, encode_footer
 from exo_cli.engine.core.replay.fold import LogFold
+from exo_cli.engine.core.state import load
 from exo_cli.engine.log.segment import LogLimits
 from exo_cli.engine.replay import index, replay
 from exo_cli.engine.replay.query import ReplayQuery
@@ -160,6 +162,15 @@ def test_other_source_of_the_same_version_reads_the_whole_log(log, cache, lines_
     (core / "reducer.py").write_text("")
     replay(str(log), cache=cache)
     assert len(lines_fed) > N_EVENTS
+
+
+def test_runner_that_is_still_shutting_down_costs_no_full_read(tmp_path, cache, lines_fed):
+    log = str(write_segments(tmp_path / "log", generate_events(1450), LIMITS))
+    full = replay(log, cache=cache)
+    assert scan_violations(load(full["item"]["state"]))
+    lines_fed.clear()
+    assert replay(log, cache=cache) == full
+    assert len(lines_fed) < 2 * MAX_RECORDS_PER_CHECKPOINT
 
 
 def test_index_is_as_private_as_a_log(log, cache):
