@@ -11,6 +11,7 @@ from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, FindingJson
 from exo_cli.engine.core.lib.json_values import JsonObject, diff_json, get_json_path
 from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.replay.fold import UPSTREAM_FORMAT
 from exo_cli.engine.core.replay.reports import Diagnosis, EventRow, History, Incident, Replay, Result, TornTail
 from exo_cli.engine.core.scheduler.cluster_file import format_cluster_file
 from exo_cli.engine.core.state import load
@@ -63,6 +64,8 @@ def run_show(args: ReplayArgs) -> int:
     result = replay_log(args, query)
     item = result["item"]
     start_state = None if args.first is None else query.start_state or item["state"]  # The range may be empty.
+    if is_file and item["format"] == UPSTREAM_FORMAT:
+        raise UsageError("upstream exo logs have no declarations", "exo replay LOG --show instances")
     if is_file:
         _print_placement_file(args, start_state, item["state"])
     else:

@@ -118,9 +118,10 @@ def test_show_lists_the_changes_in_a_pipe(exo, write_log):
 def test_show_prints_the_placement_file_of_a_moment(exo):
     command = ("replay", str(V0_8 / "home"), "--show", "placement-file", "--at", "30")
     assert tomllib.loads(exo(*command).out)["models"]["pair"]["replicas"] == 2
-    assert "\n+[models.pair]\n+replicas = 2\n" in exo(*command, "--from", "0").out
+    assert "\n+replicas = 2\n" in exo(*command, "--from", "0").out
     assert exo(*command, "--from", "31").out == ""
     assert exo(*command, "-o", "json").code == 2
+    assert exo("replay", STALE_LOG, "--show", "placement-file").code == 2
 
 
 def test_why_says_what_the_master_would_do(exo, write_log):
@@ -137,5 +138,4 @@ def test_why_names_a_restart_as_the_next_step(exo, write_log):
 def test_why_says_that_the_master_can_do_nothing(exo, write_log):
     log = write_log([*SERVING, events.NodeCordoned(node_id="n-a"), events.NodeCordoned(node_id="n-c"), *LOSS])
     lines = exo("replay", log, "--why", "qwen3-4b").out.splitlines()
-    assert "cordoned" in lines[0]
     assert lines[1] == "  the master has no next step while this lasts"

@@ -44,6 +44,7 @@ def _iter_steps(state: State, timers: Timers) -> Iterator[tuple[str, str]]:
         for event in events:
             for model_id in _list_changed_models(state, event):
                 yield model_id, describe_event(state, event)
+            state.index += 1  # New IDs derive from it.
             fold_event(state, event, state.index, timers.at)
 
 
