@@ -7,11 +7,13 @@ from datetime import datetime
 
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.replay.reports import Cause, Consequence, Downtime, Incident
-from exo_cli.ui.console import sanitize
+from exo_cli.ui.console import sanitize, wrap_prose
 from exo_cli.ui.table import truncate
 
 MAX_LISTED = 20
-MAX_BRIEFLY_LISTED, MAX_BRIEF_REMEDIES = 7, 3
+SCREEN_LINES = 30
+MIN_BRIEFLY_LISTED, MAX_BRIEFLY_LISTED = 3, 7
+MAX_BRIEF_REMEDIES = 3
 MAX_CONSEQUENCES_LISTED = 5
 MAX_RELATED_LISTED = 3
 MAX_BRIEF_CAUSES = 3
@@ -48,6 +50,18 @@ def format_incident_list(
     for incident in shown:
         yield from map(sanitize, _format_incident(incident))
         yield ""
+
+
+def fit_incident_list(
+    incidents: Sequence[Incident], n_omitted: int, columns: int, other_lines: Sequence[str]
+) -> list[str]:
+    """List as many incidents briefly as fit on one screen together with `other_lines`, but at least a few."""
+    lines = list[str]()
+    for limit in range(MAX_BRIEFLY_LISTED, MIN_BRIEFLY_LISTED - 1, -1):
+        lines = list(format_incident_list(incidents, n_omitted, limit, brief_columns=columns))
+        if sum(len(wrap_prose(line, columns)) for line in (*lines, *other_lines)) <= SCREEN_LINES:
+            break
+    return lines
 
 
 def _format_briefly(incidents: Sequence[Incident], columns: int, max_remedies: int) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 import shlex
 import sys
+from collections.abc import Sequence
 from difflib import unified_diff
 from typing import Final
 
@@ -152,13 +153,15 @@ def print_history(args: ReplayArgs, history: History) -> None:
     args.print_lines(ui_replay.format_event_trace(history), incidents)
 
 
-def print_incidents(args: ReplayArgs, item: Diagnosis) -> None:
-    """List the incidents briefly, or with --verbose in full."""
+def print_incidents(args: ReplayArgs, item: Diagnosis, other_lines: Sequence[str] = ()) -> None:
+    """List the incidents briefly, leaving room on the screen for `other_lines`, or with --verbose in full."""
     console = args.host.console
-    columns = None if console.verbose else console.columns or sys.maxsize
-    limit = replay_incidents.MAX_LISTED if console.verbose else replay_incidents.MAX_BRIEFLY_LISTED
     incidents, n_omitted = item["incidents"], item["incidents_omitted"]
-    args.print_lines(replay_incidents.format_incident_list(incidents, n_omitted, limit, brief_columns=columns))
+    if console.verbose:
+        args.print_lines(replay_incidents.format_incident_list(incidents, n_omitted))
+    else:
+        columns = console.columns or sys.maxsize
+        args.print_lines(replay_incidents.fit_incident_list(incidents, n_omitted, columns, other_lines))
 
 
 def _print_causes(args: ReplayArgs, item: Replay, names: Names) -> None:
@@ -210,8 +213,8 @@ def _print_text_report(args: ReplayArgs, item: Replay) -> None:
     logs = args.paths
     item = names.substitute_prose(item)  # Show names instead of IDs.
     current = _select_current_findings(args, item)
-    if current:  # Each finding begins with a blank line.
-        args.print_lines(list(ui_replay.format_findings(current, logs))[1:], [""])
+    opening = [*ui_replay.format_findings(current, logs), ""][1:]  # Move the first blank line to the end.
+    args.print_lines(opening)
     _print_query_results(args, item, names)
     has_query_output = args.prints_events or any(name in item for name in _QUERY_RESULTS)
     if has_query_output and not args.check:
@@ -221,11 +224,12 @@ def _print_text_report(args: ReplayArgs, item: Replay) -> None:
         return
     if has_query_output and item.get("statistics") is None:  # The statistics' tables already end with a blank line.
         console.data("")
-    print_incidents(args, item)
+    summary = ("" if item["incidents"] else "no incidents in ") + format_count(item["events"], "record")
+    others = [finding for finding in item["findings"] if finding not in current]
+    closing = [*ui_replay.format_findings(others, logs), *ui_replay.format_suggestions(item, logs)]
+    print_incidents(args, item, [*opening, summary, *closing])
     if console.verbose or args.check or "upstream_differences" in item:
         console.table(ui_replay.build_replay_summary(item, checked=args.check), headers=False)
     else:
-        summary = ("" if item["incidents"] else "no incidents in ") + format_count(item["events"], "record")
         console.prose(f"{summary}; --verbose shows details")
-    others = [finding for finding in item["findings"] if finding not in current]
-    args.print_lines(ui_replay.format_findings(others, logs), ui_replay.format_suggestions(item, logs))
+    args.print_lines(closing)

@@ -9,6 +9,8 @@ import pytest
 
 from exo_cli.engine.core import events
 from exo_cli.engine.replay.incident_report import describe_incidents
+from exo_cli.ui.console import wrap_prose
+from exo_cli.ui.replay_incidents import fit_incident_list
 from tests.commands.replay.test_incidents import (
     CRASH,
     LOSS,
@@ -93,6 +95,15 @@ def test_blocked_rollout_is_an_incident_while_it_lasts():
     assert incident["remedy"].startswith("exo node uncordon ")
     owner.follow_advice()
     assert owner.list_incidents() == []
+
+
+def test_long_remedies_leave_room_for_fewer_incidents(exo, write_log):
+    [crash] = read_incidents(exo, write_log([*SERVING, CRASH]))
+    ongoing = [{**crash, "effect": "word " * 30, "remedy": f"exo node restart {number}"} for number in range(3)]
+    ended = [{**crash, "status": "ended", "remedy": None}] * 10
+    lines = fit_incident_list([*ongoing, *ended], 0, 100, ["the summary"])
+    assert sum(len(wrap_prose(line, 100)) for line in lines) in {28, 29}
+    assert sum(line.endswith("[ongoing]") for line in lines) == 3
 
 
 @pytest.mark.parametrize("start", [str(len(SERVING)), "-1", f"2026-01-01T00:00:{0.2 * len(SERVING) - 0.1:04.1f}Z"])
