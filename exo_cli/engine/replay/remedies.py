@@ -70,6 +70,7 @@ def _iter_remedies(
         yield from _iter_replica_remedies(incident, outage, fold)
     # Skip prevention if a model is no longer retried, since it would stay down anyway.
     if is_recurring and not any(outage.status == "down" and has_given_up(outage, fold) for outage in outages):
+        yield _suggest_undo(incident, fold)
         yield _suggest_prevention(incident, fold, names)
     yield from (fault.remedy for fault in incident.faults if fault.cleared is None)
     for outage in outages:
@@ -116,6 +117,20 @@ def has_given_up(outage: Outage, fold: LogFold) -> bool:
     is_own_log = fold.timed
     has_terminal_failure = is_own_log and failures is not None and failures.terminal
     return has_terminal_failure or any(progress is not None and progress.permanent for progress in downloads)
+
+
+def _suggest_undo(incident: Incident, fold: LogFold) -> Hint | None:
+    """Return the way back from the current revision, if runners have kept failing since. No revert will end that."""
+    is_own_failure = incident.root_cause in {"runner", "memory"} and incident.failure_cause is not FailureCause.SIGNAL
+    change = fold.incidents.changes.find_preceding(incident)
+    if incident.end is None or not is_own_failure or change is None:
+        return None
+    declaration = fold.state.declarations.get(change.model_id)
+    if declaration is None or declaration.revision.number != change.revision_number:
+        return None
+    if declaration.revision.action in {"revert", "undo"}:  # Going back has been tried.
+        return None
+    return Hint(f"exo apply --undo {quote(change.model_id)}", f"it has kept failing since {change.description}")
 
 
 def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str | None:

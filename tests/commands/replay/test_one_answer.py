@@ -97,6 +97,22 @@ def test_blocked_rollout_is_an_incident_while_it_lasts():
     assert owner.list_incidents() == []
 
 
+@pytest.mark.long
+def test_crashes_since_a_revision_that_has_answered_suggest_its_undo():
+    scenario = LawScenario()
+    scenario.apply(Version())
+    scenario.apply(Version(context=512))
+    for _ in range(3):
+        scenario.chat()
+        for node in scenario.world.nodes.values():
+            for process in list(node.executor.processes.values()):
+                node.executor.report_status(process, "Failed", error_message="abort", cause="engine_error")
+        scenario.world.run(scenario.world.now + 30)
+    [incident] = describe_incidents(replay_log(scenario.gateway.node.disk), "-")
+    assert incident["remedy"] == f"exo apply --undo {MODEL}"
+    assert incident["advice"].endswith("(context 256 -> 512)")
+
+
 def test_long_remedies_leave_room_for_fewer_incidents(exo, write_log):
     [crash] = read_incidents(exo, write_log([*SERVING, CRASH]))
     ongoing = [{**crash, "effect": "word " * 30, "remedy": f"exo node restart {number}"} for number in range(3)]

@@ -26,6 +26,7 @@ class Change:
     description: str
     model_id: str = ""
     node_id: str = ""
+    revision_number: int | None = None
     revert: Incident | None = None
 
     def may_explain(self, incident: Incident) -> bool:
@@ -91,7 +92,8 @@ class ChangeHistory:
         # A first placement or a deletion says nothing that the fault does not.
         if previous.specs and declaration.specs:
             values = format_differences(compare_revisions(state, previous.specs, declaration.specs))
-            self.changes.append(Change(now, f"revision {revision.number} of {model_id} ({values})", model_id))
+            description = f"revision {revision.number} of {model_id} ({values})"
+            self.changes.append(Change(now, description, model_id, revision_number=revision.number))
 
     def iter_blocked_rollouts(self, state: State) -> Iterator[Incident]:
         """Yield an ongoing incident for each rollout whose next replica cannot be placed in the last state."""
