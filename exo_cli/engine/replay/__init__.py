@@ -84,7 +84,7 @@ def replay(
     if not is_checked and not query.state_only:
         _add_stale_state(fold, path, skip_policy, cache)
     if not lists_past_findings:
-        fold.findings.resolved = [each for each in fold.findings.resolved if each.id == LOG_ENTITY_ID]
+        _drop_past_findings(fold)
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
     if remote is not None:
         _add_upstream_differences(result, fold, remote)
@@ -112,6 +112,11 @@ def _run_query(
     if not fold_lines(fold, sidecar.iter_lines(fold), skip_policy) and not has_resumed:
         raise make_empty_log_error(source)
     return required_index
+
+
+def _drop_past_findings(fold: LogFold) -> None:
+    """Forget the findings that have been resolved, except damage to the log itself, which affects every result."""
+    fold.findings.resolved = [each for each in fold.findings.resolved if each.id == LOG_ENTITY_ID]
 
 
 def _add_stale_state(fold: LogFold, path: str, skip_policy: SkipPolicy, cache: Path | None) -> None:

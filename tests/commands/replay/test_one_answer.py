@@ -136,8 +136,8 @@ def test_show_lists_the_changes_in_a_pipe(exo, write_log):
     [segment] = Path(write_log([*SERVING, CRASH])).iterdir()
     options = ("--show", "runners", "--from", str(len(SERVING)))
     reader, writer = os.pipe()
-    with open(reader, "rb"):
-        with open(writer, "wb") as pipe:
+    with os.fdopen(reader, "rb"):
+        with os.fdopen(writer, "wb") as pipe:
             pipe.write(segment.read_bytes())
         assert exo("replay", f"/dev/fd/{reader}", *options).out == exo("replay", str(segment), *options).out != ""
 
