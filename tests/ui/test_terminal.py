@@ -255,7 +255,7 @@ def test_replay_shows_every_word_of_the_piped_report(exo, run):
     piped = exo("replay", LOG, "--verbose")
     assert terminal.wait_for_exit() == piped.code
     assert "".join(terminal.text.split()) == "".join(piped.out.split())
-    assert "1 request interrupted; host-b has not rejoined" in terminal.prose
+    assert "1 request failed; host-b has not rejoined" in terminal.prose
     assert re.search(r"exo replay .*", piped.out)[0] in terminal.output
 
 
