@@ -7,15 +7,18 @@ from datetime import datetime
 
 from exo_cli.engine.core.lib.units import format_count, format_elapsed
 from exo_cli.engine.core.replay.reports import Cause, Consequence, Downtime, Incident
-from exo_cli.ui.console import sanitize
+from exo_cli.ui.console import sanitize, wrap_prose
 from exo_cli.ui.table import truncate
 
 MAX_LISTED = 20
-MAX_BRIEFLY_LISTED, MAX_BRIEF_REMEDIES = 7, 3
+SCREEN_LINES = 30
+MIN_BRIEFLY_LISTED, MAX_BRIEFLY_LISTED = 3, 7
+MAX_BRIEF_REMEDIES = 3
 MAX_CONSEQUENCES_LISTED = 5
 MAX_RELATED_LISTED = 3
 MAX_BRIEF_CAUSES = 3
 MAX_BRIEF_INCIDENTS = 2
+_WAITING_STATUSES = frozenset({"not ready", "pending", "not as declared"})
 _UTC_TIME = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z")
 
 
@@ -47,6 +50,18 @@ def format_incident_list(
     for incident in shown:
         yield from map(sanitize, _format_incident(incident))
         yield ""
+
+
+def fit_incident_list(
+    incidents: Sequence[Incident], n_omitted: int, columns: int, other_lines: Sequence[str]
+) -> list[str]:
+    """List as many incidents briefly as fit on one screen together with `other_lines`, but at least a few."""
+    lines = list[str]()
+    for limit in range(MAX_BRIEFLY_LISTED, MIN_BRIEFLY_LISTED - 1, -1):
+        lines = list(format_incident_list(incidents, n_omitted, limit, brief_columns=columns))
+        if sum(len(wrap_prose(line, columns)) for line in (*lines, *other_lines)) <= SCREEN_LINES:
+            break
+    return lines
 
 
 def _format_briefly(incidents: Sequence[Incident], columns: int, max_remedies: int) -> Iterator[str]:
@@ -199,8 +214,10 @@ def format_causes(
         verb = "was" if cause["status"] == "deleted" else "is"
         reason = _UTC_TIME.sub(lambda match: _format_position(match[0], None), cause["cause"])
         yield sanitize(f"{subject} ({cause['id']}) {verb} {cause['status']}: {reason}")
-        if cause["status"] != "ready" and (steps := cause.get("next_steps")) is not None:
-            yield sanitize(f"  the master's next step: {'; '.join(steps) or 'none'}")
+        if steps := cause.get("next_steps"):
+            yield sanitize(f"  the master's next step: {'; '.join(steps)}")
+        elif steps is not None and cause["status"] in _WAITING_STATUSES:
+            yield "  the master has no next step while this lasts"
     if statuses := Counter(cause["status"] for cause in causes if cause not in shown):
         yield f"and {statuses.total()} more: {', '.join(f'{count} {status}' for status, count in statuses.items())}"
     for model in dict.fromkeys(cause["model"] for cause in shown):

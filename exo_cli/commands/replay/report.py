@@ -2,14 +2,17 @@
 
 import shlex
 import sys
+from collections.abc import Sequence
+from difflib import unified_diff
 from typing import Final
 
 from exo_cli.api import Host
 from exo_cli.commands.replay.options import ReplayArgs, ReplayFormat
-from exo_cli.engine.core.errors import NotFoundError
+from exo_cli.engine.core.errors import NotFoundError, UsageError
 from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, FindingJson
-from exo_cli.engine.core.lib.json_values import diff_json, get_json_path
+from exo_cli.engine.core.lib.json_values import JsonObject, diff_json, get_json_path
 from exo_cli.engine.core.lib.units import format_count
+from exo_cli.engine.core.replay.fold import UPSTREAM_FORMAT
 from exo_cli.engine.core.replay.reports import Diagnosis, EventRow, History, Incident, Replay, Result, TornTail
 from exo_cli.engine.core.scheduler.cluster_file import format_cluster_file
 from exo_cli.engine.core.state import load
@@ -54,31 +57,42 @@ def run_report(args: ReplayArgs) -> int:
 
 
 def run_show(args: ReplayArgs) -> int:
-    """Print the part of the state selected by --show as JSON, or with --from how it has changed."""
-    result = replay_log(args, ReplayQuery(last=args.last_index))
-    state = result["item"]["state"]
-    if args.show == _PLACEMENT_FILE:
-        args.host.console.data("\n".join(format_cluster_file(load(state), {})))
-        return result["exit_code"]
-    path = Names(result["item"]["hosts"]).resolve_path(args.show or "", state["downloads"])
-    part, earlier_part = get_json_path(state, path), None
-    if args.first is not None:
-        earlier = replay(
-            args.path,
-            at=args.first_index,
-            cache=args.host.paths.sidecars,
-            skip_bad=args.skip_bad,
-            skip_unknown=args.skip_unknown,
-        )
-        earlier_part = get_json_path(earlier["item"]["state"], path)
-    if part is None and earlier_part is None:
-        raise NotFoundError(f"path {args.show!a} not found in the state", "exo replay LOG -o json")
-    if args.first is not None:
-        part = [
-            {"path": key, "old": old, "new": new} for key, old, new in diff_json(earlier_part, part, path.strip("."))
-        ]
-    args.print_json(part)
+    """Print the part of the state selected by --show, or with --from how the records from there on changed it."""
+    is_file = args.show == _PLACEMENT_FILE
+    if is_file and args.output is not ReplayFormat.TEXT and "output" not in args.implicit_options:
+        raise UsageError(f"--show {_PLACEMENT_FILE} prints only TOML", "exo replay --show declarations")
+    query = ReplayQuery(state_only=True, first=args.first_index, last=args.last_index)
+    result = replay_log(args, query)
+    item = result["item"]
+    start_state = None if args.first is None else query.start_state or item["state"]  # The range may be empty.
+    if is_file and item["format"] == UPSTREAM_FORMAT:
+        raise UsageError("upstream exo logs have no declarations", "exo replay LOG --show instances")
+    if is_file:
+        _print_placement_file(args, start_state, item["state"])
+    else:
+        _print_state_part(args, start_state, item)
     return result["exit_code"]
+
+
+def _print_placement_file(args: ReplayArgs, start_state: JsonObject | None, state: JsonObject) -> None:
+    lines = format_cluster_file(load(state), {})
+    if start_state is not None:
+        old_lines = format_cluster_file(load(start_state), {})
+        lines = list(unified_diff(old_lines, lines, "before", "after", n=len(lines), lineterm=""))
+    for line in lines:
+        args.host.console.data(sanitize(line))
+
+
+def _print_state_part(args: ReplayArgs, start_state: JsonObject | None, item: Replay) -> None:
+    path = Names(item["hosts"]).resolve_path(args.show or "", item["state"]["downloads"])
+    old_part, part = get_json_path(start_state, path), get_json_path(item["state"], path)
+    if part is None and old_part is None:
+        raise NotFoundError(f"path {args.show!a} not found in the state", "exo replay LOG -o json")
+    if start_state is None:
+        args.print_json(part)
+    else:
+        changes = diff_json(old_part, part, path.strip("."))
+        args.print_json([{"path": key, "old": old, "new": new} for key, old, new in changes])
 
 
 def replay_log(args: ReplayArgs, query: ReplayQuery) -> Result[Replay]:
@@ -139,13 +153,15 @@ def print_history(args: ReplayArgs, history: History) -> None:
     args.print_lines(ui_replay.format_event_trace(history), incidents)
 
 
-def print_incidents(args: ReplayArgs, item: Diagnosis) -> None:
-    """List the incidents briefly, or with --verbose in full."""
+def print_incidents(args: ReplayArgs, item: Diagnosis, other_lines: Sequence[str] = ()) -> None:
+    """List the incidents briefly, leaving room on the screen for `other_lines`, or with --verbose in full."""
     console = args.host.console
-    columns = None if console.verbose else console.columns or sys.maxsize
-    limit = replay_incidents.MAX_LISTED if console.verbose else replay_incidents.MAX_BRIEFLY_LISTED
     incidents, n_omitted = item["incidents"], item["incidents_omitted"]
-    args.print_lines(replay_incidents.format_incident_list(incidents, n_omitted, limit, brief_columns=columns))
+    if console.verbose:
+        args.print_lines(replay_incidents.format_incident_list(incidents, n_omitted))
+    else:
+        columns = console.columns or sys.maxsize
+        args.print_lines(replay_incidents.fit_incident_list(incidents, n_omitted, columns, other_lines))
 
 
 def _print_causes(args: ReplayArgs, item: Replay, names: Names) -> None:
@@ -197,8 +213,8 @@ def _print_text_report(args: ReplayArgs, item: Replay) -> None:
     logs = args.paths
     item = names.substitute_prose(item)  # Show names instead of IDs.
     current = _select_current_findings(args, item)
-    if current:  # Each finding begins with a blank line.
-        args.print_lines(list(ui_replay.format_findings(current, logs))[1:], [""])
+    opening = [*ui_replay.format_findings(current, logs), ""][1:]  # Move the first blank line to the end.
+    args.print_lines(opening)
     _print_query_results(args, item, names)
     has_query_output = args.prints_events or any(name in item for name in _QUERY_RESULTS)
     if has_query_output and not args.check:
@@ -208,11 +224,12 @@ def _print_text_report(args: ReplayArgs, item: Replay) -> None:
         return
     if has_query_output and item.get("statistics") is None:  # The statistics' tables already end with a blank line.
         console.data("")
-    print_incidents(args, item)
+    summary = ("" if item["incidents"] else "no incidents in ") + format_count(item["events"], "record")
+    others = [finding for finding in item["findings"] if finding not in current]
+    closing = [*ui_replay.format_findings(others, logs), *ui_replay.format_suggestions(item, logs)]
+    print_incidents(args, item, [*opening, summary, *closing])
     if console.verbose or args.check or "upstream_differences" in item:
         console.table(ui_replay.build_replay_summary(item, checked=args.check), headers=False)
     else:
-        summary = ("" if item["incidents"] else "no incidents in ") + format_count(item["events"], "record")
         console.prose(f"{summary}; --verbose shows details")
-    others = [finding for finding in item["findings"] if finding not in current]
-    args.print_lines(ui_replay.format_findings(others, logs), ui_replay.format_suggestions(item, logs))
+    args.print_lines(closing)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from exo_cli.engine.core.errors import ExitCode, NotFoundError
 from exo_cli.engine.core.invariants.convergence import scan_violations
-from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID
+from exo_cli.engine.core.invariants.findings import LOG_ENTITY_ID, Key
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.reports import Replay, Result
 from exo_cli.engine.core.replay.upstream import diff_upstream_state
@@ -62,51 +62,86 @@ def replay(
     if isinstance(at, str):
         at = _resolve_time(path, at, warn)
     skip_policy = SkipPolicy(skip_bad, skip_unknown)
-    # Timelines and entity histories (`explain`) include findings, so they need the invariant checks too.
-    needs_checks = check or query.timeline or query.explain is not None
+    lists_past_findings = check or query.needs_findings
     with LogSource(path) as source:
-        lists_only_active = not needs_checks
-        needs_checks |= source.is_upstream or not source.files  # Only our own files are worth reading twice.
         # A running upstream server that sends its whole log. Its index is -1 before the first event.
         remote = source.remote if source.window is None else None
         if at is None and remote is not None and remote.index >= 0:
             at = remote.index  # Stop at the state that the server reported, since its log may have grown.
-        fold = create_fold(source, check=needs_checks)
+        # The checks slow a replay. Our own files can be read again, so they get them only if they end badly.
+        is_checked = lists_past_findings or source.is_upstream or not source.files
+        fold = create_fold(source, check=is_checked)
         # A checkpoint has neither the state of the checks nor the effect of skipped lines.
-        is_plain_fold = not (needs_checks or any(skip_policy) or source.is_upstream)
-        if cache is not None and is_plain_fold and source.files:
-            sidecar = Sidecar(source, cache)
-            has_resumed = sidecar.resume(fold, query.find_first_needed_index(at))
-            required_index = query.attach(fold, at)
-            if not fold_lines(fold, sidecar.iter_lines(fold), skip_policy) and not has_resumed:
-                raise make_empty_log_error(source)
-        else:
-            required_index = query.attach(fold, at)
-            fold_source(fold, source, skip_policy, strict=strict)
+        if is_checked or any(skip_policy):
+            cache = None
+        required_index = _run_query(query, fold, source, at, skip_policy, cache, strict=strict)
     for warning in iter_upstream_warnings(fold, source):
         warn(warning)
     if isinstance(at, str) and not fold.timed:
         raise make_no_timestamps_error()
     _check_stop_point(path, fold, exact_index=required_index, max_index=query.stop_index)
     fold.dismiss_splice_before(query.first)
-    if not needs_checks and scan_violations(fold.state):
-        _add_stale_state(fold, path, skip_policy)
-    if lists_only_active:
-        fold.findings.resolved = [each for each in fold.findings.resolved if each.id == LOG_ENTITY_ID]
+    if not is_checked and not query.state_only:
+        _add_stale_state(fold, path, skip_policy, cache)
+    if not lists_past_findings:
+        _drop_past_findings(fold)
     result = _build_result(fold, query.build_report(fold.result(), path), check=check, strict=strict)
     if remote is not None:
         _add_upstream_differences(result, fold, remote)
     return result
 
 
-def _add_stale_state(fold: LogFold, path: str, skip_policy: SkipPolicy) -> None:
-    """Read a log again with the checks, which tell since when its final state has been wrong. They slow a replay."""
+def _run_query(
+    query: ReplayQuery,
+    fold: LogFold,
+    source: LogSource,
+    at: int | str | None,
+    skip_policy: SkipPolicy,
+    cache: Path | None,
+    *,
+    strict: bool,
+) -> int | None:
+    """Feed a log to a fold and its query, from a checkpoint if `cache` has one. Return as `ReplayQuery.attach` does."""
+    if cache is None:
+        required_index = query.attach(fold, at)
+        fold_source(fold, source, skip_policy, strict=strict)
+        return required_index
+    sidecar = Sidecar(source, cache)
+    has_resumed = sidecar.resume(fold, query.find_first_needed_index(at))
+    required_index = query.attach(fold, at)
+    if not fold_lines(fold, sidecar.iter_lines(fold), skip_policy) and not has_resumed:
+        raise make_empty_log_error(source)
+    return required_index
+
+
+def _drop_past_findings(fold: LogFold) -> None:
+    """Forget the findings that have been resolved, except damage to the log itself, which affects every result."""
+    fold.findings.resolved = [each for each in fold.findings.resolved if each.id == LOG_ENTITY_ID]
+
+
+def _add_stale_state(fold: LogFold, path: str, skip_policy: SkipPolicy, cache: Path | None) -> None:
+    """If a log's final state is wrong, read the log again with the checks, which tell since when."""
+    violations = scan_violations(fold.state)
+    if not violations or (cache is not None and _are_recent(violations, fold.state.index, path, cache)):
+        return
     with LogSource(path) as source:
         checked = create_fold(source, check=True)
         checked.stop_at(fold.state.index)
         fold_source(checked, source, skip_policy, strict=False)
     checked.result()
-    fold.findings.active |= checked.findings.active
+    fold.findings.active |= {key: each for key, each in checked.findings.active.items() if key in violations}
+
+
+def _are_recent(violations: set[Key], last_index: int, path: str, cache: Path) -> bool:
+    """Return whether the records since the last checkpoint show that no violation is overdue, as in a shutdown."""
+    with LogSource(path) as source:
+        checked, sidecar = create_fold(source, check=True), Sidecar(source, cache)
+        if not sidecar.resume(checked, last_index) or violations & scan_violations(checked.state):
+            return False
+        checked.stop_at(last_index)
+        fold_lines(checked, source.iter_lines(SkipPolicy(), sidecar.start), SkipPolicy())
+    checked.result()
+    return violations.isdisjoint(checked.findings.active)
 
 
 def _resolve_time(path: str, at: str, warn: Warn) -> int | str | None:

@@ -66,25 +66,32 @@ def _iter_remedies(
     declaration = state.declarations.get(incident.model_id)
     if incident.root_cause == "change" and incident.cleared is None and declaration and declaration.obstacle:
         yield suggest_rollout_remedy(state, declaration)
-    is_impaired = incident.condition is not None and incident.cleared is None
     for outage in outages:
-        deleted = fold.incidents.deleted_instances.get(outage.latest_instance_id)
-        instance = state.instances.get(outage.latest_instance_id)
-        pending = state.pending_placements.get(outage.placement_id)
-        if deleted and outage.status == "unplaced":
-            yield _suggest_place_command(deleted, fold)
-        elif instance and (not is_impaired or has_given_up(outage, fold)):  # Else it waits for the impairment to end.
-            yield from list_failure_hints(state, instance, is_retried=True)
-        elif pending and not _is_kept_away(incident):
-            yield diagnose_placement(fold, pending).remedy
+        yield from _iter_replica_remedies(incident, outage, fold)
     # Skip prevention if a model is no longer retried, since it would stay down anyway.
     if is_recurring and not any(outage.status == "down" and has_given_up(outage, fold) for outage in outages):
+        yield _suggest_undo(incident, fold)
         yield _suggest_prevention(incident, fold, names)
     yield from (fault.remedy for fault in incident.faults if fault.cleared is None)
     for outage in outages:
         if instance := state.instances.get(outage.latest_instance_id):
             yield from list_failure_hints(state, instance, is_retried=not has_given_up(outage, fold))
         yield Hint(f"exo wait {quote(shorten_model_name(outage.model_id))}", "the cluster is still trying")
+
+
+def _iter_replica_remedies(incident: Incident, outage: Outage, fold: LogFold) -> Iterator[str]:
+    """Yield the remedies for what has become of an outage's replica: it has ended, has an instance, or awaits one."""
+    state = fold.state
+    deleted = fold.incidents.deleted_instances.get(outage.latest_instance_id)
+    instance = state.instances.get(outage.latest_instance_id)
+    pending = state.pending_placements.get(outage.placement_id)
+    is_impaired = incident.condition is not None and incident.cleared is None
+    if deleted and outage.status == "unplaced":
+        yield _suggest_place_command(deleted, fold)
+    elif instance and (not is_impaired or has_given_up(outage, fold)):  # Else it waits for the impairment to end.
+        yield from list_failure_hints(state, instance, is_retried=True)
+    elif pending and not _is_kept_away(incident):
+        yield diagnose_placement(fold, pending).remedy
 
 
 def _suggest_place_command(lost: InstanceInfo, fold: LogFold) -> str:
@@ -110,6 +117,20 @@ def has_given_up(outage: Outage, fold: LogFold) -> bool:
     is_own_log = fold.timed
     has_terminal_failure = is_own_log and failures is not None and failures.terminal
     return has_terminal_failure or any(progress is not None and progress.permanent for progress in downloads)
+
+
+def _suggest_undo(incident: Incident, fold: LogFold) -> Hint | None:
+    """Return the way back from the current revision, if runners have kept failing since. No revert will end that."""
+    is_own_failure = incident.root_cause in {"runner", "memory"} and incident.failure_cause is not FailureCause.SIGNAL
+    change = fold.incidents.changes.find_preceding(incident)
+    if incident.end is None or not is_own_failure or change is None:
+        return None
+    declaration = fold.state.declarations.get(change.model_id)
+    if declaration is None or declaration.revision.number != change.revision_number:
+        return None
+    if declaration.revision.action in {"revert", "undo"}:  # Going back has been tried.
+        return None
+    return Hint(f"exo apply --undo {quote(change.model_id)}", f"it has kept failing since {change.description}")
 
 
 def _suggest_prevention(incident: Incident, fold: LogFold, names: Names) -> str | None:
