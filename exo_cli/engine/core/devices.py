@@ -131,3 +131,10 @@ class OffloadPlan(FrozenModel):
     has_gpu_head: bool = True
     defaults_to_lookup: bool = False
     defaults_to_mtp: bool = False
+
+    @property
+    def default_draft(self) -> Literal["mtp", "lookup", "none"]:
+        """What drafts without `--draft`."""
+        if self.defaults_to_mtp:
+            return "mtp"
+        return "lookup" if self.defaults_to_lookup else "none"

@@ -284,11 +284,9 @@ class Instance(ResolvedOptions):
     @property
     def effective_draft(self) -> Draft:
         """The draft source in use. The default is prompt lookup on mlx, and on llama.cpp what its plan enables."""
-        if self.defaults_to_mtp:
-            return "mtp"
-        offload = self.shards[0].offload
-        has_lookup = self.engine == "mlx" or (offload is not None and offload.defaults_to_lookup)
-        return self.draft or ("lookup" if has_lookup else "none")
+        if offload := self.shards[0].offload:
+            return self.draft or offload.default_draft
+        return self.draft or ("lookup" if self.engine == "mlx" else "none")
 
     @property
     def effective_options(self) -> dict[str, object]:

@@ -30,6 +30,8 @@ LAUNCH_CONTEXT_TOKENS, MIN_AGENT_CONTEXT_TOKENS = 65_536, 40_960
 _MIN_CHAT_CONTEXT_TOKENS = 8192
 _SMALL_MODEL_BYTES = 4 << 30
 """Below this size, answers get worse so quickly that a slower model is the better choice."""
+_QUICK_RATIO = 3
+"""A model that is this much faster than the recommended one is worth naming."""
 _SECOND_NODE_ID = "another-machine"
 _GIGABIT_LINK = Edge(source="a", sink="b", address="lan:1", rtt_seconds=5e-4, bytes_per_second=117_000_000)
 
@@ -166,6 +168,20 @@ class Recommender:
         if new_largest is None or new_largest is self._find_largest():
             return gain
         return f"{gain}, or models up to {new_largest.name} ({format_bytes(new_largest.storage_bytes)})"
+
+    def describe_quicker_models(self) -> Iterator[str]:
+        """Yield a note for chat and for an agent if a model that is not small is several times faster than the best."""
+        for purpose, unit in (("chat", "answer"), ("agent", "step")):
+            best = self.recommend(purpose)
+            if best is None:
+                continue
+            for item, _ in self._list_fitting(purpose):
+                if item["total_bytes"] < _SMALL_MODEL_BYTES:
+                    break
+                if 0 < _QUICK_RATIO * _get_seconds(item) <= _get_seconds(best):
+                    times = f"{_get_seconds(item):.0f} s per {unit} instead of {_get_seconds(best):.0f} s"
+                    yield f"{item['name']} is quicker than {best['name']}, at {times}: {item['command']}"
+                    break
 
     def describe_second_machine(self) -> Iterator[str]:
         """Yield notes on what a second machine gains an agent. A lone machine is paired with a copy of itself."""

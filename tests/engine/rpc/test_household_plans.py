@@ -48,7 +48,7 @@ def test_faster_card_does_not_cost_the_default_context_that_a_mac_holds(model, c
 
 
 def test_small_model_is_not_recommended_for_a_slight_gain_in_speed():
-    assert Recommender(HOUSEHOLDS["strix-halo"](), "auto", ()).recommend("agent")["name"] == "qwen3.6-35b-a3b"
+    assert Recommender(HOUSEHOLDS["strix-halo"](), "auto", ()).recommend("agent")["total_bytes"] > 10 << 30
 
 
 def test_documented_install_places_the_recommended_model_and_says_what_the_card_needs():

@@ -214,7 +214,7 @@ def test_no_estimate_has_a_negative_term(seeds):
 def test_integrated_gpu_is_filled_before_ram_of_the_same_speed():
     gpus = {"card": make_gpu(24, "amd", llamacpp="vulkan"), "apu": make_gpu(64, llamacpp="vulkan", shares_ram=True)}
     nodes = (without_engine(make_pc(name, 128, gpu, llama_rpc=RPC_BUILD), "mlx") for name, gpu in gpus.items())
-    plan = plan_request(make_household(*nodes), build_request(load_catalog()["llama3.3-70b-8bit"], {}))
+    plan = plan_request(make_household(*nodes), build_request(load_catalog()["llama3.3-70b-8bit"], {"min_nodes": 2}))
     assert (len(plan.shards), plan.gpu_fraction) == (2, 1)
 
 

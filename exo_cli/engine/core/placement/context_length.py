@@ -12,7 +12,7 @@ from exo_cli.engine.core.placement.pipeline import choose_plan
 from exo_cli.engine.core.placement.plan import Plan, compare_plans
 from exo_cli.engine.core.placement.proposers import create_proposer
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_DEFAULT, CONTEXT_STEP, Layout
-from exo_cli.engine.core.placement.score import AUTO_TOLERANCE, keeps_safeguards
+from exo_cli.engine.core.placement.score import TIME_TOLERANCE, keeps_safeguards
 from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 
 _STEP_TOKENS = 4096
@@ -135,7 +135,7 @@ def _is_as_good(longer: Plan, plan: Plan) -> bool:
         return False
     if plan.problem.is_auto and {*longer.node_ids} != {*plan.node_ids}:
         longer_seconds, seconds = compare_plans([longer, plan])
-        return longer_seconds <= AUTO_TOLERANCE * seconds
+        return longer_seconds <= TIME_TOLERANCE * seconds
     return True
 
 

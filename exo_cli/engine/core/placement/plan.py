@@ -171,15 +171,15 @@ class Plan:
 
     @cached_property
     def expected_seconds(self) -> float:
-        """The mean time of a request. With `--strategy auto`, it includes speculation."""
+        """The mean time of a request, with what its drafts gain."""
         problem = self.problem
-        return problem.speed.estimate_mean(self.shards, problem.workload, with_drafts=problem.is_auto).seconds
+        return problem.speed.estimate_mean(self.shards, problem.workload, with_drafts=True).seconds
 
     @cached_property
     def prediction(self) -> RequestPrediction:
         """The same time with its evidence, by which `compare_plans` compares."""
         problem = self.problem
-        return problem.speed.predict(self.shards, problem.workload, with_drafts=problem.is_auto)
+        return problem.speed.predict(self.shards, problem.workload, with_drafts=True)
 
     @cached_property
     def speed_source(self) -> SpeedSource:

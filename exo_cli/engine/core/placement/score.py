@@ -21,12 +21,10 @@ from exo_cli.engine.core.placement.replicas import Sharing
 from exo_cli.engine.core.placement.workloads import AGENT_CONTEXT_TOKENS
 
 LARGE_DOWNLOAD_BYTES = 1 << 30
-AUTO_TOLERANCE = 1.05
-"""With `--strategy auto`, plans this close to the fastest are as good."""
+TIME_TOLERANCE = 1.05
+"""Plans this close to the fastest are as good, so a machine that joins slows a request by at most this factor."""
 MIN_SPLIT_GAIN = 1.1
 """A split that puts more on GPUs must shorten a request by this factor, after paying for its slower prefill."""
-_FASTER_LINK_RATIO = 4
-"""Separates a cable from Wi-Fi, and is well above the measurement error."""
 _MAX_GPU_SLOWDOWN, _MIN_GPU_RATIO = 2, 0.9
 _MIN_USEFUL_TOKENS = 2048
 
@@ -67,6 +65,19 @@ def _least(key: Callable[[Candidate], Any]) -> _Selector:
         return [candidate for candidate, value in zip(candidates, keys, strict=True) if value == best]
 
     return select
+
+
+def _on_same_nodes(select: _Selector) -> _Selector:
+    """Return a selector that chooses only among plans on the same nodes, which leaves the choice of nodes to time."""
+
+    def select_in_groups(candidates: Sequence[Candidate]) -> list[Candidate]:
+        groups = dict[frozenset[str], list[Candidate]]()
+        for candidate in candidates:
+            groups.setdefault(frozenset(candidate.plan.node_ids), []).append(candidate)
+        kept = {id(candidate) for group in groups.values() for candidate in (select(group) if group[1:] else group)}
+        return [candidate for candidate in candidates if id(candidate) in kept]
+
+    return select_in_groups
 
 
 def _has_tiny_context(candidate: Candidate) -> bool:
@@ -119,14 +130,13 @@ def _create_time_key(candidates: Sequence[Candidate]) -> Callable[[Candidate], f
 
 
 def _select_relying_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Drop the plans that run mostly on CPUs, provided that some GPU plan justifies the nodes that it uses."""
+    """Drop the plans that run mostly on CPUs, provided that some GPU plan is faster than those on other nodes."""
     gpu_candidates = [candidate for candidate in candidates if candidate.plan.relies_on_gpus]
     cpu_candidates = [candidate for candidate in candidates if not candidate.plan.relies_on_gpus]
     estimate_seconds = _create_time_key(candidates)
     for candidate in gpu_candidates:
-        # GPU plans are preferred in general. But a GPU plan that needs more nodes than a CPU plan must also be faster.
-        rivals_on_fewer_nodes = (cpu for cpu in cpu_candidates if len(cpu.plan.shards) < len(candidate.plan.shards))
-        if all(estimate_seconds(candidate) < estimate_seconds(rival) for rival in rivals_on_fewer_nodes):
+        rivals = (cpu for cpu in cpu_candidates if {*cpu.plan.node_ids} != {*candidate.plan.node_ids})
+        if all(estimate_seconds(candidate) < estimate_seconds(rival) for rival in rivals):
             return gpu_candidates
     return list(candidates)
 
@@ -171,14 +181,12 @@ def _select_wholly_on_gpus(candidates: Sequence[Candidate]) -> list[Candidate]:
     if not on_gpus:
         return list(candidates)
     estimate_seconds = _create_time_key(candidates)
-    # A needless split loses later, so its speed must not decide between the other plans.
-    gpu_seconds = min(map(estimate_seconds, _drop_needless_splits(on_gpus)))
-    if gpu_seconds <= _MAX_GPU_SLOWDOWN * min(map(estimate_seconds, _drop_needless_splits(candidates))):
+    if min(map(estimate_seconds, on_gpus)) <= _MAX_GPU_SLOWDOWN * min(map(estimate_seconds, candidates)):
         return on_gpus
     return list(candidates)
 
 
-def _select_fast(candidates: Sequence[Candidate], min_gain: float = MIN_SPEED_RATIO) -> list[Candidate]:
+def _select_fast(candidates: Sequence[Candidate]) -> list[Candidate]:
     """Keep the candidates that are not clearly slower than the fastest.
 
     A slower plan is also kept if it uses the same hardware as a fast plan. Such plans differ mostly in the size of
@@ -187,7 +195,7 @@ def _select_fast(candidates: Sequence[Candidate], min_gain: float = MIN_SPEED_RA
     """
     is_auto = candidates[0].plan.problem.is_auto
     estimate_seconds = _create_time_key(candidates)
-    max_slowdown = AUTO_TOLERANCE if is_auto else min_gain  # Both are factors slightly above 1.
+    max_slowdown = TIME_TOLERANCE if is_auto else MIN_SPEED_RATIO  # Both are factors slightly above 1.
     max_seconds = max_slowdown * min(map(estimate_seconds, candidates))
     fast = [candidate for candidate in candidates if estimate_seconds(candidate) <= max_seconds]
     if is_auto:
@@ -201,30 +209,36 @@ def _identify_hardware(plan: Plan) -> tuple[frozenset[tuple[str, ...]], float]:
     return frozenset(ranks), plan.gpu_fraction
 
 
-def _select_enough_nodes(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Drop the plans that use too few nodes to be about as fast as the fastest plan."""
-    justified_candidates = _drop_needless_splits(candidates)
-    n_nodes_needed = min(len(candidate.plan.shards) for candidate in _select_fast(justified_candidates, MIN_SPLIT_GAIN))
-    # Plans that use more nodes than needed can stay, because the next criterion drops them.
-    return [candidate for candidate in candidates if len(candidate.plan.shards) >= n_nodes_needed]
+def _is_subset(candidate: Candidate, other: Candidate) -> bool:
+    return {*candidate.plan.node_ids} < {*other.plan.node_ids}
 
 
 def _drop_needless_splits(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Keep the plans on the fewest nodes, and those that use more nodes to put more of the model on GPUs."""
-    if candidates[0].plan.problem.is_auto:  # With `--strategy auto`, speed alone justifies more nodes.
-        return list(candidates)
-    n_fewest = min(len(candidate.plan.shards) for candidate in candidates)
-    on_fewest_nodes = [candidate for candidate in candidates if len(candidate.plan.shards) == n_fewest]
-    fraction_to_beat = max(candidate.plan.gpu_fraction for candidate in on_fewest_nodes)
-    more_on_gpus = [candidate for candidate in candidates if candidate.plan.gpu_fraction > fraction_to_beat]
-    return on_fewest_nodes + more_on_gpus
+    """Keep a split only if it is faster, and has more on GPUs, than each plan on some of its nodes.
+
+    With `--strategy auto`, speed alone justifies more nodes.
+    """
+    estimate_seconds = _create_time_key(candidates)
+
+    def beats(split: Candidate, smaller: Candidate) -> bool:
+        if split.plan.problem.is_auto:
+            return TIME_TOLERANCE * estimate_seconds(split) < estimate_seconds(smaller)
+        has_more_on_gpus = split.plan.gpu_fraction > smaller.plan.gpu_fraction
+        return has_more_on_gpus and MIN_SPLIT_GAIN * estimate_seconds(split) < estimate_seconds(smaller)
+
+    return [each for each in candidates if all(beats(each, other) for other in candidates if _is_subset(other, each))]
+
+
+def _drop_subsets(candidates: Sequence[Candidate]) -> list[Candidate]:
+    return [each for each in candidates if not any(_is_subset(each, other) for other in candidates)]
 
 
 def _list_requested_positions(candidate: Candidate) -> list[int]:
+    """Return a sort key that favors the fewest of the requested nodes, and then the first."""
     problem = candidate.plan.problem
     if problem.is_auto or not problem.command.nodes:
         return []
-    return sorted(map(problem.command.nodes.index, candidate.plan.node_ids))
+    return [len(candidate.plan.shards), *sorted(map(problem.command.nodes.index, candidate.plan.node_ids))]
 
 
 def _download_sort_key(candidate: Candidate) -> tuple[bool, float]:
@@ -249,23 +263,22 @@ def _has_unwanted_conversion(candidate: Candidate) -> bool:
     return not reads_gguf_natively(plan)  # If MLX's kernels can read the GGUF weights directly, nothing is converted.
 
 
+def _is_unproven_on_cpus(candidate: Candidate) -> bool:
+    return candidate.is_unproven and not candidate.plan.uses_gpu
+
+
 def reads_gguf_natively(plan: Plan) -> bool:
     """Return whether MLX's CPU kernels would take a GGUF file's blocks as they are, on every rank of a plan."""
     nodes = [plan.problem.state.nodes[node_id].facts for node_id in plan.node_ids]
     return not plan.shares and all(facts.gguf_kernels and runs_on_cpu("mlx", facts) for facts in nodes)
 
 
-def _select_fast_links(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Keep the splits whose slowest link is not far slower than the best split's. Prefill depends on that link."""
-    if any(len(candidate.plan.shards) == 1 for candidate in candidates):  # A single node has no link to compare.
-        return list(candidates)
-    bottlenecks = list[float]()
-    for candidate in candidates:
-        speed = candidate.plan.problem.speed
-        hops = speed.list_hops(candidate.plan.node_ids)
-        bottlenecks.append(min(speed.link(*hop).bytes_per_second for hop in hops))
-    threshold = max(bottlenecks) / _FASTER_LINK_RATIO
-    return [candidate for candidate, bandwidth in zip(candidates, bottlenecks, strict=True) if bandwidth > threshold]
+def _select_nearly_fastest(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Keep the plans on those nodes where some plan is within `TIME_TOLERANCE` of the fastest."""
+    estimate_seconds = _create_time_key(candidates)
+    max_seconds = TIME_TOLERANCE * min(map(estimate_seconds, candidates))
+    node_sets = [{*each.plan.node_ids} for each in candidates if estimate_seconds(each) <= max_seconds]
+    return [candidate for candidate in candidates if {*candidate.plan.node_ids} in node_sets]
 
 
 def _select_fastest_if_auto(candidates: Sequence[Candidate]) -> list[Candidate]:
@@ -295,17 +308,18 @@ CRITERIA = (
     Criterion("runs mostly on CPUs", _select_relying_on_gpus),
     Criterion("has a shorter context", _select_long_contexts),
     Criterion("has a shorter context", _select_agent_contexts),
-    Criterion("runs partly on CPUs", _select_wholly_on_gpus),
+    Criterion("runs partly on CPUs", _on_same_nodes(_select_wholly_on_gpus)),
     Criterion("changes more of the former layout", _least(_measure_change)),
-    Criterion("is slower than a split", _select_enough_nodes),
-    Criterion("uses more nodes for little gain", _least(lambda each: len(each.plan.shards))),
+    Criterion("uses more nodes for little gain", _drop_needless_splits),
+    Criterion("is slower than a split", _drop_subsets),
     Criterion("comes later in --nodes", _least(_list_requested_positions)),
     Criterion("is slower", _select_fast),
-    Criterion("uses no GPU", _least(lambda each: not each.plan.uses_gpu)),
+    Criterion("uses no GPU", _on_same_nodes(_least(lambda each: not each.plan.uses_gpu))),
     Criterion("has more to download", _least(_download_sort_key)),
-    Criterion("converts the weights", _least(_has_unwanted_conversion)),
-    Criterion("may be slower on these layers", _least(lambda each: each.is_unproven and not each.plan.uses_gpu)),
-    Criterion("has a slower link", _select_fast_links),
+    Criterion("converts the weights", _on_same_nodes(_least(_has_unwanted_conversion))),
+    Criterion("may be slower on these layers", _on_same_nodes(_least(_is_unproven_on_cpus))),
+    Criterion("is slower", _select_nearly_fastest),
+    Criterion("uses more nodes for little gain", _least(lambda each: len(each.plan.shards))),
     Criterion("is no better than mlx", _least(lambda each: each.plan.problem.command.engine != "mlx")),
     Criterion("is no better on these nodes", _least(_list_positions)),
     Criterion("is slightly slower", _select_fastest_if_auto),
@@ -326,6 +340,8 @@ def explain_loss(loser: Candidate, winner: Candidate) -> str:
         kept = criterion.select([winner, loser])
         if not any(candidate is loser for candidate in kept):
             return criterion.reason
+        if not any(candidate is winner for candidate in kept):  # It won only beside other candidates.
+            break
     return "is no better"
 
 

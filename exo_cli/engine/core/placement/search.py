@@ -25,7 +25,7 @@ from exo_cli.engine.core.placement.plan import PlacementProblem, Plan
 from exo_cli.engine.core.placement.proposers import create_proposer
 from exo_cli.engine.core.placement.proposers.contract import Layout
 from exo_cli.engine.core.placement.replicas import Sharing
-from exo_cli.engine.core.placement.score import AUTO_TOLERANCE
+from exo_cli.engine.core.placement.score import TIME_TOLERANCE
 
 MAX_EXHAUSTIVE_NODES = 4
 
@@ -220,7 +220,7 @@ class Search:
             seconds = min((plan.prediction.prior_seconds for plan in plans), default=math.inf)
             yield from plans
             has_fit_before = previous_seconds < math.inf
-            is_clearly_faster = AUTO_TOLERANCE * seconds < previous_seconds
+            is_clearly_faster = TIME_TOLERANCE * seconds < previous_seconds
             if has_fit_before and not is_clearly_faster:
                 return
             previous_seconds = seconds

@@ -38,14 +38,14 @@ def _is_usable(plan: Plan) -> bool:
 
 
 def _time_both(plan: Plan, other: Plan, workload: Workload) -> list[RequestTime]:
-    return compare_times([plan.problem.speed.predict(each.shards, workload) for each in (plan, other)])
+    return compare_times(
+        [plan.problem.speed.predict(each.shards, workload, with_drafts=True) for each in (plan, other)]
+    )
 
 
 def _compare_split(plan: Plan, split: Plan) -> rpc.SecondMachineUse:
     old_cold, new_cold = (time.seconds for time in _time_both(plan, split, _COLD_START))
     old_step, new_step = (time.seconds for time in _time_both(plan, split, AGENT))
-    offload = plan.shards[0].offload
-    loses_head = offload is not None and offload.defaults_to_mtp  # The estimate omits what the head gains.
     summary = (
         f"a split starts cold in {new_cold:.0f} s instead of {old_cold:.0f} s, "
         f"and takes {new_step:.0f} s per step instead of {old_step:.0f} s"
@@ -55,8 +55,8 @@ def _compare_split(plan: Plan, split: Plan) -> rpc.SecondMachineUse:
         "nodes": list(split.node_ids),
         "step_seconds": round(new_step, 1),
         "one_node_step_seconds": round(old_step, 1),
-        "is_faster": old_step >= MIN_SPLIT_GAIN * new_step and not loses_head,
-        "summary": "a split cannot use the model's draft head" if loses_head else summary,
+        "is_faster": old_step >= MIN_SPLIT_GAIN * new_step,
+        "summary": summary,
     }
 
 

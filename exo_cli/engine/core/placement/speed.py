@@ -917,8 +917,9 @@ class SpeedModel:
         `COPIED_FRACTION` of the output is assumed to be copied from the prompt, so prompt lookup can draft that part.
         The rest is new text, which only a draft model or an MTP head can speed up.
         """
-        draft = self._command.draft or "lookup"
-        if draft == "none" or self._command.engine != "mlx":
+        offload = ranks[0].offload
+        draft = self._command.draft or (offload.default_draft if offload else "lookup")
+        if draft == "none" or self._command.engine not in {"mlx", "llamacpp"}:
             return 1
         if self._model_class.drafts_new_text and self.find_source(ranks) == "observed":
             return 1  # The observation includes the gain.
@@ -935,8 +936,8 @@ class SpeedModel:
         # A window is the `_WINDOW_POSITIONS` draft tokens that one forward pass verifies.
         first_window_seconds = self._step_seconds(ranks, _WINDOW_POSITIONS)
         next_window_seconds = first_window_seconds
-        if not self._is_tensor_parallel(ranks):
-            # Windows overlap in a pipeline. Both the slowest stage and the cap on windows in flight limit the pace.
+        if not self._is_tensor_parallel(ranks) and not ranks[0].offload:
+            # Windows overlap in an MLX pipeline. The slowest stage and the cap on windows in flight limit the pace.
             first_stage = self._step_seconds(ranks[:1], _WINDOW_POSITIONS)  # With the LM head and a step's fixed cost.
             later_stages = (self.stage_seconds(rank, n_positions=_WINDOW_POSITIONS) for rank in ranks[1:])
             stage_times = self._sum_by_processor(ranks, [first_stage, *later_stages])

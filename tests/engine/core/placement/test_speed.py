@@ -8,7 +8,7 @@ import pytest
 from exo_cli.engine.core.cards import card_from_config
 from exo_cli.engine.core.placement import Plan, choose_plan, plan_placement
 from exo_cli.engine.core.placement.context_length import extend_context
-from exo_cli.engine.core.placement.score import AUTO_TOLERANCE
+from exo_cli.engine.core.placement.score import TIME_TOLERANCE
 from exo_cli.engine.core.placement.speed import weights_per_second
 from exo_cli.engine.core.placement.workloads import CHAT, RequestSize
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
@@ -104,10 +104,10 @@ def test_pipeline_splits_by_speed_within_memory(rates, memory_mib, counts):
 
 @pytest.mark.parametrize(
     ("speedup", "memory_mib", "has_files", "expected"),
-    [(10, LARGE, "", "bc"), (2, LARGE, "", "ab"), (10, 1000, "", "ab"), (10, LARGE, "a", "ab"), (10, LARGE, "b", "bc")],
+    [(10, LARGE, "", "bc"), (1, LARGE, "", "ab"), (10, 1000, "", "ab"), (10, LARGE, "a", "ab"), (10, LARGE, "b", "bc")],
 )
 def test_default_split_prefers_the_pair_with_a_cable(speedup, memory_mib, has_files, expected):
-    state = make_cluster(1, 1, 1, memory_mib=(2 * LARGE, LARGE, memory_mib), bytes_per_second=10**7)
+    state = make_cluster(50, 50, 50, memory_mib=(LARGE, LARGE, memory_mib), bytes_per_second=10**7)
     for pair in permutations("bc"):
         connect(state, *pair, "cable:1", bytes_per_second=speedup * 10**7)
     state.downloads = {name: {CARD.model_id: make_download(name, CARD.model_id, "Completed")} for name in has_files}
@@ -174,7 +174,7 @@ def test_no_explicit_plan_beats_auto(seed):
             layers = [end - start for start, end in pairwise((0, *cuts, 12))]
             plans.append(choose_plan(state, make_place_command(CARD, nodes=order, layers=layers)))
     best = min(request_seconds(each) for each in plans if isinstance(each, Plan) and not each.missing_bytes)
-    assert best <= request_seconds(plan(state, strategy="auto")) <= AUTO_TOLERANCE * best
+    assert best <= request_seconds(plan(state, strategy="auto")) <= TIME_TOLERANCE * best
 
 
 @pytest.mark.parametrize("seed", sample_first(range(12)))

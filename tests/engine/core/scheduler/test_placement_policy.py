@@ -20,7 +20,7 @@ def resolve(**options):
         ({}, "llamacpp", None),
         ({"transport": "tcp"}, "llamacpp", None),
         ({"transport": "tls"}, "llamacpp", None),
-        ({"transport": "tls", "strategy": "auto"}, "mlx", "auto"),
+        ({"transport": "tls", "strategy": "auto"}, "llamacpp", "auto"),
         ({"transport": "rdma"}, "mlx", "tensor"),
         ({"draft": make_card("small")}, "mlx", None),
     ],

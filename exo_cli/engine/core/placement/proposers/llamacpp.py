@@ -1,8 +1,8 @@
 """Proposals for llama.cpp, whose shards may each span a machine's GPUs and RAM.
 
 Plans are compared with the smallest settings, which leave the most GPU memory to the weights. The chosen one then gets
-its file's MTP head, and as many slots and saved states, as its spare memory allows. The batch size moves weights, so it
-is set before the comparison.
+as many slots and saved states as its spare memory allows. The batch size and the file's MTP head change a plan's speed,
+so they are set before the comparison.
 """
 
 from collections.abc import Iterator, Sequence
@@ -68,7 +68,8 @@ class LlamaCppProposer:
     def propose(self, node_ids: NodeSet, context_tokens: int) -> Iterator[Plan]:
         """Yield the plans on all of these nodes, for each choice of rank 0, with the smallest settings."""
         if len(node_ids) == 1:
-            yield self.build(Layout(node_ids, [range(self._card.n_layers)]), context_tokens)
+            plan = self.build(Layout(node_ids, [range(self._card.n_layers)]), context_tokens)
+            yield self._add_default_head(plan) or plan
         elif self._count_backends(node_ids) <= MAX_DEVICES:
             for first in self._list_first_ranks(node_ids):
                 order = (first, *(node_id for node_id in node_ids if node_id != first))
@@ -129,8 +130,10 @@ class LlamaCppProposer:
         """
         if plan.missing_bytes or plan.mapped_bytes:  # No memory is spare if the plan does not fit or pages from disk.
             return plan
-        if with_head := self._add_default_head(plan):
-            return with_head
+        if with_head := self._add_default_head(plan):  # A fixed layout has none yet.
+            layout = Layout(plan.node_ids, [plan.shards[0].layers])
+            upgrades = (self._stages.improve(with_head, layout, settings) for settings in MTP_SETTINGS)
+            return next(filter(None, upgrades), with_head)
         best, settings = self._select_settings(plan, may_move_layers=may_move_layers)
         uses_gpu = any(shard.devices for shard in best.shards)
         generates_text = self._card.supports("completion")
@@ -144,25 +147,21 @@ class LlamaCppProposer:
         return full_batch_plan or best
 
     def _add_default_head(self, plan: Plan) -> Plan | None:
-        """Return the plan with its file's MTP head and the most useful settings, or None if it should have no head.
+        """Return the plan with its file's MTP head, or None if it should have no head.
 
         Published measurements show a gain where one GPU holds all but the experts, except on Metal.
         """
         command = self._problem.command
         if command.draft is not None or command.dropped_drafts or not find_draft_head(self._card, "mtp"):
             return None
-        if len(plan.shards) > 1 or not self._card.supports("completion"):
+        if len(plan.shards) > 1 or plan.missing_bytes or not self._card.supports("completion"):
             return None
         if any(device.backend == "metal" for device in self._problem.state.nodes[plan.node_ids[0]].facts.devices):
             return None
         layout = Layout(plan.node_ids, [plan.shards[0].layers])
-        smallest = self._stages.improve(plan, layout, MTP_SETTINGS[-1], _HEAD_RAM_READ_GROWTH)
-        if smallest is None:
-            return None
-        for settings in MTP_SETTINGS:
-            with_head = self._stages.improve(smallest, layout, settings)
-            if with_head and [each.n_layers for each in with_head.shards[0].devices] == [self._card.n_layers + 1]:
-                return with_head  # One GPU has every layer and the output head.
+        with_head = self._stages.improve(plan, layout, MTP_SETTINGS[-1], _HEAD_RAM_READ_GROWTH)
+        if with_head and [each.n_layers for each in with_head.shards[0].devices] == [self._card.n_layers + 1]:
+            return with_head  # One GPU has every layer and the output head.
         return None
 
     def _select_settings(self, plan: Plan, *, may_move_layers: bool) -> tuple[Plan, Settings]:

@@ -115,7 +115,7 @@ class StagePlanner:
         """
         if self._problem.command.batch_tokens:  # The user chose the batch size.
             return plan
-        if len(plan.shards) > 1 or not self._copies_experts_to_gpu(plan.shards[0]):
+        if not self._copies_experts_to_gpu(plan.shards[0]):
             return plan
         if (gguf_layout := self._problem.card.gguf_layout) and gguf_layout.is_looped:  # Its experts are not copied.
             return plan
@@ -123,7 +123,7 @@ class StagePlanner:
             if not self._fits_with_prompt_cache(layout, plan.context_tokens, batch_tokens):
                 continue  # A prompt that stays cached saves more than a faster prefill does.
             larger = self.fit(layout, plan.context_tokens, settings._replace(gpu_batch_tokens=batch_tokens))
-            displaces_only_experts = _count_gpu_layers(larger.shards[0]) >= _count_gpu_layers(plan.shards[0])
+            displaces_only_experts = _count_gpu_layers(larger) >= _count_gpu_layers(plan)
             # Of the weights that one token reads, `gpu_fraction` are on the GPU, and the rest are read from RAM.
             old_ram_reads = 1 - plan.gpu_fraction
             new_ram_reads = 1 - larger.gpu_fraction
@@ -303,8 +303,8 @@ def _to_shard(node_id: str, layers: range, offload: Offload) -> PlannedShard:
     return PlannedShard(node_id, layers, offload.memory_bytes, offload.devices, offload.plan)
 
 
-def _count_gpu_layers(shard: PlannedShard) -> int:
-    return sum(device.n_layers for device in shard.devices)
+def _count_gpu_layers(plan: Plan) -> int:
+    return sum(device.n_layers for shard in plan.shards for device in shard.devices)
 
 
 def _list_speed_tiers(segments: Sequence[_Segment]) -> Iterator[list[_Segment]]:
