@@ -49,6 +49,8 @@ def read_tables(text):
     """Return a placement file's tables, without the adopted server's URL, which `cluster` changes."""
     document = tomllib.loads(text)
     document["models"]["failed"].pop("unloaded", None)  # A node that starts tries to load it again.
+    # The order of a model's tables depends on the node that rebuilt them from the old log.
+    document["models"]["twice"].sort(key=itemgetter("context"))
     models = {model: table for model, table in document["models"].items() if model not in IDLED_OUT}
     return models, [table | {"url": None} for table in document["adopted"]]
 

@@ -394,9 +394,9 @@ class LogFold:
             if is_adopted and not self.diverged:
                 self._report_splice(header.base_index)
             self._restore_from_header(header)
-        elif follows_older_format:
-            # An upgraded snapshot may differ in details from the fold of upgraded records. Observers take another
-            # state object for a break in the history, so update this one.
+        elif may_differ:
+            # Upgraded states differ in details, by the records from which each node rebuilt its own. Observers take
+            # another state object for a break in the history, so update this one.
             for part in fields(State):
                 setattr(self.state, part.name, getattr(snapshot, part.name))
         else:

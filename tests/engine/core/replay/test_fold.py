@@ -4,7 +4,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoined, RunnerStatusUpdated, TaskCreated
+from exo_cli.engine.core.events import (
+    DeleteReason,
+    InstanceCreated,
+    InstanceDeleted,
+    NodeJoined,
+    RunnerStatusUpdated,
+    TaskCreated,
+)
 from exo_cli.engine.core.protocol.log_format import BadLineError, SegmentFooter, SegmentHeader
 from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.replay.fold import LogFold
@@ -341,3 +348,11 @@ def test_stop_at_matches_fold_of_prefix(records):
         for line in (make_header(), *records):
             fold.feed(line)
         assert fold.result() == fold_to_result(make_header(), *records[: index + 1])
+
+
+def test_replay_continues_from_an_adopted_snapshot_that_differs_in_details():
+    """After an upgrade, a follower takes the state that its master rebuilt from other segments."""
+    adopted = state_at(6)
+    adopted.ended_placements["i-gone"] = DeleteReason.REQUESTED
+    fold = fold_lines(make_header(), *RECORDS, make_header(adopted, adopted_from={"term": 1, "index": 6}))
+    assert (fold.state, summarize_findings(fold)) == (adopted, [])
