@@ -49,7 +49,7 @@ def _find_deadlocks(state: State, now: datetime | None, *, is_upstream_log: bool
         has_changed_recently = any(wait_time < CONVERGENCE_TIMEOUT for wait_time in wait_times)
         if has_changed_recently and not is_upstream_log:
             continue
-        if is_stuck(state, instance, now, upstream=is_upstream_log):
+        if is_stuck(state, instance, upstream=is_upstream_log):
             since_index = max((runner.since_index for runner in runners), default=state.index)
             remedy = f"exo runners restart {quote(instance.instance_id)}"
             diagnostic = Diagnostic(_explain_deadlock(state, instance, now, is_upstream_log), remedy)

@@ -97,11 +97,10 @@ def _infer_view(state: State, instance: Instance, shard: Shard, at: datetime | N
     return PlannerView(local, own, generations, at.timestamp() if at else 0.0)
 
 
-def is_stuck(state: State, instance: Instance, at: datetime | None, *, upstream: bool = False) -> bool:
+def is_stuck(state: State, instance: Instance, *, upstream: bool = False) -> bool:
     """Return whether an instance is deadlocked: it is not serving, nothing is in progress and no rule fires.
 
-    `at` is the time at which restart backoffs are evaluated, or None to ignore them. `upstream` applies the rules of
-    the upstream exo project's planner instead of this project's.
+    A restart backoff ends by itself, so it does not count. `upstream` applies the rules of upstream exo's planner.
     """
     runners = [state.runners.get(runner_id) for runner_id in instance.runner_ids]
     statuses = [runner.status.type if runner is not None else None for runner in runners]
@@ -118,7 +117,7 @@ def is_stuck(state: State, instance: Instance, at: datetime | None, *, upstream:
     return not any(
         verdict.fires
         for runner_id in instance.runner_ids
-        for verdict in explain_runner(state, runner_id, at, upstream=upstream)
+        for verdict in explain_runner(state, runner_id, at=None, upstream=upstream)
     )
 
 
@@ -145,7 +144,7 @@ def explain_matching_runners(
                     "runner_id": shard.runner_id,
                     "node_id": shard.node_id,
                     "status": runner.status.type if runner is not None else None,
-                    "stuck": is_stuck(state, instance, at, upstream=upstream),
+                    "stuck": is_stuck(state, instance, upstream=upstream),
                     "rules": [
                         {"rule": verdict.rule, "acts": verdict.fires, "why": verdict.reason}
                         for verdict in explain_runner(state, shard.runner_id, at, upstream=upstream)

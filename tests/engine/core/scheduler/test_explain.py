@@ -84,6 +84,7 @@ def test_explanation_reports_backoff_and_terminal_failure():
     )
     reason = {verdict.rule: verdict.reason for verdict in explain_runner(state, "i-0", wall_time(0.5))}["create runner"]
     assert reason == "retrying in 1.5 s; last error: out of memory"
+    assert not is_stuck(state, SINGLE_RANK)
     state.failures["i"] = state.failures["i"].model_copy(update={"count": 5, "terminal": True})
     reason = {verdict.rule: verdict.reason for verdict in explain_runner(state, "i-0", wall_time(0.5))}["create runner"]
     assert reason == "instance i failed 5 times in a row; last error: out of memory"
@@ -115,8 +116,8 @@ def test_restarted_sibling_deadlocks_only_upstream_planner():
         instances=[TWO_RANKS], runners={"i-0": "Ready", "i-1": "Idle"}, downloads=map(make_download, "ab")
     )
     state.runners["i-1"].since_index = 1
-    assert is_stuck(state, TWO_RANKS, None, upstream=True)
-    assert not is_stuck(state, TWO_RANKS, wall_time(0)), "our planner shuts down the runner from the stale group"
+    assert is_stuck(state, TWO_RANKS, upstream=True)
+    assert not is_stuck(state, TWO_RANKS), "our planner shuts down the runner from the stale group"
 
 
 @pytest.mark.parametrize(
@@ -132,8 +133,8 @@ def test_restarted_sibling_deadlocks_only_upstream_planner():
 )
 def test_progressing_or_serving_instance_is_not_stuck(instance, runners, downloaded_on):
     state = make_state(instances=[instance], runners=runners, downloads=map(make_download, downloaded_on))
-    assert not is_stuck(state, instance, wall_time(0))
-    assert not is_stuck(state, instance, None, upstream=True)
+    assert not is_stuck(state, instance)
+    assert not is_stuck(state, instance, upstream=True)
 
 
 def test_runner_without_instance_has_no_explanation():
