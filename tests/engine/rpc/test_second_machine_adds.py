@@ -24,6 +24,7 @@ from tests.support.households import (
     with_speed,
 )
 from tests.support.machines import make_mtp_card
+from tests.support.stand_in_node import StandInNode
 
 MAX_SLOWDOWN = 1.05
 
@@ -107,3 +108,9 @@ def test_slow_recommendation_names_the_quick_model():
     assert any(
         note.startswith("qwen3.6-35b-a3b is quicker than qwen3.8-27b") and "exo launch" in note for note in notes
     )
+
+
+def test_split_that_wins_on_time_does_not_shorten_the_default_context():
+    state = make_household(make_mac("large", 24), make_mac("small1", 16), make_mac("small2", 16))
+    item = StandInNode(state).place("llama3.1-8b-8bit", dry_run=True)["item"]
+    assert item["context_tokens"] >= 32768

@@ -43,6 +43,12 @@ def _replan(plan: Plan, context_tokens: int) -> Plan | None:
     return new_plan if isinstance(new_plan, Plan) and not new_plan.missing_bytes else None
 
 
+def _rebuild(plan: Plan, context_tokens: int) -> Plan:
+    """Return a plan's layout with another context, whether or not that fits."""
+    layout = Layout(plan.node_ids, [shard.layers for shard in plan.shards], plan.shares)
+    return create_proposer(plan.problem).build(layout, context_tokens)
+
+
 def _shorten_for_slack(plan: Plan) -> int:
     """Return a context length with which the plan would still fit if its nodes had 1/16 less free memory.
 
@@ -57,12 +63,10 @@ def _shorten_for_slack(plan: Plan) -> int:
         memory = problem.memory[node_id]
         return memory.usable_bytes - memory.free_bytes // _SLACK_DIVISOR
 
-    proposer = create_proposer(problem)
-    layout = Layout(plan.node_ids, [shard.layers for shard in plan.shards], plan.shares)
     shortest = longest - longest // _MAX_CUT_DIVISOR
     lengths = range(longest, shortest - 1, -CONTEXT_STEP)
     for context_tokens in lengths:
-        shards = proposer.build(layout, context_tokens).shards
+        shards = _rebuild(plan, context_tokens).shards
         if all(shard.memory_bytes <= usable_bytes_less_slack(shard.node_id) for shard in shards):
             return context_tokens
     return lengths[-1]
@@ -131,6 +135,9 @@ def _is_as_good(longer: Plan, plan: Plan) -> bool:
 
     If `--strategy auto` has moved it to other nodes, it must also be about as fast.
     """
+    if len(longer.shards) > len(plan.shards) and {*plan.node_ids}.isdisjoint(longer.node_ids):
+        # A split on other nodes may have won on time. What counts is that the context does not need it.
+        longer = _rebuild(plan, longer.context_tokens)
     if _summarize_layout(longer) != _summarize_layout(plan) or not keeps_safeguards(longer, plan):
         return False
     if plan.problem.is_auto and {*longer.node_ids} != {*plan.node_ids}:
