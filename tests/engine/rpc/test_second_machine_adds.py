@@ -46,7 +46,7 @@ def draw_machine(rng, name):
 
 
 def list_steps(seed):
-    """Yield the plans before and after each improvement of a household."""
+    """Yield a request, and its plans before and after each improvement of a household."""
     rng = Random(seed)
     machines = [draw_machine(rng, name) for name in "abc"]
     total_bytes = sum(facts.memory_bytes for facts in machines[:2])
@@ -61,14 +61,18 @@ def list_steps(seed):
     }
     for old, new in permutations(plans, 2):
         if old[0] <= new[0] and old[1] <= new[1] and plans[old]:
-            yield plans[old], plans[new]
+            yield request, plans[old], plans[new]
 
 
 @pytest.mark.parametrize("seeds", SEEDS)
 def test_a_node_or_faster_link_never_lengthens_a_step(seeds):
     for seed in seeds:
-        for old, new in list_steps(seed):
-            assert new.expected_seconds <= MAX_SLOWDOWN * old.expected_seconds, seed
+        for request, old, new in list_steps(seed):
+            # On the same hardware, MLX wins whatever the estimated sizes of the two formats are.
+            plans = [new]
+            if (old.problem.command.engine, new.problem.command.engine) == ("llamacpp", "mlx"):
+                plans.append(plan_request(new.problem.state, request.amend(engine="llamacpp", nodes=new.node_ids)))
+            assert min(plan.expected_seconds for plan in plans if plan) <= MAX_SLOWDOWN * old.expected_seconds, seed
 
 
 @pytest.mark.parametrize("ram_gigabytes_per_second", [35, 60])

@@ -281,11 +281,14 @@ def _select_nearly_fastest(candidates: Sequence[Candidate]) -> list[Candidate]:
     return [candidate for candidate in candidates if {*candidate.plan.node_ids} in node_sets]
 
 
-def _select_fastest_if_auto(candidates: Sequence[Candidate]) -> list[Candidate]:
-    if not candidates[0].plan.problem.is_auto:
-        return list(candidates)
+def _select_fastest_layouts(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Choose among the ways to use the same nodes. If the user has listed those, their order decides."""
+    problem = candidates[0].plan.problem
     estimate_seconds = _create_time_key(candidates)
-    return _least(lambda each: round(estimate_seconds(each), 2))(candidates)
+    if problem.is_auto:
+        return _least(lambda each: round(estimate_seconds(each), 2))(candidates)
+    max_seconds = TIME_TOLERANCE * min(map(estimate_seconds, candidates))
+    return [each for each in candidates if problem.command.nodes or estimate_seconds(each) <= max_seconds]
 
 
 def _list_positions(candidate: Candidate) -> list[int]:
@@ -322,7 +325,7 @@ CRITERIA = (
     Criterion("uses more nodes for little gain", _least(lambda each: len(each.plan.shards))),
     Criterion("is no better than mlx", _least(lambda each: each.plan.problem.command.engine != "mlx")),
     Criterion("is no better on these nodes", _least(_list_positions)),
-    Criterion("is slightly slower", _select_fastest_if_auto),
+    Criterion("is slightly slower", _select_fastest_layouts),
 )
 
 

@@ -38,6 +38,7 @@ from exo_cli.engine.core.placement.common_scale import (
 )
 from exo_cli.engine.core.placement.connectivity import ring_hops
 from exo_cli.engine.core.placement.engines import engine_name, engine_profile, has_gpu, is_offloaded, runs_on
+from exo_cli.engine.core.placement.gguf_drafts import defaults_to_lookup
 from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.placement.memory import bits_per_weight
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS
@@ -917,8 +918,7 @@ class SpeedModel:
         `COPIED_FRACTION` of the output is assumed to be copied from the prompt, so prompt lookup can draft that part.
         The rest is new text, which only a draft model or an MTP head can speed up.
         """
-        offload = ranks[0].offload
-        draft = self._command.draft or (offload.default_draft if offload else "lookup")
+        draft = self._command.draft or self._find_default_draft(ranks)
         if draft == "none" or self._command.engine not in {"mlx", "llamacpp"}:
             return 1
         if self._model_class.drafts_new_text and self.find_source(ranks) == "observed":
@@ -930,6 +930,15 @@ class SpeedModel:
             new_token_seconds = min(new_token_seconds, drafted_seconds)
         copied_token_seconds = min(new_token_seconds, lookup_seconds)
         return plain_seconds / ((1 - COPIED_FRACTION) * new_token_seconds + COPIED_FRACTION * copied_token_seconds)
+
+    def _find_default_draft(self, ranks: Sequence[Rank]) -> str:
+        """Return what drafts without `--draft`. A plan gets the memory for lookup only after it has been compared."""
+        offload, layout = ranks[0].offload, self._card.gguf_layout
+        if offload is None or layout is None:
+            return "lookup"
+        if offload.defaults_to_mtp:
+            return "mtp"
+        return "lookup" if defaults_to_lookup(self._command, layout, is_split=len(ranks) > 1) else "none"
 
     def _estimate_prompt_lookup_seconds(self, ranks: Sequence[Rank]) -> float:
         """Return the time per token while prompt-lookup speculation copies a passage from the prompt."""
