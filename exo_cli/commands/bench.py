@@ -18,7 +18,9 @@ from exo_cli.api import (
     UsageError,
     normalize_model_name,
 )
+from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.protocol import rpc
+from exo_cli.ui import confirm
 from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.table import Role
 from exo_cli.ui.views import field_formatter, format_cell
@@ -77,15 +79,22 @@ def _format_result(item: rpc.TuningTrial) -> str:
     return str(item["result"]).replace("_", " ") + (", kept" if item["is_chosen"] else "")
 
 
+def _format_nodes(item: rpc.TuningTrial) -> str:
+    return format_cell("+".join(item["node_names"]))
+
+
 TRIAL = Kind(
     "TuningTrial",
     "instance",
     "instance_id",
     (
+        Column("NODES", _format_nodes, wide=True),
         Column("OPTIONS", lambda item: format_cell(item["options"] or "(defaults)"), elastic=True),
         Column("PREFILL", lambda item: _format_rate(item["prefill_tokens_per_second"])),
         Column("DECODE", lambda item: _format_rate(item["decode_tokens_per_second"])),
         Column("EDIT", lambda item: _format_rate(item["edit_tokens_per_second"]), role=Role.OPTIONAL),
+        Column("PREDICTED", lambda item: _format_seconds(item["predicted_seconds"]), wide=True),
+        Column("MEASURED", lambda item: _format_seconds(item["measured_seconds"]), wide=True),
         Column("SPEEDUP", _format_speedup),
         Column("RANGE", partial(_format_range, n_digits=2), role=Role.OPTIONAL),
         Column("RESULT", _format_result),
@@ -118,8 +127,9 @@ def bench(
     ] = "1,4",
     runs: Annotated[int, typer.Option(min=1, max=100, metavar="N", help="Runs per test, after one warm-up.")] = 3,
     tune: Annotated[
-        bool, typer.Option("--tune", help="Try other threads, batch sizes and speculation, and keep the fastest.")
+        bool, typer.Option("--tune", help="Try other nodes, threads, batches and drafts, and keep the fastest.")
     ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Let --tune download the model to other nodes.")] = False,
     timeout: Annotated[
         float | None, typer.Option(metavar="TIME", help="Time limit for all tests.", show_default="no limit")
     ] = None,
@@ -138,8 +148,9 @@ def bench(
     For a split model, a second table shows how long each rank computed and how long it waited for the network or other
     ranks. The rank that waits least is the bottleneck.
 
-    --tune reloads the model for each trial and times one stream. It keeps an option only if that is at least 10% faster
-    in two comparisons. Later placements of the model on the same nodes get it too, unless they set their own value.
+    --tune reloads the model for each trial and times one stream. In a cluster, it first races the planner's three best
+    placements on an agent's step, and asks before any download. It keeps other nodes or options only if they are at
+    least 10% faster in two comparisons. Later placements of the model get them too, unless they set their own.
     """
     host = Host.of(ctx)
     stream_counts = _parse_concurrency(concurrency)
@@ -151,8 +162,10 @@ def bench(
         "runs": runs,
     }
     if tune:
-        _tune(host, params, timeout)
+        _tune(host, params, timeout, allow_download=yes)
         return
+    if yes:
+        raise UsageError("--yes requires --tune", "exo bench --tune --yes")
     with host.connect() as client:
         stream = client.stream(rpc.bench(**params), deadline_seconds=timeout)
         reply = host.follow(stream, partial(_show_progress, host))
@@ -177,18 +190,34 @@ def _show_progress(host: Host, event: rpc.ProgressEvent) -> None:
     host.console.progress(str(event.get("text", "")))
 
 
-def _tune(host: Host, params: rpc.BenchParams, timeout: float | None) -> None:
-    """Run the tuning trials, print them, and say which options the model keeps."""
+def _tune(host: Host, params: rpc.BenchParams, timeout: float | None, *, allow_download: bool) -> None:
+    """Run the tuning trials, print them, and say which nodes and options the model keeps."""
     with host.connect() as client:
-        stream = client.stream(rpc.tune(**params, **host.command_metadata()), deadline_seconds=timeout)
-        reply = host.follow(stream, partial(_show_progress, host))
-    host.show_list(TRIAL, reply)
-    chosen = next(item for item in reply["items"] if item["is_chosen"])
+        if not allow_download and host.console.can_ask:
+            downloads = _describe_downloads(client.call(rpc.tune(**params, dry_run=True))["items"])
+            allow_download = bool(downloads) and confirm.ask(host.console, f"Download up to {downloads}?")
+        request = rpc.tune(**params, allow_download=allow_download, **host.command_metadata())
+        reply = host.follow(client.stream(request, deadline_seconds=timeout), partial(_show_progress, host))
+    items = reply["items"]
+    table_kind = TRIAL
+    if len(set(map(_format_nodes, items))) > 1:
+        table_kind = replace(TRIAL, columns=tuple(replace(column, wide=False) for column in TRIAL.columns))
+    host.show_list(table_kind, reply)
+    chosen = next(item for item in items if item["is_chosen"])
     model = format_cell(chosen["model"])
     if chosen["result"] == "original":
         host.console.info(f"no option is clearly faster, so {model} keeps its own")
     else:
-        host.console.info(f"{model} now runs with {format_cell(chosen['options'] or 'the default options')}")
+        nodes = "" if chosen["node_names"] == items[0]["node_names"] else f" on {_format_nodes(chosen)}"
+        host.console.info(f"{model} now runs{nodes} with {format_cell(chosen['options'] or 'the default options')}")
+    if downloads := _describe_downloads(items):
+        host.console.info(f"with --yes, exo would download up to {downloads}")
+
+
+def _describe_downloads(items: list[rpc.TuningTrial]) -> str:
+    """Return a phrase such as `4.7 GB to try mac, and 2.1 GB to try pc+mac`, or "" if nothing needs a download."""
+    untried = (item for item in items if item["download_bytes"])
+    return ", and ".join(f"{format_bytes(item['download_bytes'])} to try {_format_nodes(item)}" for item in untried)
 
 
 def _parse_concurrency(text: str) -> list[int]:

@@ -60,7 +60,7 @@ def check_deleted_never_return(world: World, state: State) -> None:
 def check_options_are_kept(world: World, events: list[Event]) -> None:
     """Check that all instances of a placement differ only in identity, layout and what recovery must change."""
     first_options: dict[str, dict[str, object]] = {}
-    auto_ids = set()
+    auto_ids, trial_ids = set(), set()
     for event in (event for event in events if isinstance(event, InstanceCreated)):
         instance = event.instance
         if event.spec and event.spec.strategy == "auto":
@@ -75,7 +75,11 @@ def check_options_are_kept(world: World, events: list[Event]) -> None:
         if instance.has_float32_cache:
             first_options.get(instance.placement_id, {}).pop("kv_bits", None)
             options.pop("kv_bits", None)
-        if instance.replaces and instance.placement_id in world.tuned_placements:
+        is_reconfigured = instance.replaces and instance.placement_id in world.tuned_placements
+        if is_reconfigured or instance.placement_id in trial_ids:
             first_options[instance.placement_id] = options
+        trial_ids.discard(instance.placement_id)
+        if instance.placement.before_trial:  # Its successor gets the former options back, even after a node loss.
+            trial_ids.add(instance.placement_id)
         if first_options.setdefault(instance.placement_id, options) != options:
             world.fail(f"instance {instance.instance_id} changed the options of its placement")

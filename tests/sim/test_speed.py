@@ -6,6 +6,7 @@ from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.instance import TunableOptions, Tuning
 from exo_cli.engine.core.models.tensor_split import TensorUnits
 from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, ReconfigureInstance, SaveTuning
+from exo_cli.engine.core.scheduler.tuning import ABANDONED_SECONDS, list_rivals
 from exo_cli.engine.core.topology import NodeSpeed
 from tests.sim.links import Links
 from tests.sim.test_placements import Cluster
@@ -132,3 +133,55 @@ def test_tuned_options_survive_a_node_loss():
     cluster.nodes[0].start()
     assert [(each.placement_id, each.threads) for each in cluster.settle()] == [(placement_id, 1)]
     assert cluster.nodes[0].replica.state.tunings == (tuning,)
+
+
+def begin_trial(n_shards):
+    """Move a replica from n1 to n2, or to both, as a trial. n0 is the master, and holds none of it."""
+    cluster = start(1, 1, 1)
+    cluster.world.tuned_placements.add(cluster.place(nodes=("n1", "n2")))
+    state = cluster.nodes[0].replica.state
+    [original] = state.instances.values()
+    [rival] = [each.instance for each in list_rivals(state, original) if len(each.instance.shards) == n_shards]
+    options = TunableOptions(threads=1)
+    cluster.submit(
+        ReconfigureInstance(instance_id=original.instance_id, options=options, shards=rival.shards, is_trial=True)
+    )
+    assert (original.node_ids, layouts(cluster.nodes[0])) == (("n1",), [("pipeline", {*rival.node_ids})])
+    return cluster, original
+
+
+def summarize(instance):
+    return instance.placement_id, instance.node_ids, instance.threads, instance.placement.before_trial
+
+
+@pytest.mark.parametrize("n_shards", [1, 2])
+@pytest.mark.parametrize("killed", [None, 0, 2], ids=["abandoned", "master lost", "node lost"])
+def test_interrupted_trial_returns(n_shards, killed):
+    cluster, original = begin_trial(n_shards)
+    specs = cluster.nodes[1].replica.state.declarations["good"].specs
+    if killed is not None:
+        cluster.nodes[killed].kill()
+    cluster.run(25 if killed == 2 else ABANDONED_SECONDS + 25)
+    assert [summarize(each) for each in cluster.nodes[1].replica.state.instances.values()] == [summarize(original)]
+    if killed is not None:
+        cluster.nodes[killed].start()
+    assert [summarize(each) for each in cluster.settle()] == [summarize(original)]
+    assert cluster.nodes[1].replica.state.declarations["good"].specs == specs
+
+
+def test_trial_lasts_while_it_is_measured_and_stays_once_it_has_won():
+    cluster, _ = begin_trial(2)
+    [trial] = cluster.nodes[0].replica.state.instances.values()
+    for index in range(3):
+        cluster.world.nodes[trial.node_ids[0]].open_chat(make_task(f"t-{index}", trial.instance_id))
+        cluster.run(ABANDONED_SECONDS / 2)
+    cluster.submit(ReconfigureInstance(instance_id=trial.placement_id, options=TunableOptions.of(trial)))
+    cluster.run(ABANDONED_SECONDS)
+    assert [(each.instance_id, each.placement.is_trial) for each in cluster.settle()] == [(trial.instance_id, False)]
+
+
+def test_trial_whose_former_node_is_gone_gets_back_only_its_options():
+    cluster, original = begin_trial(1)
+    cluster.submit(CordonNode(node_id="n1"))
+    cluster.submit(ReconfigureInstance(instance_id=original.placement_id))
+    assert [summarize(each) for each in cluster.settle()] == [(original.placement_id, ("n2",), None, None)]

@@ -209,6 +209,28 @@ def test_bench_has_one_line_per_test(cluster, run, draft):
     assert ("1234.5" in row, "75%" in row) == (True, bool(draft))
 
 
+@pytest.mark.parametrize("reply", ["y", "n"])
+def test_race_asks_before_a_download(cluster, run, reply):
+    row = {"instance_id": "i-1", "model": "m", "node_names": ["pc"], "options": "", "result": "original",
+           "is_chosen": True, "prefill_tokens_per_second": 900.0, "decode_tokens_per_second": 30.0,
+           "edit_tokens_per_second": 60.0, "predicted_seconds": 18.5, "measured_seconds": 21.25, "speedup": 1.0,
+           "samples": [1.0], "download_bytes": 0, "error": None}  # fmt: skip
+    rival = row | {"node_names": ["mac"], "result": "not_tried", "is_chosen": False, "download_bytes": 5 << 30}
+    consents = []
+
+    def tune(params):
+        consents.append(params.get("allow_download"))
+        return reply_with({"items": [rival] if params.get("dry_run") else [row, rival]})(params)
+
+    cluster.methods["tune"] = tune
+    terminal = run("bench", "--tune")
+    terminal.wait_for("to try mac? [y/N]")
+    terminal.child.send(f"{reply}\n")
+    assert terminal.wait_for_exit() == 0
+    assert consents == [None, reply == "y"]
+    assert re.search(r"\npc .* 18.50s +21.25s +1.00x", terminal.text)
+
+
 def test_self_test_has_one_line_per_trial(cluster, run):
     trial = {"nodes": ["node1", "node2"], "strategy": "pipeline", "transport": "tls", "model": "window", "status": "ok",
              "errors": {"alone": 0.012, "batched": 0.034}, "limit": 0.08, "tokens_per_second": 700}  # fmt: skip

@@ -75,12 +75,16 @@ class TunableOptions(FrozenModel):
 
 
 class Tuning(FrozenModel):
-    """The options that `exo bench --tune` found fastest for a model on some nodes."""
+    """The options that `exo bench --tune` found fastest for a model on some nodes.
+
+    If these nodes lost a race, `faster_node_ids` has those of the winner, in rank order.
+    """
 
     model_id: ModelName
     engine: str = Field(max_length=4096)
     node_ids: tuple[Identifier, ...]
     options: TunableOptions = TunableOptions()
+    faster_node_ids: tuple[Identifier, ...] = ()
 
     def has_same_subject(self, other: Self) -> bool:
         """Return whether both are for the same model, engine and nodes."""
@@ -157,6 +161,13 @@ class FailedPlan(FrozenModel):
     cause: FailureCause
 
 
+class Configuration(FrozenModel):
+    """What a trial of `exo bench --tune` may change about an instance."""
+
+    options: TunableOptions
+    shards: tuple[Shard, ...] = Field(min_length=1)
+
+
 class Placement(FrozenModel):
     """What an instance passes on to its replacements: its replica's ID, and what exo has learned about it.
 
@@ -167,7 +178,8 @@ class Placement(FrozenModel):
         default_context_tokens: The original context, if exo chose it. Replacements may then have a shorter one.
         min_context_tokens: The longest context that a user has asked of it since, which replacements must keep.
         failed_plans: The instances that have been replaced for a failure since the placement last served.
-        is_trial: Whether `exo bench --tune` is trying the instance's options. A failure then corrects no plan.
+        is_trial: Whether `exo bench --tune` is trying the instance's options or nodes. A failure then corrects no plan.
+        before_trial: What the replica returns to, unless the trial wins.
         is_resized: Whether a request has given it another context than its spec's, until it is no longer used.
         dropped_drafts: Why recovery turned off the default MTP head, or all default drafts, for this placement.
         has_float32_cache: Whether its KV cache has overflowed float16, so that its CPUs compute as stored from then on.
@@ -181,6 +193,7 @@ class Placement(FrozenModel):
     min_context_tokens: int = 0
     failed_plans: tuple[FailedPlan, ...] = ()
     is_trial: bool = False
+    before_trial: Configuration | None = None
     is_resized: bool = False
     pin: bool = False
     dropped_drafts: Annotated[Fallback | None, stored_as("dropped_head")] = None

@@ -13,7 +13,7 @@ from exo_cli.engine.core.declaration import Declaration, Source
 from exo_cli.engine.core.events import By, DownloadProgress, NodeCordoned, NodeUncordoned, PlacementRestored
 from exo_cli.engine.core.fallbacks import Fallback
 from exo_cli.engine.core.ids import Identifier, ModelName
-from exo_cli.engine.core.instance import Draft, RequestedStrategy, ResolvedOptions, TunableOptions, Tuning
+from exo_cli.engine.core.instance import Draft, RequestedStrategy, ResolvedOptions, Shard, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import FrozenModel, stored_as
 from exo_cli.engine.core.model_spec import ModelSpec
 from exo_cli.engine.core.placement_options import PlacementOptions
@@ -99,11 +99,15 @@ class SetKeepAlive(FrozenModel):
 
 
 class ReconfigureInstance(FrozenModel):
-    """Replace a placement's instance by one with other options, on the same nodes."""
+    """Replace a placement's instance by one with other options, and with the nodes and split of any `shards`.
+
+    Without `options`, end a trial: the placement gets back what it had before.
+    """
 
     type: Literal["ReconfigureInstance"] = "ReconfigureInstance"
     instance_id: Identifier
-    options: TunableOptions
+    options: TunableOptions | None = None
+    shards: tuple[Shard, ...] = ()
     is_trial: bool = False
 
 

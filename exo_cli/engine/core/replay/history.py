@@ -307,7 +307,8 @@ def _describe_recovery(event: RecoveryDecided) -> str:
 def _describe_model_event(state: State, event: ModelsDeclared | RolloutUpdated | TuningSaved) -> str:
     if isinstance(event, TuningSaved):
         tuning = event.tuning
-        return f"{tuning.model_id} tuned on {', '.join(tuning.node_ids)}: {tuning.options.format() or 'defaults'}"
+        text = f"{tuning.model_id} tuned on {', '.join(tuning.node_ids)}: {tuning.options.format() or 'defaults'}"
+        return f"{text}; it is faster on {', '.join(tuning.faster_node_ids)}" if tuning.faster_node_ids else text
     if isinstance(event, ModelsDeclared):
         return "; ".join(_describe_declaration(state, each) for each in event.declarations)
     if event.error_message:
@@ -331,6 +332,8 @@ def _describe_placement_event(event: PlacementAdopted | PlacementBlocked | Place
             return f"instance {event.instance_id} keeps at least {tokens} tokens of context"
         case PlacementAdopted() if event.source is Source.OWNER:
             return f"instance {event.instance_id} is declared, and {'pinned' if event.placement.pin else 'not pinned'}"
+        case PlacementAdopted(constraints=None):
+            return f"instance {event.instance_id} stays as it is"
         case PlacementAdopted():
             return f"instance {event.instance_id} became a placement"
         case PlacementBlocked():

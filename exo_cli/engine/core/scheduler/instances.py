@@ -116,7 +116,10 @@ def decide_place(state: State, command: PlaceInstance, command_id: str, busy: Co
         spec, source = view.spec, view.group.source
     elif command.new and source is Source.OWNER:
         spec = _find_spec_to_extend(state, instance, spec) or spec
-    replaced_id = predecessor.instance_id if predecessor else None
+    replaced_id = None
+    if predecessor:
+        replaced_id = predecessor.instance_id
+        placement = copy_with(placement, {"before_trial": predecessor.placement.before_trial})
     replaced: tuple[Event, ...] = ()
     if replaced_id and predecessor in evicted:
         placement = copy_with(placement, {"original_shards": instance.shards})  # As after any replacement in place.

@@ -13,6 +13,7 @@ from exo_cli.engine.core.placement import Plan
 class Need(StrEnum):
     """What a marked replica needs."""
 
+    TRIAL = "trial"  # Its trial by `exo bench --tune` is abandoned, or has lost a node.
     INSTANCE = "instance"  # It has lost its instance.
     RECOVERY = "recovery"  # Its runner has failed.
     RELOCATION = "relocation"  # It cannot serve where it is.

@@ -24,7 +24,7 @@ def build_spec(state: State, command: PlaceInstance, replicas: int, stated: Coll
         model_card=command.model_card,
         replicas=replicas,
         stated=tuple(key for key in OPTION_KEYS if key in stated),
-        node_names=host_names(state, command.nodes),
+        node_names=host_names(state, options.get("nodes", ())),
         **options,
     )
 

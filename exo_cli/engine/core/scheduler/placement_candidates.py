@@ -77,6 +77,22 @@ def list_plan_options(state: State, request: PlacementRequest) -> list[PlanOptio
     return options
 
 
+def rank_placements(state: State, command: PlaceInstance) -> list[Plan]:
+    """Return the best plan on each listed set of nodes that a command allows and fits on, best first."""
+    node_ids = filter_nodes(state, command)
+    if isinstance(node_ids, Rejection):
+        return []
+    plans = list[Plan]()
+    for strategy in STRATEGIES if command.strategy == AUTO_STRATEGY else [command.strategy or "pipeline"]:
+        for _, _, plan in _plan_strategy(state, command, strategy, node_ids, len(node_ids)):
+            if isinstance(plan, Plan) and not plan.missing_bytes and len(plan.shards) >= command.min_nodes:
+                plans.append(plan)
+    best_plans = dict[frozenset[str], Plan]()
+    for plan in _order_best_first(plans):
+        best_plans.setdefault(frozenset(plan.node_ids), plan)
+    return list(best_plans.values())
+
+
 def _list_rows(state: State, outcome: Outcome, auto_plan: Plan | None) -> list[_Row]:
     """Return the rows for one engine and format: a plan, or the reason there is none, per strategy and node count.
 
@@ -96,7 +112,7 @@ def _list_rows(state: State, outcome: Outcome, auto_plan: Plan | None) -> list[_
     max_nodes = len(node_ids) + len(cordoned_nodes(state, command.nodes))
     rows = list[_Row]()
     for strategy in STRATEGIES:
-        strategy_rows = list(_plan_strategy(state, outcome.variant, strategy, node_ids, max_nodes))
+        strategy_rows = list(_plan_strategy(state, command, strategy, node_ids, max_nodes))
         rows += _merge_equal_reasons(strategy_rows)
     if outcome.candidate:
         rows = _insert_best_plan(rows, best_plan=outcome.candidate.plan)
@@ -112,10 +128,10 @@ def _is_plan_of(plan: Plan, variant: Variant) -> bool:
 
 
 def _plan_strategy(
-    state: State, variant: Variant, strategy: str, node_ids: tuple[str, ...], max_nodes: int
+    state: State, command: PlaceInstance, strategy: str, node_ids: tuple[str, ...], max_nodes: int
 ) -> Iterator[_Row]:
     """Yield a strategy's rows for single nodes, and then one row for each node count from 2 to `max_nodes`."""
-    command = copy_with(variant.command, {"layers": None, "min_nodes": 1})
+    command = copy_with(command, {"layers": None, "min_nodes": 1})
     yield from _plan_single_nodes(state, command, strategy, node_ids)
     for n_nodes in range(2, max_nodes + 1):
         plan = choose_plan(state, command, Scope(strategy=strategy, n_nodes=n_nodes))

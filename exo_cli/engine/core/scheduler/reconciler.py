@@ -50,6 +50,7 @@ class _Rule(NamedTuple):
 
 
 _RULES: Final = {
+    Need.TRIAL: _Rule(tuning.plan_return),
     Need.INSTANCE: _Rule(rescheduler.plan_pending),
     Need.RECOVERY: _Rule(rescheduler.plan_recovery),
     Need.RELOCATION: _Rule(rescheduler.plan_relocation),
@@ -77,6 +78,7 @@ def run_pass(state: State, timers: Timers, is_reachable: Callable[[str], bool]) 
 
 def _list_marks(state: State, timers: Timers, *, is_stable: bool) -> Iterator[Mark]:
     """Yield every mark, most urgent first. Each policy sees what the marks of the earlier ones have led to."""
+    yield from list(tuning.mark_replicas(state, timers))
     yield from list(rescheduler.mark_replicas(state, timers))
     yield from list(resizing.mark_replicas(state, timers))
     yield from list(drainer.mark_replicas(state))

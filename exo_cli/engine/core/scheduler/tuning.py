@@ -1,4 +1,4 @@
-"""Tuning: the options worth trying on an instance, how trials compare, and the winners' reuse by later placements."""
+"""Tuning: the nodes and options worth trying for an instance, how trials compare and end, and the winners' reuse."""
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
@@ -6,22 +6,29 @@ from statistics import median
 from typing import NamedTuple
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.desired_state import placement_status
+from exo_cli.engine.core.desired_state import desired_instances, placement_status
 from exo_cli.engine.core.errors import ExitCode, Rejection
-from exo_cli.engine.core.events import TuningSaved
-from exo_cli.engine.core.instance import Instance, TunableOptions, Tuning
+from exo_cli.engine.core.events import PlacementAdopted, TuningSaved
+from exo_cli.engine.core.instance import Configuration, Instance, Shard, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.placement import Plan
+from exo_cli.engine.core.placement import Plan, choose_plan, without_instances
+from exo_cli.engine.core.placement.disk import downloaded_fraction
 from exo_cli.engine.core.placement.draft import validate_draft
+from exo_cli.engine.core.placement.eligibility import is_idle
 from exo_cli.engine.core.placement.evictions import choose_plan_with_evictions
 from exo_cli.engine.core.placement.instance_speed import create_speed_model
+from exo_cli.engine.core.placement.ledger import has_failed_permanently
 from exo_cli.engine.core.placement.offload import can_cache_experts
+from exo_cli.engine.core.placement.score import keeps_safeguards
 from exo_cli.engine.core.placement.speed import COPIED_FRACTION
-from exo_cli.engine.core.placement.workloads import AGENT, RequestSize, RequestTime, choose_workload
+from exo_cli.engine.core.placement.workloads import AGENT, RequestSize, RequestTime, Workload, choose_workload
 from exo_cli.engine.core.protocol.commands import PlaceInstance, ReconfigureInstance, SaveTuning
 from exo_cli.engine.core.scheduler.instances import Decision, find_existing_instance
-from exo_cli.engine.core.scheduler.marks import Step
+from exo_cli.engine.core.scheduler.marks import Mark, Need, Step
+from exo_cli.engine.core.scheduler.model_specs import replacement_command, widen_spec
+from exo_cli.engine.core.scheduler.placement_candidates import rank_placements
 from exo_cli.engine.core.scheduler.rescheduler import replace_in_place
+from exo_cli.engine.core.scheduler.timers import Timers
 from exo_cli.engine.core.state import State
 
 TUNED_KEYS = ("processor", "threads", "batch_tokens", "expert_cache", "expert_cpu_percent", "draft")
@@ -30,6 +37,9 @@ MIN_TUNING_RUNS, _MIN_TUNING_GAIN = 3, 1.1
 _GPU_BATCH_TOKENS = (512, 1024, 2048, 4096)
 _EXPERT_CPU_PERCENTS = (50, 95)
 _MAX_DEPTH_SECONDS = 30.0
+_N_RACED_PLACEMENTS = 3
+ABANDONED_SECONDS = 60.0
+"""How long a trial may be idle or failing before its replica returns. `exo bench --tune` leaves it no such pause."""
 
 
 class RunRates(NamedTuple):
@@ -70,9 +80,23 @@ def choose_depth(instance: Instance, prefill_rate: float) -> int:
     return min(AGENT.request.cached_tokens, instance.context_tokens // 2, int(prefill_rate * _MAX_DEPTH_SECONDS))
 
 
-def estimate_profile(state: State, instance: Instance, rates: RunRates, prompt_tokens: int) -> Profile:
-    """Scale the estimate for an instance's workload by each run, whose prefill test had `prompt_tokens`."""
-    workload = choose_workload(instance.context_tokens, is_default_context=instance.has_default_context)
+def choose_trial_workload(instance: Instance, *, is_race: bool) -> Workload:
+    """Return the requests by which trials compare. A race takes an agent's step, with a history that fits."""
+    if not is_race:
+        return choose_workload(instance.context_tokens, is_default_context=instance.has_default_context)
+    cached_tokens = min(AGENT.request.cached_tokens, instance.context_tokens // 2)
+    return AGENT._replace(request=AGENT.request._replace(cached_tokens=cached_tokens))
+
+
+def predict_seconds(state: State, instance: Instance, workload: Workload) -> float:
+    """Return the planner's mean time for a request."""
+    return create_speed_model(state, instance).estimate_mean(instance.shards, workload, with_drafts=True).seconds
+
+
+def estimate_profile(
+    state: State, instance: Instance, workload: Workload, rates: RunRates, prompt_tokens: int
+) -> Profile:
+    """Scale the estimate for a workload by each run, whose prefill test had `prompt_tokens`."""
     model = create_speed_model(state, instance)
     mean = model.estimate_mean(instance.shards, workload)
     one_token = RequestSize(new_tokens=0, output_tokens=1, cached_tokens=rates.depth_tokens)
@@ -86,6 +110,52 @@ def estimate_profile(state: State, instance: Instance, rates: RunRates, prompt_t
         token_seconds = (1 - COPIED_FRACTION) / decode_rate + COPIED_FRACTION / edit_rate
         seconds.append(mean.scale(RequestTime(prompt_tokens / prefill_rate, token_seconds), predicted).seconds)
     return Profile(seconds)
+
+
+class Rival(NamedTuple):
+    """An instance as it would run on other nodes, and the most that they would have to download for it."""
+
+    instance: Instance
+    download_bytes: int
+
+
+def list_rivals(state: State, instance: Instance) -> list[Rival]:
+    """Return those of the planner's best placements that are on other sets of nodes than an instance.
+
+    They have its engine, files and context, and stay within what its owner declared.
+    """
+    spec = widen_spec(state, instance)
+    if spec.layers or not spec.reschedule or instance.placement.force or instance.overcommits:
+        return []
+    state = without_instances(state, [instance])
+    node_ids = tuple(node_id for node_id in spec.nodes if node_id in state.nodes)
+    # What was tuned for the present nodes may not suit others.
+    fields: dict[str, object] = {key: None for key in TUNED_KEYS if getattr(spec, key) is None}
+    fields |= {"nodes": node_ids, "min_nodes": spec.min_nodes, "is_default_context": instance.has_default_context}
+    command = copy_with(replacement_command(state, instance), fields)
+    current = choose_plan(state, _restrict_to(replacement_command(state, instance), instance.node_ids))
+    if not isinstance(current, Plan) or current.missing_bytes:  # It could not return.
+        return []
+    plans = [plan for plan in rank_placements(state, command) if keeps_safeguards(plan, current)]
+    others = (plan for plan in plans[:_N_RACED_PLACEMENTS] if {*plan.node_ids} != {*instance.node_ids})
+    return [_build_rival(state, instance, plan) for plan in others]
+
+
+def _restrict_to(command: PlaceInstance, node_ids: Sequence[str]) -> PlaceInstance:
+    return copy_with(command, {"nodes": tuple(node_ids), "min_nodes": len(node_ids)})
+
+
+def _build_rival(state: State, instance: Instance, plan: Plan) -> Rival:
+    """Return a plan's instance with any options that were saved for its nodes."""
+    tuned, _ = apply_tuning(state, _restrict_to(plan.problem.command, plan.node_ids))
+    saved_options = {key: getattr(tuned, key) for key in tuned.tuned_keys}
+    rival = copy_with(plan.to_instance(instance.instance_id, instance), saved_options)
+    download_bytes = plan.download_bytes
+    for component in rival.components[1:]:  # The draft model and the adapter.
+        card = component.model_card
+        missing_fraction = sum(1 - downloaded_fraction(state, node_id, card) for node_id in component.node_ids)
+        download_bytes += int(missing_fraction * card.storage_bytes)
+    return Rival(rival, download_bytes)
 
 
 def list_trial_values(state: State, instance: Instance, key: str) -> list[object]:
@@ -193,21 +263,97 @@ def drafts_new_text(instance: Instance) -> bool:
     return instance.effective_draft == "mtp" or isinstance(instance.draft, ModelCard)
 
 
+def has_configuration(instance: Instance, options: TunableOptions, shards: Sequence[Shard]) -> bool:
+    """Return whether an instance has these options, and the nodes and split of `shards`."""
+    own, other = ([(each.node_id, each.layers, each.share) for each in ranks] for ranks in (instance.shards, shards))
+    return TunableOptions.of(instance) == options and own == other
+
+
 def plan_reconfiguration(state: State, command: ReconfigureInstance) -> Step | Rejection:
-    """Replace an instance by one with other options, unless it has them."""
+    """Begin, change or end a trial. The instance is replaced unless it has the wanted options and shards."""
     if (instance := placement_status(state, command.instance_id).instance) is None:
         return Rejection("not_found", f"instance {command.instance_id!a} not found", "exo runners", ExitCode.NOT_FOUND)
-    placement = instance.placement
-    if TunableOptions.of(instance) == command.options and placement.is_trial == command.is_trial:
+    if command.options is None:
+        return _end_trial(state, instance)
+    before_trial = None
+    if command.is_trial:
+        current = Configuration(options=TunableOptions.of(instance), shards=instance.shards)
+        before_trial = instance.placement.before_trial or current
+    return _reconfigure(state, instance, command.options, command.shards or instance.shards, before_trial)
+
+
+def _reconfigure(
+    state: State,
+    instance: Instance,
+    options: TunableOptions,
+    shards: Sequence[Shard],
+    before_trial: Configuration | None = None,
+) -> Step | Rejection:
+    placement = copy_with(instance.placement, {"is_trial": before_trial is not None, "before_trial": before_trial})
+    if has_configuration(instance, options, shards):
+        amendment = PlacementAdopted(instance_id=instance.instance_id, placement=placement)
+        return () if placement == instance.placement else (amendment,)
+    if {shard.node_id for shard in shards} != {*instance.node_ids}:
+        placement = copy_with(placement, {"original_shards": None})  # Or a long download would send it back there.
+    return replace_in_place(state, copy_with(instance, {**dict(options), "shards": shards, "placement": placement}))
+
+
+def _end_trial(state: State, instance: Instance) -> Step | Rejection:
+    """Give a replica what it had before its trial. If its former nodes cannot take it, restore only its options."""
+    if (before := instance.placement.before_trial) is None:
         return ()
-    new_placement = copy_with(placement, {"is_trial": command.is_trial})
-    reconfigured = copy_with(instance, {**dict(command.options), "placement": new_placement})
-    return replace_in_place(state, reconfigured)
+    step = _reconfigure(state, instance, before.options, before.shards)
+    return _reconfigure(state, instance, before.options, instance.shards) if isinstance(step, Rejection) else step
+
+
+def mark_replicas(state: State, timers: Timers) -> Iterator[Mark]:
+    """Mark the trials that have lost a node, or that nobody measures any more."""
+    for instance in desired_instances(state):
+        if instance.placement.before_trial is None:
+            continue
+        instance_id = instance.instance_id
+        if instance_id not in state.instances:
+            yield Mark(Need.TRIAL, instance.placement_id)
+            continue
+        is_failing = instance_id in state.failures or has_failed_permanently(state, instance)
+        if not is_failing and not is_idle(state, instance, timers.busy):
+            continue
+        if timers.count_seconds("trial", instance_id, state.used_at.get(instance_id)) >= ABANDONED_SECONDS:
+            yield Mark(Need.TRIAL, instance.placement_id)
+
+
+def plan_return(state: State, mark: Mark) -> Step:
+    """End a replica's trial, unless it is already being replaced or deleted."""
+    instances = [each for each in desired_instances(state) if each.placement_id == mark.placement_id]
+    if len(instances) != 1 or instances[0].is_terminating:
+        return ()
+    step = _end_trial(state, instances[0])
+    return () if isinstance(step, Rejection) else step
 
 
 def decide_save(state: State, command: SaveTuning) -> Decision:
     """Return the event that saves a tuning; none if it is saved."""
     return () if command.tuning in state.tunings else (TuningSaved(tuning=command.tuning),)
+
+
+def apply_race(state: State, command: PlaceInstance) -> tuple[PlaceInstance, str | None]:
+    """If the nodes that a command would get have lost a race, give it the winner's. Return it and a note for the user.
+
+    The winner must have room for as long a context, without more evictions and without a new drawback.
+    """
+    if command.nodes or command.min_nodes > 1 or command.force:
+        return command, None
+    saved = _find_tuning(state, command)
+    if saved is None or not saved.faster_node_ids:
+        return command, None
+    moved = copy_with(_restrict_to(command, saved.faster_node_ids), {"tuned_keys": ("nodes", "min_nodes")})
+    default_evicted, default_plan = choose_plan_with_evictions(state, command)
+    evicted, plan = choose_plan_with_evictions(state, moved)
+    if not isinstance(plan, Plan) or not isinstance(default_plan, Plan) or len(evicted) > len(default_evicted):
+        return command, None
+    if plan.context_tokens < default_plan.context_tokens or not keeps_safeguards(plan, default_plan):
+        return command, None
+    return moved, f"using {' and '.join(map(state.name_of, plan.node_ids))}, which won in exo bench --tune"
 
 
 def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, str | None]:
@@ -226,7 +372,7 @@ def apply_tuning(state: State, command: PlaceInstance) -> tuple[PlaceInstance, s
         options.pop("processor", None)
     if not options:
         return command, None
-    tuned = copy_with(command, options | {"tuned_keys": tuple(options)})
+    tuned = copy_with(command, options | {"tuned_keys": (*command.tuned_keys, *options)})
     flags = TunableOptions.model_validate(options).format()
     if draft_problem := validate_draft(tuned.model_card, tuned.draft, tuned.engine):
         return command, f"not using {flags} from exo bench --tune: {draft_problem}"

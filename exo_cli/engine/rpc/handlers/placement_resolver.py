@@ -48,7 +48,7 @@ from exo_cli.engine.core.scheduler.instances import find_existing_instance, plan
 from exo_cli.engine.core.scheduler.model_specs import load_command, replacement_command, restore_command
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, Variant, choose_variant, plan_request
-from exo_cli.engine.core.scheduler.tuning import apply_tuning
+from exo_cli.engine.core.scheduler.tuning import apply_race, apply_tuning
 from exo_cli.engine.core.state import State
 from exo_cli.engine.rpc.catalog_names import (
     ResolvedName,
@@ -295,8 +295,9 @@ class PlacementResolver:
         if projector_note := await plan_in_thread(self._node, _describe_projector_cost, resolved):
             earlier_note = resolved.notes.get("format_note")
             resolved.notes["format_note"] = f"{earlier_note}; {projector_note}" if earlier_note else projector_note
-        tuned_command, tuning_note = await plan_in_thread(self._node, apply_tuning, resolved.command)
-        if tuning_note:
+        moved_command, race_note = await plan_in_thread(self._node, apply_race, resolved.command)
+        tuned_command, options_note = await plan_in_thread(self._node, apply_tuning, moved_command)
+        if tuning_note := "; ".join(filter(None, (race_note, options_note))):
             resolved.notes["tuning_note"] = tuning_note
         if self.view and self.view.is_declared and not find_existing_instance(self._node.state, tuned_command):
             declared = format_place_command(load_command(self._node.state, self.view))

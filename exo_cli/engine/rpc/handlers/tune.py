@@ -1,5 +1,6 @@
-"""The RPC handler of `exo bench --tune`: loads one instance with other options in turn, and keeps the fastest."""
+"""The RPC handler of `exo bench --tune`: loads a replica on other nodes and with other options, and keeps the best."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import trio
@@ -8,6 +9,7 @@ from exo_cli.engine.core.desired_state import placement_status
 from exo_cli.engine.core.errors import BadStateError, ExoError, UsageError
 from exo_cli.engine.core.instance import Instance, TunableOptions, Tuning
 from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.placement.workloads import AGENT
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.benchmark import Workload
 from exo_cli.engine.core.protocol.commands import Command, ReconfigureInstance, SaveTuning
@@ -16,11 +18,17 @@ from exo_cli.engine.core.scheduler.tuning import (
     MIN_TUNING_RUNS,
     TUNED_KEYS,
     Profile,
+    Rival,
+    choose_trial_workload,
     estimate_profile,
+    has_configuration,
+    list_rivals,
     list_trial_values,
+    predict_seconds,
 )
 from exo_cli.engine.rpc.context import RpcContext
 from exo_cli.engine.rpc.handlers.benchmark import BenchmarkSession, has_requests, select_instance
+from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 
@@ -37,9 +45,9 @@ class TuneHandlers:
         self._generation = generation
 
     async def tune(self, params: rpc.TuneParams, emit: rpc.Emit[rpc.ProgressEvent]) -> rpc.ListResult[rpc.TuningTrial]:
-        """Time `instance` with each option that depends on hardware, and keep clear winners. Emits `progress`.
+        """Time `instance` on other nodes and with each option that depends on hardware. Emits `progress`.
 
-        After an error or a cancellation, the instance gets its original options back.
+        Clear winners are kept. After an error or a cancellation, the instance gets its nodes and options back.
         """
         fields = {name: params.get(name) for name in Workload.model_fields}
         workload = Workload.model_validate(fields | {"concurrency": (1,)})
@@ -49,7 +57,13 @@ class TuneHandlers:
         if instance.engine not in {"mlx", "llamacpp"}:
             message = f"--tune: the {instance.engine!a} engine has no options to tune"
             raise UsageError(message, f"exo bench {instance.instance_id}")
-        session = _TuningSession(self._node, self._generation, instance, workload, params, emit)
+        if instance.placement.before_trial:
+            message = f"{instance.served_card.model_id} is being tuned; an abandoned trial ends after an idle minute"
+            raise BadStateError(message, "exo tasks", code="busy")
+        rivals = await self._list_rivals(instance)
+        session = _TuningSession(self._node, self._generation, instance, rivals, workload, params, emit)
+        if params.get("dry_run"):
+            return {"items": [session.add_untried_row(rival) for rival in rivals]}
         try:
             return {"items": await session.run()}
         except BaseException:
@@ -57,23 +71,25 @@ class TuneHandlers:
                 await session.restore()
             raise
 
+    async def _list_rivals(self, instance: Instance) -> list[Rival]:
+        """List the placements to race. The log remembers downloads whose files are gone, so ask the nodes."""
+        if len(self._node.state.nodes) == 1:
+            return []
+        copies = (await ClusterModelHandlers(self._node).cluster_models({}, None))["items"]
+        stored = {(copy.get("node_id"), copy["model"]) for copy in copies}
+        state = self._node.state.copy()
+        for node_id in state.downloads.keys() - {*instance.node_ids}:
+            downloads = state.downloads[node_id].items()
+            state.downloads[node_id] = {model_id: each for model_id, each in downloads if (node_id, model_id) in stored}
+        return await trio.to_thread.run_sync(list_rivals, state, instance)
+
 
 class _Trial(NamedTuple):
-    profile: Profile
-    row: rpc.TuningTrial
-
-
-class _Incumbent(NamedTuple):
-    """The best options so far: an instance that has them, their latest timings, and their row in the report."""
+    """An instance as it was loaded, its latest timings, and its row in the report."""
 
     instance: Instance
     profile: Profile
     row: rpc.TuningTrial
-
-
-class _Challenger(NamedTuple):
-    profile: Profile
-    options: TunableOptions
 
 
 class _InterruptedError(BadStateError):
@@ -86,13 +102,14 @@ def _busy_error() -> _InterruptedError:
 
 
 class _TuningSession:
-    """A search along one option at a time. A winner must beat the best options in two of three separate loads."""
+    """A race of placements, then a search along one option at a time. A winner must win two of three separate loads."""
 
     def __init__(
         self,
         node: RpcContext,
         generation: GenerationHandlers,
         instance: Instance,
+        rivals: Sequence[Rival],
         workload: Workload,
         params: rpc.TuneParams,
         emit: rpc.Emit[rpc.ProgressEvent],
@@ -103,6 +120,12 @@ class _TuningSession:
         self._origin: rpc.CommandMetadata = {"client": params.get("client"), "user": params.get("user")}
         self._original = instance
         self._original_state = node.state.copy()  # Trials add observations, which must not change how they are weighed.
+        self._node_ids = instance.node_ids  # Where the last trial has put the replica.
+        self._rivals = [each for each in rivals if params.get("allow_download") or not each.download_bytes]
+        self._skipped = [each for each in rivals if each not in self._rivals]
+        # Each set of nodes is weighed as it is first tried, so that only timings tell its options apart.
+        self._placements = {each.node_ids: each for each in (instance, *(rival.instance for rival in self._rivals))}
+        self._requests = choose_trial_workload(instance, is_race=bool(self._rivals))
         self._prompt_tokens = workload.prompt_tokens or self._choose_prompt_tokens()
         self._workload = copy_with(workload, {"prompt_tokens": self._prompt_tokens})
         self._rows = list[rpc.TuningTrial]()
@@ -111,49 +134,49 @@ class _TuningSession:
 
     def _choose_prompt_tokens(self) -> int:
         """Return a prompt length that fills the largest prefill batch to be tried, up to half the context."""
-        instance = self._original
-        batches = list_trial_values(self._node.state, instance, "batch_tokens")
-        largest = max((size for size in batches if isinstance(size, int)), default=0)
-        return min(max(_PROMPT_TOKENS, largest, instance.batch_tokens or 0), instance.context_tokens // 2)
+        lengths = [AGENT.request.new_tokens if self._rivals else _PROMPT_TOKENS]
+        for instance in self._placements.values():
+            batches = (instance.batch_tokens, *list_trial_values(self._original_state, instance, "batch_tokens"))
+            lengths += (size for size in batches if isinstance(size, int))
+        return min(max(lengths), self._original.context_tokens // 2)
 
     async def run(self) -> list[rpc.TuningTrial]:
-        """Tune each option in turn, load and save the best options, and return a row for each trial."""
-        original = TunableOptions.of(self._original)
-        first_trial = await self._measure(original, label="original")
-        best = _Incumbent(self._original, first_trial.profile, first_trial.row)
+        """Race the placements, tune each option of the winner, and keep the best. Return a row for each trial."""
+        best = await self._measure(self._original, label="original")
+        for rival in self._skipped:
+            self.add_untried_row(rival)
+        best = winner = await self._challenge(best, [rival.instance for rival in self._rivals])
         for key in TUNED_KEYS:
-            best = await self._tune_option(key, best)
-        tuned = TunableOptions.of(best.instance)
-        instance = await self._load(tuned, is_trial=False)
-        if tuned != original:
-            changes = {key: value for key, value in tuned if value != getattr(original, key)}
-            await self._save(changes)
+            values = list_trial_values(self._original_state, best.instance, key)
+            best = await self._challenge(best, [copy_with(best.instance, {key: value}) for value in values])
+        instance = await self._load(best.instance)
+        options = TunableOptions.of(instance)
+        await self._submit(ReconfigureInstance(instance_id=instance.placement_id, options=options))  # The trial ends.
+        await self._save(winner.instance, options)
         return [{**row, "instance_id": instance.instance_id, "is_chosen": row is best.row} for row in self._rows]
 
-    async def _tune_option(self, key: str, incumbent: _Incumbent) -> _Incumbent:
-        """Try each value of the option `key`, and return the best options so far, which may still be `incumbent`."""
-        best_options = TunableOptions.of(incumbent.instance)
-        challengers = list[_Challenger]()
-        for value in list_trial_values(self._node.state, incumbent.instance, key):
-            options = copy_with(best_options, {key: value})
-            trial = await self._try_options(options, incumbent.profile)
+    async def _challenge(self, incumbent: _Trial, contenders: Sequence[Instance]) -> _Trial:
+        """Try each contender, and return the best trial so far, which may still be `incumbent`."""
+        challengers = list[_Trial]()
+        for contender in contenders:
+            trial = await self._try(contender, incumbent.profile)
             if trial and trial.profile.has_better_median(incumbent.profile):
-                challengers.append(_Challenger(trial.profile, options))
+                challengers.append(trial)
         if not challengers:
             return incumbent
         fastest = min(challengers, key=lambda challenger: challenger.profile.median_seconds)
         return await self._run_best_of_three(fastest, incumbent)
 
-    async def _run_best_of_three(self, challenger: _Challenger, incumbent: _Incumbent) -> _Incumbent:
+    async def _run_best_of_three(self, challenger: _Trial, incumbent: _Trial) -> _Trial:
         """Return the winner of up to three rounds. The challenger wins only if it is clearly faster in two."""
         # The measurements so far are the first round.
         n_wins = int(challenger.profile.is_clearly_faster(incumbent.profile))
         n_losses = 1 - n_wins
         while n_losses < _ROUNDS_TO_WIN:
             # Measure the incumbent again: other load may have slowed its earlier runs.
-            remeasured = await self._measure(TunableOptions.of(incumbent.instance), label="repeated")
+            remeasured = await self._measure(incumbent.instance, label="repeated")
             incumbent = incumbent._replace(profile=remeasured.profile)
-            trial = await self._try_options(challenger.options, incumbent.profile)
+            trial = await self._try(challenger.instance, incumbent.profile)
             if trial is None:  # The challenger failed to run.
                 break
             if trial.profile.is_clearly_faster(incumbent.profile):
@@ -161,68 +184,88 @@ class _TuningSession:
             else:
                 n_losses += 1
             if n_wins == _ROUNDS_TO_WIN:
-                instance = self._require_instance()  # The instance is still loaded with the challenger's options.
-                return _Incumbent(instance, trial.profile, trial.row)
+                return trial
         return incumbent
 
-    async def _try_options(self, options: TunableOptions, rival: Profile) -> _Trial | None:
-        """Measure `options` and label their row by comparison with `rival`. Return None if they do not fit or run."""
+    async def _try(self, wanted: Instance, best: Profile) -> _Trial | None:
+        """Measure `wanted` and label its row by comparison with `best`. Return None if it does not fit or run."""
         try:
-            profile, row = await self._measure(options, "within_noise")  # A clear difference relabels the row below.
+            trial = await self._measure(wanted, "within_noise")  # A clear difference relabels the row below.
         except _InterruptedError:
-            raise  # This ends the whole session. Other errors rule out only these options.
+            raise  # This ends the whole session. Other errors rule out only this contender.
         except ExoError as error:
-            row = self._add_row(options, "failed")
-            row["error"] = error.message
+            self._add_row(wanted, "failed")["error"] = error.message
             return None
-        if profile.is_clearly_faster(rival):
-            row["result"] = "faster"
-        elif rival.is_clearly_faster(profile):
-            row["result"] = "slower"
-        return _Trial(profile, row)
+        if trial.profile.is_clearly_faster(best):
+            trial.row["result"] = "faster"
+        elif best.is_clearly_faster(trial.profile):
+            trial.row["result"] = "slower"
+        return trial
 
-    async def _measure(self, options: TunableOptions, label: str) -> _Trial:
-        """Reload the instance with `options`, benchmark it, and add a row with `label` to the report.
+    async def _measure(self, wanted: Instance, label: str) -> _Trial:
+        """Load the replica like `wanted`, benchmark it, and add a row with `label` to the report.
 
         Speedups are relative to the session's first measurement. Raises _InterruptedError if other requests interfere.
         """
 
         async def emit_progress(event: rpc.ProgressEvent) -> None:
-            await self._emit({"type": "progress", "text": f"{options.format() or 'defaults'}: {event.get('text')}"})
+            await self._show_progress(wanted, str(event.get("text")))
 
         if await has_requests(self._node, self._require_instance()):
             raise _busy_error()
-        await emit_progress({"type": "progress", "text": "loading"})
-        has_changed_options = options != TunableOptions.of(self._original)
-        # If the model fails with the changed options, `is_trial` keeps the scheduler from placing it differently.
-        instance = await self._load(options, is_trial=has_changed_options)
+        instance = await self._load(wanted)
         session = BenchmarkSession(self._node, self._generation, instance, self._workload, emit_progress)
         rates = await session.measure_rates(self._depth_tokens)
         self._depth_tokens = rates.depth_tokens
         if session.was_shared:  # Another request ran during the benchmark.
             raise _busy_error()
-        profile = estimate_profile(self._original_state, self._original, rates, self._prompt_tokens)
+        placement = self._placements[instance.node_ids]
+        profile = estimate_profile(self._original_state, placement, self._requests, rates, self._prompt_tokens)
         if self._baseline is None:
             self._baseline = profile
-        row = self._add_row(options, label)
+        row = self._add_row(instance, label)
         row["prefill_tokens_per_second"], row["decode_tokens_per_second"], row["edit_tokens_per_second"] = rates.medians
+        row["predicted_seconds"] = predict_seconds(self._original_state, instance, self._requests)
+        row["measured_seconds"] = profile.median_seconds
         row["speedup"] = self._baseline.median_seconds / profile.median_seconds
         speedup_of_each_run = [self._baseline.median_seconds / seconds for seconds in profile.seconds]
         row["samples"] = speedup_of_each_run
-        return _Trial(profile, row)
+        return _Trial(instance, profile, row)
 
-    def _add_row(self, options: TunableOptions, result: str) -> rpc.TuningTrial:
+    # The report
+
+    def _name_nodes(self, instance: Instance) -> list[str]:
+        return [self._original_state.name_of(node_id) for node_id in instance.node_ids]
+
+    async def _show_progress(self, instance: Instance, text: str) -> None:
+        subject = TunableOptions.of(instance).format() or "defaults"
+        if self._rivals:
+            subject = f"{'+'.join(self._name_nodes(instance))}, {subject}"
+        await self._emit({"type": "progress", "text": f"{subject}: {text}"})
+
+    def add_untried_row(self, rival: Rival) -> rpc.TuningTrial:
+        """Add the row of a placement that is only predicted."""
+        row = self._add_row(rival.instance, "not_tried")
+        row["predicted_seconds"] = predict_seconds(self._original_state, rival.instance, self._requests)
+        row["download_bytes"] = rival.download_bytes
+        return row
+
+    def _add_row(self, instance: Instance, result: str) -> rpc.TuningTrial:
         row: rpc.TuningTrial = {
             "instance_id": self._original.instance_id,
             "model": self._original.served_card.model_id,
-            "options": options.format(),
+            "node_names": self._name_nodes(instance),
+            "options": TunableOptions.of(instance).format(),
             "result": result,
             "is_chosen": False,
             "prefill_tokens_per_second": None,
             "decode_tokens_per_second": None,
             "edit_tokens_per_second": None,
+            "predicted_seconds": None,
+            "measured_seconds": None,
             "speedup": None,
             "samples": [],
+            "download_bytes": 0,
             "error": None,
         }
         self._rows.append(row)
@@ -232,7 +275,7 @@ class _TuningSession:
 
     def _require_instance(self) -> Instance:
         instance = placement_status(self._node.state, self._original.placement_id).instance
-        if instance is None or instance.node_ids != self._original.node_ids:
+        if instance is None or instance.node_ids != self._node_ids:
             model_id = self._original.served_card.model_id
             raise _InterruptedError(f"{model_id} was deleted or moved during tuning", "exo runners", code="not_ready")
         return instance
@@ -241,35 +284,55 @@ class _TuningSession:
         handlers = InstanceHandlers(self._node)
         await handlers.wait_applied(await handlers.submit(command, self._origin))
 
-    async def _load(self, options: TunableOptions, *, is_trial: bool) -> Instance:
-        """Reconfigure the instance with `options` and return it once ready. Its first failure to load raises."""
-        instance_id = self._require_instance().instance_id
-        await self._submit(ReconfigureInstance(instance_id=instance_id, options=options, is_trial=is_trial))
-        with trio.move_on_after(_LOAD_SECONDS):
+    async def _load(self, wanted: Instance) -> Instance:
+        """Give the replica the options and shards of `wanted`, and return it once ready. Its first failure raises."""
+        placement_id = self._require_instance().placement_id
+        options, shards = TunableOptions.of(wanted), wanted.shards
+        if has_configuration(self._original, options, shards):
+            await self.restore()
+        else:  # If the model fails now, `is_trial` keeps the scheduler from placing it differently.
+            trial = ReconfigureInstance(instance_id=placement_id, options=options, shards=shards, is_trial=True)
+            await self._submit(trial)
+        self._node_ids = wanted.node_ids
+        await self._show_progress(wanted, "loading")
+        downloaded_bytes = 0
+        with trio.move_on_after(_LOAD_SECONDS) as timeout:
             while True:
                 instance = self._require_instance()
                 state = self._node.state
                 status, progress = instance_status(state, instance)
-                if status == "ready" and TunableOptions.of(instance) == options:
+                if status == "ready" and has_configuration(instance, options, shards):
                     return instance
                 if status == "failed" or instance.instance_id in state.failures:
                     reason = progress.removeprefix("restarting after: ")
                     raise BadStateError(f"cannot load the model: {reason}", "exo runners", code="not_ready")
+                n_bytes = sum(each.downloaded_bytes for each in state.downloads_of(instance))
+                if status == "downloading" and n_bytes > downloaded_bytes:
+                    downloaded_bytes = n_bytes
+                    timeout.deadline = trio.current_time() + _LOAD_SECONDS
+                    await self._show_progress(wanted, progress)
                 await self._node.wait_changed(1.0)
         raise BadStateError("the model did not load in time", "exo runners", code="not_ready")
 
-    async def _save(self, changes: dict[str, object]) -> None:
-        """Merge the changed options into the saved tuning for this model, engine and set of nodes."""
-        instance = self._original
-        blank = Tuning(model_id=instance.model_card.model_id, engine=instance.engine, node_ids=instance.node_ids)
-        saved_options = (saved.options for saved in self._node.state.tunings if saved.has_same_subject(blank))
-        merged_options = copy_with(next(saved_options, blank.options), changes)
-        await self._submit(SaveTuning(tuning=copy_with(blank, {"options": merged_options})))
+    async def _save(self, winner: Instance, options: TunableOptions) -> None:
+        """Save how `options` differ from those with which `winner` raced, and that the other placements have lost."""
+        changes = {key: value for key, value in options if value != getattr(winner, key)}
+        # A later placement may not allow tensor parallelism, and a pipeline on the same nodes has won nothing.
+        faster_node_ids = winner.node_ids if winner.strategy == "pipeline" else ()
+        for node_ids in self._placements:
+            blank = Tuning(model_id=winner.model_card.model_id, engine=winner.engine, node_ids=node_ids)
+            saved = next((each for each in self._node.state.tunings if each.has_same_subject(blank)), blank)
+            if node_ids != winner.node_ids:
+                tuning = copy_with(saved, {"faster_node_ids": faster_node_ids})
+            else:
+                tuning = copy_with(saved, {"options": copy_with(saved.options, changes)})
+                if self._rivals:
+                    tuning = copy_with(tuning, {"faster_node_ids": ()})
+            if tuning != saved:
+                await self._submit(SaveTuning(tuning=tuning))
 
     async def restore(self) -> None:
-        """Give the instance its original options, if it still exists. Raises ExoError if they no longer fit."""
-        instance = placement_status(self._node.state, self._original.placement_id).instance
-        original = TunableOptions.of(self._original)
-        if instance is not None:  # Submit even if the options look unchanged: a reconfiguration may be in flight.
-            # The command also accepts a placement ID, which stays valid if that reconfiguration replaces the instance.
-            await self._submit(ReconfigureInstance(instance_id=instance.placement_id, options=original))
+        """End any trial of the replica, if it has an instance. Raises ExoError if its options no longer fit."""
+        placement_id = self._original.placement_id  # It stays valid if a trial that is in flight replaces the instance.
+        if placement_status(self._node.state, placement_id).instance:
+            await self._submit(ReconfigureInstance(instance_id=placement_id))

@@ -8,15 +8,22 @@ import pytest
 import trio
 
 from exo_cli.engine.core.errors import BadStateError, InfeasibleError, UsageError
+from exo_cli.engine.core.events import DownloadKind, DownloadProgress
 from exo_cli.engine.core.instance import TunableOptions
 from exo_cli.engine.core.protocol.commands import DeleteInstance
 from exo_cli.engine.core.scheduler.drainer import plan_replacement
-from exo_cli.engine.core.scheduler.tuning import RunRates, choose_depth, estimate_profile, list_trial_values
+from exo_cli.engine.core.scheduler.tuning import (
+    RunRates,
+    choose_depth,
+    choose_trial_workload,
+    estimate_profile,
+    list_trial_values,
+)
 from exo_cli.engine.inference.llamacpp.settings import plan_settings, server_arguments
 from exo_cli.engine.rpc.handlers import tune
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
 from exo_cli.engine.store.catalogue import load_catalog
-from tests.support.households import make_gpu, make_household, make_pc
+from tests.support.households import RPC_BUILD, make_gpu, make_household, make_mac, make_pc
 from tests.support.stand_in_node import StandInNode
 
 MOE, DENSE = (load_catalog()[name].gguf for name in ("qwen3-30b-a3b", "qwen3-8b"))
@@ -24,6 +31,30 @@ MOE, DENSE = (load_catalog()[name].gguf for name in ("qwen3-30b-a3b", "qwen3-8b"
 
 def make_node(*gpus):
     return StandInNode(make_household(make_pc("pc", 64, *gpus, cores=16, threads=8), make_pc("other", 32)))
+
+
+def make_cluster(**options):
+    """Return a PC that runs a model, and a Mac that has joined it since."""
+    pc = make_pc("pc", 64, make_gpu(12, llamacpp="cuda"), llama_rpc=RPC_BUILD)
+    node = StandInNode(make_household(pc, make_mac("mac", 32, 100, llama_rpc=RPC_BUILD)))
+    mac = node.state.nodes.pop("mac")
+    node.place(MOE, context_tokens=32768, **options)
+    node.state.nodes["mac"] = mac
+    return node
+
+
+def favor(*node_ids):
+    return lambda instance: 20 if {*instance.node_ids} == {*node_ids} else 10
+
+
+def list_raced(rows):
+    return {frozenset(row["node_names"]) for row in rows if row["measured_seconds"]}
+
+
+def describe(node):
+    instance = find_instance(node)
+    shards = [shard.model_copy(update={"runner_id": "r"}) for shard in instance.shards]
+    return shards, TunableOptions.of(instance), instance.placement.is_trial, instance.placement.before_trial
 
 
 def find_instance(node):
@@ -39,12 +70,15 @@ def delete(node):
 def run_tune(monkeypatch):
     """Tune a node's instance. `speed(instance)` returns the rate of every test, or one for each run."""
 
-    def run(node, speed, *, is_shared=lambda instance: False, **params):
+    def run(node, speed, *, is_shared=lambda instance: False, copies=(), **params):
         async def select_instance(*_):
             return find_instance(node)
 
         async def ignore(*_):
             await trio.lowlevel.checkpoint()
+
+        async def list_copies(*_):
+            return {"items": copies}
 
         def create_session(_node, _generation, instance, *_):
             async def measure_rates(_depth_tokens):
@@ -54,6 +88,7 @@ def run_tune(monkeypatch):
             return SimpleNamespace(measure_rates=measure_rates, was_shared=is_shared(instance))
 
         monkeypatch.setattr(tune, "select_instance", select_instance)
+        monkeypatch.setattr(tune.ClusterModelHandlers, "cluster_models", list_copies)
         monkeypatch.setattr(tune, "has_requests", ignore)
         monkeypatch.setattr(tune, "instance_status", lambda *_: ("ready", ""))
         monkeypatch.setattr(tune, "BenchmarkSession", create_session)
@@ -231,8 +266,121 @@ def test_replacement_on_a_smaller_machine_drops_too_many_threads(threads, kept):
 def test_only_an_agent_trades_decode_for_prefill(context_tokens, is_faster):
     node = make_node(make_gpu(12, llamacpp="cuda"))
     node.place(MOE, context_tokens=context_tokens)
+    workload = choose_trial_workload(find_instance(node), is_race=False)
     original, trial = (
-        estimate_profile(node.state, find_instance(node), RunRates([prefill], [decode], [decode]), 512)
+        estimate_profile(node.state, find_instance(node), workload, RunRates([prefill], [decode], [decode]), 512)
         for prefill, decode in ((200, 30), (600, 21))
     )
     assert trial.is_clearly_faster(original) == is_faster
+
+
+@pytest.mark.parametrize("winner", [{"pc"}, {"mac"}, {"pc", "mac"}], ids=["pc", "mac", "split"])
+def test_race_keeps_the_fastest_nodes_and_declares_nothing(run_tune, winner):
+    node = make_cluster()
+    [declaration], placement_id = node.state.declarations.values(), find_instance(node).placement_id
+    rows = run_tune(node, favor(*winner), allow_download=True)
+    assert list_raced(rows) == {frozenset(each) for each in (["pc"], ["mac"], ["pc", "mac"])}
+    assert all(row["predicted_seconds"] for row in rows)
+    [chosen] = [row for row in rows if row["is_chosen"]]
+    instance = find_instance(node)
+    assert {*chosen["node_names"]} == {*instance.node_ids} == winner
+    assert (instance.placement_id, instance.context_tokens) == (placement_id, 32768)
+    assert (instance.placement.is_trial, instance.placement.before_trial) == (False, None)
+    assert list(node.state.declarations.values()) == [declaration]
+    delete(node)
+    assert {*node.place(MOE, context_tokens=32768)["item"]["nodes"]} == winner
+    assert node.state.declarations[declaration.model_id].specs == declaration.specs
+
+
+def test_saved_winner_yields_to_flags_replicas_memory_and_a_later_race(run_tune):
+    def plan(**options):
+        return node.place(MOE, dry_run=True, **{"context_tokens": 32768, **options})["item"]
+
+    node = make_cluster()
+    run_tune(node, favor("pc", "mac"), allow_download=True)
+    assert "tuning_note" not in plan()
+    delete(node)
+    assert plan()["tuning_note"].endswith(", which won in exo bench --tune")
+    assert len(plan(nodes=["pc", "mac"])["nodes"]) == 1
+    mac = node.state.nodes.pop("mac")
+    assert plan()["nodes"] == ["pc"]
+    node.state.nodes["mac"] = mac
+    node.place(MOE, context_tokens=32768)
+    run_tune(node, favor("pc"), allow_download=True)
+    assert plan(new=True)["nodes"] == ["mac"]
+    delete(node)
+    assert plan()["nodes"] == ["pc"]
+
+
+def test_options_are_tuned_on_the_winner_and_saved_for_its_nodes(run_tune):
+    node = make_cluster()
+    run_tune(node, lambda each: 20 if each.threads == 4 else 10)
+    run_tune(node, lambda each: favor("mac")(each) * (1 + (each.batch_tokens == 4096)), allow_download=True)
+    assert TunableOptions.of(find_instance(node)) == TunableOptions(batch_tokens=4096)
+    run_tune(node, lambda each: 20 if each.threads == 4 and each.node_ids == ("pc",) else 10, allow_download=True)
+    assert TunableOptions.of(find_instance(node)) == TunableOptions(threads=4)
+
+
+def test_nothing_is_downloaded_without_consent(run_tune):
+    node = make_cluster()
+    card, n_records = find_instance(node).model_card, len(node.records)
+    rows = run_tune(node, None, dry_run=True)
+    assert [(row["result"], row["download_bytes"] > 0) for row in rows] == [("not_tried", True)] * 2
+    assert len(node.records) == n_records
+    progress = DownloadProgress(node_id="mac", model_id=card.model_id, kind=DownloadKind.COMPLETED)
+    node.state.downloads["mac"] = {card.model_id: progress}
+    assert list_raced(run_tune(node, favor("mac"))) == {frozenset(["pc"])}  # The Mac has removed its copy.
+    run_tune(node, favor("mac"), copies=[{"node_id": "mac", "model": card.model_id}])
+    assert find_instance(node).node_ids == ("mac",)
+
+
+def test_draft_model_counts_as_a_download(run_tune):
+    sizes = []
+    for options in ({}, {"draft": load_catalog()["qwen3-0.6b"].gguf}):
+        rows = run_tune(make_cluster(**options), None, dry_run=True)
+        sizes += (row["download_bytes"] for row in rows if row["node_names"] == ["mac"])
+    assert sizes[0] < sizes[1]
+
+
+@pytest.mark.parametrize(
+    "options", [{"nodes": ["pc"]}, {"nodes": ["pc"], "layers": [48]}, {"reschedule": False}, {"force": True}]
+)
+def test_race_stays_within_what_the_owner_declared(run_tune, options):
+    assert run_tune(make_cluster(**options), None, dry_run=True) == []
+
+
+def test_race_leaves_replicas_on_separate_machines(run_tune):
+    node = make_cluster()
+    instance = find_instance(node)
+    node.place(MOE, context_tokens=32768, new=True)
+    assert tune.list_rivals(node.state, instance) == []
+
+
+@pytest.mark.parametrize("n_trials", range(1, 8))
+def test_interrupted_race_leaves_the_model_as_it_was(run_tune, n_trials):
+    node, disturbances = make_cluster(), iter([False] * n_trials)
+    before = describe(node)
+    with pytest.raises(BadStateError, match="serving other requests"):
+        run_tune(node, favor("mac"), is_shared=lambda _: next(disturbances, True), allow_download=True)
+    assert (describe(node), node.state.tunings) == (before, ())
+
+
+def test_placement_that_fails_is_reported_and_left(run_tune):
+    def speed(instance):
+        if "mac" in instance.node_ids:
+            raise BadStateError("the runner crashed")
+        return 10
+
+    node = make_cluster()
+    before = describe(node)
+    rows = run_tune(node, speed, allow_download=True)
+    assert [row["result"] for row in rows if "mac" in row["node_names"]] == ["failed"] * 2
+    assert describe(node) == before
+
+
+def test_second_tuning_is_refused_during_a_trial(run_tune):
+    node = make_cluster()
+    trial = tune.ReconfigureInstance(instance_id=find_instance(node).instance_id, options={"threads": 1}, is_trial=True)
+    trio.run(InstanceHandlers(node).submit, trial, {})
+    with pytest.raises(BadStateError, match="is being tuned"):
+        run_tune(node, favor("pc"))

@@ -982,21 +982,26 @@ SelfTestMode = Literal["alone", "batched", "speculative"]
 class TuningTrial(TypedDict):
     """One load of a model with `options`, which are flags of `exo place`. `instance_id` is the one after tuning.
 
-    `speedup` is that of a typical request over the first trial, and `samples` has it for each run. `result` is
-    `original`, `repeated` or `failed`, or compares with the best trial so far: `faster`, `slower` or `within_noise`.
-    `is_chosen` marks the options that the instance now has.
+    `predicted_seconds` is the planner's time for a typical request, and `measured_seconds` its time at the measured
+    rates. `speedup` compares that with the first trial, and `samples` has it for each run. `result` is `original`,
+    `repeated`, `failed` or `not_tried`, or compares with the best trial so far: `faster`, `slower` or `within_noise`.
+    A placement that is not tried needs up to `download_bytes`. `is_chosen` marks what the instance now has.
     """
 
     instance_id: str
     model: str
+    node_names: list[str]
     options: str
     result: str
     is_chosen: bool
     prefill_tokens_per_second: float | None
     decode_tokens_per_second: float | None
     edit_tokens_per_second: float | None
+    predicted_seconds: float | None
+    measured_seconds: float | None
     speedup: float | None
     samples: list[float]
+    download_bytes: int
     error: str | None
 
 

@@ -674,7 +674,13 @@ class BenchParams(TypedDict, total=False):
 
 
 class TuneParams(BenchParams, CommandMetadata, total=False):
-    """The same, except that `concurrency` is ignored."""
+    """The same, except that `concurrency` is ignored.
+
+    A placement that needs a download is tried only with `allow_download`. `dry_run` only lists the other placements.
+    """
+
+    allow_download: bool
+    dry_run: bool
 
 
 class TaskParams(TypedDict, total=False):
