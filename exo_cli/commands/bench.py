@@ -20,7 +20,6 @@ from exo_cli.api import (
 )
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.ui import confirm
 from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.table import Role
 from exo_cli.ui.views import field_formatter, format_cell
@@ -164,8 +163,6 @@ def bench(
     if tune:
         _tune(host, params, timeout, allow_download=yes)
         return
-    if yes:
-        raise UsageError("--yes requires --tune", "exo bench --tune --yes")
     with host.connect() as client:
         stream = client.stream(rpc.bench(**params), deadline_seconds=timeout)
         reply = host.follow(stream, partial(_show_progress, host))
@@ -194,8 +191,10 @@ def _tune(host: Host, params: rpc.BenchParams, timeout: float | None, *, allow_d
     """Run the tuning trials, print them, and say which nodes and options the model keeps."""
     with host.connect() as client:
         if not allow_download and host.console.can_ask:
-            downloads = _describe_downloads(client.call(rpc.tune(**params, dry_run=True))["items"])
-            allow_download = bool(downloads) and confirm.ask(host.console, f"Download up to {downloads}?")
+            rivals = client.call(rpc.tune(**params, dry_run=True))["items"]
+            if downloads := _describe_downloads(rivals):
+                answer = host.console.ask(f"Download up to {downloads}? [y/N]")
+                allow_download = answer.strip().lower() in {"y", "yes"}
         request = rpc.tune(**params, allow_download=allow_download, **host.command_metadata())
         reply = host.follow(client.stream(request, deadline_seconds=timeout), partial(_show_progress, host))
     items = reply["items"]

@@ -8,12 +8,6 @@ from exo_cli.engine.core.errors import UsageError
 from exo_cli.ui.console import Console
 
 
-def ask(console: Console, question: str) -> bool:
-    """Prompt with `question`, and return whether the user agrees."""
-    console.info(f"{question} [y/N]")
-    return sys.stdin.readline().strip().lower() in {"y", "yes"}
-
-
 def require_confirmation(console: Console, question: str, *, subject: str, hint: str) -> None:
     """Prompt with `question` and return only if the user confirms.
 
@@ -26,6 +20,7 @@ def require_confirmation(console: Console, question: str, *, subject: str, hint:
     """
     if not console.stdin_is_tty:
         raise UsageError(f"stdin is not a terminal: cannot confirm whether {subject}", hint)
-    if not ask(console, question):
+    console.info(f"{question} [y/N]")
+    if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
         console.info("nothing was changed")
         raise typer.Exit(1)

@@ -89,3 +89,22 @@ def test_split_model_ignores_eos_and_times_its_ranks(home, nodes, tmp_path, arch
         assert all(0 <= time < item["seconds"] for time in times) if is_timed else times == [None] * 4
     usage = home.call("chat", messages=[{"role": "user", "content": "hi"}], deadline_seconds=60)["item"]["usage"]
     assert (usage["tokens"], "ranks" in usage) == (0, False)
+
+
+@pytest.mark.slow
+def test_race_times_each_node_and_the_split(home, tmp_path):
+    def tune(*argv):
+        output = home.exo("bench", "--tune", *SMALL, "--runs", 3, *argv, "-o", "json", seconds=600).ok()
+        return validate_output(output.out)["items"], output.err
+
+    home.exo("place", write_tiny_model(tmp_path / "raced", "llama", narrow=True, max_position_embeddings=1024)).ok()
+    declared = home.exo("apply", "--export").ok().out
+    rows, err = tune()
+    assert sum(row["result"] == "not_tried" for row in rows) == 2
+    assert "with --yes, exo would download" in err
+    rows, _ = tune("--yes")
+    assert len({frozenset(row["node_names"]) for row in rows if row["measured_seconds"]}) == 3
+    assert home.exo("apply", "--export").ok().out == declared
+    assert not any(row["download_bytes"] for row in home.call("tune", runs=3, dry_run=True)["items"])
+    home.exo("chat", "--max-tokens", 2, "hi").ok()
+    home.exo("replay", "--check").ok()

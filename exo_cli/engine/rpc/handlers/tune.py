@@ -31,6 +31,7 @@ from exo_cli.engine.rpc.handlers.benchmark import BenchmarkSession, has_requests
 from exo_cli.engine.rpc.handlers.cluster_models import ClusterModelHandlers
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.instances import InstanceHandlers
+from exo_cli.engine.store.pinned import stored_name
 
 _LOAD_SECONDS, _RESTORE_SECONDS = 1800.0, 20.0
 _PROMPT_TOKENS = 256
@@ -79,8 +80,9 @@ class TuneHandlers:
         stored = {(copy.get("node_id"), copy["model"]) for copy in copies}
         state = self._node.state.copy()
         for node_id in state.downloads.keys() - {*instance.node_ids}:
-            downloads = state.downloads[node_id].items()
-            state.downloads[node_id] = {model_id: each for model_id, each in downloads if (node_id, model_id) in stored}
+            for card in (component.model_card for component in instance.components):
+                if (node_id, stored_name(card)) not in stored:
+                    state.downloads[node_id].pop(card.model_id, None)
         return await trio.to_thread.run_sync(list_rivals, state, instance)
 
 
