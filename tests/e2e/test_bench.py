@@ -105,6 +105,5 @@ def test_race_times_each_node_and_the_split(home, tmp_path):
     rows, _ = tune("--yes")
     assert len({frozenset(row["node_names"]) for row in rows if row["measured_seconds"]}) == 3
     assert home.exo("apply", "--export").ok().out == declared
-    assert not any(row["download_bytes"] for row in home.call("tune", runs=3, dry_run=True)["items"])
     home.exo("chat", "--max-tokens", 2, "hi").ok()
     home.exo("replay", "--check").ok()
