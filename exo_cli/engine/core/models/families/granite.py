@@ -54,7 +54,10 @@ _HYBRID_GGUF = GgufArchitecture(
 FAMILIES = (
     Family("granite", {"granite": Architecture("granite", is_baseline=True)}, is_verified=True, gguf=(_DENSE_GGUF,)),
     Family(
-        "granitemoe", {"granitemoe": Architecture("granitemoe", is_baseline=True)}, is_verified=True, gguf=(_MOE_GGUF,)
+        "granitemoe",
+        {"granitemoe": Architecture("granitemoe", supports_tensor_parallel=True, is_baseline=True)},
+        is_verified=True,
+        gguf=(_MOE_GGUF,),
     ),
     Family("granitemoehybrid", is_verified=True, config=ConfigRules(derive=_derive_hybrid), gguf=(_HYBRID_GGUF,)),
 )
