@@ -43,7 +43,7 @@ def run_case(folder, strategy, rank, size, ring):
     runner, rows = engine._leader.model_runner, []
     runner.fork(1, 0, 0)
     for start, end in zip((0, *cases.CHUNK_ENDS), cases.CHUNK_ENDS, strict=False):
-        rows.append(runner.prefill(1, mx.array([cases.TOKENS[start:end]]), True)[0, : cases.N_LOGITS].tolist())
+        rows.append(runner.prefill(1, mx.array([cases.TOKENS[start:end]]), True)()[0, : cases.N_LOGITS].tolist())
     kinds = [fallback.kind for fallback in list_fallbacks()]
     assert "graph_capture" not in kinds or "matmul_kernels" in kinds, "only the base model's shapes may prevent capture"
     for kind in kinds:

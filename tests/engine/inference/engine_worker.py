@@ -43,14 +43,14 @@ class _Recorder:
     def prefill(self, sequence, count, *, return_logits=True):
         logits = self._runner.prefill(sequence, mx.array([self._take(sequence, count)]), return_logits)
         if return_logits:
-            self._record([sequence], logits)
+            self._record([sequence], logits())
 
     def prefill_padded_pair(self):
         self._lengths = {LONG: 0, SHORT: 0}
         for padding in (0, 3):
             self._runner.fork(PADDED_PAIR, 0, padding)
         tokens = mx.array([self._take(LONG, 8), [0] * 3 + self._take(SHORT, 5)])
-        self._record([LONG, SHORT], self._runner.prefill(PADDED_PAIR, tokens, True))
+        self._record([LONG, SHORT], self._runner.prefill(PADDED_PAIR, tokens, True)())
 
     def join(self, sequence):
         self._runner.add_to_batch(sequence, 1, 0)

@@ -90,7 +90,7 @@ class Trial:
         for length in lengths:
             self.runner.fork(cache_id, 0, max(lengths) - length)
         tokens = [[0] * (max(lengths) - n) + each.tokens[:n] for each, n in zip(sequences, lengths, strict=True)]
-        logits = np.array(self.runner.prefill(cache_id, mx.array(tokens), True))
+        logits = np.array(self.runner.prefill(cache_id, mx.array(tokens), True)())
         self.runner.add_to_batch(cache_id, len(sequences), 0)
         for sequence, length, each in zip(sequences, lengths, logits, strict=True):
             self.advance(sequence, length, [each])
@@ -106,7 +106,7 @@ class Trial:
             count = min(self.rng.choice(_CHUNK_LENGTHS), end - sequence.position)
             chunk = mx.array([sequence.tokens[sequence.position : sequence.position + count]])
             self.conditions.append(f"chunk: {count}")
-            self.advance(sequence, count, np.array(self.runner.prefill(sequence.cache_id, chunk, True)))
+            self.advance(sequence, count, np.array(self.runner.prefill(sequence.cache_id, chunk, True)()))
             for hit in (self.hit_memory, self.hit_disk):
                 if self.rng.random() < 0.3:
                     hit(sequence)

@@ -42,7 +42,7 @@ def decode(runner, rows):
     logits = []
     for row in rows:
         runner.fork(1, 0, 0)
-        logits.append(runner.prefill(1, mx.array(TOKENS[None, row, : PROMPT_LENGTHS[row]]), True))
+        logits.append(runner.prefill(1, mx.array(TOKENS[None, row, : PROMPT_LENGTHS[row]]), True)())
         runner.add_to_batch(1, 1, 0)
     tokens = mx.array(np.array([TOKENS[row, PROMPT_LENGTHS[row] :][:STEPS] for row in rows]))
     steps = [mx.concatenate(logits), *(runner.decode(tokens[:, step, None], 0)() for step in range(STEPS))]

@@ -30,7 +30,7 @@ def run_prompt(runner):
         runner.fork(_CACHE_ID, 0, 0)
         runner.prefill(_CACHE_ID, mx.array([prefix]), False)
         disk.save(_CACHE_ID, prefix)
-    return n_restored, runner.prefill(_CACHE_ID, mx.array([PROMPT[-1:]]), True)[0].tolist()
+    return n_restored, runner.prefill(_CACHE_ID, mx.array([PROMPT[-1:]]), True)()[0].tolist()
 
 
 def main(strategy, rank_arg, addresses, folder_arg):

@@ -36,7 +36,7 @@ def collect_logits(runner: ModelRunner) -> list[list[float]]:
     while len(PROMPT) - offset > CHUNK_TOKENS:
         runner.prefill(1, mx.array([PROMPT[offset : offset + CHUNK_TOKENS]]), False)
         offset += CHUNK_TOKENS
-    prefill_logits = runner.prefill(1, mx.array([PROMPT[offset:]]), True)
+    prefill_logits = runner.prefill(1, mx.array([PROMPT[offset:]]), True)()
     assert prefill_logits is not None
     runner.add_to_batch(1, 1, 0)
     steps = [prefill_logits, *(runner.decode(mx.array([[token]]), 0)() for token in DECODE_TOKENS)]
@@ -49,7 +49,7 @@ def collect_logits(runner: ModelRunner) -> list[list[float]]:
         )
         assert batch_logits is not None
         runner.add_to_batch(2, 2, 0)
-        steps += [batch_logits, runner.decode(mx.array([[3], [4]]), 0)()]
+        steps += [batch_logits(), runner.decode(mx.array([[3], [4]]), 0)()]
     runner.fork(3, 0, 0)
     steps += [runner.compute_logits(runner.prefill_hidden(3, mx.array([chunk]))) for chunk in (PROMPT[:3], PROMPT[3:5])]
     logits: list[list[float]] = [row.tolist() for step in steps for row in step]

@@ -69,7 +69,7 @@ def run_model(folder, kv_bits, reached):
     reached.clear()  # Loading traces the layers with MLX's functions, but evaluates nothing.
     runner = engine._leader.model_runner
     runner.fork(1, 0, 0)
-    mx.eval(runner.prefill(1, mx.arange(PROMPT_TOKENS)[None], True))
+    mx.eval(runner.prefill(1, mx.arange(PROMPT_TOKENS)[None], True)())
     runner.add_to_batch(1, 1, 0)
     mx.eval(runner.decode(mx.array([[1]]), 0)())
     keys = (getattr(leaf, "keys", None) for leaf in iter_leaf_caches(runner.kv_caches.batch_cache(0)))

@@ -23,7 +23,7 @@ from exo_cli.engine.inference.mlx.vision.inputs import ImageInputs
 from exo_cli.engine.inference.mlx_lm_imports import get_model_parts, import_model_module, is_listed
 
 LogitsFuture = Callable[[], mx.array]
-"""Blocks until a decode step's logits [B, V] are available."""
+"""Blocks until a forward pass's logits [B, V] are available."""
 _EVALUATE_CACHE_EVERY_STEPS = 32
 
 
@@ -67,8 +67,8 @@ class ModelRunner(Protocol):
     def set_image_inputs(self, inputs: ImageInputs | None) -> None:
         """Set what images add to the `prefill` or `decode` that follows immediately, on every rank."""
 
-    def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
-        """Prefill a chunk [B, L] into a detached cache, optionally returning the last position's logits [B, V]."""
+    def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> LogitsFuture | None:
+        """Start to prefill a chunk [B, L] into a detached cache. Any logits are those of the last position."""
 
     def prefill_hidden(self, cache_id: int, tokens: mx.array) -> mx.array:
         """Prefill a chunk [1, L] and return the input of `compute_logits` for every position, as [L, 1, D]."""
@@ -194,11 +194,13 @@ class LocalModelRunner:
     def set_image_inputs(self, inputs: ImageInputs | None) -> None:
         self._model.image_inputs = inputs
 
-    def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
+    def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> LogitsFuture | None:
         cache = self.kv_caches.get(cache_id)
         hidden = self._model.forward_prompt(tokens, cache)
         if return_logits:
-            return self._model.compute_logits(hidden)
+            logits = self._model.compute_logits(hidden)
+            mx.eval(logits)  # An error here fails only these prompts, and not the batch that they would join.
+            return lambda: logits
         mx.eval(cache_state(cache))  # Without logits, only the cache has to be computed.
         del hidden  # Return its buffers to the pool before that is emptied.
         release_prefill_buffers()

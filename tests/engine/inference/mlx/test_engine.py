@@ -338,6 +338,6 @@ def test_reference_question_has_wide_logit_margin(cache):
     prompt = load_tokenizer(folder.path, folder.config).apply_chat_template(
         (ChatMessage(role="user", content=smollm.QUESTION),)
     )
-    logits = runner.prefill(1, mx.array([prompt]), True)
+    logits = runner.prefill(1, mx.array([prompt]), True)()
     first, second = sorted(logits[0].tolist())[:-3:-1]
     assert first - second > 0.5

@@ -78,7 +78,7 @@ class Session:
         runner = LocalModelRunner(stage)
         self._batch = BatchRunner(runner, 0, self.drafter.hidden_states)
         runner.fork(1, 0, 0)
-        self.tokens = [*PROMPT, runner.prefill(1, mx.array([PROMPT]), True).argmax().item()]
+        self.tokens = [*PROMPT, runner.prefill(1, mx.array([PROMPT]), True)().argmax().item()]
         self._batch.add(1, 1)
         assert self.propose(2) == [], "no hidden state has been seen"
         self.verify([])

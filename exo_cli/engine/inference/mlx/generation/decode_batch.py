@@ -75,8 +75,8 @@ def _sample_request(request: Request, logits: Array) -> SampledTokens:
 class DecodeBatch:
     """Requests that decode together, in KV cache row order. A sampling error fails only its own request.
 
-    The passes in flight are either one decode step, or the windows of a lone request. A window is a pass that verifies
-    speculative draft tokens. In the cache, those tokens follow the request's `num_computed_tokens`.
+    The passes in flight are one decode step, the last prefill chunk of the newest rows, or the windows of a lone
+    request. A window is a pass that verifies draft tokens. In the cache, they follow its `num_computed_tokens`.
     A token is first sampled, and later emitted, which means that its output is yielded. Each sampled token comes with a
     check value, such as the largest logit. A check value that is not finite reveals that sampling has failed.
     """
@@ -89,6 +89,7 @@ class DecodeBatch:
         self._sampled: SampledTokens | None = None  # The latest token of each row. None while the batch is empty.
         self._n_emitted_rows = 0  # How many rows, from the first on, have already output their token in `_sampled`.
         self._in_flight: deque[LogitsFuture] = deque()  # Forward passes that have started but are not yet sampled.
+        self.is_prefilling = False  # Whether the pass in flight is a prefill chunk.
         self.unverified: list[int] = []  # The IDs of the speculative draft tokens that those passes are verifying.
 
     def __len__(self) -> int:
@@ -103,12 +104,19 @@ class DecodeBatch:
         """The number of accepted positions that the next pass has to compute again."""
         return self._batch_runner.n_lost
 
-    def add_requests(self, requests: list[Request], sampled: SampledTokens) -> None:
-        """Add prefilled requests that share a cache ID, with their first tokens. No step may be in flight."""
+    def add_requests(self, requests: list[Request], logits: LogitsFuture) -> None:
+        """Add requests that share a cache ID, and whose last prefill chunk has started. Call `synchronize` first."""
+        self._add_rows(requests)
+        self._in_flight.append(logits)
+        self.is_prefilling = True
+
+    def _add_rows(self, requests: list[Request]) -> None:
         self._batch_runner.add(requests[0].cache_id, len(requests))
         for request in requests:
             request.cache_id = NO_CACHE_ID  # Its cache is now a row of the batch.
         self.requests += requests
+
+    def _append_sampled(self, sampled: SampledTokens) -> None:
         self._sampled = sampled if self._sampled is None else concat_samples(self._sampled, sampled)
 
     def decode(self) -> Iterator[tuple[str, EngineOutput]]:
@@ -232,8 +240,8 @@ class DecodeBatch:
         Neither batch may have a forward pass in flight, or a sampled token whose output has not been emitted yet.
         """
         tokens, check_values = source._get_sampled()
-        last_request = source._detach_row(len(source) - 1)
-        self.add_requests([last_request], sampled=(tokens[-1:], check_values[-1:]))
+        self._add_rows([source._detach_row(len(source) - 1)])
+        self._append_sampled((tokens[-1:], check_values[-1:]))
         self._n_emitted_rows += 1  # `source` has already emitted the new row's token, so mark the row as emitted.
 
     def _release_rows(self, finished_rows: Sequence[int]) -> None:
@@ -283,7 +291,12 @@ class DecodeBatch:
         self._n_emitted_rows = 0
 
     def _sample_step(self) -> None:
-        self._set_tokens_to_emit(sample_batch(self.requests, self._wait_for_oldest_pass()))
+        logits = self._wait_for_oldest_pass()
+        if self.is_prefilling:
+            self.is_prefilling = False
+            self._append_sampled(sample_batch(self.requests[self._n_emitted_rows :], logits))
+        else:
+            self._set_tokens_to_emit(sample_batch(self.requests, logits))
 
     def _start_step(self) -> None:
         """Start a forward pass that feeds each row its latest sampled token."""

@@ -12,7 +12,7 @@ import mlx.core as mx
 from exo_cli.engine.core.chunks import SampledTokenLogprob, TokenLogprob
 from exo_cli.engine.inference import NonFiniteLogitsError, TextDelta
 from exo_cli.engine.inference.mlx.generation.sampling_ops import localize, logsumexp, namespace
-from exo_cli.engine.inference.mlx.model_runner import ModelRunner
+from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.text.logprobs import MIN_LOGPROB
 
 MAX_SCORED_CHUNK_TOKENS = 256
@@ -38,10 +38,10 @@ class PromptScorer:
     def is_finished(self) -> bool:
         return self._next_target_index == len(self._prompt)
 
-    def prefill(self, model_runner: ModelRunner, cache_id: int, tokens: mx.array, is_last: bool) -> mx.array | None:
+    def prefill(self, model_runner: ModelRunner, cache_id: int, tokens: mx.array, is_last: bool) -> LogitsFuture | None:
         """Prefill the prompt's next chunk [1, L], and score the token that follows each of its positions.
 
-        Return the last position's logits [1, V] if `is_last`, else None. Raises EngineError for non-finite logits.
+        Return the same as `ModelRunner.prefill`. Raises EngineError for non-finite logits.
         """
         hidden = model_runner.prefill_hidden(cache_id, tokens)  # [L, 1, D]
         # Position i predicts prompt token i + 1, so `_next_target_index` is one past the chunk's first position.
@@ -51,7 +51,7 @@ class PromptScorer:
             block = targets[start : start + _BLOCK_POSITIONS]
             self._pending_entries += self._score(model_runner.compute_logits(hidden[start : start + len(block)]), block)
         self._next_target_index += len(targets)
-        return model_runner.compute_logits(hidden[-1:]) if is_last else None
+        return (lambda: model_runner.compute_logits(hidden[-1:])) if is_last else None
 
     def pop_outputs(self) -> list[TextDelta]:
         """Return the logprobs since the last call."""

@@ -25,16 +25,11 @@ from exo_cli.engine.core.sampling import Sampling
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.inference import Cancelled, EngineError, EngineOutput, GenerationResult, GroupLostError, TextDelta
 from exo_cli.engine.inference.mlx.caches.kv_cache_manager import KVCacheManager
-from exo_cli.engine.inference.mlx.generation.decode_batch import (
-    DecodeBatch,
-    SampledTokens,
-    finish_request,
-    sample_batch,
-)
+from exo_cli.engine.inference.mlx.generation.decode_batch import DecodeBatch, finish_request
 from exo_cli.engine.inference.mlx.generation.prompt_logprobs import MAX_SCORED_CHUNK_TOKENS
 from exo_cli.engine.inference.mlx.generation.request import Request
 from exo_cli.engine.inference.mlx.generation.time_slicer import PrefillTurns, TimeSlicer
-from exo_cli.engine.inference.mlx.model_runner import ModelRunner
+from exo_cli.engine.inference.mlx.model_runner import LogitsFuture, ModelRunner
 from exo_cli.engine.inference.mlx.spec_decode.rollback import BatchRunner
 from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, SpeculationConfig
 from exo_cli.engine.inference.mlx.vision.prompt import PromptImages
@@ -322,12 +317,13 @@ class Scheduler:
             unfinished_prefill = prefill_batch
             client_id = prefill_batch[0].client_id
             is_other_client_decoding = any(request.client_id != client_id for request in self._decoding)
-            n_tokens, first_tokens = self._prefill(prefill_batch, self._effective_chunk_tokens)
-            is_last = first_tokens is not None  # Only a prompt's last chunk samples a token.
+            n_tokens, logits = self._prefill(prefill_batch, self._effective_chunk_tokens)
+            is_last = logits is not None  # Only a prompt's last chunk has logits.
             yield from _report_prefill(prefill_batch, is_last_chunk=is_last)
-            if first_tokens is not None:
-                unfinished_prefill = []
-                yield from self._start_decoding(prefill_batch, first_tokens)
+            unfinished_prefill = []
+            yield from self._emit_first_tokens()  # Those of earlier prompts, which were ahead of this chunk.
+            if logits is not None:
+                yield from self._start_decoding(prefill_batch, logits)
             seconds = self._config.clock() - start_time
             self._time_slicer.record_prefill(n_tokens, seconds, delays_others=is_other_client_decoding, is_last=is_last)
             self._turns.record(client_id, n_tokens)  # Clients take turns at prefilling, measured in tokens.
@@ -395,16 +391,18 @@ class Scheduler:
         # with more stages therefore gets smaller batches.
         n_stages = self._model_runner.num_microbatches  # There is one microbatch per stage.
         batch_tokens = min(effective_tokens, self._config.chunk_tokens // n_stages)
-        client_turns = self._turns  # The round-robin order in which clients get to prefill.
         prefill_batch = select_prefill_batch(
-            self._prefill_queue, decoding, self._cache_manager, batch_tokens, client_turns
+            self._prefill_queue, decoding, self._cache_manager, batch_tokens, self._turns
         )
+        # The prompts will join the smallest decode batch, so take only as many as make that an even share.
+        even_rows = math.ceil((len(self._prefill_queue) + len(decoding)) / n_stages)
+        del prefill_batch[even_rows - min(map(len, self._decode_batches)) :]
         for request in prefill_batch:
             request.scheduled_at = request.scheduled_at or now
         return prefill_batch
 
-    def _prefill(self, prefill_batch: list[Request], chunk_tokens: int) -> tuple[int, SampledTokens | None]:
-        """Prefill one chunk. Return its padded size, and the first sampled tokens (None before the last chunk).
+    def _prefill(self, prefill_batch: list[Request], chunk_tokens: int) -> tuple[int, LogitsFuture | None]:
+        """Start to prefill one chunk. Return its padded size, and its logits (None before the last chunk).
 
         Only plain, short prompts are batched. A prompt that needs several chunks, checkpoints, images or prompt
         logprobs is alone in its batch, so the code for those cases looks only at `first`.
@@ -430,11 +428,10 @@ class Scheduler:
             logits = self._model_runner.prefill(first.cache_id, input_ids, is_last)
         for request, chunk in zip(prefill_batch, chunks, strict=True):
             request.num_computed_tokens += len(chunk)
-        sampled = None if logits is None else sample_batch(prefill_batch, logits)
 
         if len(prefill_batch) == 1:  # Only an unbatched prompt is offered to the prefix cache.
-            self._save_for_reuse(first, chunk_length=longest, is_last_chunk=sampled is not None)
-        return input_ids.size, sampled
+            self._save_for_reuse(first, chunk_length=longest, is_last_chunk=is_last)
+        return input_ids.size, logits
 
     def _save_for_reuse(self, request: Request, chunk_length: int, *, is_last_chunk: bool) -> None:
         """Offer the chunk that was just prefilled to the disk cache, and a complete prompt to the in-memory cache."""
@@ -454,19 +451,31 @@ class Scheduler:
             chunk_tokens = min(chunk_tokens, select_pipeline_chunk(n_tokens, n_stages, overhead_tokens))
         return [self._next_chunk(request, chunk_tokens) for request in prefill_batch]
 
-    def _start_decoding(
-        self, prefill_batch: list[Request], sampled: SampledTokens
-    ) -> Iterator[tuple[str, EngineOutput]]:
-        """Move prefilled requests to the smallest decode batch."""
+    def _start_decoding(self, prefill_batch: list[Request], logits: LogitsFuture) -> Iterator[tuple[str, EngineOutput]]:
+        """Move requests to the smallest decode batch. In a pipeline, a later step waits for their last chunk."""
         decode_batch = min(self._decode_batches, key=len)
         yield from decode_batch.synchronize()
-        decode_batch.add_requests(prefill_batch, sampled)
+        decode_batch.add_requests(prefill_batch, logits)
         for request in prefill_batch:
             self._prefill_queue.remove(request)
-        yield from decode_batch.emit_tokens()
+        self._decode_batches.remove(decode_batch)
+        self._decode_batches.append(decode_batch)  # Batches take turns in the order in which their passes will return.
+        if self._model_runner.num_microbatches == 1:
+            yield from decode_batch.synchronize()
+
+    def _emit_first_tokens(self) -> Iterator[tuple[str, EngineOutput]]:
+        """Wait for the prompts whose last chunk is in flight, and yield their first output."""
+        for decode_batch in self._decode_batches:
+            if decode_batch.is_prefilling:
+                yield from decode_batch.synchronize()
 
     def _decode(self) -> Iterator[tuple[str, EngineOutput]]:
         """Decode one token per request, overlapping each batch's forward pass with the output of the others."""
+        newest_batch = self._decode_batches[-1]
+        is_alone = not any(self._decode_batches[:-1])
+        if newest_batch.is_prefilling and is_alone:  # Nothing can overlap, so report the first tokens without delay.
+            yield from newest_batch.synchronize()
+            return
         yield from self._preempt_if_needed()
         yield from self._rebalance()
         active_batches = [batch for batch in self._decode_batches if batch]
@@ -589,14 +598,14 @@ class Scheduler:
         self._prefill_queue.append(victim)
 
     def _rebalance(self) -> Iterator[tuple[str, EngineOutput]]:
-        """Move a request from the largest batch to the smallest if their sizes differ by more than one."""
+        """Move requests from the largest batch to the smallest until their sizes differ by at most one."""
         smallest = min(self._decode_batches, key=len)
         largest = max(self._decode_batches, key=len)
         if len(largest) - len(smallest) > 1:
             yield from largest.synchronize()
             yield from smallest.synchronize()
-            if len(largest) - len(smallest) > 1:  # Requests may have finished while synchronizing.
-                smallest.steal_request(largest)
+        while len(largest) - len(smallest) > 1:  # Requests may have finished while synchronizing.
+            smallest.steal_request(largest)
 
     def _fail_requests(self, error: Exception, prefill_batch: list[Request]) -> Iterator[tuple[str, EngineOutput]]:
         """Yield `error` for the requests that it affects, and free their KV caches.

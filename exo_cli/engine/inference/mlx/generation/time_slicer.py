@@ -56,12 +56,11 @@ class TimeSlicer:
         self._prefill_tokens_since_decode += n_tokens
         if delays_others:  # The other clients get decode time in return for the delay.
             self._seconds_owed_to_decode += seconds * DECODE_SECONDS_PER_PREFILL_SECOND
-        is_still_in_pipeline = not is_last and self._n_stages > 1
-        if delays_others and is_still_in_pipeline:
-            self._n_chunks_in_slice += 1
+        if delays_others and self._n_stages > 1:
+            self._n_chunks_in_slice = 0 if is_last else self._n_chunks_in_slice + 1
             # Up to `_n_stages` decode steps are ahead of this chunk in the pipeline, and one more will wait behind it.
             self._n_decode_steps_until_drained = self._n_stages + 1
-        else:  # Either this chunk and all earlier chunks have finished, or they delay no other client.
+        else:  # Either there is no pipeline, or the chunk delays no other client.
             self._n_chunks_in_slice = self._n_decode_steps_until_drained = 0
 
     def record_decode(self, seconds: float) -> None:

@@ -382,8 +382,8 @@ class LeaderRank(ABC):
                 header = FrameHeader(Op.IMAGE_INPUT, target=index, source=width, positions=positions, rows=rows)
                 self._ring.send(header, value)
 
-    def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> mx.array | None:
-        """Prefill tokens [B, L] on all ranks, and return the last position's logits [B, V] if they are requested.
+    def prefill(self, cache_id: int, tokens: mx.array, return_logits: bool) -> LogitsFuture | None:
+        """Start to prefill tokens [B, L] on all ranks. If asked to, return a function that waits for the logits [B, V].
 
         The KV cache `cache_id` has a row for each of the B prompts, and is not yet part of a decode batch.
         """
@@ -393,7 +393,7 @@ class LeaderRank(ABC):
         # `_forward` returns a function, because other ranks may still be computing when this rank's part is done.
         wait_for_hidden = self._forward(tokens, self.kv_caches.get(cache_id), header)
         release_prefill_buffers()
-        return self.compute_logits(wait_for_hidden()) if return_logits else None
+        return (lambda: self.compute_logits(wait_for_hidden())) if return_logits else None
 
     def prefill_hidden(self, cache_id: int, tokens: mx.array) -> mx.array:
         header = FrameHeader(Op.COMPUTE, cache_id, positions=tokens.shape[1], needs_logits=True, scores_prompt=True)
@@ -505,14 +505,12 @@ class FollowerRank(ABC):
             self._has_skipped_pass = True
 
     def _handle_cache_op(self, header: FrameHeader) -> None:
-        """Apply a cache operation and pass it on. A rank that has failed applies none until CLEAR resets it."""
-        # If an earlier rank failed, this rank skipped a forward pass. Its cache then lacks the positions to be trimmed.
-        trims_skipped_pass = header.op is Op.TRIM and self._has_skipped_pass
+        """Apply a cache operation and pass it on. A rank that has skipped a forward pass applies none until CLEAR."""
         if header.op is Op.CLEAR:
             self._failure = None
             self._has_skipped_pass = False
             self.rank_cache.clear()  # This also empties the KV cache store, `self.rows`.
-        elif self._failure is None and not trims_skipped_pass:
+        elif not self._has_skipped_pass:
             with self._raise_errors_as_group_lost():
                 apply_cache_op(self.rows, header)
         if not self._is_last_rank:

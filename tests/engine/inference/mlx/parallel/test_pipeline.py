@@ -73,7 +73,7 @@ def test_single_rank_logits_match_mlx_lm(folders, name):
     for offset in range(0, len(PROMPT), CHUNK_TOKENS):
         chunk = mx.array([PROMPT[offset : offset + CHUNK_TOKENS]])
         expected = reference(chunk, cache=cache)[:, -1, :]
-        logits = runner.prefill(1, chunk, True)
+        logits = runner.prefill(1, chunk, True)()
         assert np.allclose(np.array(logits), np.array(expected), atol=1e-5)
 
 
@@ -153,7 +153,7 @@ def test_hidden_states_pass_through_all_ranks(size):
     leader, threads, follower_results = start_fake_pipeline(*[()] * (size - 1))
     leader.fork(1, 0, 0)
     assert leader.prefill(1, mx.array([[5, 6, 7]]), False) is None
-    assert leader.prefill(1, mx.array([[8, 9]]), True).tolist() == [[[9 + size - 1]]]
+    assert leader.prefill(1, mx.array([[8, 9]]), True)().tolist() == [[[9 + size - 1]]]
     release_followers(leader, threads, 3)
     assert follower_results == [(3, None)] * (size - 1)
 
@@ -165,10 +165,10 @@ def test_rank_failure_is_reported_without_hanging(fails_at, rank):
     leader.prefill(1, mx.array([[5, 6, 7]]), False)
     for _ in range(2):
         with pytest.raises(EngineError, match=f"rank {rank} failed to run its layers"):
-            leader.prefill(1, mx.array([[8]]), True)
+            leader.prefill(1, mx.array([[8]]), True)()
     leader.clear()
     leader.fork(2, 0, 0)
-    assert leader.prefill(2, mx.array([[8]]), True).tolist() == [[[10]]]
+    assert leader.prefill(2, mx.array([[8]]), True)().tolist() == [[[10]]]
     release_followers(leader, threads)
     assert [str(failure) for _, failure in follower_results if failure] == ["out of memory"]
 
@@ -176,7 +176,7 @@ def test_rank_failure_is_reported_without_hanging(fails_at, rank):
 def prefill_into_batch(leader, cache_id, batch, count=1):
     for _ in range(count):
         leader.fork(cache_id, 0, 0)
-    leader.prefill(cache_id, mx.zeros((count, 1), mx.int32), True)
+    leader.prefill(cache_id, mx.zeros((count, 1), mx.int32), True)()
     leader.add_to_batch(cache_id, count, batch)
 
 

@@ -147,7 +147,7 @@ def test_rank_that_fails_between_windows_fails_only_that_request(monkeypatch, ge
     server = enable_speculation(create_server(get_folder("llama"), 3))
     force_drafts(monkeypatch, random.Random(1), expected, 0)
     request = server.submit(REQUESTS[0])
-    while not server.scheduler._decode_batches[0].unverified:
+    while not server.scheduler._decode_batches[-1].unverified:
         server.step()
     with monkeypatch.context() as patch:
         patch.setattr(server.followers[0], "_run_layers", lambda *_: 1 / 0)
@@ -207,3 +207,62 @@ def test_prompt_that_fits_in_one_chunk_is_divided_for_a_pipeline(get_folder):
     request = server.submit(VISITOR.model_copy(update={"raw": True, "prompt_token_ids": (7,) * 256}))
     server.step()
     assert request.num_computed_tokens == 32
+
+
+def submit_short_prompts(server, count, cancelled=lambda: False):
+    prompts = [VISITOR.model_copy(update={"raw": True, "prompt_token_ids": (7 + row,) * 4}) for row in range(count)]
+    return [server.submit(params, cancelled) for params in prompts]
+
+
+def finish(server):
+    while server.scheduler.has_unfinished_requests:
+        server.step()
+
+
+@pytest.mark.parametrize("path", sample(["cpu", "gpu"], "cpu"))
+def test_short_prompts_overlap_in_even_batches_and_keep_their_output(monkeypatch, get_folder, path):
+    monkeypatch.setenv(EMULATE_GPU_ENV, str(int(path == "gpu")))
+    plain, server = create_server(get_folder("llama")), create_server(get_folder("llama"), 2)
+    expected, requests = submit_short_prompts(plain, 4), submit_short_prompts(server, 4)
+    server.step()
+    assert len(server.runner._pending_results) == 1
+    assert not any(request.output_tokens for request in requests)
+    server.step()
+    assert len(server.runner._pending_results) == 1
+    assert [len(batch) for batch in server.scheduler._decode_batches] == [2, 2]
+    assert sorted(len(request.output_tokens) for request in requests) == [0, 0, 1, 1]
+    finish(plain)
+    finish(server)
+    assert [request.output_tokens for request in requests] == [request.output_tokens for request in expected]
+
+
+def test_first_token_of_a_lone_prompt_waits_for_no_decode_step(get_folder):
+    server = create_server(get_folder("llama"), 2)
+    [request] = submit_short_prompts(server, 1)
+    server.step()
+    server.step()
+    assert len(request.output_tokens) == 1
+    assert not server.runner._pending_results
+
+
+@pytest.mark.long
+def test_prompts_can_be_cancelled_while_their_last_chunk_is_in_flight(get_folder):
+    server, cancelled = create_server(get_folder("llama"), 2), []
+    requests = submit_short_prompts(server, 4, lambda: bool(cancelled))
+    server.step()
+    cancelled.append(True)
+    finish(server)
+    assert sorted(len(request.output_tokens) for request in requests) == [0, 0, 1, 1]
+    assert server.run(VISITOR).output_tokens == create_server(get_folder("llama")).run(VISITOR).output_tokens
+
+
+@pytest.mark.long
+def test_rank_that_fails_in_overlapping_prompts_leaves_the_pipeline_usable(monkeypatch, get_folder):
+    """The last rank is told to add rows to a batch although it has skipped their prefill."""
+    server = create_server(get_folder("llama"), 3)
+    requests = submit_short_prompts(server, 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(server.followers[0], "_run_layers", lambda *_: 1 / 0)
+        errors = {task_id: output.code for _ in range(2) for task_id, output in server.scheduler.step()}
+    assert errors == {request.task_id: "rank_failed" for request in requests}
+    assert server.run(VISITOR).output_tokens == create_server(get_folder("llama")).run(VISITOR).output_tokens
