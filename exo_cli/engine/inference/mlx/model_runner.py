@@ -41,6 +41,8 @@ class ModelRunner(Protocol):
     """The longest prefill chunk that the link between the ranks allows."""
     stage_seconds: float
     """The time of the slowest pipeline stage in the last pass that returned; infinite without a pipeline."""
+    step_overhead_tokens: float
+    """The fixed cost of a decode step, in prefill tokens. Only a pipeline measures it; it is 0 until then."""
 
     @property
     def is_lazy(self) -> bool:
@@ -160,7 +162,7 @@ def release_prefill_buffers() -> None:
 class LocalModelRunner:
     """A `ModelRunner` for an unsharded model."""
 
-    num_microbatches, max_chunk_tokens, stage_seconds = 1, MAX_CHUNK_TOKENS, math.inf
+    num_microbatches, max_chunk_tokens, stage_seconds, step_overhead_tokens = 1, MAX_CHUNK_TOKENS, math.inf, 0.0
 
     def __init__(self, model: ModelAdapter, *, eager: bool = False) -> None:
         """Wrap a full model. `eager` means that its kernels compute immediately."""

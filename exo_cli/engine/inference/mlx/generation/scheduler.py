@@ -39,11 +39,6 @@ from exo_cli.engine.inference.text.turn_boundaries import append_reply, find_tur
 if TYPE_CHECKING:
     from exo_cli.engine.inference.mlx.vision.encoder import VisionEncoder
 
-_CPU_FORWARD_OVERHEAD_TOKENS, _GPU_FORWARD_OVERHEAD_TOKENS = 4, 32
-"""The fixed cost of a dense model's forward pass, in prefill tokens. The GPU figure is an estimate.
-
-An error by a factor of two would lengthen a pipeline's prefill by a few percent.
-"""
 _MIN_PIPELINE_CHUNK_TOKENS = 32
 _MAX_WASTED_TOKENS = 10
 """The padding or repeated prefix that a prompt may add to a prefill batch, rather than take a pass of its own."""
@@ -51,11 +46,10 @@ _MAX_PREFILL_BATCH_CHUNKS = 2
 """Size limit for a batch of short prompts. Batching is faster overall, but every prompt waits for the whole batch."""
 
 
-def estimate_forward_overhead(layout: ModelLayout, *, on_gpu: bool) -> float:
-    """Return the fixed cost of a prefill pass, in tokens. A pass reads all experts, whereas a token uses only some."""
-    dense_tokens = _GPU_FORWARD_OVERHEAD_TOKENS if on_gpu else _CPU_FORWARD_OVERHEAD_TOKENS
+def count_steps_per_weight_read(layout: ModelLayout) -> float:
+    """Return how many decode steps read as many weights as one prefill chunk, which uses every expert."""
     weight_bytes = sum(spec.weight_bytes for spec in layout.layers)
-    return dense_tokens * max(1.0, weight_bytes / max(1, sum(spec.active_bytes for spec in layout.layers)))
+    return max(1.0, weight_bytes / max(1, sum(spec.active_bytes for spec in layout.layers)))
 
 
 def select_pipeline_chunk(n_tokens: int, n_stages: int, overhead_tokens: float) -> int:
@@ -182,8 +176,11 @@ def _report_prefill(prefill_batch: list[Request], *, is_last_chunk: bool) -> Ite
 
 INTERLEAVED_CHUNK_TOKENS = 512
 """The largest prefill chunk that decoding requests have to wait for."""
-_MIN_IDLE_CHUNK_TOKENS, _IDLE_CHUNK_OVERHEADS = 64, 8
-"""A new request waits for one chunk of idle prefill, so that is only large enough to outweigh a pass's fixed cost."""
+_MIN_IDLE_CHUNK_TOKENS, _CPU_IDLE_CHUNK_TOKENS, _GPU_IDLE_CHUNK_TOKENS = 64, 32, 256
+"""A new request waits for one chunk of idle prefill, so that is only large enough to outweigh a pass's fixed cost.
+
+The sizes by device are for a dense model. The GPU's is an estimate.
+"""
 _CLEAR_EVERY_STEPS = 256
 _WARMUP_TOKENS = 2
 
@@ -200,7 +197,7 @@ class SchedulerConfig:
     vision: VisionEncoder | None = None
     uses_disk: bool = False
     interleaved_chunk_tokens: int = INTERLEAVED_CHUNK_TOKENS
-    forward_overhead_tokens: float = _CPU_FORWARD_OVERHEAD_TOKENS
+    on_gpu: bool = False
     clock: Callable[[], float] = time.perf_counter
 
 
@@ -223,6 +220,7 @@ class Scheduler:
         self._reset_decode_batches()
         self._time_slicer = TimeSlicer(model_runner.num_microbatches)
         self._turns = PrefillTurns(min(config.chunk_tokens, config.interleaved_chunk_tokens))
+        self._steps_per_weight_read = count_steps_per_weight_read(config.budget.memory.layout)
         self._steps = 0
         self._drafter: Drafter | None = None
 
@@ -263,7 +261,8 @@ class Scheduler:
         end = find_boundaries()[:2][-1]
         if len(request.tokens) >= self._config.context_tokens or cancelled():
             return 0
-        chunk_tokens = max(_MIN_IDLE_CHUNK_TOKENS, int(_IDLE_CHUNK_OVERHEADS * self._config.forward_overhead_tokens))
+        dense_tokens = _GPU_IDLE_CHUNK_TOKENS if self._config.on_gpu else _CPU_IDLE_CHUNK_TOKENS
+        chunk_tokens = max(_MIN_IDLE_CHUNK_TOKENS, int(dense_tokens * self._steps_per_weight_read))
         chunk_tokens = min(chunk_tokens, INTERLEAVED_CHUNK_TOKENS, self._effective_chunk_tokens)
         self._cache_manager.prepare_step()
         try:
@@ -447,7 +446,7 @@ class Scheduler:
         n_stages = self._model_runner.num_microbatches
         if n_stages > 1 and len(prefill_batch) == 1:
             n_tokens = len(prefill_batch[0].tokens) - prefill_batch[0].cached_tokens
-            overhead_tokens = self._config.forward_overhead_tokens
+            overhead_tokens = self._model_runner.step_overhead_tokens * self._steps_per_weight_read
             chunk_tokens = min(chunk_tokens, select_pipeline_chunk(n_tokens, n_stages, overhead_tokens))
         return [self._next_chunk(request, chunk_tokens) for request in prefill_batch]
 

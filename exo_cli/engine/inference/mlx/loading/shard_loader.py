@@ -29,11 +29,7 @@ from exo_cli.engine.inference.mlx.disk_cache.keys import (
     identify_conversion,
     identify_files,
 )
-from exo_cli.engine.inference.mlx.generation.scheduler import (
-    INTERLEAVED_CHUNK_TOKENS,
-    SchedulerConfig,
-    estimate_forward_overhead,
-)
+from exo_cli.engine.inference.mlx.generation.scheduler import INTERLEAVED_CHUNK_TOKENS, SchedulerConfig
 from exo_cli.engine.inference.mlx.loading import loader
 from exo_cli.engine.inference.mlx.loading.latent_attention import absorb_latent_attention
 from exo_cli.engine.inference.mlx.lora.adapter import Adapter
@@ -297,7 +293,7 @@ class ShardLoader:
             vision=vision,
             uses_disk=self._uses_disk,
             interleaved_chunk_tokens=interleaved_chunk_tokens,
-            forward_overhead_tokens=estimate_forward_overhead(budget.memory.layout, on_gpu=self._all_on_gpu),
+            on_gpu=self._all_on_gpu,
         )
 
     def _create_model_runner(self, mtp: MtpDrafter | None) -> tuple[ModelRunner, RankProfiler | None]:

@@ -19,6 +19,7 @@ from exo_cli.engine.inference.mlx.model_runner import Stage
 from exo_cli.engine.inference.mlx.parallel.ring import FollowerRank, FrameHeader, HiddenFuture, LeaderRank, Op, Ring
 
 _MAX_INT32 = (1 << 31) - 1
+_MAX_SAMPLES, _MIN_TIMED_CHUNK_TOKENS = 8, 32
 
 
 def shard_model(_model: Any, _ring: Ring, _shares: Sequence[int] = ()) -> None:
@@ -37,6 +38,8 @@ class Leader(LeaderRank):
         super().__init__(stage, ring)
         self.num_microbatches = ring.size
         self._pending_results: deque[list[mx.array | EngineError]] = deque()
+        self._step_seconds = deque[float](maxlen=_MAX_SAMPLES)
+        self._prefill_token_seconds = deque[float](maxlen=_MAX_SAMPLES)
 
     def reset(self) -> None:
         self._pending_results.clear()
@@ -51,6 +54,7 @@ class Leader(LeaderRank):
         start_time = time.perf_counter()
         hidden = self._stage.forward_tokens(tokens, cache)
         mx.eval(hidden, cache_state(cache))
+        self._record_pass(tokens.size, time.perf_counter() - start_time, is_prefill=header.is_prefill)
         self._ring.send(_record_slowest_stage(header, start_time), hidden)
         result_slot: list[mx.array | EngineError] = []
         if header.needs_logits:
@@ -64,6 +68,16 @@ class Leader(LeaderRank):
             return result_slot[0]
 
         return wait_for_hidden
+
+    def _record_pass(self, n_tokens: int, seconds: float, *, is_prefill: bool) -> None:
+        """Update `step_overhead_tokens` from this stage's fastest recent passes. Others may have compiled kernels."""
+        if n_tokens == 1:
+            self._step_seconds.append(seconds)
+        elif is_prefill and n_tokens >= _MIN_TIMED_CHUNK_TOKENS:
+            self._prefill_token_seconds.append(seconds / n_tokens)
+        if self._step_seconds and self._prefill_token_seconds:
+            step_tokens = min(self._step_seconds) / min(self._prefill_token_seconds)
+            self.step_overhead_tokens = max(0.0, step_tokens - 1)  # The step's own token is not overhead.
 
     def _receive_result(self) -> None:
         """Receive the final hidden states [B, 1, D], or the error, of the oldest in-flight forward pass."""

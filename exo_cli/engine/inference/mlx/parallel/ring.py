@@ -268,7 +268,7 @@ class Ring:
 class LeaderRank(ABC):
     """Base class for rank 0: replicates KV cache operations to all ranks. Subclasses provide the forward pass."""
 
-    num_microbatches, max_chunk_tokens, stage_seconds = 1, MAX_CHUNK_TOKENS, math.inf
+    num_microbatches, max_chunk_tokens, stage_seconds, step_overhead_tokens = 1, MAX_CHUNK_TOKENS, math.inf, 0.0
 
     def __init__(self, stage: Stage, ring: Ring) -> None:
         self._stage = stage

@@ -200,13 +200,20 @@ def test_chunks_shrink_with_more_stages_and_shorter_prompts(n_tokens, n_stages, 
     assert select_pipeline_chunk(n_tokens, n_stages, overhead_tokens) == expected
 
 
-def test_prompt_that_fits_in_one_chunk_is_divided_for_a_pipeline(get_folder):
+@pytest.mark.parametrize(
+    ("passes", "expected"),
+    [([], 32), ([(1, 900), (1, 3), (32, 900), (32, 32)], 32), ([(1, 900), (1, 65), (32, 900), (64, 64), (8, 1)], 128)],
+    ids=["unmeasured", "cheap-steps", "costly-steps"],
+)
+def test_pipeline_divides_a_prompt_by_the_times_of_its_passes(get_folder, passes, expected):
     server = create_server(get_folder("llama"), 2)
+    for n_tokens, seconds in passes:
+        server.runner._record_pass(n_tokens, seconds, is_prefill=n_tokens > 1)
     server.scheduler._config = replace(server.scheduler._config, chunk_tokens=2048)
     server.budget.memory.workspace_bytes = 1 << 30
     request = server.submit(VISITOR.model_copy(update={"raw": True, "prompt_token_ids": (7,) * 256}))
     server.step()
-    assert request.num_computed_tokens == 32
+    assert request.num_computed_tokens == expected
 
 
 def submit_short_prompts(server, count, cancelled=lambda: False):
