@@ -1,37 +1,48 @@
-"""A two-node pipeline against one node: editing with speculation, prefill, plain decode and concurrent streams.
+"""A pipeline and a tensor split on two one-core nodes, against their ceiling: one node with both cores.
 
-The set-up is that of the `speed` benchmark: one core per node in network namespaces, and SmolLM2-1.7B at 4 bits.
+Every side runs the same Q4_K_M file on the mlx engine, with default drafts. All stay loaded and take turns, and a ratio
+is the median over the rounds. The nodes run in network namespaces, so this needs Linux and root.
 """
 
+import argparse
 import os
 import random
+import signal
 import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
-from bench.measure import Measurement, median_ratio, relative_spread
+from bench.measure import ROUNDS, Measurement, median_ratio, relative_spread
 from bench.servers import STREAMS
-from bench.speed import Setup, prepare_model, start_cluster
-from bench.throughput import EDIT, make_prompt
+from bench.speed import Setup, start_cluster
+from bench.throughput import WORDS
 from exo_cli.engine.core.lib.json_values import JsonObject
-from exo_cli.engine.core.protocol import rpc
-from tests.e2e.namespaces import Machine
+from exo_cli.engine.system.machine.resources import usable_cpu_count
+from tests.e2e.cluster import wait_until
+from tests.e2e.namespaces import Machine, create_isolated_machine
+from tests.models.model_cache import ModelCache
 
-ROUNDS = 7
-LONG_EDIT = (
-    "Change the name Anna to Maria in this text, and reply with the whole text.\n\n"
-    "Anna kept the lighthouse for thirty years. Every evening she climbed the ninety steps, trimmed the wick, wiped "
-    "the salt from the glass and wrote the weather in a book with a green cover. Ships passed in the dark and never "
-    "knew her name. In winter the supply boat came once a month with flour, oil and a letter from her brother, "
-    "who had gone to work on the railway and complained about the food. When the lamp was replaced by an electric one, "
-    "Anna moved to the village, bought a small house behind the church and planted beans along the southern wall. She "
-    "still woke at every change of the wind, and the neighbors learned to ask her before they hung out their washing."
-)
+SIZES = ("1.7b", "granite-moe")
+HALVES = ("--layers", "a=12,b=12")
+"""Both models have 24 layers. Noise in the nodes' speed probes could make the planner's split uneven."""
+TARGET, CONTEXT_TOKENS, STREAM_TOKENS, EDIT_TOKENS = 0.9, 4096, 32, 90
+EDIT = '''```python
+def total_price(order, tax_rate):
+    """Return the price of an order, with tax."""
+    subtotal = sum(line.price * line.count for line in order.lines)
+    if order.coupon is not None:
+        subtotal -= order.coupon.discount(subtotal)
+    shipping = 0 if subtotal > 50 else 4.95
+    return round((subtotal + shipping) * (1 + tax_rate), 2)
+```
+
+Rename tax_rate to vat. Reply with the whole function, unchanged otherwise.'''
 
 Chat = Callable[..., JsonObject]
 """Answers a prompt with at most a number of tokens, and returns the usage."""
@@ -39,72 +50,114 @@ Workload = Callable[[Chat, random.Random], float]
 """Returns tokens per second."""
 
 
-def chat(machine: Machine, instance_id: str, prompt: str, tokens: int) -> JsonObject:
+def chat(machine: Machine, instance_id: str, prompt: str, tokens: int, **options: object) -> JsonObject:
     request = {"messages": [{"role": "user", "content": prompt}], "sampling": {"temperature": 0, "max_tokens": tokens}}
-    return machine.call("chat", model=instance_id, deadline_seconds=600, **request)["item"]["usage"]
+    return machine.call("chat", model=instance_id, deadline_seconds=600, **request, **options)["item"]["usage"]
 
 
-def answer(prompt: str, tokens: int) -> Workload:
-    def measure(ask: Chat, _rng: random.Random) -> float:
-        usage = ask(prompt, tokens)
-        return (usage["tokens"] - 1) / (usage["seconds"] - usage["first_token_seconds"])
-
-    return measure
-
-
-def prefill(ask: Chat, rng: random.Random) -> float:
-    usage = ask(make_prompt(rng, 246), 1)
-    return (usage["prompt_tokens"] - usage["cached_tokens"]) / usage["first_token_seconds"]
+def prefill(ask: Chat, rng: random.Random, n_tokens: int) -> float:
+    """Time a cold prompt. Its length varies a little, as a real one does, so that a pass of a new shape is included."""
+    token_ids = rng.choices(range(1000, 20_000), k=n_tokens + rng.randint(-12, 12))
+    start = time.perf_counter()
+    usage = ask("", 1, raw=True, prompt_token_ids=token_ids)
+    return usage["prompt_tokens"] / (time.perf_counter() - start)
 
 
 def streams(ask: Chat, rng: random.Random) -> float:
+    """Time concurrent answers, including the prefill of their short prompts."""
+    prompts = [f"Write a long story about a {' and a '.join(rng.sample(WORDS, 2))}." for _ in range(STREAMS)]
     start = time.perf_counter()
     with ThreadPoolExecutor(STREAMS) as pool:
-        results = list(pool.map(partial(ask, tokens=16), [make_prompt(rng, 4) for _ in range(STREAMS)]))
-    return sum(usage["tokens"] for usage in results) / (time.perf_counter() - start)
+        usages = list(pool.map(partial(ask, tokens=STREAM_TOKENS), prompts))
+    return sum(usage["tokens"] for usage in usages) / (time.perf_counter() - start)
 
 
-COMPARISONS: dict[Setup, dict[str, list[tuple[str, Workload, float | None]]]] = {
-    Setup("LAN"): {
-        "lookup": [("edit", answer(EDIT, 72), 1.4), ("long edit", answer(LONG_EDIT, 160), 1.5)],
-        "none": [("prefill 256", prefill, 1.6), ("decode", answer(EDIT, 24), 0.89), ("8 streams", streams, None)],
-    },
-    Setup("20 ms", one_way_seconds=0.01): {
-        "lookup": [("edit", answer(EDIT, 72), 1.2), ("long edit", answer(LONG_EDIT, 160), 1.2)]
-    },
+def edit(ask: Chat, _rng: random.Random) -> float:
+    usage = ask(EDIT, EDIT_TOKENS)
+    return (usage["tokens"] - 1) / (usage["seconds"] - usage["first_token_seconds"])
+
+
+WORKLOADS: dict[str, Workload] = {
+    "prefill-500": partial(prefill, n_tokens=500),
+    "prefill-1250": partial(prefill, n_tokens=1250),
+    "streams": streams,
+    "edit": edit,
 }
-"""The name, workload and target of each row, by network and draft source."""
 
 
-def place(machine: Machine, model: Path, draft: str, nodes: list[str]) -> Chat:
-    options = {"context_tokens": 2048, "engine": "mlx", "strategy": "pipeline", "new": True}
-    with machine.client() as client:
-        request = rpc.place(model=str(model), draft=draft, nodes=nodes, min_nodes=len(nodes), **options)
-        instance_id = client.call(request)["item"]["instance_id"]
-    machine.exo("wait", instance_id, seconds=600).ok()
-    return partial(chat, machine, instance_id)
+def place(machine: Machine, file: Path, *options: object) -> Chat:
+    options += ("--engine", "mlx", "--context", CONTEXT_TOKENS, "--new", "--timeout", "20m")
+    instance = machine.exo("place", file, *options, "-o", "json", seconds=1200).ok().item
+    return partial(chat, machine, instance["instance_id"])
 
 
-def compare(label: str, workload: Workload, target: float | None, sides: list[Chat], rounds: int) -> list[Measurement]:
-    rates: list[list[float]] = [[], []]
-    for index in range(rounds + 1):  # The first round compiles kernels and measures the costs of drafts.
-        for side in (1, 0) if index % 2 else (0, 1):
-            rates[side].append(workload(sides[side], random.Random(f"{label} {index}")))
-    split, single = (side[1:] for side in rates)
-    return [
-        Measurement(f"{label}, two nodes / one", median_ratio(split, single), target, spread=relative_spread(single)),
-        Measurement("  one node", statistics.median(single), unit="tok/s"),
-    ]
+@contextmanager
+def start_sides(file: Path, baseline: Path | None) -> Iterator[dict[str, Chat]]:
+    """Load the model on each side. With `baseline`, that executable runs a pipeline too."""
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        root = Path(folder)
+        single = stack.enter_context(create_isolated_machine(root))
+        single.node = single.spawn("node", "start", "--threads", min(2, usable_cpu_count()))
+        wait_until(single.show, "the node with two cores", 60)
+        sides = {"ceiling": place(single, file)}
+        first, _ = stack.enter_context(start_cluster(root, Setup("LAN")))
+        for strategy in ("pipeline", "tensor"):
+            sides[strategy] = place(first, file, *HALVES, "--strategy", strategy)
+        if baseline is not None:
+            first, _ = stack.enter_context(start_cluster(root, Setup("LAN"), program=baseline))
+            sides["baseline"] = place(first, file, *HALVES, "--strategy", "pipeline")
+        yield sides
 
 
-def run(model: Path | None = None, rounds: int = ROUNDS) -> Iterator[Measurement]:
+def warm_up(ask: Chat) -> None:
+    """Compile the kernels, and let the engine measure the costs of its passes."""
+    rng = random.Random("warm-up")
+    prefill(ask, rng, 250)
+    streams(ask, rng)
+    edit(ask, rng)
+
+
+def compare(name: str, sides: Mapping[str, Chat], rounds: int) -> Iterator[Measurement]:
+    """Give all sides the same requests in each round, in alternating order."""
+    rates = {side: list[float]() for side in sides}
+    for index in range(rounds):
+        for side in list(sides)[:: -1 if index % 2 else 1]:
+            rates[side].append(WORKLOADS[name](sides[side], random.Random(f"{name} {index}")))
+    ceiling = rates.pop("ceiling")
+    yield Measurement(f"{name}, ceiling", statistics.median(ceiling), unit="tok/s")
+    for side, samples in rates.items():
+        ratio = median_ratio(samples, ceiling)
+        yield Measurement(f"{name}, {side} / ceiling", ratio, TARGET, spread=relative_spread(ceiling))
+
+
+def run(
+    sizes: Sequence[str] = SIZES,
+    workloads: Sequence[str] = tuple(WORKLOADS),
+    rounds: int = ROUNDS,
+    baseline: Path | None = None,
+) -> Iterator[Measurement]:
     if sys.platform != "linux" or os.geteuid():
         print("pipeline: not run, because network namespaces need Linux and root")
         return
-    model = model or prepare_model()
-    for setup, drafts in COMPARISONS.items():
-        with tempfile.TemporaryDirectory() as root, start_cluster(Path(root), setup) as (machine, _):
-            for draft, rows in drafts.items():
-                sides = [place(machine, model, draft, nodes) for nodes in (["a", "b"], ["a"])]
-                for name, workload, target in rows:
-                    yield from compare(f"{setup.name}, {name}", workload, target, sides, rounds)
+    for size in sizes:
+        with start_sides(ModelCache().gguf(size, "Q4_K_M"), baseline) as sides:
+            for ask in sides.values():
+                warm_up(ask)
+            for name in workloads:
+                yield from (row._replace(what=f"{size} {row.what}") for row in compare(name, sides, rounds))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.pipeline", description=__doc__)
+    parser.add_argument("--models", dest="sizes", nargs="+", choices=SIZES, default=SIZES)
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=tuple(WORKLOADS))
+    parser.add_argument("--rounds", type=int, choices=range(1, 100), default=ROUNDS, metavar="N")
+    parser.add_argument("--baseline", type=Path, metavar="EXO", help="also time the pipeline of another exo executable")
+    options = vars(parser.parse_args())
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stop the nodes too, which are daemons.
+    for row in run(**options):
+        print(f"{row.what:48} {row.value:10,.2f} {row.unit:6} {row.verdict}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
