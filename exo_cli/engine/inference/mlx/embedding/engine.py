@@ -75,10 +75,8 @@ class EmbeddingEngine:
         if cancelled():
             raise OperationCancelledError("loading")
         if device.has_cpu_kernels():
-            from exo_cli.engine.inference.mlx.cpu.graph.encoder_replay import EncoderReplayer
-
             device.set_blas_threads(1)
-            EncoderReplayer().install(network, self._config.threads)
+            self._model.use_cpu_kernels(self._config.threads)
         on_progress(self._card.n_layers, self._card.n_layers)
         device.wire_weights()
         return LoadResult(loader.model_bytes(network))

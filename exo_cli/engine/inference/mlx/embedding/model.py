@@ -6,7 +6,7 @@ mlx-vlm's own loader imports transformers, which takes seconds, and its models a
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import mlx.core as mx
 import mlx.nn
@@ -21,9 +21,14 @@ from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
 from exo_cli.engine.inference.model_files import load_model_config, load_model_json
 from exo_cli.engine.store.files import CONFIG, weight_files
 
+if TYPE_CHECKING:
+    from exo_cli.engine.inference.mlx.cpu.graph.encoder_replay import EncoderReplayer
+
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
 _SUPPORTED_MODULES = ("Transformer", "Pooling", "Dense", "Normalize")
-_LENGTHS_PER_DOUBLING = 16
+_LENGTHS_PER_DOUBLING, _MIN_LENGTH_STEP = 16, 4
+_MAX_SPINS = 300
+"""No decode step follows a pass, and a worker that went on spinning would slow the node and the server."""
 _DENSE_ACTIVATIONS = {"Identity": nn.Identity, "Tanh": nn.Tanh, "ReLU": nn.ReLU, "GELU": nn.GELU}
 
 
@@ -39,6 +44,7 @@ class EmbeddingModel:
         config = load_model_config(folder)
         self._family = str(config.get("model_type"))
         self._is_reranker = is_reranker
+        self._replayer: EncoderReplayer | None = None
         self.normalize = False
         try:
             self.network = self._load_network(folder, config)
@@ -51,7 +57,7 @@ class EmbeddingModel:
     def forward(self, inputs: Sequence[TokenizedInput]) -> Array:
         """Return float32 [B, D] for a batch of inputs: the pooled and projected vectors, or a reranker's logits."""
         max_length = max(len(item.token_ids) for item in inputs)
-        length_step = 1 << (max_length // _LENGTHS_PER_DOUBLING // 2).bit_length()
+        length_step = max(_MIN_LENGTH_STEP, 1 << (max_length // _LENGTHS_PER_DOUBLING // 2).bit_length())
         n_extra = min(-max_length % length_step, max(0, self._max_padded_length - max_length))
         # Token IDs, type IDs and mask, right-padded.
         batch = np.zeros((3, len(inputs), max_length + n_extra), np.int32)
@@ -59,14 +65,31 @@ class EmbeddingModel:
             length = len(item.token_ids)
             batch[:, row, :length] = item.token_ids, item.type_ids, [1] * length
         token_ids, type_ids, mask = map(mx.array, batch)
+        if self._replayer is None:
+            output = self._encode(token_ids, type_ids, mask)
+        else:
+            n_elements = mask.size * self.network.config.hidden_size
+            output = self._replayer.call(self, self._encode, ((token_ids, type_ids, mask), {}), n_elements)
+        if not self._is_reranker:
+            output = import_mlx_vlm("models.pooling").pool_by_config(output, mask, self._pooling)
+            for layer in self.network.dense:
+                output = layer(output)
+        return np.array(output.astype(mx.float32))
+
+    def use_cpu_kernels(self, threads: int) -> None:
+        """Switch the network, which must be evaluated, to exo's kernels, and replay each pass as one program."""
+        from exo_cli.engine.inference.mlx.cpu.graph.encoder_replay import EncoderReplayer
+        from exo_cli.engine.inference.mlx.cpu.runtime.thread_pool import pool
+
+        pool.max_spins = _MAX_SPINS
+        self._replayer = EncoderReplayer()
+        self._replayer.install(self.network, threads)
+
+    def _encode(self, token_ids: mx.array, type_ids: mx.array, mask: mx.array) -> Any:
+        """Return a reranker's logits, or else the hidden states [B, L, D]."""
         has_types = getattr(self.network.config, "type_vocab_size", 1) > 1
         output = self.network(token_ids, attention_mask=mask, token_type_ids=type_ids if has_types else None)
-        if self._is_reranker:
-            return np.array(output.logits.astype(mx.float32))
-        vectors = import_mlx_vlm("models.pooling").pool_by_config(output.last_hidden_state, mask, self._pooling)
-        for layer in self.network.dense:
-            vectors = layer(vectors)
-        return np.array(vectors.astype(mx.float32))
+        return output.logits if self._is_reranker else output.last_hidden_state
 
     def _load_network(self, folder: Path, config: dict[str, Any]) -> Any:
         """Build mlx-vlm's encoder or reranker, and assign the checkpoint's weights without evaluating them."""

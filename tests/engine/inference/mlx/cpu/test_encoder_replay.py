@@ -28,7 +28,7 @@ def embed(name, *, has_kernels):
     model = EmbeddingModel(DATA / name, is_reranker=name.endswith("reranker"))
     mx.eval(model.network.parameters())
     if has_kernels:
-        EncoderReplayer().install(model.network, 2)
+        model.use_cpu_kernels(2)
     rng = np.random.default_rng(0)
     batches = [[rng.integers(3, 12, n).tolist() for n in (20, length)] for length in (20, 3, 11)]
     return [model.forward([TokenizedInput(ids, [0] * len(ids)) for ids in batch]) for batch in batches]

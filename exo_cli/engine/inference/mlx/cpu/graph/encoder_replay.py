@@ -1,8 +1,9 @@
-"""Run an embedding or vision encoder on the CPU kernels, and replay its layers as native programs.
+"""Run an embedding or vision encoder on the CPU kernels, and replay it as native programs.
 
 An encoder's matrices are small and its batches large, so MLX's single-threaded elementwise operations would take as
-long as the matmuls. The code around the layers often reads array values, so each layer is captured separately. If a
-layer cannot be, such as one whose attention takes sequence lengths, its parts are tried. Activations stay float32.
+long as the matmuls. The largest unit that can be captured is: a text encoder's whole pass, or else each layer, because
+the code around the layers may read array values. If a layer cannot be captured, such as one whose attention takes
+sequence lengths, its parts are tried. Activations stay float32.
 """
 
 from collections.abc import Hashable, Iterator, Sequence
@@ -29,8 +30,8 @@ from exo_cli.engine.inference.mlx.self_checks import compare_arrays, describe_ex
 from exo_cli.engine.system.graph_options import read_graph_options
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
-_MAX_CALLS = 2048
-"""The calls that are remembered, over all layers and shapes."""
+_MAX_OPERATIONS = 1 << 15
+"""Of all the programs that are kept. A layer has about 15."""
 _MIN_FIRST_CALL_ELEMENTS = 1 << 15
 """A capture takes longer than it saves on a smaller input, unless that shape comes again."""
 _CHECK_TOLERANCE, _CHECK_ELEMENTS = Tolerance(RELATIVE_RMS, 1e-4), 1 << 14
@@ -44,7 +45,8 @@ class EncoderReplayer:
         self._programs: dict[Hashable, GraphProgram | None] = {}
         """An LRU cache by module and arguments. None records a call that has been made once, without a capture."""
         self._matches_model: dict[type, bool] = {}
-        self._is_capturing = False
+        self._is_enabled = converts_float16() and read_graph_options().captures
+        self._runs_own_code = False  # While a unit that can be captured does, its parts need no programs.
 
     def install(self, model: Any, threads: int) -> None:
         """Switch a model's modules to the kernels, and make its layers replay programs. It must be evaluated."""
@@ -52,8 +54,6 @@ class EncoderReplayer:
         for module in model.modules():
             if type(module) is nn.LayerNorm and "weight" in module:
                 patches.override_method(module, "__call__", _layer_norm)
-        if not (converts_float16() and read_graph_options().captures):
-            return
         for layer in _find_layers(model):
             parts = [part for part in layer.values() if isinstance(part, nn.Module) and len(part.modules()) > 1]
             for module in (layer, *parts):
@@ -65,23 +65,39 @@ class EncoderReplayer:
         self._programs.clear()
         self._arena = Arena()
 
-    def call(self, module: Any, method: patches.Method, arguments: tuple[Any, dict[str, Any]]) -> Any:
-        """Return the result of a module's `method`, from a program if there is one or a capture pays."""
+    def call(self, module: Any, method: patches.Method, arguments: tuple[Any, dict[str, Any]], n_elements: int) -> Any:
+        """Return the result of a module's `method`, from a program if there is one or a capture pays.
+
+        `n_elements` is the size of the activations that enter it.
+        """
         args, kwargs = arguments
-        leaves = dict[str, Any](tree_flatten(arguments))
-        has_failed = self._matches_model.get(type(module)) is False
-        if self._is_capturing or has_failed or not all(map(_is_traceable, leaves.values())):
+        if self._runs_own_code or not self._is_enabled or self._matches_model.get(type(module)) is False:
             return method(*args, **kwargs)
+        leaves = dict[str, Any](tree_flatten(arguments))
         arrays = [leaf for leaf in leaves.values() if isinstance(leaf, mx.array)]
         key = id(module), *((name, _describe(leaf)) for name, leaf in leaves.items())
-        is_worth_capturing = key in self._programs or sum(array.size for array in arrays) >= _MIN_FIRST_CALL_ELEMENTS
-        program = self._programs.pop(key, None)
-        if program is None and is_worth_capturing:
+        is_worth_capturing = key in self._programs or n_elements >= _MIN_FIRST_CALL_ELEMENTS
+        if program := self._programs.pop(key, None):
+            self._programs[key] = program
+            return _run_program(program, arrays)
+        self._runs_own_code = True
+        try:
+            if not is_worth_capturing:
+                self._remember(key, None)
+                return method(*args, **kwargs)
             program = self._capture(type(module), method, arguments, arrays)
+        finally:
+            self._runs_own_code = False
+        if program is None:
+            return method(*args, **kwargs)
+        self._remember(key, program)
+        return _run_program(program, arrays)
+
+    def _remember(self, key: Hashable, program: GraphProgram | None) -> None:
+        """Add an entry to the cache, and evict the oldest ones that exceed its size."""
         self._programs[key] = program
-        if len(self._programs) > _MAX_CALLS:
+        while sum(len(each.calls) if each else 1 for each in self._programs.values()) > _MAX_OPERATIONS:
             del self._programs[next(iter(self._programs))]
-        return method(*args, **kwargs) if program is None else _run_program(program, arrays)
 
     def _capture(
         self, kind: type, method: patches.Method, arguments: tuple[Any, dict[str, Any]], arrays: Sequence[mx.array]
@@ -89,18 +105,15 @@ class EncoderReplayer:
         """Build the program of a call. If that fails, log why, and leave all modules of this kind to their own code."""
         args, kwargs = arguments
         earlier_memory = self._arena.memory
-        self._is_capturing = True
         try:
             with pause_gc():
                 program = GraphProgram(trace(partial(_forward, method, arguments), arrays, caches=[]), self._arena)
             if kind not in self._matches_model:
                 _check_output(_run_program(program, arrays), expected=method(*args, **kwargs))
         except Exception as error:  # Models fail in any way on arrays without values.
-            log_note(f"{kind.__name__} runs without graph capture", describe_exception(error))
+            log_note(f"{kind.__name__} is not captured as a whole", describe_exception(error))
             self._matches_model[kind] = False
             return None
-        finally:
-            self._is_capturing = False
         self._matches_model[kind] = True
         if self._arena.memory is not earlier_memory:  # The earlier programs would keep the outgrown memory alive.
             self._programs.clear()
@@ -117,7 +130,7 @@ def _find_layers(model: Any) -> Iterator[Any]:
 
 
 def _is_traceable(argument: object) -> bool:
-    """Return whether a program can take an argument. A model may read the values of integers, such as lengths."""
+    """Return whether a layer's program can take an argument. It may read the values of integers, such as lengths."""
     if isinstance(argument, mx.array):
         return argument.size > 0 and argument.dtype in (mx.float32, mx.bool_)
     return argument is None or isinstance(argument, int | float | str)
@@ -162,7 +175,11 @@ def _record_attention(
 
 
 def _replay_module(self: Any, inner: patches.Method, *args: Any, **kwargs: Any) -> Any:
-    return self.cpu_replayer.call(self, inner, (args, kwargs))
+    leaves = dict[str, Any](tree_flatten((args, kwargs))).values()
+    if not all(map(_is_traceable, leaves)):
+        return inner(*args, **kwargs)
+    n_elements = sum(leaf.size for leaf in leaves if isinstance(leaf, mx.array))
+    return self.cpu_replayer.call(self, inner, (args, kwargs), n_elements)
 
 
 def _layer_norm(self: Any, _inner: patches.Method, x: mx.array) -> mx.array:

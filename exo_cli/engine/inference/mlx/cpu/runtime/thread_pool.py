@@ -38,8 +38,6 @@ MAX_TASK_ARGS = 15
 """A task is a kernel address followed by up to this many arguments."""
 SCRATCH_FLOATS = 1 << 23
 """Size of each thread's scratch buffer, in float32 elements. Its pages use physical memory only once written."""
-_MAX_SPINS = 10_000
-"""Empty polls before a worker sleeps. Each takes a few hundred nanoseconds."""
 _MAX_THREADS = 1024
 _LINE_WORDS = 16
 """64-bit words per pair of cache lines, which CPUs prefetch together. Each field has its own, against false sharing."""
@@ -219,6 +217,8 @@ class ThreadPool:
         self._n_threads_in_use = 0  # The threads that must stay awake for the running program, or 0 between programs.
         self.thread_count = 1
         """The number of threads to plan for, including the caller. Fewer may run while other models share the CPU."""
+        self.max_spins = 10_000
+        """Empty polls before a worker sleeps. Each takes a few hundred nanoseconds."""
 
     def set_thread_count(self, count: int) -> None:
         """Set `thread_count`. Each worker starts when a program first needs it."""
@@ -243,7 +243,7 @@ class ThreadPool:
         self._n_threads_in_use = 0
 
     def _work_until_idle(self, thread: int, scratch: Array) -> None:
-        self._run_tasks(self._addresses[0], buffer_address(scratch), thread, _MAX_SPINS)
+        self._run_tasks(self._addresses[0], buffer_address(scratch), thread, self.max_spins)
 
     def _is_needed(self, thread: int) -> bool:
         return thread < self._n_threads_in_use
