@@ -36,7 +36,10 @@ class Peer:
             self._was_looked_up = True
             with suppress(OSError):
                 client, server = self._connection.getpeername(), self._connection.getsockname()
-                uid = await trio.to_thread.run_sync(_find_uid, client, server, abandon_on_cancel=True)
+                if sys.platform == "linux":  # The kernel answers at once.
+                    uid = _find_uid(client, server)
+                else:
+                    uid = await trio.to_thread.run_sync(_find_uid, client, server, abandon_on_cancel=True)
                 self._connection.getpeername()  # Raises after a reset, when another connection may have the addresses.
                 self._uid = uid
         return self._uid

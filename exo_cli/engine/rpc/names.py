@@ -85,7 +85,9 @@ def resolve_node(query: str, items: list[rpc.Node]) -> rpc.Node:
 
 async def find_preset(node: ModelHost, name: str | None) -> Preset | None:
     """Return the preset called `name`, or None if there is none."""
-    return await trio.to_thread.run_sync(node.store.presets.get, name) if name else None
+    if not name or "/" in name:  # No preset is named like a repository or a path.
+        return None
+    return await trio.to_thread.run_sync(node.store.presets.get, name)
 
 
 async def expand_alias(node: ModelHost, name: str) -> str:

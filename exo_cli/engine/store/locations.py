@@ -198,21 +198,28 @@ def find_model_folders(locations: Sequence[ModelLocation], name: str, commit: st
     return (folder for location in locations if (folder := location.folder(name, commit)) and folder.is_dir())
 
 
-def find_gguf_file(locations: Sequence[ModelLocation], name: str) -> Path | None:
-    """Return the first GGUF file called `name` in search order, or None.
+def find_complete_model(locations: Sequence[ModelLocation], name: str) -> Path | None:
+    """Return the GGUF file or the directory that `name` stands for, if it has all its files.
 
-    The user's own files come first. A file that another program downloaded counts only if it has all its parts and no
-    complete model directory has the same name.
+    The user's own GGUF files come first, then directories, and then the GGUF files that other programs downloaded.
     """
     for location in locations:
         if file := location.gguf_file(name):
             return file
+    for folder in find_model_folders(locations, name):
+        if not missing_files(folder):
+            return folder
     for location in locations:
         file = location.external_gguf(name)
         if file and all(part.is_file() for part in gguf_parts(file)):
-            has_complete_folder = any(not missing_files(folder) for folder in find_model_folders(locations, name))
-            return None if has_complete_folder else file
+            return file
     return None
+
+
+def find_gguf_file(locations: Sequence[ModelLocation], name: str) -> Path | None:
+    """Return the result of `find_complete_model` if it is a GGUF file."""
+    path = find_complete_model(locations, name)
+    return path if path and path.is_file() else None
 
 
 def load_path(folder: Path) -> Path:
@@ -291,5 +298,5 @@ def _read_ref(ref: Path) -> str:
     try:
         with ref.open("rb") as file:
             return file.read(64).decode("ascii", "replace").strip()
-    except OSError:
+    except OSError, ValueError:  # The name may have a NUL.
         return ""

@@ -12,9 +12,15 @@ from pathlib import Path
 from exo_cli.engine.core.cards import FileStamp, ModelCard
 from exo_cli.engine.core.placement.command_line import format_model_argument
 from exo_cli.engine.store.external_gguf import read_ollama_layers
-from exo_cli.engine.store.files import is_weight_file, missing_files
+from exo_cli.engine.store.files import is_weight_file
 from exo_cli.engine.store.integrity import list_model_files
-from exo_cli.engine.store.locations import ModelLocation, find_gguf_file, find_model_folders, load_path, read_commit
+from exo_cli.engine.store.locations import (
+    ModelLocation,
+    find_complete_model,
+    find_model_folders,
+    load_path,
+    read_commit,
+)
 from exo_cli.engine.system.filesystem.file_identity import identify_file
 from exo_cli.engine.system.home.paths import is_missing
 
@@ -32,10 +38,10 @@ def find_source(locations: Sequence[ModelLocation], card: ModelCard) -> tuple[st
     if card.path and format_model_argument(card) == card.path and not is_missing(Path(card.path)):
         return card.path, Path(card.path)
     if card.source != "folder":
-        folders = list(find_model_folders(locations, card.model_id))
-        complete = (folder for folder in folders if not missing_files(folder))
-        being_written = None if card.commit else next(iter(folders), None)
-        if path := find_gguf_file(locations, card.model_id) or next(complete, being_written):
+        path = find_complete_model(locations, card.model_id)
+        if path is None and not card.commit:  # Its files are being written.
+            path = next(find_model_folders(locations, card.model_id), None)
+        if path:
             return card.model_id, path
     return (card.path, Path(card.path)) if card.path else None
 

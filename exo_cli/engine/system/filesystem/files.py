@@ -194,13 +194,15 @@ def remove_files(folder: Path, is_own: Callable[[Path], object]) -> None:
                 directory.rmdir()
 
 
-_MAX_JSON_BYTES = 1 << 26
+_SMALL_JSON_BYTES, _MAX_JSON_BYTES = 1 << 16, 1 << 26
 
 
 def read_json(file: Path) -> dict[str, object]:
     """Read a JSON object from a file. Raises ValueError if the file is invalid or too large."""
     with file.open("rb") as stream:
-        text = stream.read(_MAX_JSON_BYTES + 1)
+        text = stream.read(_SMALL_JSON_BYTES)  # `read` allocates all that it is asked for.
+        if len(text) == _SMALL_JSON_BYTES:
+            text += stream.read(_MAX_JSON_BYTES)
     if len(text) > _MAX_JSON_BYTES:
         raise ValueError(f"{file.name} is larger than {_MAX_JSON_BYTES} bytes")
     return parse_json_object(text, file.name)
