@@ -121,7 +121,8 @@ async def serve(context: ServerContext, listeners: list[trio.SocketListener], st
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stop_with_grace_period)
-        await serve_app(create_app(context), listeners, stopping, context.create_tls_context)
+        with context.node.reuse_connections():
+            await serve_app(create_app(context), listeners, stopping, context.create_tls_context)
         nursery.cancel_scope.cancel()  # All responses have ended, so skip the rest of the grace period.
 
 

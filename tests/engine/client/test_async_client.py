@@ -38,6 +38,31 @@ async def test_unread_stream_does_not_block_other_calls(path, client):
             assert await client.call("status") == {"revision": 3}
 
 
+@pytest.mark.parametrize("is_on_demand", [False, True])
+async def test_only_a_lasting_node_has_its_connections_reused(path, client, is_on_demand):
+    hello = HELLO | ({"on_demand": {}} if is_on_demand else {})
+    with FakeNode(path, {"status": reply_with({"revision": 3})}, hello) as node:
+        with client.reuse_connections():
+            assert [await client.call("status") for _ in range(3)] == [{"revision": 3}] * 3
+        assert node.connections == (3 if is_on_demand else 1)
+        node.wait_for_disconnect()
+
+
+async def test_connection_is_not_reused_after_a_cancellation_a_pause_or_a_restart(path, client, mock_clock):
+    methods = {"status": reply_with({"revision": 3}), "chat": reply_with_chat("a", "b")}
+    with client.reuse_connections():
+        with FakeNode(path, methods) as node:
+            async with client.stream("chat", model="m") as events:
+                await anext(events)
+            node.wait_for_disconnect()
+            await client.call("status")
+            mock_clock.jump(2)
+            await client.call("status")
+            assert node.connections == 3
+        with FakeNode(path, methods):
+            assert await client.call("status") == {"revision": 3}
+
+
 @pytest.mark.long
 async def test_concurrent_calls_beyond_listen_backlog_succeed(path, client):
     results = []
