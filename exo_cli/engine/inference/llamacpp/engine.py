@@ -63,6 +63,8 @@ _READ_BYTES = 16 << 20
 _CPU_IDLE_CHUNK_TOKENS, _GPU_IDLE_CHUNK_TOKENS = 64, 256
 _MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.01, 0.08
 """The poll interval bounds admission latency. Backing off leaves the CPU to long steps."""
+_ADMISSION_POLL_SECONDS = 0.001
+"""A request is often followed at once by others, such as its other choices."""
 
 
 class LlamaCppEngine:
@@ -331,7 +333,7 @@ class LlamaCppEngine:
             raise EngineError(f"{reason}, so it serves only the owner: exo engine install", "unsupported")
         request = self._create_request(backend, task_id, params, cancelled)
         self._running[task_id] = request
-        self._poll_seconds = _MIN_POLL_SECONDS
+        self._poll_seconds = _ADMISSION_POLL_SECONDS
         prefill = _create_prefill(backend, slots, params, cancelled)
         thread_args = (backend, slots, task_id, request, prefill)
         threading.Thread(target=use_salt(params.cache_salt)(self._run_request), args=thread_args, daemon=True).start()

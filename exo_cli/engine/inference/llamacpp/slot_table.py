@@ -32,7 +32,7 @@ from exo_cli.engine.inference.prefixes import (
 )
 
 _MIN_STOP_TOKENS, _MIN_TRIMMABLE_STOP_TOKENS = 16, 64
-"""The prefill that a stop must be able to save. Without a stop, full attention loses only sharing in parallel."""
+"""The prefill that a stop must be able to save. Full attention needs a stop only if another request waits for it."""
 _SERVER_CHECKPOINT_TOKENS = 4
 """The server takes a checkpoint of its own this far before the end of each prompt."""
 _MAX_WAIT_RATIO = 8
@@ -79,6 +79,7 @@ class SlotClaim:
         old_prompt: For idle prefill, the prompt that this one rewrites. Such a claim evicts no other conversation.
         stops: The positions at which its prefill has yet to stop, and the kind of state to save at each.
         awaited: The stops at which other requests wait for a copy.
+        takes_stops: Whether it has yet to start its prefill, so that other requests can give it a first stop.
         position: How far it has prefilled.
         inherited_tokens: The length of the sequence in its slot, until the server trims that.
         sent_tokens: The length of the last prompt that the server has finished.
@@ -93,6 +94,7 @@ class SlotClaim:
     old_prompt: list[int] = field(default_factory=list)
     stops: dict[int, StateKind] = field(default_factory=dict)
     awaited: set[int] = field(default_factory=set)
+    takes_stops: bool = False
     position: int = 0
     inherited_tokens: int = 0
     sent_tokens: int = PREFILL_UNFINISHED
@@ -213,7 +215,9 @@ class SlotTable:
 
         If so, also give the leader a stop at which it saves that prefix, for `claim` to restore.
         """
-        leaders = [other for other in self.running.values() if other.stops]  # Only these will pause their prefill.
+        leaders = [
+            other for other in self.running.values() if other.stops or other.takes_stops
+        ]  # Only these can pause.
         if not claim.uses_cache or not leaders:
             return False
         already_reusable_tokens = self.count_reusable(claim)
@@ -233,7 +237,7 @@ class SlotTable:
     def _is_worth_waiting(self, leader: SlotClaim, stop: int, gained_tokens: int) -> bool:
         """Whether to wait until the request `leader` saves a state at `stop`, which would spare `gained_tokens`."""
         wait_tokens = stop - leader.position
-        pays_off = gained_tokens >= self._min_stop_gain_tokens and wait_tokens <= _MAX_WAIT_RATIO * gained_tokens
+        pays_off = gained_tokens >= _MIN_STOP_TOKENS and wait_tokens <= _MAX_WAIT_RATIO * gained_tokens
         is_within_prefill = stop < len(leader.tokens)
         return pays_off and is_within_prefill and self._fits_in_ram(stop)
 
@@ -242,6 +246,8 @@ class SlotTable:
 
         This is one of the leader's planned stops, or else `prefix_end` as a new stop. None means that it is too late.
         """
+        if not leader.stops:  # It has yet to start. An old server could abort if its slot holds exactly this prefix.
+            return prefix_end if prefix_end > leader.position and not self.shape.aborts_on_repeat else None
         next_stop = min(leader.stops)  # The server is already prefilling up to here, so no earlier stop can be added.
         if next_stop > prefix_end:
             # The saved state would be too long, and only a trimmable state can be cut back to the prefix.

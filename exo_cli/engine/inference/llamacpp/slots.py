@@ -36,6 +36,8 @@ class SlotPool:
         self._disk = disk
         self._reserved_bytes = table.limit_bytes  # `set_spare_bytes` later raises the table's limit above this.
         self._condition = threading.Condition()  # Locks the table, and wakes the waiting requests.
+        self._arriving: set[SlotClaim] = set()  # These wait only for the lock.
+        self._following: set[SlotClaim] = set()  # These wait for a prefix that another request is prefilling.
         self._claims_in_line: list[SlotClaim] = []
         self._awaiting_empty_cache: set[SlotClaim] = set()
         self._unconfirmed_restores: dict[SlotClaim, SavedState] = {}  # Kept until the server reports its reuse.
@@ -74,6 +76,7 @@ class SlotPool:
         `is_resuming` marks a response that gave up its slot midway. It goes first, and saves no states during prefill.
         An idle prefill also gets None if it is not worthwhile, or would evict another conversation.
         """
+        self._arriving.add(claim)
         with self._condition:
             if not self._wait_for_turn(claim, cancelled, is_resuming=is_resuming):
                 return None
@@ -93,6 +96,9 @@ class SlotPool:
                 self.release(assignment.slot)
                 raise
             self._table.evict()  # A state loaded from disk may have put the saved states over their RAM limit.
+            claim.takes_stops = not is_resuming and claim.uses_cache and not claim.old_prompt
+            self._wait_for_arrivals()
+            claim.takes_stops = False
             return assignment.slot
 
     def extend(self, claim: SlotClaim, reserved_tokens: int) -> bool:
@@ -123,7 +129,7 @@ class SlotPool:
 
     def find_stop(self, claim: SlotClaim) -> int | None:
         """Return the next position at which the prefill must pause to save its slot, or None if there is none."""
-        # This test is safe without the lock, because other threads never remove a stop and never add a first stop.
+        # This test needs no lock, because other threads never remove a stop, and add a first one only in `acquire`.
         if not claim.stops:
             return None
         with self._condition:
@@ -148,7 +154,9 @@ class SlotPool:
             # that protection, because it is only a guess at where another prompt will diverge.
             if kind is not StateKind.INTERVAL:
                 self._table.refresh(claim)
+            self._arriving |= self._following
             self._condition.notify_all()
+            self._wait_for_arrivals()
 
     def release(self, slot: int) -> None:
         with self._condition:
@@ -206,8 +214,12 @@ class SlotPool:
 
     def _wait_for_turn(self, claim: SlotClaim, cancelled: Cancelled, *, is_resuming: bool) -> bool:
         """Wait until `claim` is first in line and the table has room for it. Return False if cancelled."""
-        while self._should_await_shared_prefix(claim) and not cancelled():
+        self._mark_arrived(claim)
+        while self._table.follow(claim) and not cancelled():
+            self._following.add(claim)
             self._condition.wait(_POLL_SECONDS)
+            self._following.remove(claim)
+            self._mark_arrived(claim)
         # A response that resumes after giving up its slot has already waited in line once, so it goes first.
         place_in_line = 0 if is_resuming else len(self._claims_in_line)
         self._claims_in_line.insert(place_in_line, claim)
@@ -215,7 +227,7 @@ class SlotPool:
             while not cancelled():
                 is_next = self._claims_in_line[0] is claim and self._table.has_room(claim)
                 # Check again, because a request that was ahead in line may now be prefilling a shared prefix.
-                if is_next and not self._should_await_shared_prefix(claim):
+                if is_next and not self._table.follow(claim):
                     return True
                 self._condition.wait(_POLL_SECONDS)
             return False
@@ -223,9 +235,14 @@ class SlotPool:
             self._claims_in_line.remove(claim)
             self._condition.notify_all()
 
-    def _should_await_shared_prefix(self, claim: SlotClaim) -> bool:
-        """Whether another request is prefilling a prefix worth waiting for. If so, make it save that prefix."""
-        return self._table.follow(claim)
+    def _wait_for_arrivals(self) -> None:
+        """Let simultaneous requests, such as choices, load their slots first. Each copy waits for a running step."""
+        self._condition.wait_for(lambda: not self._arriving, _POLL_SECONDS)
+
+    def _mark_arrived(self, claim: SlotClaim) -> None:
+        if claim in self._arriving:
+            self._arriving.remove(claim)
+            self._condition.notify_all()
 
     def _load_from_disk(self, claim: SlotClaim) -> None:
         """Add a state from disk to the table, if one serves more of the prompt than what is in memory."""

@@ -1,6 +1,7 @@
 """Seeded traffic through the slot pool and its table, on a fake server that knows what each state really holds."""
 
 import random
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import count
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ from exo_cli.engine.inference.llamacpp.slot_files import SlotFiles
 from exo_cli.engine.inference.llamacpp.slot_table import CacheShape, SlotClaim, SlotTable
 from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
 from exo_cli.engine.system.home.saved_prefixes import UNSAVED_TAG, delete_saved_prefixes, ensure_history_tag
+from tests.e2e.cluster import wait_until
 from tests.engine.inference.llamacpp.fake_server import FakeSlots
 from tests.support.tiers import sample
 
@@ -104,6 +106,29 @@ def test_no_request_continues_from_another_conversations_state(tmp_path, seed):
         request.close()
     harness.pool.close()
     assert not harness.table.running
+
+
+@pytest.mark.parametrize("is_trimmable", [False, True])
+def test_simultaneous_requests_prefill_a_short_prompt_once_and_start_together(tmp_path, monkeypatch, is_trimmable):
+    monkeypatch.setattr(slots, "_POLL_SECONDS", 30)
+    harness, prompt = Harness(tmp_path, is_trimmable=is_trimmable, n_slots=4), list(range(1, 31))
+    pool = harness.pool
+
+    def start(_index):
+        lease = SlotLease(pool, SlotClaim(prompt, 0), lambda: False)
+        lease.reserve(list(prompt), 40)
+        while (stop := lease.find_stop()) is not None:
+            harness._prefill(lease, prompt[:stop])
+            lease.reach_stop(stop)
+        n_running = len(harness.table.running)
+        harness._prefill(lease, prompt)
+        return lease.cached_tokens, n_running
+
+    with ThreadPoolExecutor(4) as threads:
+        with pool._condition:  # As during another request's copy.
+            results = threads.map(start, range(4))
+            wait_until(lambda: len(pool._arriving) == 4, "the requests")
+        assert sorted(results) == [(0, 4), (29, 4), (29, 4), (29, 4)]
 
 
 @pytest.mark.parametrize("case", ["saved", "unsaved", "deleted"])
