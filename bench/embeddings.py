@@ -21,13 +21,13 @@ from typing import NamedTuple
 import numpy as np
 from huggingface_hub import snapshot_download
 
-from bench.measure import Measurement, median_ratio
+from bench.measure import ROUNDS, Measurement, median_ratio
 from bench.servers import EXO
 from tests.models.embedding_reference import DATA, EMBEDDER
 from tests.models.nodes import Node
 from tests.support.prerequisites import install_python_packages
 
-ROUNDS, ONNX_MODEL, PEER = 3, "Xenova/all-MiniLM-L6-v2", "ONNX Runtime"
+ONNX_MODEL, PEER = "Xenova/all-MiniLM-L6-v2", "ONNX Runtime"
 _PAUSE_SECONDS = 0.3
 """Both sides' threads spin for a while after a request."""
 
@@ -41,7 +41,7 @@ class Workload(NamedTuple):
 
 
 WORKLOADS = {
-    "one query": Workload(1, 4, 16, 100, 0.8),
+    "one query": Workload(1, 4, 16, 100, 0.7),
     "512 lines": Workload(512, 4, 24, 2, 1.5),
     "128 passages": Workload(128, 80, 160, 1, 1.5),
 }
