@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
 nn: Any = mlx.nn  # mlx.nn has no type annotations.
 _SUPPORTED_MODULES = ("Transformer", "Pooling", "Dense", "Normalize")
-_LENGTHS_PER_DOUBLING, _MIN_LENGTH_STEP = 16, 4
+_LENGTHS_PER_DOUBLING = 16
+_CHEAP_POSITIONS = 4
+"""Padding a whole batch by this much costs less than the captures that it saves."""
 _MAX_SPINS = 300
 """No decode step follows a pass, and a worker that went on spinning would slow the node and the server."""
 _DENSE_ACTIVATIONS = {"Identity": nn.Identity, "Tanh": nn.Tanh, "ReLU": nn.ReLU, "GELU": nn.GELU}
@@ -57,7 +59,8 @@ class EmbeddingModel:
     def forward(self, inputs: Sequence[TokenizedInput]) -> Array:
         """Return float32 [B, D] for a batch of inputs: the pooled and projected vectors, or a reranker's logits."""
         max_length = max(len(item.token_ids) for item in inputs)
-        length_step = max(_MIN_LENGTH_STEP, 1 << (max_length // _LENGTHS_PER_DOUBLING // 2).bit_length())
+        length_step = 1 << (max_length // _LENGTHS_PER_DOUBLING // 2).bit_length()
+        length_step = max(length_step, _CHEAP_POSITIONS // len(inputs))
         n_extra = min(-max_length % length_step, max(0, self._max_padded_length - max_length))
         # Token IDs, type IDs and mask, right-padded.
         batch = np.zeros((3, len(inputs), max_length + n_extra), np.int32)
