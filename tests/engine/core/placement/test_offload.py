@@ -231,15 +231,13 @@ def test_engine_that_fits_is_taken():
 
 
 @pytest.mark.long
-def test_faster_node_wins_even_if_the_other_holds_the_whole_model_on_its_gpu():
+def test_faster_node_wins_unless_the_user_lists_the_other_first():
     state = make_state(
         nodes={"pc": make_machine("pc", 128, make_card_device(12)), "mac": make_unified_machine("mac", 48, 36)}
     )
-    pc, mac = (plan_real_model(state, "qwen3-30b-a3b", nodes=(name,)) for name in state.nodes)
-    assert pc.gpu_fraction < mac.gpu_fraction
-    assert pc.expected_seconds < mac.expected_seconds
-    assert plan_real_model(state, "qwen3-30b-a3b").node_ids == ("pc",)
-    assert plan_real_model(state, "qwen3-30b-a3b", nodes=("mac", "pc")).node_ids == ("mac",)
+    assert plan_real_model(state, "qwen3-30b-a3b").node_ids == ("mac",)
+    assert plan_real_model(state, "qwen3-30b-a3b", strategy="auto").node_ids == ("mac",)
+    assert plan_real_model(state, "qwen3-30b-a3b", nodes=("pc", "mac")).node_ids == ("pc",)
 
 
 def list_evictions(state, command):
