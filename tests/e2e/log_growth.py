@@ -1,24 +1,17 @@
 """The part of a node's event log that a test causes.
 
-A node also reports when other programs take or free memory or disk space, as tests that run beside this one do.
+A node also reports on its machine at times that no test controls: when its speed probe finishes, and when tests that
+run beside this one take memory, disk space or CPU time.
 """
 
 import json
 
-_FREE_SPACE_FACTS = ("memory_available_bytes", "free_disk_bytes")
+_MACHINE_REPORTS = {"NodeGatheredInfo", "ConditionRaised", "ConditionCleared"}
 
 
 def list_own_records(home):
-    """Return the logged records, without reports that the free memory or disk space changed by a 32nd."""
-    records, facts_by_node = [], {}
-    for record in home.records():
-        event = record["event"]
-        if new := event.get("facts"):
-            old, facts_by_node[event["node_id"]] = facts_by_node.get(event["node_id"], new), new
-            if any(abs(new[name] - old[name]) > old[name] / 32 for name in _FREE_SPACE_FACTS):
-                continue
-        records.append(record)
-    return records
+    """Return the logged records, without the node's reports on its machine."""
+    return [record for record in home.records() if record["event"]["type"] not in _MACHINE_REPORTS]
 
 
 def count_own_bytes(home):

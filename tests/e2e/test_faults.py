@@ -7,7 +7,7 @@ import pytest
 
 from exo_cli.engine.core.errors import BadStateError
 from tests.e2e.cluster import UNLIMITED_TOKENS, filter_alive, wait_until
-from tests.e2e.log_growth import count_own_bytes
+from tests.e2e.log_growth import count_own_bytes, list_own_records
 from tests.support.fake_hub import SKIP_MODEL_CHECK, FakeHub, serve_hub
 from tests.support.fork_server import override_stall_timeouts
 
@@ -158,7 +158,7 @@ def test_waiting_chat_fails_when_instance_is_deleted(home, scripts):
 
 
 def test_load_failure_reports_reason_with_bounded_log_growth(home):
-    before, counts = count_own_bytes(home), home.record_counts()
+    before, n_records = count_own_bytes(home), len(list_own_records(home))
     with home.fast_forward():
         placement = home.exo("place", "broken").failed(7, "tensor 7 is missing")
     instance = placement.out.strip()
@@ -168,9 +168,8 @@ def test_load_failure_reports_reason_with_bounded_log_growth(home):
     assert "tensor 7 is missing" in runner["error"]
     assert runner["failures"] == 5
     wait_until(lambda: not home.runner_processes(), "the runner to exit")
-    home.exo("chat", "hi").failed(7, "tensor 7 is missing", "hint: exo runners restart")
-    new_records = home.record_counts() - counts
-    assert sum(new_records.values()) <= 7 * 5 + 5, new_records
+    home.exo("chat", "hi").failed(7, "tensor 7 is missing", "hint: exo runners logs", f"exo runners restart {instance}")
+    assert len(list_own_records(home)[n_records:]) <= 7 * 5 + 5
     assert count_own_bytes(home) - before <= 13_500
     # Retries have stopped, so the log no longer grows.
     settled_bytes = count_own_bytes(home)
@@ -180,7 +179,7 @@ def test_load_failure_reports_reason_with_bounded_log_growth(home):
 
 
 def test_download_failure_reports_reason_with_bounded_log_growth(home):
-    before, counts = count_own_bytes(home), home.record_counts()
+    before, n_records = count_own_bytes(home), len(list_own_records(home))
     instance = home.call("place", model="org/tiny", engine="mlx")["item"]["instance_id"]
     with pytest.raises(BadStateError, match="org/tiny"):
         home.wait_for(instance, "ready")
@@ -189,10 +188,10 @@ def test_download_failure_reports_reason_with_bounded_log_growth(home):
     settled_bytes = count_own_bytes(home)
     time.sleep(1.0)
     assert count_own_bytes(home) == settled_bytes
-    new_records = home.record_counts() - counts
+    new_types = [record["event"]["type"] for record in list_own_records(home)[n_records:]]
     # At most one record each for pending, ongoing (only after one second) and failed.
-    assert new_records["NodeDownloadProgress"] <= 3
-    assert sum(new_records.values()) <= 9
+    assert new_types.count("NodeDownloadProgress") <= 3
+    assert len(new_types) <= 9
     assert count_own_bytes(home) - before <= 4000
 
 

@@ -37,6 +37,7 @@ from exo_cli.commands import version
 from exo_cli.engine.system.machine.resources import read_text
 status = pathlib.Path("/proc/self/status")
 assert (sys.platform, eval("sys.platform", vars(version))) == ("linux", "darwin")
+assert eval("{sys.platform for _ in range(100)}", vars(version)) == {"darwin"}
 assert status.read_text() and not read_text(status)
 assert status.exists() and not eval("status.exists()", vars(version), {"status": status})
 """

@@ -3,7 +3,6 @@
 import os
 import signal
 import sys
-import time
 from contextlib import suppress
 
 import psutil
@@ -16,13 +15,9 @@ from tests.e2e.cluster import wait_until
 
 
 @pytest.fixture
-def program(tmp_path, monkeypatch):
-    """Replace the node executable with a script that sleeps."""
-    path = tmp_path / "sleeper"
-    path.write_text("#!/bin/sh\nexec sleep 60\n")
-    path.chmod(0o700)
-    monkeypatch.setattr(sys, "executable", str(path))
-    return path
+def program(monkeypatch):
+    """Replace the node with a program that sleeps for longer than a test waits."""
+    monkeypatch.setattr(daemon, "NODE_ARGV", ("sleep", "120"))
 
 
 def spawn_with_interrupt(log, interrupt_at):
@@ -50,32 +45,25 @@ def spawn_with_interrupt(log, interrupt_at):
     return True
 
 
-def list_live_children():
-    children = []
-    for child in psutil.Process().children(recursive=True):
-        with suppress(psutil.NoSuchProcess):
-            if child.status() != psutil.STATUS_ZOMBIE:
-                children.append(child)
-    return children
+def list_children():
+    return set(psutil.Process().children())
 
 
 @pytest.mark.long
 def test_interrupt_at_any_line_leaves_no_orphan(program, tmp_path):
+    others = list_children()  # An earlier test's process may still run.
     old_handler = signal.getsignal(signal.SIGINT)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         interrupt_at = 1
         while spawn_with_interrupt(tmp_path / "state" / "node.log", interrupt_at):
-            deadline = time.monotonic() + 60
-            while orphans := list_live_children():
-                assert time.monotonic() < deadline, (interrupt_at, orphans)
-                time.sleep(0.005)
+            wait_until(lambda: list_children() <= others, f"the child of line {interrupt_at} to be reaped", 60)
             assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
             interrupt_at += 1
         assert interrupt_at > 20, "too few lines were interrupted"
-        [process] = list_live_children()
+        [process] = list_children() - others
         process.kill()
-        wait_until(lambda: not psutil.Process().children(), "every child to be reaped")
+        wait_until(lambda: list_children() <= others, "the child to be reaped")
     finally:
         signal.signal(signal.SIGINT, old_handler)
 

@@ -484,13 +484,13 @@ async def test_restarts_leak_no_fds_or_zombies(tmp_path):
                 await recorder.handle.stop()
 
     await run_once("stop")
-    before = count_open_fds()
+    before, children = count_open_fds(), set(psutil.Process().children())
     for index in range(25):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run_once, "kill")
             nursery.start_soon(run_once, "stop")
         assert count_open_fds() == before, f"after {index}"
-    assert not psutil.Process().children(), "no zombies"
+    assert set(psutil.Process().children()) <= children, "no zombies"
 
 
 NODE_SCRIPT = """

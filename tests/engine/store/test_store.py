@@ -301,13 +301,14 @@ async def test_offline_mode_makes_no_requests(home, hub, variable):
 async def test_cancelled_fetch_kills_subprocess_and_can_resume(home, hub):
     hub.stall_at = 1000
     store = make_store(home, hub)
+    others = set(psutil.Process().children())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(store.fetch, CARD, lambda *_: None)
         while hub.served_bytes < 1000:  # noqa: ASYNC110 - updated by another thread
             await trio.sleep(0.01)
-        assert psutil.Process().children()
+        assert set(psutil.Process().children()) - others
         nursery.cancel_scope.cancel()
-    assert not psutil.Process().children()
+    assert set(psutil.Process().children()) <= others
     hub.requests.clear()
     # The killed process's lock does not block the next fetch.
     await store.fetch(CARD, lambda *_: None)

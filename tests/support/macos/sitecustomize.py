@@ -74,6 +74,7 @@ class _Library(ctypes.CDLL):
 
 
 sys.__class__ = _Sys
+del vars(sys)["platform"]  # Code that has run before would read this entry directly, without the property.
 sys.addaudithook(_audit)
 os.stat = _stat  # It has no audit event.
 for _functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
