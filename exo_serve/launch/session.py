@@ -55,13 +55,8 @@ class SessionContext(ServerContext):
 
     @contextmanager
     def open_generation(self, id_prefix: str, request: NodeRequest) -> Iterator[Generation]:
-        """Add the generation to the receipt however it ends, unless it only counts tokens."""
-        with ServerContext.open_generation(self, id_prefix, request) as generation:
-            try:
-                yield generation
-            finally:
-                if not any(choice.get("count_only") for choice in request.choices):
-                    self.receipt.add_request(generation.task_ids)
+        with ServerContext.open_generation(self, id_prefix, request) as generation, self.receipt.count(generation):
+            yield generation
 
 
 def run_agent(

@@ -70,10 +70,12 @@ class Node:
         assert result.returncode == 0 or not checks, failure
         return result.stdout
 
-    def spawn(self, *args):
+    def spawn(self, *args, stdout=None):
         """Start a command whose stderr is a pipe."""
         command = [str(arg) for arg in (self._program, *args)]
-        return subprocess.Popen(command, cwd=self._home, env=self._env, stderr=subprocess.PIPE, text=True)
+        return subprocess.Popen(
+            command, cwd=self._home, env=self._env, stdout=stdout, stderr=subprocess.PIPE, text=True
+        )
 
     @contextmanager
     def serve(self, *options):

@@ -1,21 +1,68 @@
 """The summary that a launch prints on exit."""
 
+import json
+from contextlib import asynccontextmanager
+
 import pytest
 
-from exo_cli.api import UnavailableError
+from exo_cli.api import UnavailableError, UsageError, rpc
+from exo_serve.generation import ChoiceResult, Generation, NodeRequest
 from exo_serve.launch.receipt import Receipt
+
+MARKER_TOKENS = 16
+
+
+def say(role, name, n_tokens=100, **fields):
+    """Return a message with a word on each line. The fake node takes a word for a token."""
+    return {"role": role, "content": "".join(f"{name}{index}\n" for index in range(n_tokens)), **fields}
+
+
+SYSTEM, QUESTION, ANSWER = say("system", "rule", 1000), say("user", "ask"), say("assistant", "answer")
 
 
 class Node:
-    """Logs one more of its tasks before each reply."""
+    """Logs one more of its tasks before each reply, and prefills 100 tokens per second."""
 
-    def __init__(self, *tasks):
-        self.unlogged, self.logged = list(tasks), []
+    def __init__(self, *, has_tokenizer=True):
+        self.receipt = Receipt()
+        self.unlogged, self.logged = [], []
+        self.has_tokenizer, self.n_queries = has_tokenizer, 0
+
+    def run(self, *messages, cached_tokens=0, cause=None, finish_reason="stop"):
+        """Count a request whose reply has 100 tokens, and whose template adds 16 to each message and to the reply."""
+        prompt_tokens = sum(len(each["content"].split()) + MARKER_TOKENS for each in messages) + MARKER_TOKENS
+        usage = {"prompt_tokens": prompt_tokens, "cached_tokens": cached_tokens, "tokens": 100}
+        task_id = f"t-{len(self.unlogged + self.logged)}"
+        generation = Generation("g", self, NodeRequest(rpc.chat, [{"model": "m", "messages": messages}]))
+        with self.receipt.count(generation):
+            generation.task_ids.append(task_id)
+            if finish_reason == "stop":
+                generation.results.append(ChoiceResult(0, {"usage": usage}))
+        prefill_seconds = (prompt_tokens - cached_tokens) / 100
+        times = {"seconds": prefill_seconds + 10, "prefill_seconds": prefill_seconds, "decode_seconds": 10}
+        miss = {"cache_miss": {"cause": cause}} if cause else {}
+        self.unlogged.append({"task_id": task_id, "finish_reason": finish_reason, **usage, **times, **miss})
+        return prompt_tokens + 100
+
+    async def summarize(self):
+        await self.receipt.update(self, 1)
+        return self.receipt.format_lines()
 
     async def call(self, request):
         if self.unlogged:
             self.logged.append(self.unlogged.pop(0))
         return {"items": [task for task in self.logged if task["task_id"] in request.params["task_ids"]]}
+
+    @asynccontextmanager
+    async def stream(self, request):
+        if not self.has_tokenizer:
+            raise UsageError("an adopted server does not support tokenization")
+        self.n_queries += 1
+
+        async def answer():
+            yield {"type": "chunk", "text": json.dumps({"tokens": request.params["messages"][0]["content"].split()})}
+
+        yield answer()
 
 
 class LostNode:
@@ -23,33 +70,80 @@ class LostNode:
         raise UnavailableError("the node closed the connection")
 
 
-def task(task_id, cause=None, lost_seconds=0):
-    miss = {"cache_miss": {"cause": cause, "lost_tokens": 100, "lost_seconds": lost_seconds}} if cause else {}
-    return {"task_id": task_id, "seconds": 31, "prefill_seconds": 20, "decode_seconds": 10, **miss}
+async def test_a_session_that_only_appends_has_no_miss_and_needs_no_tokenizer(autojump_clock):
+    node = Node()
+    assert await node.summarize() == []
+    n_known = node.run(SYSTEM, QUESTION)
+    node.run(SYSTEM, QUESTION, ANSWER, QUESTION, cached_tokens=n_known - 1)
+    assert await node.summarize() == [
+        "exo: 2 requests took 32.8 s (prefill 12.8 s, decode 20.0 s), with no cache misses"
+    ]
+    assert node.n_queries == 0
 
 
-async def test_misses_are_summed_by_cause_once_they_are_logged(autojump_clock):
-    node = Node(task("other"), task("a", "evicted", 2), task("b", "tools_changed", 15), task("c", "evicted", 3))
-    receipt = Receipt()
-    for task_ids in (["a", "b"], [], ["c"]):
-        receipt.add_request(task_ids)
-        await receipt.update(node, 1)
-    assert receipt.format_lines() == [
-        "exo: 2 requests took 1 min 33 s (prefill 1 min 0 s, decode 30.0 s)",
-        "exo: cache misses cost 20.0 s and 300 tokens: tools changed (1 request, 15.0 s), evicted (2 requests, 5.0 s)",
+EDITED_SYSTEM = SYSTEM | {"content": f"today\n{SYSTEM['content']}"}
+
+
+@pytest.mark.parametrize(
+    ("messages", "cached_tokens", "n_lost"),
+    [
+        pytest.param([SYSTEM, say("user", "summary", 300)], 0, 1016, id="a compaction"),
+        pytest.param([SYSTEM, QUESTION, ANSWER, say("tool", "line", call_id="c")], 1132, 116, id="a rewritten reply"),
+        pytest.param([EDITED_SYSTEM, QUESTION, ANSWER, say("user", "more")], 0, 1232, id="an edit"),
+        pytest.param([SYSTEM, QUESTION, ANSWER, QUESTION], 1016, 232, id="a repeated question"),
+        pytest.param([SYSTEM, QUESTION], 0, 1132, id="the same request"),
+    ],
+)
+async def test_a_miss_is_what_was_prefilled_beyond_the_new_text(autojump_clock, messages, cached_tokens, n_lost):
+    node = Node()
+    node.run(SYSTEM, QUESTION)
+    node.run(*messages, cached_tokens=cached_tokens)
+    assert f" and {n_lost} tokens: other (1 request, " in (await node.summarize())[1]
+
+
+async def test_misses_are_summed_by_their_logged_cause(autojump_clock):
+    node = Node()
+    node.run(SYSTEM, QUESTION)
+    for cause, cached_tokens in [("evicted", 932), ("tools_changed", 132), ("evicted", 832)]:
+        node.run(SYSTEM, QUESTION, cached_tokens=cached_tokens, cause=cause)
+        lines = await node.summarize()
+    assert lines[1] == (
+        "exo: cache misses cost 15.0 s and 1500 tokens: tools changed (1 request, 10.0 s), evicted (2 requests, 5.0 s)"
+    )
+
+
+async def test_a_resumed_conversation_is_new_text(autojump_clock):
+    node = Node()
+    node.run(SYSTEM, QUESTION)
+    node.run(SYSTEM, say("user", "old"), say("assistant", "reply", 5000), say("user", "more"), cached_tokens=1016)
+    assert (await node.summarize())[0].endswith("with no cache misses")
+
+
+async def test_an_abandoned_request_is_named_and_its_retry_is_no_miss(autojump_clock):
+    node = Node()
+    node.run(SYSTEM, QUESTION, finish_reason="cancelled")
+    node.run(SYSTEM, QUESTION, cached_tokens=500)
+    assert await node.summarize() == [
+        "exo: 2 requests took 38.0 s (prefill 18.0 s, decode 20.0 s), with no cache misses",
+        "exo: 1 abandoned request cost 21.5 s",
     ]
 
 
-@pytest.mark.parametrize("node", [Node(), LostNode()])
-async def test_a_missing_timing_makes_the_time_a_lower_bound(autojump_clock, node):
-    receipt = Receipt()
-    await receipt.update(node, 1)
-    assert receipt.format_lines() == []
-    receipt.add_request(["a"])
-    await receipt.update(Node(task("a")), 1)
-    assert receipt.format_lines() == [
-        "exo: 1 request took 31.0 s (prefill 20.0 s, decode 10.0 s), with no cache misses"
-    ]
-    receipt.add_request(["b"])
-    await receipt.update(node, 1)
-    assert receipt.format_lines() == ["exo: 2 requests took at least 31.0 s (prefill 20.0 s, decode 10.0 s)"]
+@pytest.mark.parametrize(("has_tokenizer", "fields"), [(False, {}), (True, {"images": ["picture"]})])
+async def test_text_that_cannot_be_counted_makes_the_misses_a_lower_bound(autojump_clock, has_tokenizer, fields):
+    node = Node(has_tokenizer=has_tokenizer)
+    node.run(SYSTEM, QUESTION)
+    node.run(SYSTEM, say("user", "other", **fields))
+    assert await node.summarize() == ["exo: 2 requests took 43.0 s (prefill 23.0 s, decode 20.0 s)"]
+    node.run(SYSTEM, QUESTION)
+    assert (await node.summarize())[1].startswith("exo: cache misses cost at least 11.3 s and 1132 tokens")
+
+
+@pytest.mark.parametrize("other_node", [Node(), LostNode()])
+async def test_a_missing_timing_makes_the_time_a_lower_bound(autojump_clock, other_node):
+    node = Node()
+    node.run(SYSTEM, QUESTION)
+    await node.summarize()
+    node.run(SYSTEM, QUESTION)
+    await node.receipt.update(other_node, 1)
+    assert node.receipt.format_lines() == ["exo: 2 requests took at least 21.5 s (prefill 11.5 s, decode 10.0 s)"]
