@@ -72,7 +72,7 @@ engines differ after the original context length (8,192 tokens in Mistral Small 
 ## Default engine
 
 On a CPU, exo prefers MLX only if every layer of a file is of a kind that it was
-[measured](performance.md#layers-of-larger-models) to run about as fast as llama.cpp, or faster:
+measured to run about as fast as llama.cpp, or faster:
 
 {kinds}
 

@@ -105,7 +105,7 @@ def test_each_command_places_with_the_advertised_context(cluster):
 def test_docs_list_the_same_models():
     page = (Path(__file__).parents[3] / "docs/getting-started/choosing-a-model.md").read_text()
     rows = [re.findall(r"`(.+?)`", line) for line in page.splitlines() if line.startswith("|") and "`" in line]
-    clusters = ["mac8", "laptop", "mac16", "mac16 other16", "mac32", "mac128"]
+    clusters = ["mac8", "laptop", "mac16", "mac16 other16", "pc", "mac32", "mac128"]
     assert rows == [[best(cluster)[purpose]["name"] for purpose in ("chat", "agent")] for cluster in clusters]
 
 
