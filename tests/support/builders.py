@@ -17,7 +17,7 @@ from exo_cli.engine.core.placement.ledger import Ledger, NodeMemory
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
 from exo_cli.engine.core.protocol.secret import Secret
-from exo_cli.engine.core.reducer import fold_event
+from exo_cli.engine.core.reducer import apply, fold_event
 from exo_cli.engine.core.runners import RunnerStatus
 from exo_cli.engine.core.scheduler.planner import LocalRunner, LocalState
 from exo_cli.engine.core.scheduler.routing import RoutingTable
@@ -224,3 +224,10 @@ def node_memory(state: State, engine: str = "mlx") -> dict[str, NodeMemory]:
     """Return each node's budget for an engine."""
     ledger = Ledger(state)
     return {node_id: ledger.for_engine(node_id, engine) for node_id in state.nodes}
+
+
+def apply_to_copy(state: State, record: Record) -> State:
+    """Return the state after applying a record, without modifying `state`."""
+    new_state = state.copy()
+    apply(new_state, record)
+    return new_state

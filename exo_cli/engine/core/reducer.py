@@ -307,13 +307,6 @@ def apply(state: State, record: Record) -> None:
         _record_outcome(state, record.by.command_id, record)
 
 
-def apply_to_copy(state: State, record: Record) -> State:
-    """Return the state after applying a record, without modifying `state`."""
-    new_state = state.copy()
-    apply(new_state, record)
-    return new_state
-
-
 def fold_event(state: State, event: Event, index: int, at: datetime | None) -> None:
     """Apply a bare event to the state in place. Upstream exo logs have no terms, origins or timestamps."""
     _EVENT_HANDLERS[type(event)](state, event, index, at)

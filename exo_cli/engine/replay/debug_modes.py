@@ -254,13 +254,8 @@ def test_no_{name}():
 """
 
 
-def load_log(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -> InMemoryLog:
-    """Load all events of a log into memory. Raises NotFoundError or BadDataError."""
-    return load_log_with_names(path, skip_bad=skip_bad, skip_unknown=skip_unknown)[0]
-
-
 def load_log_with_names(path: str, *, skip_bad: bool = False, skip_unknown: bool = False) -> tuple[InMemoryLog, Names]:
-    """Like `load_log`, but also return the log's host and model names."""
+    """Load all events of a log, and its host and model names. Raises NotFoundError or BadDataError."""
     with LogSource(path) as source:
         fold = create_fold(source)
         log = InMemoryLog()

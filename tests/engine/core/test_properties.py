@@ -19,7 +19,7 @@ from exo_cli.engine.core.events import (
 )
 from exo_cli.engine.core.protocol import commands as protocol_commands
 from exo_cli.engine.core.protocol.log_format import decode_line, encode_record
-from exo_cli.engine.core.reducer import apply, apply_to_copy
+from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import RunnerFailed, RunnerShutdown, is_valid_transition
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.planner import plan_next_action
@@ -27,6 +27,7 @@ from exo_cli.engine.core.scheduler.runner_reconciler import Reconciler
 from exo_cli.engine.core.state import State, load
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES
 from tests.support.builders import (
+    apply_to_copy,
     make_card,
     make_download,
     make_local_state,

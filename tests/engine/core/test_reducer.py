@@ -23,12 +23,13 @@ from exo_cli.engine.core.events import (
     VotersChanged,
 )
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.reducer import _EVENT_HANDLERS, FAILURES_MAX, apply, apply_to_copy
+from exo_cli.engine.core.reducer import _EVENT_HANDLERS, FAILURES_MAX, apply
 from exo_cli.engine.core.runners import TRANSITIONS
 from exo_cli.engine.core.state import MAX_OUTCOMES, MAX_TOMBSTONES, State, load
 from exo_cli.engine.core.tasks import CreateRunner, TaskStatus
 from exo_cli.engine.core.topology import Edge
 from tests.support.builders import (
+    apply_to_copy,
     make_download,
     make_instance,
     make_node_facts,

@@ -13,7 +13,7 @@ from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoi
 from exo_cli.engine.core.replay.history import IndexedEvent
 from exo_cli.engine.core.replay.log_editing import InMemoryLog, get_finding_signature, minimize_events
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.debug_modes import bisect_log, check_edited_log, load_log, shrink_log
+from exo_cli.engine.replay.debug_modes import bisect_log, check_edited_log, load_log_with_names, shrink_log
 from tests.engine.replay.test_upstream_recordings import LLAMA, encode_frames, load_events
 from tests.support.builders import EPOCH, make_instance, make_node_facts, make_status, wall_time
 
@@ -73,7 +73,7 @@ def test_missing_record_or_invalid_event_is_rejected(tmp_path):
 def test_finding_shrinks_to_minimal_failing_test(tmp_path, name, kind):
     finding, minimal, test_source = shrink_log(recording_path(name), kind)
     assert len(minimal) <= 6
-    log = load_log(recording_path(name))
+    log, _ = load_log_with_names(recording_path(name))
     assert get_finding_signature(finding) in map(get_finding_signature, log.check_invariants(minimal).sorted_by_index())
     for number in range(len(minimal)):
         fewer = minimal[:number] + minimal[number + 1 :]

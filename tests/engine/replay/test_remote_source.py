@@ -9,7 +9,7 @@ import pytest
 
 from exo_cli.engine.core.errors import BadDataError, UnavailableError, UsageError
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.debug_modes import load_log
+from exo_cli.engine.replay.debug_modes import load_log_with_names
 from exo_cli.engine.replay.export import export_log
 from tests.engine.replay.test_export import STRICT
 from tests.engine.replay.test_upstream_recordings import EXPECTED, final_state_path, load_events, summarize_findings
@@ -110,7 +110,7 @@ def test_truncated_response_raises_unavailable(tmp_path):
     with serve_responses(responses | truncated) as url:
         for operation in (
             replay,
-            load_log,
+            load_log_with_names,
             lambda url: export_log(url, str(tmp_path / "out.log"), redact=False, skip_policy=STRICT),
         ):
             with pytest.raises(UnavailableError, match=r"/events ended after event [0-9]+ of 77"):

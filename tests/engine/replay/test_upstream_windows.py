@@ -8,7 +8,7 @@ from exo_cli.engine.core.errors import BadDataError
 from exo_cli.engine.core.replay.fold import UpstreamFold
 from exo_cli.engine.core.state import load
 from exo_cli.engine.replay import replay
-from exo_cli.engine.replay.debug_modes import load_log
+from exo_cli.engine.replay.debug_modes import load_log_with_names
 from exo_cli.engine.replay.export import export_log
 from exo_cli.engine.replay.query import ReplayQuery
 from tests.engine.replay.test_export import STRICT
@@ -149,7 +149,7 @@ def test_exported_or_loaded_window_passes(tmp_path, first):
     export_log(path, exported, redact=False, first=first, skip_policy=STRICT)
     result = replay(exported, check=True)
     assert (result["item"]["is_window"], result["item"]["findings"]) == (True, [])
-    log = load_log(path)
+    log, _ = load_log_with_names(path)
     assert not log.check_invariants(log.placed).fails_check
 
 

@@ -8,7 +8,6 @@ import pytest
 
 from exo_cli.engine.core.errors import AuthError, BadDataError, InfeasibleError
 from exo_cli.engine.core.events import InstanceCreated
-from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.replay.export import create_redactor
@@ -22,7 +21,7 @@ from exo_cli.engine.store.stamps import read_version
 from tests.engine.core.test_gguf import STRING, make_gguf, make_metadata
 from tests.engine.store.test_external_gguf import write_file
 from tests.engine.store.test_locations import make_store
-from tests.support.builders import make_instance, make_record
+from tests.support.builders import apply_to_copy, make_instance, make_record
 from tests.support.fake_hub import FakeHub, serve_hub, sha256
 
 JINJA = "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>{% endfor %}"

@@ -70,8 +70,8 @@ class FailureDetector:
             if node_id not in self.peers:
                 self.peers[node_id] = PeerStatus(incarnation=0, address="", seen_at=now)
 
-    def timed_out_peers(self, now: float, timeout_seconds: float = LOST_SECONDS) -> list[str]:
-        return [node_id for node_id, peer in self.peers.items() if now - peer.seen_at > timeout_seconds]
+    def timed_out_peers(self, now: float) -> list[str]:
+        return [node_id for node_id, peer in self.peers.items() if now - peer.seen_at > LOST_SECONDS]
 
     def compensate_for_suspend(self, now: float) -> float:
         """Extend peer timeouts by the time this node was suspended, and return that time in seconds.

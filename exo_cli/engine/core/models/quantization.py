@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import cast
 
+from exo_cli.engine.core.models.config_fields import as_mapping
 from exo_cli.engine.core.models.weight_files import get_text_config
 
 
@@ -20,10 +20,6 @@ class ForeignQuantization:
     growth: float = 1.0
 
 
-def _as_mapping(value: object) -> Mapping[str, object]:
-    return cast("Mapping[str, object]", value) if isinstance(value, dict) else {}
-
-
 def _read_int(settings: Mapping[str, object], key: str, default: int) -> int:
     value = settings.get(key)
     return value if type(value) is int and 0 < value <= 1_000_000 else default
@@ -31,13 +27,13 @@ def _read_int(settings: Mapping[str, object], key: str, default: int) -> int:
 
 def weight_schemes(settings: Mapping[str, object]) -> list[Mapping[str, object]]:
     """Return the weight settings of each group of modules in a compressed-tensors config."""
-    groups = _as_mapping(settings.get("config_groups")).values()
-    return [_as_mapping(_as_mapping(group).get("weights")) for group in groups]
+    groups = as_mapping(settings.get("config_groups")).values()
+    return [as_mapping(as_mapping(group).get("weights")) for group in groups]
 
 
 def read_foreign_quantization(config: Mapping[str, object]) -> ForeignQuantization | None:
     """Describe a model's quantization, or return None if it has none or MLX's own."""
-    settings = _as_mapping(config.get("quantization_config") or get_text_config(config).get("quantization_config"))
+    settings = as_mapping(config.get("quantization_config") or get_text_config(config).get("quantization_config"))
     if isinstance(config.get("quantization"), dict) or "quant_method" not in settings:
         return None
     method = str(settings["quant_method"])

@@ -17,11 +17,10 @@ from exo_cli.engine.core.errors import ExitCode, Rejection
 from exo_cli.engine.core.events import NodeTimedOut, SuccessorNamed
 from exo_cli.engine.core.protocol.commands import PromoteNode
 from exo_cli.engine.core.protocol.messages import PeerHeartbeat, Vote, VoteRequest, VoteResponse
-from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import Node as Member
 from exo_cli.engine.core.state import State
-from tests.support.builders import make_node_facts, make_place_command, make_record
+from tests.support.builders import apply_to_copy, make_node_facts, make_place_command, make_record
 from tests.support.replica_harness import PAST_SUSPECT_SECONDS, ReplicaHarness, make_voter, make_voter_state, nth_term
 
 LAST_TERM, NEXT_TERM = nth_term(3), nth_term(4)

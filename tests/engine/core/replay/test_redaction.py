@@ -13,7 +13,7 @@ from pydantic import BaseModel
 
 from exo_cli.engine.core.events import Event, InstanceCreated, Record
 from exo_cli.engine.core.protocol.log_format import SegmentHeader, encode_header, encode_record
-from exo_cli.engine.core.reducer import apply, apply_to_copy
+from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.redaction import Redactor
 from exo_cli.engine.core.runners import RunnerStatus
@@ -21,7 +21,7 @@ from exo_cli.engine.core.state import State
 from exo_cli.engine.core.tasks import Task
 from exo_cli.engine.replay.export import create_redactor
 from exo_cli.engine.system.software.vocabulary import load_vocabulary
-from tests.support.builders import make_instance, make_record
+from tests.support.builders import apply_to_copy, make_instance, make_record
 from tests.support.hypothesis_strategies import LOGS
 from tests.support.private_values import CAUSES, PrivateValues
 from tests.support.tiers import sample

@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given, settings
 
 from exo_cli.engine.core.events import InstanceCreated, InstanceDeleted, NodeJoined, RunnerStatusUpdated
-from exo_cli.engine.core.reducer import apply, apply_to_copy
+from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.replay.fold import LogFold
 from exo_cli.engine.core.replay.reducer_diff import MAX_DIFF_PATHS, ReducerDiff
 from exo_cli.engine.core.state import State
-from tests.support.builders import make_instance, make_node_facts, make_record, make_status
+from tests.support.builders import apply_to_copy, make_instance, make_node_facts, make_record, make_status
 from tests.support.hypothesis_strategies import LOGS
 
 

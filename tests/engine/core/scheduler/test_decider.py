@@ -14,13 +14,13 @@ from exo_cli.engine.core.protocol.commands import (
     ReportTask,
     RestartInstance,
 )
-from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.scheduler import instances
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.state import Failures, State
 from exo_cli.engine.core.tasks import ACTIVE_TASK_STATUSES, TaskStatus
 from tests.support.builders import (
     MIB,
+    apply_to_copy,
     make_card,
     make_download,
     make_instance,

@@ -15,7 +15,6 @@ from exo_cli.engine.core.events import (
 from exo_cli.engine.core.placement.eligibility import find_replacement, is_draining
 from exo_cli.engine.core.protocol.commands import CordonNode, DeleteInstance, UncordonNode
 from exo_cli.engine.core.protocol.upgrade import complete_state
-from exo_cli.engine.core.reducer import apply_to_copy
 from exo_cli.engine.core.scheduler.decider import decide
 from exo_cli.engine.core.scheduler.drainer import find_drain_blockers
 from exo_cli.engine.core.scheduler.instances import find_existing_instance
@@ -26,6 +25,7 @@ from exo_cli.engine.core.tasks import TaskStatus
 from tests.engine.core.consensus.test_progress import deliver_heartbeats
 from tests.support.builders import (
     MIB,
+    apply_to_copy,
     make_card,
     make_instance,
     make_node_facts,
