@@ -392,7 +392,7 @@ def _iter_effects(incident: Incident, fold: LogFold) -> Iterator[str]:
     """Yield the clauses that say what an incident did to models, requests and nodes, and how it ended."""
     if incident.note:
         yield incident.note
-    yield from _describe_outages(incident.outages, fold)
+    yield from _describe_outages(incident, fold)
     if models := ", ".join(_list_impaired_models(incident)):
         verb = "affects" if incident.end is None else "affected"
         yield f"it {verb} {models}"
@@ -457,15 +457,15 @@ def _measure_seconds(start: Position, end: Position | None) -> float | None:
     return None if seconds is None else round(seconds, 3)
 
 
-def _describe_outages(outages: Sequence[Outage], fold: LogFold) -> Iterator[str]:
+def _describe_outages(incident: Incident, fold: LogFold) -> Iterator[str]:
     """Yield clauses that say whether each outage's model was down, and what became of the replicas."""
     groups: dict[tuple[str, str | None], dict[str, list[str]]] = {}
-    for outage in outages:
+    for outage in incident.outages:
         if outage.move_target_ids:
             yield f"{outage.served_id} kept serving, but could not move to {', '.join(outage.move_target_ids)}"
             continue
         ids_by_outcome = groups.setdefault((outage.served_id, _describe_availability(outage, fold)), {})
-        ids_by_outcome.setdefault(_describe_outcome(outage, fold), []).append(outage.instance_ids[0])
+        ids_by_outcome.setdefault(_describe_outcome(outage, incident, fold), []).append(outage.instance_ids[0])
     for (model, availability), ids_by_outcome in groups.items():
         if availability is None:
             yield from (f"{model} {outcome}" for outcome in ids_by_outcome)
@@ -495,7 +495,7 @@ def _describe_availability(outage: Outage, fold: LogFold) -> str | None:
     return f"was down {length}, and"
 
 
-def _describe_outcome(outage: Outage, fold: LogFold) -> str:
+def _describe_outcome(outage: Outage, incident: Incident, fold: LogFold) -> str:
     """Say how an outage ended or why it continues, as a predicate."""
     nodes = ", ".join(outage.node_ids)
     is_replaced = len(outage.instance_ids) > 1
@@ -509,6 +509,8 @@ def _describe_outcome(outage: Outage, fold: LogFold) -> str:
             return f"was {down_state} until it loaded"
         case "superseded":
             return f"was {down_state}, and stayed so for another reason"
+        case "deleted" if incident.kind == "rollout_reverted":
+            return f"was {down_state} until the revert"
         case "deleted":
             return f"was {down_state} until it was deleted"
         case "pending" if pending := fold.state.pending_placements.get(outage.placement_id):

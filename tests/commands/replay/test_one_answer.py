@@ -78,6 +78,8 @@ def test_reverted_rollout_is_one_incident_with_its_values_and_failed_requests():
     [incident] = list_incidents()
     assert (incident["kind"], incident["status"], incident["failed_requests"]) == ("rollout_reverted", "ongoing", 1)
     assert incident["cause"].startswith(f"revision 2 of {MODEL} (context 256 -> 512")
+    assert "until the revert" in incident["effect"]
+    assert "deleted" not in incident["effect"]
     scenario.apply(Version(replicas=2))
     assert [each["status"] for each in list_incidents()] != ["ongoing"]
 
