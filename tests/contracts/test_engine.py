@@ -363,6 +363,20 @@ OPEN_REASONING = (*HELLO, ChatMessage(role="assistant", content="<think>x"))
 
 
 @every_real_engine
+@pytest.mark.parametrize("temperature", [0, 0.6])
+def test_turn_that_would_end_in_its_reasoning_goes_on_to_answer(child, temperature):
+    """This model prefers EOS to everything but the tokens that follow `</think>`."""
+    bias = ((GGUF_VOCAB.index("<end>"), 100),)
+    fields = {"messages": OPEN_REASONING, "tools": (LOOK_TOOL,), "logit_bias": bias}
+    done, texts = generate(child, **fields, sampling={"temperature": temperature})
+    assert [(text.kind, text.text) for text in texts if text.text] == [("text", "Yes.")]
+    assert [text.call.name for text in texts if text.call] == ["look"]
+    assert (done.reason, done.usage.warning) == ("stop", None)
+    assert done.usage.tokens == sum(text.tokens for text in texts)
+    assert_resumes_anywhere(child, ChatParams(**fields, sampling=Sampling(temperature=0)), stride=2)
+
+
+@every_real_engine
 def test_loop_in_reasoning_is_closed(child):
     sampling = {"max_tokens": 350, "loop_tolerance": 200 / 16_384}
     done, texts = generate(child, OPEN_REASONING, logit_bias=ONLY_X, sampling=sampling)

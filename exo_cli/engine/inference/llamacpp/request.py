@@ -487,7 +487,7 @@ class Request:
         yield from self._emit_text(text, logprobs, num_generated, token_id)
 
     def _end_completion(self, num_generated: int, *, has_model_stopped: bool) -> Iterator[ParsedOutput]:
-        """Finish the response now that a completion has ended, unless the model stopped inside a tool call.
+        """Finish the response now that a completion has ended, unless the model stopped inside a call or reasoning.
 
         Raises EngineError if a response that was resumed without its grammar stops before its JSON is complete.
         """
@@ -498,6 +498,9 @@ class Request:
             return
         # Count any final tokens that came without text.
         yield from self._emit_text(text="", token_logprobs=(), num_generated=num_generated)
+        if has_model_stopped and self._parser.eos_replacement:
+            self._parser.close_reasoning()  # `must_resume` now asks for a completion that writes the marker.
+            return
         # The server gets no grammar for a segment that is resumed as part of the prompt.
         stopped_without_grammar = has_model_stopped and self._is_segment_in_prompt
         if stopped_without_grammar and self._grammar_checker and not self._grammar_checker.is_accepting:

@@ -270,6 +270,7 @@ class OutputParser:
         self._end_of_reasoning: Choice | None = None
         self._end_marker = self._unwritten_conclusion = ""
         self._is_over_reasoning_budget = self._is_budget_automatic = self._was_reasoning_cut = False
+        self._has_left_reasoning = False
         self._explain_missing_reasoning: Callable[[], str | None] = lambda: None  # This supplies `warning`.
         self.effort_warning: str | None = None  # The `warning` if the model reasons at a level other than requested.
 
@@ -322,6 +323,22 @@ class OutputParser:
         if self._reasoning_budget is None or room - n_reserved < self._reasoning_budget:
             self.limit_reasoning(room - n_reserved, self._end_marker)
             self._is_budget_automatic = True
+
+    @property
+    def eos_replacement(self) -> str:
+        """The marker that takes the place of an EOS here, or "" if the response may end.
+
+        A model may end its turn inside its reasoning, as Qwen does after writing a call there, which leaves the client
+        with nothing. Only the first reasoning section is closed, so that a response with several can still end.
+        """
+        if not self._is_reasoning or self._has_left_reasoning or self._is_over_reasoning_budget:
+            return ""
+        return "" if self._pending.strip() else self._end_marker  # Pending text may already be the marker.
+
+    def close_reasoning(self) -> None:
+        """Force the model to emit the end marker next."""
+        self.limit_reasoning(0, self._end_marker)
+        self._is_budget_automatic = False
 
     def end_loops(self, tolerance: float) -> None:
         """Close reasoning that falls into a loop. If an answer that may be cut does, set `must_truncate`."""
@@ -497,6 +514,7 @@ class OutputParser:
 
     def _enter_section(self, state: ParserState) -> None:
         """Start a section after a marker."""
+        self._has_left_reasoning |= self._state == "reasoning"
         self._state = state
         self._quote_tracker = QuoteTracker()
         self._looks_for_leading_markers = self._drops_leading_blank_lines = True

@@ -171,9 +171,10 @@ class DecodeBatch:
         logits = localize(self._wait_for_oldest_pass())  # [positions, V]. On a CPU, `localize` converts to NumPy.
         # A GPU samples all positions in advance, to synchronize only once. A CPU samples each one as it is reached.
         presampled = _sample_window(request, logits, self.unverified) if device.on_gpu() else None
+        replacements = request.sampler.replacements
         for index in range(len(logits)):
-            # An emitted token may activate a grammar, which the presampled tokens do not obey.
-            if presampled and not request.has_grammar:
+            # An emitted token may activate a grammar or change the replacements, which the presampled tokens miss.
+            if presampled and not request.has_grammar and request.sampler.replacements == replacements:
                 sampled = presampled[index]
             else:
                 sampled = sample_batch(self.requests, logits[index : index + 1])

@@ -124,6 +124,9 @@ class Request:
         self.allows_drafts = params.benchmark is not True
         self._eos_token_ids = frozenset[int]() if params.benchmark else tokenizer.eos_token_ids
         self._detokenizer = tokenizer.create_detokenizer(continues_text=continues_text)
+        self._tokenizer = tokenizer
+        self._eos_replacement = ""
+        self._update_eos_replacement()
         self._first_token_seconds: float | None = None
         self._num_generated = 0
         # A request that only counts its prompt's tokens has nothing to generate, so it is finished from the start.
@@ -237,6 +240,7 @@ class Request:
         text = self._detokenizer.add_token(token)
         outputs = self._parser.feed_token(text)
         self._update_grammar()
+        self._update_eos_replacement()
         # The grammar of a `Step` covers only a part of the answer, so its end does not stop generation.
         whole_answer_grammar = None if isinstance(self._constraint, Step) else self._grammar
         if self._parser.is_finished or (whole_answer_grammar and whole_answer_grammar.is_finished):
@@ -287,6 +291,19 @@ class Request:
             queue_seconds=queue_left_at - self._queued_at,
             prompt_checksums=self._checksums,
         )
+
+    def _update_eos_replacement(self) -> None:
+        """Have the sampler replace EOS, since the next step may start on a token before it is parsed.
+
+        If the marker has several tokens, the model completes it after the first.
+        """
+        marker = self._parser.eos_replacement
+        if marker == self._eos_replacement:
+            return
+        self._eos_replacement = marker
+        # SentencePiece may put a space before the marker.
+        tokens = [token for token in self._tokenizer.encode(marker) if self._tokenizer.decode_token(token).strip()]
+        self.sampler.replacements = dict.fromkeys(self._eos_token_ids, tokens[0]) if tokens else {}
 
     def _update_grammar(self) -> None:
         constraint = self._parser.constraint

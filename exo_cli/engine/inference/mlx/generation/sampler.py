@@ -6,7 +6,7 @@ The RNG key depends only on (seed, position), so other requests cannot affect th
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
 import mlx.core as mx
@@ -129,7 +129,7 @@ _NEG_INF = -float("inf")
 
 
 class Sampler:
-    """Samples tokens for one request."""
+    """Samples tokens for one request. A sampled token that is a key of `replacements` becomes its value."""
 
     def __init__(
         self,
@@ -139,6 +139,7 @@ class Sampler:
         logprob_collector: LogprobCollector | None = None,
     ) -> None:
         """Take temperature and filters from `sampling`. Its seed and penalties are ignored."""
+        self.replacements: Mapping[int, int] = {}
         self._seed = seed
         self._processors = processors
         self._logprob_collector = logprob_collector
@@ -158,7 +159,8 @@ class Sampler:
     @property
     def is_pure_greedy(self) -> bool:
         """Whether sampling is a bare argmax, which can be batched across requests."""
-        return self._temperature == 0 and not self._processors and self._logprob_collector is None
+        has_extra_steps = self._processors or self.replacements or self._logprob_collector is not None
+        return self._temperature == 0 and not has_extra_steps
 
     def sample(self, logits: Array, position: int) -> tuple[mx.array, mx.array]:
         """Sample the response's token at `position` from `logits` [1, V]. Return its ID [1] and a check value [1, 1].
@@ -170,12 +172,14 @@ class Sampler:
         if logits.dtype != xp.float32:
             logits = logits.astype(xp.float32)
         with np.errstate(all="ignore"):  # The check value reveals invalid logits, so NumPy need not warn.
+            token = self._select_token(logits, position)
+            for old_id, new_id in self.replacements.items():
+                token = xp.where(token == old_id, new_id, token)
+            token = to_mlx(token.astype(xp.uint32))
             if self._logprob_collector is None:
                 max_logit = logits.max(axis=-1, keepdims=True)  # A cheap check value.
-                token = to_mlx(self._select_token(logits, position).astype(xp.uint32))
                 return token, to_mlx(max_logit)
             log_normalizer = sampling_ops.logsumexp(logits)  # Logprobs need this, and it also serves as check value.
-            token = to_mlx(self._select_token(logits, position).astype(xp.uint32))
             self._logprob_collector.gather(to_mlx(logits - log_normalizer), token, position)
             return token, to_mlx(log_normalizer)
 
