@@ -1,5 +1,6 @@
 """State shared by all request handlers."""
 
+import logging
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
     from exo_cli.api import AsyncClient
+
+_LOG = logging.getLogger(__name__)
 
 
 class GenerationBody(Protocol):
@@ -57,6 +60,12 @@ class ServerContext:
     def refusal_reason(self) -> str:
         """The reason to give a client that may not change a model."""
         return "paths and aliases are managed locally" if self.auto_place else "the server runs without --auto-place"
+
+    def add_warning(self, message: str) -> None:
+        """Log and keep a warning, unless it has been given before."""
+        if message not in self.warnings:
+            self.warnings.append(message)
+            _LOG.warning("warning: %s", message)
 
     def build_node_request(self, body: GenerationBody) -> NodeRequest:
         """Translate an HTTP body into an RPC request, applying aliases and auto-placement."""

@@ -2,7 +2,9 @@
 
 import base64
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -41,6 +43,18 @@ class InlineImage:
 
 Parts = list[str | InlineImage]
 _INLINE_IMAGE = re.compile(r"(?:data:[^,]{0,256};base64,)?([A-Za-z0-9+/=\s]++)")
+_placeholders = ContextVar[list[str] | None]("placeholders", default=None)
+
+
+@contextmanager
+def accept_any_content() -> Iterator[list[str]]:
+    """Reject no part while converting a request in this block. Yield the list that receives the placeholders.
+
+    An agent keeps a refused message and adds its next prompts to it, so one rejection would end the session.
+    """
+    placeholders = list[str]()
+    with _placeholders.set(placeholders):
+        yield placeholders
 
 
 def choose_fallbacks(roles: Sequence[str]) -> list[Fallback]:
@@ -51,10 +65,11 @@ def choose_fallbacks(roles: Sequence[str]) -> list[Fallback]:
     assistant's messages drop the part.
     """
     latest_user_index = max((index for index, role in enumerate(roles) if role == "user"), default=None)
+    may_reject = _placeholders.get() is None
     fallbacks = list[Fallback]()
     for index, role in enumerate(roles):
         if index == latest_user_index or role in {"system", "developer"}:
-            fallbacks.append("reject")
+            fallbacks.append("reject" if may_reject else "placeholder")
         elif role in {"user", "tool", "function"}:
             fallbacks.append("placeholder")
         else:
@@ -91,7 +106,7 @@ def convert_image(source: object, fallback: Fallback) -> Parts:
         raise UsageError(
             "an image must be base64 or a base64 data: URL, not a link, path or file ID", code="unsupported"
         )
-    return ["[image omitted: it was not sent inline]"]
+    return [_create_placeholder("image", "it was not sent inline")]
 
 
 def build_content_fields(content: str | Parts) -> dict[str, Any]:
@@ -168,4 +183,11 @@ def _replace_unsupported(part_type: str, fallback: Fallback) -> str:
     if fallback == "reject":
         raise UsageError(f"{label} input is not supported: send text or images", code="unsupported")
     warn_ignored("content of type", part_type)
-    return f"[{label} omitted: not supported]" if fallback == "placeholder" else ""
+    return _create_placeholder(label, "not supported") if fallback == "placeholder" else ""
+
+
+def _create_placeholder(label: str, reason: str) -> str:
+    text = f"[{label} omitted: {reason}]"
+    if (placeholders := _placeholders.get()) is not None:
+        placeholders.append(text)
+    return text

@@ -84,7 +84,8 @@ def launch(
     temporary files override its saved server and model; its config files do not change. Exits with its exit code.
 
     exo launch -- COMMAND runs any program with the URL, key and model variables of the OpenAI, Anthropic and Ollama
-    APIs. On exit, a launch prints how long its requests took, and what cache misses cost.
+    APIs, and its limits in EXO_CONTEXT_TOKENS and EXO_OUTPUT_TOKENS. On exit, a launch prints how long its requests
+    took, and what cache misses cost.
     """
     host = Host.of(ctx)
     if kv_bits not in (None, 4, 8):
@@ -147,7 +148,9 @@ def _run_session(host: Host, request: ModelRequest) -> int:
         placement = {"context_tokens": context_tokens, "kv_bits": get_kv_bits(instance)}
         key = secrets.token_hex()
         policy = AccessPolicy(owner_key=key, admits_guests=False)
-        server_state = SessionContext(host.async_client(), policy, {alias: model}, model=alias, placement=placement)
+        server_state = SessionContext(
+            host.async_client(), policy, {alias: model}, model=alias, placement=placement, has_vision=backend.has_vision
+        )
 
         def configure(url: str, directory: Path) -> AgentSettings:
             return agent.configure(replace(backend, url=url, api_key=key), arguments, directory)

@@ -31,6 +31,8 @@ def _configure(backend: Backend, arguments: Sequence[str], _directory: Path) -> 
         **dict.fromkeys(("OPENAI_API_KEY", "ANTHROPIC_API_KEY", "OLLAMA_API_KEY"), backend.api_key),
         **dict.fromkeys(("OPENAI_MODEL", "ANTHROPIC_MODEL", "OLLAMA_MODEL"), backend.model),
         "OPENAI_API_TYPE": "openai",  # Otherwise the SDK's module-level client may use the user's Azure variables.
+        "EXO_CONTEXT_TOKENS": str(backend.context_tokens),  # The APIs have no standard variables for the limits.
+        "EXO_OUTPUT_TOKENS": str(backend.output_tokens),
     }
     return AgentSettings(variables, tuple(arguments), unset_variables=_UNSET_VARIABLES)
 

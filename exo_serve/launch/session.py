@@ -8,10 +8,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import cast
 
 import trio
 
-from exo_cli.api import FailedError, Host, rpc
+from exo_cli.api import FailedError, Host, JsonObject, rpc
+from exo_serve.apis.content import accept_any_content
 from exo_serve.context import GenerationBody, ServerContext
 from exo_serve.generation import Generation, NodeRequest
 from exo_serve.launch.receipt import Receipt
@@ -44,12 +46,18 @@ class SessionContext(ServerContext):
 
     model: str
     placement: Mapping[str, object]
+    has_vision: bool = False
     receipt: Receipt = field(default_factory=Receipt)
 
     def build_node_request(self, body: GenerationBody) -> NodeRequest:
-        request = ServerContext.build_node_request(self, body)
+        with accept_any_content() as placeholders:
+            request = ServerContext.build_node_request(self, body)
+        for placeholder in placeholders:
+            self.add_warning(f"part of a message was replaced with {placeholder!a}")
         if body.model != self.model:
             return request
+        if not self.has_vision and _has_images(request):  # The node replaces these.
+            self.add_warning(f"{self.model}: images were replaced with a note, because this model reads only text")
         routing = rpc.RoutingParams(place=True, placement=drop_none(**self.placement))
         return request.with_params(routing)
 
@@ -62,6 +70,11 @@ class SessionContext(ServerContext):
             finally:
                 if not any(choice.get("count_only") for choice in request.choices):
                     self.receipt.add_request(generation.task_ids)
+
+
+def _has_images(request: NodeRequest) -> bool:
+    messages = cast("list[JsonObject]", request.choices[0].get("messages", []) if request.choices else [])
+    return any("images" in message for message in messages)
 
 
 def run_agent(

@@ -61,6 +61,7 @@ PROGRAM = """\
 import os, subprocess, sys
 import anthropic, ollama, openai
 assert "users-own" not in str(os.environ)
+assert (os.environ["EXO_CONTEXT_TOKENS"], os.environ["EXO_OUTPUT_TOKENS"]) == ("65536", "16384")
 messages = [{"role": "user", "content": "hi"}]
 print(openai.chat.completions.create(model=os.environ["OPENAI_MODEL"], messages=messages).choices[0].message.content)
 claude, model = anthropic.Anthropic(), os.environ["ANTHROPIC_MODEL"]

@@ -1,0 +1,32 @@
+"""What a launch's private server does differently."""
+
+import pytest
+
+from exo_serve.launch.session import SessionContext
+from tests.support.fake_rpc_server import reply_with_chat
+
+IMAGE = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "YQ=="}}
+PDF = {"type": "document", "source": {"type": "base64", "media_type": "application/pdf", "data": "YQ=="}}
+LINK = {"type": "image_url", "image_url": {"url": "https://example.com/a.png"}}
+
+
+@pytest.fixture
+def context(context):
+    return SessionContext(context.node, model="m", placement={})
+
+
+@pytest.mark.parametrize(
+    ("path", "field"), [("/v1/messages", "messages"), ("/v1/chat/completions", "messages"), ("/v1/responses", "input")]
+)
+async def test_no_part_of_the_latest_message_is_refused(node, api, context, path, field):
+    fake = node(chat=reply_with_chat("a"))
+    response = await api.request("POST", path, {"model": "m", field: [{"role": "user", "content": [PDF, LINK, IMAGE]}]})
+    assert response.status == 200
+    [message] = fake.requests[0]["params"]["messages"]
+    assert message["content"] == "[non-text document omitted: not supported]\n[image omitted: it was not sent inline]"
+    assert [image["optional"] for image in message["images"]] == [True]
+    assert context.warnings == [
+        "part of a message was replaced with '[non-text document omitted: not supported]'",
+        "part of a message was replaced with '[image omitted: it was not sent inline]'",
+        "m: images were replaced with a note, because this model reads only text",
+    ]
