@@ -409,14 +409,16 @@ class ScriptedEngine:
                 else:
                     yield from parser.feed_token(output)
                 interpreter.record_output(output)
-                if parser.is_finished:
+                if parser.must_truncate:
+                    script_reason = "length"
+                if parser.is_finished or parser.must_truncate:
                     break
         except _RequestFinishedError as finished:  # A `finish` directive, cancellation or the request's limit.
             script_reason = finished.reason
         yield from parser.close(is_complete=script_reason == "stop")
         # The parser may have ended the response itself, for example at a stop string.
         reason: FinishReason = "stop" if parser.is_finished else script_reason
-        usage = interpreter.usage().model_copy(update={"call_issues": parser.call_issues})
+        usage = interpreter.usage().model_copy(update={"call_issues": parser.call_issues, "loop": parser.loop})
         yield GenerationResult(reason, usage, interpreter.request.seed, stopped_by=parser.stopped_by)
 
     def _run_phase(
@@ -438,13 +440,16 @@ def _create_parser(task_id: str, params: ChatParams | ImageParams) -> OutputPars
     if isinstance(params, ImageParams):
         return OutputParser(())
     calls = ToolCallParser(task_id, TOOL_FORMATS["hermes"], params.enabled_tools, messages=params.messages)
-    return OutputParser(
+    parser = OutputParser(
         params.stop,
         ReasoningMarkers(),
         calls if params.enabled_tools else None,
         parallel_tool_calls=params.several_calls,
         streams_calls=bool(params.stream_calls),
     )
+    if params.enabled_tools:
+        parser.end_loops(1)
+    return parser
 
 
 @dataclass(frozen=True, slots=True)

@@ -327,7 +327,7 @@ def _describe_prompt(request: LoggedRequest, timing: RequestTiming) -> str:
 def _summarize(phases: Sequence[Phase], item: rpc.FinishedTask) -> str:
     """Explain a request's latency in one sentence: by a loop, by a cache miss that was its main cost, or by phase."""
     if loop := item.get("loop"):
-        return f"took {format_latency(item['seconds'])}; its {loop} fell into a repetition loop, which exo ended"
+        return f"took {format_latency(item['seconds'])}; its {loop} fell into a repetition loop"
     if miss := item.get("cache_miss"):
         total = item["seconds"] or 0
         lost = miss.get("lost_seconds", 0)

@@ -11,6 +11,7 @@ import math
 _MIN_CYCLES = 4
 _WINDOW_SCALES = (1, 2, 4)
 """Multiples of the limit. A longer window holds enough repeats of a longer cycle."""
+_TRUNCATED_WINDOW_DIVISORS = (4, 2, 1)
 _CHECKS_PER_LIMIT = 64
 
 
@@ -33,6 +34,15 @@ class LoopDetector:
         self._tail = (self._tail + self._unchecked)[-max(sizes) :]
         self._unchecked = ""
         return any(_is_periodic(self._tail[-size:]) for size in sizes if size <= len(self._tail))
+
+    def check_truncated(self) -> bool:
+        """Return whether output that was cut off ends in a loop, for which a quarter of the limit suffices.
+
+        An agent's token limit may come before ours, and the agent would then have the model continue the loop.
+        """
+        text = self._tail + self._unchecked
+        sizes = [self._limit // divisor for divisor in _TRUNCATED_WINDOW_DIVISORS]
+        return any(_is_periodic(text[-size:]) for size in sizes if _MIN_CYCLES <= size <= len(text))
 
 
 def _is_periodic(text: str) -> bool:

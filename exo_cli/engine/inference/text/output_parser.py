@@ -495,6 +495,9 @@ class OutputParser:
         """Flush buffered text. `is_complete` is false if generation was truncated."""
         self._at_eof = True
         self._was_truncated = not is_complete
+        detector = self._loop_detectors.get("answer")
+        if detector and not is_complete and self._may_cut_answer and detector.check_truncated():
+            self.loop = "answer"
         yield from self._parse("")
         if not self.is_finished and self._state == "call":
             yield from self._finish_call(is_complete=is_complete)

@@ -119,7 +119,7 @@ def test_cache_miss_is_named_with_its_cost_and_remedy():
 def test_loop_is_named_as_the_cause():
     log = Log()
     log.finish(100, "t-loop", loop="reasoning")
-    assert "its reasoning fell into a repetition loop, which exo ended" in log.explain("t-loop")
+    assert "its reasoning fell into a repetition loop" in log.explain("t-loop")
     assert "repetition" not in log.explain("t-usual2")
 
 

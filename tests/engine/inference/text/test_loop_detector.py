@@ -71,6 +71,26 @@ def test_exact_cycle_ends_at_the_limit(cycle, make_parser, section, limit):
     assert 0.99 * limit < n_characters - len(ESSAY) < 1.03 * limit
 
 
+@pytest.mark.parametrize(
+    ("n_characters", "is_complete", "loop"), [(8300, False, "answer"), (8000, False, None), (8300, True, None)]
+)
+def test_shorter_cycle_is_a_loop_if_the_token_limit_cuts_it(n_characters, is_complete, loop):
+    parser = make_agent()
+    feed_in_chunks(parser, ESSAY + (DOUBT * 400)[:n_characters])
+    list(parser.close(is_complete=is_complete))
+    assert parser.loop == loop
+
+
+@pytest.mark.parametrize(
+    ("text", "replacement"),
+    [("", "</think>"), ("Hm.\n", "</think>"), ("Hm.</thi", ""), ("Hm.</think>", ""), ("Hm.</think><think>So", "")],
+)
+def test_eos_closes_only_the_first_reasoning(text, replacement):
+    parser = make_reasoner()
+    feed_until_loop(parser, text)
+    assert parser.eos_replacement == replacement
+
+
 def test_long_cycle_ends_after_four_to_eight_repeats():
     assert 4 * len(ESSAY) <= feed_in_chunks(make_reasoner(), ESSAY * 20) <= 8 * len(ESSAY)
 
