@@ -118,12 +118,20 @@ class Exchange:
         while (await self.request.receive())["type"] != "http.disconnect":
             pass
 
+    async def keep_alive(self) -> None:
+        """Send whitespace ahead of the JSON of `reply`. This commits to status 200."""
+        if not self.status:
+            self.start_response(200, {"content-type": "application/json", "x-accel-buffering": "no"})
+        await self.write(b" ")
+
     async def reply(self, status: int, body: object, headers: Headers | None = None) -> None:
+        """Send a JSON response. An error after `keep_alive` stays unterminated, so no client takes it for a result."""
         data = json.dumps(body).encode()
-        self.start_response(
-            status, {"content-type": "application/json", "content-length": str(len(data)), **(headers or {})}
-        )
-        await self.end(data)
+        if not self.status:
+            self.start_response(
+                status, {"content-type": "application/json", "content-length": str(len(data)), **(headers or {})}
+            )
+        await self._send_body(data, more_body=status != self.status)
 
     def start_response(self, status: int, headers: Headers | None = None, data: bytes = b"") -> None:
         """Queue the status, headers and initial data, to be sent with the next write."""

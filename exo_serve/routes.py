@@ -4,9 +4,8 @@ A handler either responds or raises an ExoError. Errors raised before the respon
 route's API.
 """
 
-import logging
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -27,8 +26,6 @@ from exo_serve.http import ClientDisconnectedError, Endpoint, Exchange
 from exo_serve.placement import open_inference
 from exo_serve.streaming import ErrorFormatter, ResponseSerializer, collect_deltas, send_error, stream_generation
 from exo_serve.validation import RequestModel
-
-_LOG = logging.getLogger(__name__)
 
 
 def build_openapi_document() -> JsonObject:
@@ -120,10 +117,8 @@ async def _generate(
         if not only_counted_tokens:
             context.metrics.record_usage(generation.results)
         for result in generation.results:
-            warning = result.item["usage"].get("warning")
-            if warning and (message := f"{result.item['model']}: {warning}") not in context.warnings:
-                context.warnings.append(message)
-                _LOG.warning("warning: %s", message)
+            if warning := result.item["usage"].get("warning"):
+                context.add_warning(f"{result.item['model']}: {warning}")
 
 
 def _embedding_route(path: str, summary: str, body_type: type[embeddings.EmbeddingBody]) -> Route:
@@ -188,16 +183,7 @@ async def show_openapi(_context: ServerContext, exchange: Exchange) -> None:
     await exchange.reply(200, build_openapi_document())
 
 
-GUEST_ROUTES: tuple[Route, ...] = (
-    _generation_route(
-        "/v1/chat/completions", "Create a chat completion", openai.ChatRequest, openai.ChatSerializer, "chatcmpl-"
-    ),
-    _generation_route(
-        "/v1/completions", "Create a text completion", openai.CompletionRequest, openai.CompletionSerializer, "cmpl-"
-    ),
-    Route("POST", "/v1/responses", "Create a model response", create_response, ResponseRequest),
-    _generation_route("/v1/images/generations", "Generate images", openai.ImageRequest, openai.ImageSerializer, "img_"),
-    _generation_route("/v1/images/edits", "Edit an image", openai.ImageEditRequest, openai.ImageSerializer, "img_"),
+_ANTHROPIC_ROUTES = (
     _generation_route(
         "/v1/messages", "Create a message (Anthropic)", anthropic.MessagesRequest, anthropic.MessageSerializer, "msg_"
     ),
@@ -208,6 +194,20 @@ GUEST_ROUTES: tuple[Route, ...] = (
         count_tokens,
         anthropic.MessagesRequest,
     ),
+)
+GUEST_ROUTES: tuple[Route, ...] = (
+    _generation_route(
+        "/v1/chat/completions", "Create a chat completion", openai.ChatRequest, openai.ChatSerializer, "chatcmpl-"
+    ),
+    _generation_route(
+        "/v1/completions", "Create a text completion", openai.CompletionRequest, openai.CompletionSerializer, "cmpl-"
+    ),
+    Route("POST", "/v1/responses", "Create a model response", create_response, ResponseRequest),
+    _generation_route("/v1/images/generations", "Generate images", openai.ImageRequest, openai.ImageSerializer, "img_"),
+    _generation_route("/v1/images/edits", "Edit an image", openai.ImageEditRequest, openai.ImageSerializer, "img_"),
+    *_ANTHROPIC_ROUTES,
+    # Anthropic's SDKs add `/v1` to the base URL, and Vercel's does not, yet both read it from ANTHROPIC_BASE_URL.
+    *(replace(route, path=route.path.removeprefix("/v1")) for route in _ANTHROPIC_ROUTES),
     _generation_route(
         "/api/chat", "Create a chat completion (Ollama)", ollama.ChatRequest, ollama.OllamaSerializer, "ollama-"
     ),
@@ -307,7 +307,7 @@ async def _handle_request(context: ServerContext, routes: Mapping[str, Route], e
 
 
 def _select_error_formatter(path: str, routes: Mapping[str, Route]) -> ErrorFormatter:
-    if routes and path.startswith("/v1/messages"):
+    if routes and path.startswith(("/v1/messages", "/messages")):
         return anthropic.format_anthropic_error
     return ollama.format_ollama_error if path.startswith("/api/") else openai.format_openai_error
 

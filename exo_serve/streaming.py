@@ -17,7 +17,7 @@ from itertools import groupby
 
 import trio
 
-from exo_cli.api import BadStateError, ExitCode, ExoError, JsonObject, rpc
+from exo_cli.api import BadStateError, ExitCode, ExoError, Hint, JsonObject, UsageError, rpc
 from exo_serve.body_limits import MAX_BODY_BYTES
 from exo_serve.generation import ChoiceDelta, ChoiceResult, Generation, GenerationEvent, report_internal_error
 from exo_serve.http import ClientDisconnectedError, Exchange
@@ -30,6 +30,9 @@ RETRY_AFTER_SECONDS = 1
 PENDING_RETRY_AFTER_SECONDS = 10
 """A pending placement needs a node to return and the model to load."""
 WAIT_LOG_SECONDS = 20.0
+MAX_STATUS_DELAY_SECONDS = 240.0
+"""How long a whole response withholds its status. Node.js waits 300 seconds for it, and Python's SDKs 600."""
+LOOP_ERROR_CODE = "repetition_loop"
 _LOG = logging.getLogger(__name__)
 _RETRYABLE_STATUSES = frozenset({429, 503})
 _OVERFLOW = re.compile(r"(?:(\d+) tokens; )?the context length is (\d+)")
@@ -184,9 +187,10 @@ async def collect_deltas(exchange: Exchange, generation: Generation) -> list[Cho
     """Run a generation to its end and return its incremental output. Raises the ExoError that aborted it.
 
     The reason for a long wait goes to the server's log, because the client cannot be told yet: common clients reject
-    interim responses, and starting the body would commit to a status.
+    interim responses, and starting the body commits to a status. That is done only before clients would give up.
     """
     _start_generation(exchange, generation)
+    next_keep_alive_at = trio.current_time() + MAX_STATUS_DELAY_SECONDS
     deltas = list[ChoiceDelta]()
     while (events := await generation.receive_events(WAIT_LOG_SECONDS)) is not None:
         if not events and (reason := generation.wait_reason):
@@ -195,6 +199,9 @@ async def collect_deltas(exchange: Exchange, generation: Generation) -> list[Cho
             reason = redact_wait_reason(exchange, reason)
             exchange.headers["x-exo-wait-reason"] = reason.encode("ascii", "replace").decode().strip()
         deltas += (event for event in events if isinstance(event, ChoiceDelta))
+        if trio.current_time() >= next_keep_alive_at:
+            await exchange.keep_alive()
+            next_keep_alive_at = trio.current_time() + KEEP_ALIVE_SECONDS
     return deltas
 
 
@@ -230,6 +237,12 @@ async def stream_generation(exchange: Exchange, generation: Generation, serializ
                 await exchange.write(keep_alive)
             seconds_to_keep_alive = max(0.0, next_keep_alive_at - trio.current_time())
             events = await generation.receive_events(seconds_to_keep_alive)
+        if any(map(_is_loop, generation.results)):
+            raise UsageError(
+                "exo ended the answer because the model kept repeating itself",
+                Hint.advice("rephrase the request, or raise loop_tolerance if the repetition is intended"),
+                code=LOOP_ERROR_CODE,
+            )
         final_frame = serializer.serialize_done()
     except ClientDisconnectedError:
         raise
@@ -254,7 +267,14 @@ def _serialize_keep_alive(
 
 
 def _serialize_event(serializer: StreamSerializer, event: GenerationEvent) -> bytes:
-    return serializer.serialize_delta(event) if isinstance(event, ChoiceDelta) else serializer.serialize_result(event)
+    if isinstance(event, ChoiceDelta):
+        return serializer.serialize_delta(event)
+    return b"" if _is_loop(event) else serializer.serialize_result(event)
+
+
+def _is_loop(result: ChoiceResult) -> bool:
+    """Whether a result ends its stream with an error. Agents would take `length` for their own limit, and resume."""
+    return result.item.get("cut_by") == "loop"
 
 
 def encode_sse(data: JsonObject, name: str = "") -> bytes:

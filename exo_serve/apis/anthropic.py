@@ -37,6 +37,7 @@ from exo_serve.apis.opaque_reasoning import decode_reasoning, encode_reasoning
 from exo_serve.apis.streamed_call import StreamedCall
 from exo_serve.generation import ChoiceDelta, ChoiceResult, NodeRequest
 from exo_serve.streaming import (
+    LOOP_ERROR_CODE,
     ResponseSerializer,
     encode_sse,
     format_error_message,
@@ -435,7 +436,9 @@ class MessageSerializer(ResponseSerializer):
         return _encode_event("message_stop")
 
     def serialize_error(self, error: ExoError) -> bytes:
-        return encode_sse(format_anthropic_error(get_http_status(error), error), "error")
+        # Claude Code retries a stream that fails before it has completed a block. That helps, except after a loop.
+        block_stop = self._close_block() if error.code == LOOP_ERROR_CODE else b""
+        return block_stop + encode_sse(format_anthropic_error(get_http_status(error), error), "error")
 
     def build_response(self, pieces: Sequence[ChoiceDelta], ends: Sequence[ChoiceResult]) -> JsonObject:
         [end] = ends
@@ -492,7 +495,7 @@ def _format_block(output: rpc.GenerationEvent) -> JsonObject:
         case "reasoning":
             return {"type": "thinking", "thinking": output["text"], "signature": ""}
         case _:
-            return {"type": "text", "text": output["text"], "citations": None}
+            return {"type": "text", "text": output["text"]}  # Vercel's AI SDK 6 rejects a null `citations`.
 
 
 def _format_stop_reason(end: ChoiceResult, *, has_tool_calls: bool) -> JsonObject:

@@ -295,8 +295,16 @@ def build_document(body: ChatRequest | GenerateRequest, pieces: Sequence[ChoiceD
     else:
         content = {"response": text, **reasoning_and_calls}
     if logprobs := collect_logprobs(pieces, choice=0):
-        content["logprobs"] = logprobs
+        content["logprobs"] = list(map(_format_logprob, logprobs))
     return {"model": body.model, "created_at": now_rfc3339(), **content, **fields}
+
+
+def _format_logprob(entry: rpc.Logprob) -> JsonObject:
+    """Omit unknown `bytes`, because Ollama's schema has no null."""
+    fields = drop_none(**entry)
+    if "top_logprobs" in entry:
+        fields["top_logprobs"] = list(map(_format_logprob, entry["top_logprobs"]))
+    return fields
 
 
 def _format_stats(item: rpc.Generation, load_seconds: float) -> JsonObject:

@@ -68,7 +68,7 @@ def format_model_details(instance: rpc.Instance | None, info: rpc.ModelInfo) -> 
     """Describe a placed or stored model for `POST /api/show`. Clients read `<architecture>.context_length`."""
     family = info.get("family", "exo")
     context_tokens = instance["context_tokens"] if instance else info.get("context_length")
-    model_info = {"general.architecture": family, f"{family}.context_length": context_tokens}
+    model_info = {"general.architecture": family, **drop_none(**{f"{family}.context_length": context_tokens})}
     if info:
         model_info["general.parameter_count"] = info["parameters"]
     return {

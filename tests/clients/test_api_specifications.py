@@ -62,9 +62,13 @@ def load_validator(specification, name):
     return jsonschema_rs.Draft202012Validator(root)
 
 
+def add_citations(value):
+    return {"citations": None, **value} if value.get("type") == "text" else value
+
+
 def validate(specification, name, text):
     """Validate a document, apart from the exceptions in docs/reference/http-api.md."""
-    document = json.loads(text)
+    document = json.loads(text, object_hook=add_citations if specification == "anthropic" else None)
     response = document.get("response", document)
     if specification == "openresponses":
         document["type"] = document.get("type", "").replace("reasoning_text", "reasoning")

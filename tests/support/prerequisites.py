@@ -19,6 +19,13 @@ from tests.support.system_requirements import skip_for_lack_of
 ROOT = Path(__file__).parents[2]
 BUILD_DIR = ROOT / "build"
 NPM_AGENTS = ("@anthropic-ai/claude-code@2.1.358", "@openai/codex@0.177.3", "opencode-ai@1.19.5")
+NPM_AI_SDK = (
+    "ai@7.1.27",
+    "@ai-sdk/anthropic@4.0.129",
+    "@ai-sdk/openai@4.0.145",
+    "@ai-sdk/openai-compatible@3.0.112",
+    "zod@4.7.4",
+)
 AIDER, LM_EVAL, TORCH = "aider-chat==0.86.2", "lm-eval[api,hf]==0.4.13", "torch==2.13.0"
 INSTALL_SECONDS = 2 * 3600
 _VARIABLES = pytest.StashKey[dict[str, dict[str, str]]]()
@@ -105,10 +112,19 @@ def install_aider():
     return install_python_packages("aider", AIDER, python=python) / "aider"
 
 
+def install_npm_packages(folder_name, *packages):
+    """Install packages into a folder of their own, and return its node_modules."""
+    folder = BUILD_DIR / folder_name
+    run("npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", folder, *packages)
+    return folder / "node_modules"
+
+
+def install_ai_sdk():
+    return install_npm_packages("ai-sdk", *NPM_AI_SDK)
+
+
 def install_agents():
-    folder = BUILD_DIR / "agents"
-    run("npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", folder, *NPM_AGENTS)
-    programs = folder / "node_modules" / ".bin"
+    programs = install_npm_packages("agents", *NPM_AGENTS) / ".bin"
     # The agents run without the caller's PATH.
     for program in (install_aider(), Path(shutil.which("node"))):
         (programs / program.name).unlink(missing_ok=True)
@@ -146,6 +162,7 @@ INSTALLERS = {
     "qemu": (install_qemu, None),
     "libreoffice": (install_libreoffice, None),
     "agents": (install_agents, "EXO_TEST_AGENTS"),
+    "ai-sdk": (install_ai_sdk, "EXO_TEST_AI_SDK"),
     "llama-source": (download_llama_source, "LLAMA_CPP_SOURCE"),
     "llama-rpc": (build_llama_with_rpc, "LLAMACPP_PREFIX"),
     "torch": (install_torch, "TORCH_PYTHON"),

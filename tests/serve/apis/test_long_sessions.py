@@ -2,8 +2,10 @@
 
 import json
 import re
+import threading
 import time
 
+import h11
 import pytest
 
 from exo_cli.api import UsageError
@@ -140,6 +142,60 @@ async def test_wait_without_a_stream_is_logged(node, api, monkeypatch, caplog):
     node(chat=answer_when(lambda: "lap" in caplog.text))
     headers = (await post(api, "/v1/chat/completions")).headers
     assert f"{headers['x-request-id']}: {headers['x-exo-wait-reason']}" in caplog.text
+
+
+@pytest.mark.parametrize("path", BODIES)
+async def test_slow_whole_response_is_kept_alive(node, api, monkeypatch, path):
+    received = threading.Event()
+    node(chat=answer_when(received.is_set), instances=reply_with(MODELS))
+    monkeypatch.setattr(streaming, "WAIT_LOG_SECONDS", 0.01)
+    monkeypatch.setattr(streaming, "MAX_STATUS_DELAY_SECONDS", 0)
+    async with api.connect() as connection:
+        await connection.request("POST", path, {"model": "m", **BODIES[path]})
+        assert (await connection.next()).status_code == 200
+        await connection.read_until(" ")
+        received.set()
+        assert '"a"' in json.dumps((await connection.read_response()).body)
+
+
+async def test_error_after_a_keep_alive_breaks_the_connection(node, api, monkeypatch):
+    node(chat=reply_with_events(STARTED, TEXT, outcome=UsageError("too late")))
+    assert (await post(api, "/v1/chat/completions")).status == 400
+    monkeypatch.setattr(streaming, "MAX_STATUS_DELAY_SECONDS", 0)
+    async with api.connect() as connection:
+        await connection.request("POST", "/v1/chat/completions", {"model": "m", "messages": MESSAGES})
+        await connection.read_until("too late")
+        with pytest.raises(h11.RemoteProtocolError, match="incomplete chunked read"):
+            await connection.read_response()
+
+
+@pytest.mark.parametrize("path", BODIES)
+async def test_loop_fails_a_stream_instead_of_reporting_the_token_limit(node, api, path):
+    item = CHAT_RESULT | {"finish_reason": "length", "cut_by": "loop"}
+    node(chat=reply_with_events(STARTED, TEXT, outcome={"item": item}), instances=reply_with(MODELS))
+    limit = re.compile(rb'"(length|max_tokens|incomplete)"')
+    stream = (await post(api, path, stream=True)).data
+    answer, reason, _ = stream.partition(b"kept repeating itself")
+    assert (b'"a"' in answer, bool(reason), limit.search(stream)) == (True, True, None)
+    assert path != "/v1/messages" or b"content_block_stop" in answer
+    assert limit.search((await post(api, path)).data)
+
+
+async def test_anthropic_routes_need_no_version(node, api):
+    node(chat=reply_with_chat("a"))
+    body = {"model": "m", "messages": MESSAGES}
+    assert (await api.request("POST", "/messages", body)).body["content"] == [{"type": "text", "text": "a"}]
+    assert (await api.request("POST", "/messages/count_tokens", body)).body == {"input_tokens": 9}
+    assert (await api.request("POST", "/messages", {})).body["type"] == "error"
+
+
+@pytest.mark.parametrize("stream", [False, True])
+async def test_ollama_sends_no_null(node, api, stream):
+    logprob = LOGPROB | {"bytes": None}
+    text = TEXT | {"logprobs": [logprob | {"top_logprobs": [logprob]}]}
+    node(chat=reply_with_events(STARTED, text, *CALL[-1:], outcome={"item": CHAT_RESULT}), instances=reply_with(MODELS))
+    data = (await post(api, "/api/chat", stream=stream, logprobs=True)).data
+    assert (b"top_logprobs" in data, b"null" in data) == (True, False)
 
 
 async def test_stored_response_continues_like_resent_history(node, api):

@@ -200,6 +200,6 @@ async def test_anthropic_message_reports_matched_stop_sequence(node, api, stream
 async def test_empty_output_returns_empty_text_block(node, api):
     node(chat=reply_with_events(STARTED, *make_chunk_events(), outcome={"item": CHAT_RESULT}))
     response = (await api.request("POST", "/v1/messages", {"model": "m", "max_tokens": 9, "messages": MESSAGES})).body
-    assert response["content"] == [{"type": "text", "text": "", "citations": None}]
+    assert response["content"] == [{"type": "text", "text": ""}]
     response = (await api.request("POST", "/v1/responses", {"model": "m", "input": "hi"})).body
     assert response["output"][0]["content"][0]["text"] == ""
