@@ -4,16 +4,20 @@ import random
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import mlx.core as mx
 import pytest
 
 from exo_cli.engine.core.sampling import Sampling
+from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.inference.mlx.caches.kv_cache import iter_leaf_caches
+from exo_cli.engine.inference.mlx.generation import decode_batch
 from exo_cli.engine.inference.mlx.generation.scheduler import Scheduler
 from exo_cli.engine.inference.mlx.spec_decode.draft_model import DraftModel, has_same_vocabulary
 from exo_cli.engine.inference.mlx.spec_decode.proposers import PromptLookup
 from exo_cli.engine.inference.mlx.spec_decode.speculation import Drafter, SpeculationConfig
+from exo_cli.engine.inference.text.output_parser import ReasoningMarkers
 from exo_cli.engine.runner.blas import blas_environment
 from exo_cli.engine.store.inventory import card_from_folder
 from tests.engine.inference.fake_ring import FixedCosts, UnlimitedBudget
@@ -117,6 +121,19 @@ def test_grammar_and_stop_string_apply_within_a_draft(monkeypatch, llama):
         request = compare_with_plain(monkeypatch, server, params)
         assert request.accepted_draft_tokens
         assert server.texts[request.task_id].strip() == text
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_eos_is_replaced_only_within_the_reasoning_of_a_presampled_draft(monkeypatch, llama, seed):
+    monkeypatch.setattr(decode_batch, "device", SimpleNamespace(on_gpu=lambda: True))
+    server = Server(llama)
+    letter, end, eos = server.scheduler._tokenizer.encode("a}!")
+    tokenizer = replace(server.scheduler._tokenizer, reasoning_markers=ReasoningMarkers("{", "}"))
+    server.scheduler._tokenizer = replace(tokenizer, eos_token_ids=frozenset({eos}))
+    messages = (ChatMessage(role="user", content="hi"), ChatMessage(role="assistant", content="{a"))
+    params = chat(seed=seed).model_copy(update={"messages": messages, "logit_bias": ((letter, 100), (eos, 100))})
+    request = compare_with_plain(monkeypatch, server, params)
+    assert [token for token in request.output_tokens if token != letter] == [end, eos]
 
 
 def test_draft_model_follows_a_request_into_and_out_of_a_batch(llama):
