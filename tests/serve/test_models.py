@@ -185,7 +185,8 @@ GUEST_PATHS = {
     "/", "/health", "/openapi.json", "/tokenize", "/detokenize", "/apply-template", "/api/chat", "/api/generate",
     "/api/embed", "/api/embeddings", "/api/show", "/api/tags", "/api/version", "/v1/cancel/{id}", "/v1/completions",
     "/v1/chat/completions", "/v1/embeddings", "/v1/images/edits", "/v1/images/generations", "/v1/messages",
-    "/v1/messages/count_tokens", "/v1/models", "/v1/models/{id}", "/v1/rerank", "/v1/responses",
+    "/v1/messages/count_tokens", "/v1/models", "/v1/models/{id}", "/v1/rerank", "/v1/responses", "/messages",
+    "/messages/count_tokens",
 }  # fmt: skip
 
 
