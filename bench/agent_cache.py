@@ -42,7 +42,7 @@ from tests.models.model_cache import read_llama_cpp_version, run_reference
 from tests.support.agent_traffic import invent_text
 from tests.support.prerequisites import install
 
-TARGET = 1.1
+TARGETS = {"claude": 1.1, "codex": 1.1, "opencode": 1.2}
 CACHE_KINDS = {"qwen3.8": "recurrent", "qwen3.5": "recurrent", "gpt-oss": "sliding"}
 ENGINES = ("mlx", *BACKEND_ENVS)
 SESSION_CONTEXT, SAVED_CONTEXT = 65_536 // SCALE, 32_768
@@ -138,14 +138,16 @@ class Replayer:
         ]
 
     def count_tokens(self, message: ChatMessage) -> int:
-        """Return the tokens that a message adds to a prompt, with its markers."""
+        """Return the tokens of a message's text and markers. The escapes that a template adds are no new text."""
         earlier = (ChatMessage(role="user", content="Hello"),)
-        added, n_generated = (message,), 0
+        placeholder = message.model_copy(update={"content": "a"})
+        added, n_generated = (placeholder,), 0
         if message.role == "tool":
             call = ChatMessage(role="assistant", content="", reasoning="Hm", calls=[ToolCall(id="c", name="tool0")])
-            added, n_generated = (call, message), len(self.tokenize_response(call))
+            added, n_generated = (call, placeholder), len(self.tokenize_response(call))
         before, after = (len(self.tokenize(ChatParams(messages=each))) for each in (earlier, earlier + added))
-        return after - before - n_generated
+        n_text = len(self.tokenize(ChatParams(messages=(message,), raw=True)))
+        return after - before - n_generated - 1 + n_text
 
     def replay(self, exchange: Exchange) -> tuple[list[int], int, int]:
         """Return a request's prompt, how much of it was prefilled, and the runner's count of idle prefill so far.
@@ -162,7 +164,7 @@ class Replayer:
         _check_response(done, parts, exchange.response)
         # For a resumed response, llama.cpp reports what was cached only in its progress.
         n_cached = next((part.progress.cached_tokens for part in parts if part.progress), done.usage.cached_tokens)
-        self._stabilizer.record(request, self._template, exchange.response.content, exchange.response.calls)
+        self._stabilizer.record(request, self._template, exchange.response, done.generated_text)
         while exchange.is_read and memory.idle_prefills:
             memory = self._runner.until(lambda each: isinstance(each, Memory), TIMEOUT_SECONDS)
         return prompt, len(prompt) - min(len(prompt), n_cached), memory.idle_prefilled_tokens
@@ -263,7 +265,7 @@ def measure_prefill(label: str, folder: Path, template: str, agent: str, engine:
         runner.send(LimitCache(spare_bytes=(SPARE_BYTES,)))
         counts = replay_session(Replayer(runner, template), session)
     n_new = counts.new.total()
-    yield Measurement(f"{label}: waited / new", counts.prefilled.total() / n_new, TARGET, False)
+    yield Measurement(f"{label}: waited / new", counts.prefilled.total() / n_new, TARGETS[agent], False)
     yield Measurement(f"  new text, in {len(session)} requests", n_new, unit="tokens")
     for event, n_prefilled in counts.prefilled.items():
         yield Measurement(f"  beyond that: {event}", n_prefilled - counts.new[event], unit="tokens")

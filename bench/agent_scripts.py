@@ -1,16 +1,19 @@
 """Invented sessions in the shape of Claude Code's, Codex's and opencode's, as a node receives their requests.
 
 The first prompts, and what each agent changes to compact, plan or state the date, follow recordings of Claude Code
-2.1.358, Codex 0.177.4 and opencode 1.19.5. All text is random words of one token each.
+2.1.358, Codex 0.177.4 and opencode 1.19.5. All text is random words of one token each, which tool results
+lay out like code. Each request passes through the conversion of its agent's API.
 """
 
 import json
 import random
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
+from tests.support.api_requests import convert_request, make_search_result
 
 SCALE = 4
 """Every size below is divided by this, so a context of 16,384 tokens stands for the agents' 65,536."""
@@ -19,6 +22,10 @@ _QUESTION_TOKENS, _ANSWER_TOKENS, _SUMMARY_TOKENS, _REMINDER_TOKENS = 60, 300, 1
 _REASONING_TOKENS, _ARGUMENT_TOKENS, _MEAN_RESULT_TOKENS = 260, 260, 1250
 _STEPS_PER_TURN = (1, 9)
 _N_TOOLS = 8
+_N_DEFERRED_TOOLS = 2
+_LINE_WORDS, _LINE_TOKENS = 8, 12
+_TOKEN = re.compile(r'\w+|["\t\n]')
+_APIS = {"claude": "messages", "codex": "responses", "opencode": "chat"}
 _PARAMETERS = {
     "type": "object",
     "properties": {"text": {"type": "string"}, "replace_all": {"type": "boolean", "default": False}},
@@ -75,8 +82,16 @@ class _Session:
             )
             for index in range(_N_TOOLS)
         )
+        self._deferred_tools: tuple[Tool, ...] = ()
+        if agent == "claude":
+            self._deferred_tools = tuple(
+                Tool(name=f"deferred{index}", description=tool.description, parameters=_PARAMETERS, deferred=True)
+                for index, tool in enumerate(self._tools[:_N_DEFERRED_TOOLS])
+            )
+        self._unsearched_tools = list(self._deferred_tools)
+        self._has_searched = False
         self._system = ChatMessage(role="system", content=self._write(sizes.system))
-        self._preamble = [self._say("user", sizes.preamble)] if sizes.preamble else []
+        self._preamble = self._write_preamble()
         self._history = [*self._preamble]
         self._turn_start = 0
         self._now = FIRST_DAY
@@ -90,15 +105,41 @@ class _Session:
     def _say(self, role: str, n_tokens: int) -> ChatMessage:
         return ChatMessage(role=role, content=self._write(n_tokens))
 
+    def _write_preamble(self) -> list[ChatMessage]:
+        n_tokens = self._sizes.preamble
+        if self._agent == "codex":
+            return [self._say("developer", n_tokens // 2), self._say("user", n_tokens // 2)]
+        return [self._say("user", n_tokens)] if n_tokens else []
+
+    def _write_code(self, n_tokens: int) -> str:
+        """Return lines with a tab, two quotation marks and a line break each, which JSON would have to escape."""
+        lines = []
+        for _ in range(n_tokens // SCALE // _LINE_TOKENS):
+            *words, quoted = self._random.choices(self._words, k=_LINE_WORDS)
+            lines.append(f'\t{" ".join(words)} "{quoted}"\n')
+        return "".join(lines)
+
     def run_turn(self) -> None:
         """Ask a question, which the model answers after some tool calls."""
         self._turn_start = len(self._history)
-        self._history.append(self._say("user", _QUESTION_TOKENS))
+        self._question = self._say("user", _QUESTION_TOKENS)
+        self._history.append(self._question)
+        if self._unsearched_tools and not self._has_searched:
+            self._search_tool()
         for _ in range(self._random.randint(*_STEPS_PER_TURN)):
             self._call_tool()
         answer = self._request(content=self._write(_ANSWER_TOKENS), is_read=True)  # It may replace the history.
         self._history.append(answer)
         self._event = "follow-up"
+
+    def _search_tool(self) -> None:
+        """Load a deferred tool. The next compaction removes the result, but the agent still sends the tool."""
+        tool = self._unsearched_tools.pop()
+        arguments = json.dumps({"text": tool.name})
+        call = ToolCall(id=f"call-{len(self.exchanges)}", name=self._tools[-1].name, arguments=arguments)
+        response = self._request(calls=(call,))
+        self._history += [response, make_search_result(call.id, tool)]
+        self._has_searched = True
 
     def _call_tool(self) -> None:
         arguments = {"text": self._write(_ARGUMENT_TOKENS)}
@@ -107,7 +148,7 @@ class _Session:
         response = self._request(calls=(call,))
         if self._agent == "claude" and call.name == self._tools[0].name:  # Its edits come back with a default.
             call = call.model_copy(update={"arguments": json.dumps({"replace_all": False} | arguments)})
-        result = self._write(self._random.randint(_MEAN_RESULT_TOKENS // 10, _MEAN_RESULT_TOKENS * 19 // 10))
+        result = self._write_code(self._random.randint(_MEAN_RESULT_TOKENS // 10, _MEAN_RESULT_TOKENS * 19 // 10))
         self._history += [
             response.model_copy(update={"calls": (call,)}),
             ChatMessage(role="tool", content=result, call_id=call_id),
@@ -117,8 +158,11 @@ class _Session:
         """Send the history, after compacting it if it is too long, and return the response."""
         if self._count_tokens() > self._sizes.limit:
             self._compact()
-        request = ChatParams(messages=(self._system, *self._history), tools=self._tools)
+        request = self._convert([self._system, *self._history], self._tools)
         return self._send(request, content, calls, is_read=is_read)
+
+    def _convert(self, messages: Sequence[ChatMessage], tools: tuple[Tool, ...]) -> ChatParams:
+        return convert_request(_APIS[self._agent], messages, tools + self._deferred_tools)
 
     def _send(self, request: ChatParams, content: str, calls: tuple[ToolCall, ...], *, is_read: bool) -> ChatMessage:
         response = ChatMessage(role="assistant", content=content, reasoning=self._write(_REASONING_TOKENS), calls=calls)
@@ -127,21 +171,25 @@ class _Session:
         return response
 
     def _count_tokens(self) -> int:
-        texts = [f"{each.content} {each.reasoning} {each.calls}" for each in self._history]
-        return self._sizes.tools + self._sizes.system + SCALE * len(" ".join(texts).split())
+        texts = [f"{each.content} {each.reasoning}" for each in self._history]
+        texts += [call.arguments for each in self._history for call in each.calls]
+        return self._sizes.tools + self._sizes.system + SCALE * len(_TOKEN.findall(" ".join(texts)))
 
     def _compact(self) -> None:
         instructions = self._say("user", _REMINDER_TOKENS)
         self._event = "compaction"
         if self._agent == "opencode":
             transcript = "\n".join(message.content for message in (*self._history, instructions))
-            request = ChatParams(messages=(self._say("system", 200), ChatMessage(role="user", content=transcript)))
+            request = self._convert([self._say("system", 200), ChatMessage(role="user", content=transcript)], ())
             self._rewrite = "history flattened to compact"
         else:
             tools = self._tools if self._agent == "claude" else ()
-            request = ChatParams(messages=(self._system, *self._history, instructions), tools=tools)
+            request = self._convert([self._system, *self._history, instructions], tools)
         summary = self._send(request, self._write(_SUMMARY_TOKENS), (), is_read=False).content
-        self._history = [*self._preamble, ChatMessage(role="user", content=summary)]
+        # Codex keeps the user's question, and moves its developer message behind that.
+        kept = [self._question] if self._agent == "codex" else []
+        self._history = [*kept, *self._preamble, ChatMessage(role="user", content=summary)]
+        self._has_searched = False
         self._turn_start = len(self._history)
         self._event, self._rewrite = "after compaction", "summary in place of the history"
         self.n_compactions += 1
@@ -173,7 +221,7 @@ class _Session:
 
     def relaunch(self) -> None:
         """Start a new conversation, whose preamble describes the project anew."""
-        self._history = [self._say("user", self._sizes.preamble)] if self._sizes.preamble else []
+        self._history = self._write_preamble()
         self._event = "relaunch"
 
 

@@ -77,7 +77,6 @@ _NULL_STOP_FIELDS = dict.fromkeys(("stop_reason", "stop_sequence", "stop_details
 _NULL_USAGE_FIELDS = dict.fromkeys(("cache_creation", "inference_geo", "server_tool_use", "service_tier"))
 # Claude Code starts the system prompt with this line. It can change with each request, which defeats the prefix cache.
 _BILLING_HEADER = re.compile(r"\Ax-anthropic-billing-header:.*\n?")
-_REMINDER = re.compile(r"\s*<system-reminder>(?:(?!</system-reminder>).)*</system-reminder>\s*", re.DOTALL)
 
 
 class ThinkingBlock(RequestModel):
@@ -166,16 +165,7 @@ class Message(RequestModel):
         is_tool_reply = bool(result_messages) and not calls  # Any calls must be sent, in a message with `self.role`.
         if is_tool_reply and not content:
             return result_messages
-        # Agents add `<system-reminder>` texts to tool results. Send these as a system message, because chat templates
-        # treat a user message as a new turn, and then drop the assistant's earlier reasoning.
-        is_reminder = is_tool_reply and self.role == "user" and _has_only_reminders(content)
-        role = "system" if is_reminder else self.role
-        return [*result_messages, build_message(role, content, self.reasoning, calls)]
-
-
-def _has_only_reminders(content: Parts) -> bool:
-    """Whether every part is a `<system-reminder>` element, which an agent adds without the user typing it."""
-    return all(isinstance(part, str) and _REMINDER.fullmatch(part) for part in content)
+        return [*result_messages, build_message(self.role, content, self.reasoning, calls)]
 
 
 class Thinking(RequestModel):
@@ -275,7 +265,7 @@ class MessagesRequest(GenerationRequest):
             stream_calls=streams_calls or None,
         )
         params |= build_template_params(None, self.chat_template_kwargs)
-        return NodeRequest(rpc.chat, [params | self._build_tool_params(definitions)])
+        return NodeRequest(rpc.chat, [params | self._build_tool_params()])
 
     def _collect_loaded_definitions(self) -> dict[str, str]:
         """Return the JSON definition, by name, of each deferred tool that a tool search result has loaded.
@@ -291,24 +281,27 @@ class MessagesRequest(GenerationRequest):
                 definitions[tool.name] = json.dumps(definition, ensure_ascii=False)
         return definitions
 
-    def _build_tool_params(self, loaded_tool_definitions: Mapping[str, str]) -> JsonObject:
+    def _build_tool_params(self) -> JsonObject:
         """Build the node's `tools` and `tool_choice`.
 
-        A tool that a tool search has loaded is already defined in the search's result. Such a tool is marked as
-        `deferred`, which keeps it out of the tool list at the start of the prompt.
+        A `deferred` tool stays out of the list at the start of the prompt, whether or not a search has loaded it. But
+        exo runs no hosted search, so a request that relies on one has all of its tools listed.
         """
+        hosted = list_hosted_tools(self.tools or ())
+        has_hosted_search = any(tool_type.startswith("tool_search") for tool_type in hosted)
         tools = list[JsonObject]()
         for tool in self.tools or ():
             if not isinstance(tool, Tool):
                 continue
             node_tool = build_tool(tool.name, tool.description, tool.input_schema, strict=tool.strict)
-            if tool.name in loaded_tool_definitions:
+            if tool.defer_loading and not has_hosted_search:
                 node_tool["deferred"] = True
             tools.append(node_tool)
         # `build_tool_params` rejects a request that depends on hosted (provider-run) tools, such as web search.
         # Skip that check if the client only wants a token count.
         is_count_only = self.max_tokens == 0
-        hosted = [] if is_count_only else list_hosted_tools(self.tools or ())
+        if is_count_only:
+            hosted = []
         if self.tool_choice:
             return self.tool_choice.to_node_params(tools, hosted)
         return build_tool_params(tools, None, hosted=hosted)

@@ -1,5 +1,6 @@
 """The OpenAI Responses API: request models and response serialization."""
 
+import json
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Literal
 
@@ -88,6 +89,27 @@ AnyTool = Annotated[Tool | FreeformTool | Namespace | OpaqueItem, ByType()]
 def _qualify(namespace: str | None, name: str) -> str:
     """Return the name that the model sees for a tool. Chat templates have no namespaces."""
     return f"{namespace.removesuffix('__')}__{name}" if namespace else name
+
+
+def _unpack_namespaces(entries: Sequence[AnyTool]) -> list[tuple[str | None, Tool | FreeformTool | OpaqueItem]]:
+    """Return each tool with its namespace."""
+    tools = list[tuple[str | None, Tool | FreeformTool | OpaqueItem]]()
+    for entry in entries:
+        if isinstance(entry, Namespace):
+            tools += [(entry.name, tool) for tool in entry.tools]
+        else:
+            tools.append((None, entry))
+    return tools
+
+
+def _convert_tools(entries: Sequence[AnyTool]) -> dict[str, JsonObject]:
+    """Return the tools in the node's format by their qualified names, skipping hosted tools."""
+    tools = dict[str, JsonObject]()
+    for namespace, tool in _unpack_namespaces(entries):
+        if not isinstance(tool, OpaqueItem):
+            name = _qualify(namespace, tool.name)
+            tools[name] = tool.to_node_tool() | {"name": name}
+    return tools
 
 
 class _Item(RequestModel):
@@ -213,6 +235,9 @@ def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
             return build_message("assistant", "", calls=[call])
         case ReasoningTurn() if reasoning := item.text:
             return build_message("assistant", "", reasoning=reasoning)
+        case ToolsTurn() if tools := _convert_tools(item.tools):
+            definitions = (json.dumps(tool, ensure_ascii=False) for tool in tools.values())
+            return build_message("developer", "\n".join(["These tools are now available:", *definitions]))
         case OpaqueItem(type="compaction"):
             reason = "the earlier conversation is in a compaction item that only its provider can decrypt"
             raise field_error("input", f"{reason}; resend the full history, or start a new conversation")
@@ -326,7 +351,8 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
         if self.max_output_tokens == 0:  # The field's type admits 0, and turns -1 into None.
             raise field_error("max_output_tokens", "should be greater than or equal to 1")
         system = [{"role": "system", "content": self.instructions}] if self.instructions else []
-        messages = system + _convert_input(self.items)
+        opening, conversation = self._split_items()
+        messages = system + _convert_input([item for item in opening if not isinstance(item, ToolsTurn)] + conversation)
         if not messages or not self.input:
             raise field_error("input", "contains no messages")
 
@@ -357,27 +383,34 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
         """Map each qualified tool name to its namespace and definition, skipping hosted tools."""
         return {
             _qualify(namespace, tool.name): (namespace, tool)
-            for namespace, tool in self._list_tools()
+            for namespace, tool in _unpack_namespaces(self._list_tools(self.items))
             if not isinstance(tool, OpaqueItem)
         }
 
-    def _list_tools(self) -> list[tuple[str | None, Tool | FreeformTool | OpaqueItem]]:
-        """Return each tool with its namespace, including the tools that input items add."""
-        added = [tool for item in self.input if isinstance(item, ToolsTurn) for tool in item.tools]
-        entries = (self.tools or []) + added
-        tools = list[tuple[str | None, Tool | FreeformTool | OpaqueItem]]()
-        for entry in entries:
-            if isinstance(entry, Namespace):
-                tools += [(entry.name, tool) for tool in entry.tools]
-            else:
-                tools.append((None, entry))
-        return tools
+    def _split_items(self) -> tuple[list[InputItem], list[InputItem]]:
+        """Return the instructions and tools with which the input opens, and the other items."""
+        items = self.items
+        for index, item in enumerate(items):
+            is_instruction = isinstance(item, Turn) and item.role in {"system", "developer"}
+            if not is_instruction and not isinstance(item, ToolsTurn):
+                return items[:index], items[index:]
+        return items, []
+
+    def _list_tools(self, items: Sequence[InputItem]) -> list[AnyTool]:
+        """Return the request's tools, and those that `items` add."""
+        return (self.tools or []) + [tool for item in items if isinstance(item, ToolsTurn) for tool in item.tools]
 
     def _build_tool_params(self) -> JsonObject:
-        """Build the node's tool parameters, with namespaces folded into the tool names."""
-        tools = [tool.to_node_tool() | {"name": name} for name, (_, tool) in self.flatten_tools().items()]
+        """Build the node's tool parameters, with namespaces folded into the tool names.
+
+        A tool that the conversation adds is defined in that place, and `deferred` keeps it out of the prompt's start.
+        """
+        opening, _ = self._split_items()
+        listed = _convert_tools(self._list_tools(opening))
+        entries = self._list_tools(self.items)
+        tools = [tool if name in listed else tool | {"deferred": True} for name, tool in _convert_tools(entries).items()]
         choice = self.tool_choice
-        hosted = list_hosted_tools(tool for _, tool in self._list_tools())
+        hosted = list_hosted_tools(tool for _, tool in _unpack_namespaces(entries))
         if choice is None or isinstance(choice, str):
             return build_tool_params(tools, choice, hosted=hosted)
         if isinstance(choice, ChosenTools):

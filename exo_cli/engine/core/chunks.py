@@ -182,7 +182,7 @@ class Finish(FrozenModel):
     """The terminal frame, sent exactly once per stream.
 
     `error` and `code` are set if `reason` is "error". `stopped_by` is the stop string that matched.
-    The accepting node keeps `prompt_checksums` for the conversation's next request.
+    The accepting node keeps `generated_text` and `prompt_checksums` for the conversation's next request.
     """
 
     type: Literal["Finish"] = "Finish"
@@ -194,6 +194,7 @@ class Finish(FrozenModel):
     usage: Usage = Usage()
     seed: int | None = None
     stopped_by: str | None = None
+    generated_text: str = Field(default="", exclude_if=lambda value: not value)
     embeddings: Embeddings | None = Field(default=None, exclude_if=is_none)
     prompt_checksums: PromptChecksums | None = None
     cache_miss: CacheMiss | None = None

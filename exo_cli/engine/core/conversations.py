@@ -9,7 +9,6 @@ from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
-from itertools import takewhile
 from typing import NamedTuple
 
 from exo_cli.engine.core.cache_misses import ClientChange, PreviousTurn, RunnerChange
@@ -18,7 +17,7 @@ from exo_cli.engine.core.chunks import Finish
 from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.prompt_checksums import PromptChecksums
 from exo_cli.engine.core.state import State, is_serving
-from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.core.tasks import ChatParams, count_system_messages
 from exo_cli.engine.core.tools import ToolCall
 
 MAX_CONVERSATIONS = 1024
@@ -41,7 +40,7 @@ class Conversation:
 
     Attributes:
         sizes: The characters in each message's text and tool arguments.
-        n_system: How many system messages it starts with.
+        n_system: How many messages form its system prompt.
         replies: The index of each assistant message but a final prefill, with the digest that identifies it.
     """
 
@@ -70,13 +69,12 @@ def digest_conversation(request: ChatParams) -> Conversation:
     for index, message in enumerate(messages[:-1]):  # A final assistant message is a prefill, not a reply.
         if message.role == "assistant":
             replies.append((index, _digest_reply(message.content, message.calls)))
-    leading_system = list(takewhile(lambda message: message.role in {"system", "developer"}, messages))
     return Conversation(
         tools=_digest(repr(request.listed_tools)),
         options=_digest(repr(request.model_dump(include=_TEMPLATE_OPTIONS))),
         messages=tuple(_digest(message.model_dump_json()) for message in messages),
         sizes=tuple(len(message.content) + sum(len(call.arguments) for call in message.calls) for message in messages),
-        n_system=len(leading_system),
+        n_system=count_system_messages(messages),
         replies=tuple(replies),
         cache_salt=f"{request.cache_salt}{request.history_tag or ''}",  # Both keep prefixes apart.
     )

@@ -1,7 +1,7 @@
 """Render a request like the turn that it extends, so that its prompt still matches the prefix cache.
 
 A turn is a request and its reply. A later request *extends* it if it starts with the turn's messages and that reply.
-The only text that is kept, in memory, is that of tools and tool calls.
+The only text that is kept, in memory, is that of tools and replies.
 """
 
 from collections import OrderedDict
@@ -12,23 +12,27 @@ from typing import NamedTuple
 
 from exo_cli.engine.core.fair_share import is_background
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.lib.schema_defaults import adds_only_defaults
+from exo_cli.engine.core.lib.schema_defaults import equals_except_defaults
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
-from exo_cli.engine.core.tools import Tool, ToolCall
+from exo_cli.engine.core.tools import Tool
 
 MAX_TURNS = 4096
 MAX_KEPT_CHARS = 1 << 24
-"""The limit on the tools and tool calls of all turns together."""
+"""The limit on the tools and replies of all turns together."""
 
 
 class _Turn(NamedTuple):
-    """The time and tools in a turn's prompt, and the calls in its reply. Successive turns share equal `tools`."""
+    """The time and tools in a turn's prompt, and its reply. Successive turns share equal `tools`.
+
+    `generated_text` is the reply with the model's own markup. Without that, the reply is not kept.
+    """
 
     time: str
     tools: tuple[Tool, ...]
-    calls: tuple[ToolCall, ...]
+    reply: ChatMessage | None
+    generated_text: str
     tool_chars: int
-    call_chars: int
+    reply_chars: int
 
 
 class PromptStabilizer:
@@ -38,7 +42,7 @@ class PromptStabilizer:
         self._turns = OrderedDict[bytes, _Turn]()
 
     def stabilize(self, request: ChatParams, model_id: str, now: str) -> ChatParams:
-        """Return the request with the time, the withdrawn tools and the generated calls of the turns that it extends.
+        """Return the request with the time, the withdrawn tools and the generated replies of the turns that it extends.
 
         `now` is the local time in ISO 8601. It replaces a time of another day.
         """
@@ -46,19 +50,23 @@ class PromptStabilizer:
         if _must_be_repeatable(request):
             return request
         keys = _digest_turns(request.messages, model_id, request.cache_salt)
-        turns = [self._turns[key] for key in keys if key in self._turns]
+        replies = [message for message in request.messages if message.role == "assistant"]
+        turns = [(self._turns[key], reply) for key, reply in zip(keys, replies, strict=True) if key in self._turns]
         if not turns:
             return request
-        latest = turns[-1]
+        latest, _ = turns[-1]
         if datetime.fromisoformat(latest.time).date() == datetime.fromisoformat(now).date():
             request = copy_with(request, {"prompt_time": latest.time})
         if _only_withdraws(latest.tools, request.listed_tools):
             request = copy_with(request, {"kept_tools": latest.tools, "only_offered_tools": True})
-        return copy_with(request, {"restored_calls": _restore_calls(request, turns)})
+        generated_replies = dict[str, str]()
+        for turn, reply in turns:
+            if _is_unchanged(reply, turn):  # Of equal replies, the first decides, so that no later one changes it.
+                generated_replies.setdefault(digest_message(reply), turn.generated_text)
+        return copy_with(request, {"generated_replies": generated_replies})
 
-    def record(self, request: ChatParams, model_id: str, text: str, calls: Sequence[ToolCall]) -> None:
+    def record(self, request: ChatParams, model_id: str, reply: ChatMessage, generated_text: str) -> None:
         """Remember a stabilized request and its reply. Its messages must be those that the client sent."""
-        reply = ChatMessage(role="assistant", content=text, calls=tuple(calls))
         *earlier_keys, key = _digest_turns([*request.messages, reply], model_id, request.cache_salt)
         tools = request.listed_tools
         for earlier_key in earlier_keys:
@@ -67,8 +75,12 @@ class PromptStabilizer:
                 if earlier.tools is not tools and earlier.tools == tools:
                     tools = earlier.tools
         self._turns.pop(key, None)
-        turn = _Turn(request.prompt_time, tools, reply.calls, len(repr(tools)), len(repr(calls)))
-        if turn.tool_chars + turn.call_chars <= MAX_KEPT_CHARS:  # Otherwise it would displace all others.
+        if _must_be_repeatable(request):  # Its conversation will not use the text, and a batch has much of it.
+            generated_text = ""
+        reply_chars = 2 * len(generated_text)  # The reply's fields have about the same text again.
+        kept_reply = reply if generated_text else None
+        turn = _Turn(request.prompt_time, tools, kept_reply, generated_text, len(repr(tools)), reply_chars)
+        if turn.tool_chars + turn.reply_chars <= MAX_KEPT_CHARS:  # Otherwise it would displace all others.
             self._turns[key] = turn
             self._evict()
 
@@ -77,7 +89,7 @@ class PromptStabilizer:
         n_kept = n_chars = 0
         counted_tools = set[int]()
         for turn in reversed(self._turns.values()):
-            n_chars += turn.call_chars
+            n_chars += turn.reply_chars
             if id(turn.tools) not in counted_tools:
                 counted_tools.add(id(turn.tools))
                 n_chars += turn.tool_chars
@@ -86,6 +98,11 @@ class PromptStabilizer:
             n_kept += 1
         while len(self._turns) > n_kept:
             self._turns.popitem(last=False)
+
+
+def digest_message(message: ChatMessage) -> str:
+    """Return a message's key in `ChatParams.generated_replies`."""
+    return blake2b(message.model_dump_json().encode(), digest_size=16).hexdigest()
 
 
 def _digest_turns(messages: Sequence[ChatMessage], model_id: str, cache_salt: str) -> list[bytes]:
@@ -117,14 +134,15 @@ def _only_withdraws(earlier: Sequence[Tool], tools: Sequence[Tool]) -> bool:
     return len(tools) < len(earlier) and all(earlier_by_name.get(tool.name) == tool for tool in tools)
 
 
-def _restore_calls(request: ChatParams, turns: Sequence[_Turn]) -> tuple[tuple[ToolCall, ToolCall], ...]:
-    """Pair each call of a request to which the client has only added defaults with the call that was generated."""
-    returned_calls = {(call.id, call.name): call for message in request.messages for call in message.calls}
-    pairs = list[tuple[ToolCall, ToolCall]]()
-    for turn in turns:
-        for generated in turn.calls:
-            returned = returned_calls.get((generated.id, generated.name))
-            tool = next((tool for tool in turn.tools if tool.name == generated.name), None)
-            if returned and tool and adds_only_defaults(returned.arguments, generated.arguments, tool.parameters):
-                pairs.append((returned, generated))
-    return tuple(pairs)
+def _is_unchanged(returned: ChatMessage, turn: _Turn) -> bool:
+    """Return whether a reply with the turn's text and call IDs also has its reasoning and arguments.
+
+    Clients may trim a text, serialize arguments anew, and fill in the defaults of a tool's schema.
+    """
+    if turn.reply is None or (returned.reasoning or "").strip() != (turn.reply.reasoning or "").strip():
+        return False
+    for call, generated in zip(returned.calls, turn.reply.calls, strict=True):
+        schema = next((tool.parameters for tool in turn.tools if tool.name == call.name), {})
+        if call.name != generated.name or not equals_except_defaults(call.arguments, generated.arguments, schema):
+            return False
+    return True

@@ -4,7 +4,7 @@ Generation tasks (text, image, embedding) are logged with digests and counts, ne
 (create, download, connect, load, warm up, cancel, shut down) are planner actions; only upstream exo logs them.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Annotated, ClassVar, Literal, cast
 
@@ -303,6 +303,20 @@ class ChatMessage(FrozenModel):
     images: tuple[InputImage, ...] = Field(default=(), exclude_if=lambda images: not images)
 
 
+def count_system_messages(messages: Sequence[ChatMessage]) -> int:
+    """Return how many leading messages form the system prompt.
+
+    A developer message after a system message is no part of it, because agents move such messages when they compact.
+    """
+    has_system = False
+    for index, message in enumerate(messages):
+        if message.role == "system":
+            has_system = True
+        elif message.role != "developer" or has_system:
+            return index
+    return len(messages)
+
+
 MAX_SCHEMA_CHARS = 1 << 16
 """A JSON schema of this size compiles to a grammar in at most two seconds."""
 Bias = tuple[Annotated[int, Field(ge=0)], Annotated[float, Field(ge=-100, le=100)]]
@@ -366,7 +380,7 @@ class ChatParams(ToolParams):
         client_id: Set by that node too. Slots, queue places and time are divided among clients.
         cache_salt: Set by that node too, and empty for the owner. Only requests with equal salts may share a cache.
         prompt_time: Set by that node too. The template's current time, in ISO 8601: that of the day's first turn.
-        restored_calls: Set by that node too. Each pair is a call in `messages`, and the call to render in its place.
+        generated_replies: Set by that node too. The text that the model generated for a message, by its digest.
     """
 
     messages: tuple[ChatMessage, ...] = Field(min_length=1)
@@ -397,7 +411,7 @@ class ChatParams(ToolParams):
     client_id: ClientId = ()
     cache_salt: str = ""
     prompt_time: str = ""
-    restored_calls: tuple[tuple[ToolCall, ToolCall], ...] = ()
+    generated_replies: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
 
     @property
     def kind(self) -> GenerationKind:

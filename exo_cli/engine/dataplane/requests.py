@@ -426,6 +426,7 @@ def _finish_stream(stream: Stream, done: Done, cache_miss: CacheMiss | None) -> 
         usage=done.usage,
         seed=done.seed,
         stopped_by=done.stopped_by,
+        generated_text=done.generated_text,
         embeddings=done.embeddings,
         prompt_checksums=done.prompt_checksums,
         cache_miss=cache_miss,

@@ -16,7 +16,7 @@ from exo_cli.engine.core.chunks import (
 from exo_cli.engine.core.errors import BadStateError
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.placement.engines import ENGINES, engine_name
-from exo_cli.engine.core.tasks import ChatParams, GenerationParams, PartialResponse
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, GenerationParams, PartialResponse
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.system.random_ids import random_id, random_seed
 
@@ -36,6 +36,7 @@ class ResponseTracker:
         self.has_output = False
         self.last_output_at = now
         self.calls = list[ToolCall]()  # The whole calls that the client has received.
+        self.generated_text = ""  # The finished reply with its markup, if the engine reports it.
         self._started_at = now
         self._request_id = random_id("q")
         self._seed = random_seed()
@@ -69,6 +70,12 @@ class ResponseTracker:
     def text(self) -> str:
         """The answer that the client has received so far."""
         return self._delivered["text"].getvalue()
+
+    @property
+    def reply(self) -> ChatMessage:
+        """The message that the client has received so far."""
+        reasoning = self._delivered["reasoning"].getvalue() or None
+        return ChatMessage(role="assistant", content=self.text, reasoning=reasoning, calls=tuple(self.calls))
 
     def start_attempt(self, engine: str) -> GenerationParams:
         """Start a new attempt on `engine`, and return the parameters to send to it.
@@ -127,6 +134,7 @@ class ResponseTracker:
 
         Raises BadStateError if the last attempt ended before it had replayed all that the client has.
         """
+        self.generated_text = frame.generated_text
         if not self._is_resumed or frame.reason not in {"stop", "length"}:
             return frame
         # The replay advances the position of each buffer of delivered text. A complete replay leaves nothing to read.

@@ -223,6 +223,7 @@ class GenerationResult:
     `error` and `code` are set when `reason` is "error". `stopped_by` is the stop string that matched. `embeddings`
     answers an embedding request. `queue_seconds` is the part of `usage.seconds` before the engine began the prefill.
     An engine with a prefix cache sets `prompt_checksums`, so that its misses can be explained.
+    `generated_text` is the reply with its markup, if a later prompt may contain it so (`text/generated_replies.py`).
     """
 
     reason: FinishReason
@@ -234,6 +235,7 @@ class GenerationResult:
     embeddings: Embeddings | None = None
     queue_seconds: float = 0.0
     prompt_checksums: PromptChecksums | None = None
+    generated_text: str = ""
 
 
 EngineOutput = TextDelta | ToolCall | Image | ImageProgress | GenerationResult | Exception

@@ -210,6 +210,7 @@ class Done(FrozenModel):
     queue_seconds: float = Field(default=0.0, exclude_if=lambda value: not value)
     embeddings: Embeddings | None = Field(default=None, exclude_if=is_none)
     prompt_checksums: PromptChecksums | None = Field(default=None, exclude_if=is_none)
+    generated_text: str = Field(default="", exclude_if=lambda value: not value)
 
 
 class Transferred(FrozenModel):

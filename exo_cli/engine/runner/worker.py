@@ -564,6 +564,7 @@ def _to_done(task_id: str, result: GenerationResult, digest: str) -> Done:
         queue_seconds=result.queue_seconds,
         embeddings=result.embeddings,
         prompt_checksums=result.prompt_checksums,
+        generated_text=result.generated_text,
     )
 
 

@@ -5,14 +5,10 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def adds_only_defaults(returned: str, generated: str, schema: Mapping[str, Any]) -> bool:
-    """Return whether the JSON `returned` is `generated` plus at least one default of `schema`, in any key order."""
+def equals_except_defaults(returned: str, generated: str, schema: Mapping[str, Any]) -> bool:
+    """Return whether the JSON `returned` is `generated` plus any defaults of `schema`, in any key order."""
     try:
-        returned_value = json.loads(returned)
-        generated_value = json.loads(generated)
-        if returned_value == generated_value:
-            return False
-        return _is_completion(returned_value, generated_value, schema)
+        return returned == generated or _is_completion(json.loads(returned), json.loads(generated), schema)
     except ValueError, RecursionError:
         return False
 

@@ -143,7 +143,9 @@ class Request:
         self._strip_leading_space = tokenizer_metadata.adds_space_prefix and not prompt.continues_text
         self._held_token: _HeldToken | None = None  # A special token that is not emitted yet, because it may be EOS.
         self._logprobs = None if params.top_logprobs is None else LogprobBuffer()
+        self._recorder = prompt.recorder
         self._output_texts: list[str] = []
+        self._eos_text = ""
         self._output_bytes: list[int] = []  # The output's UTF-8 byte values, which `_grammar_checker` reads.
         self._unreported_tokens: list[GeneratedToken] = []  # The tokens that the checkpoint does not have yet.
         self._usage = Usage()
@@ -442,8 +444,14 @@ class Request:
                 "accepted_draft_tokens": sum(accepted for _, accepted in self._draft_counts),
             }
         )
+        pieces = [*self._output_texts, self._eos_text]
         yield GenerationResult(
-            self._finish_reason, usage, self._seed, stopped_by=self._parser.stopped_by, prompt_checksums=self._checksums
+            self._finish_reason,
+            usage,
+            self._seed,
+            stopped_by=self._parser.stopped_by,
+            prompt_checksums=self._checksums,
+            generated_text=self._recorder.join(pieces, self._parser) if self._recorder else "",
         )
 
     def _process_choice(self, choice: Chunk, num_generated: int, token_id: int) -> Iterator[ParsedOutput]:
@@ -461,6 +469,8 @@ class Request:
             text_before_eos = self._strip_final_special_token(held.text) if held else ""
             yield from self._emit_text(text_before_eos, token_logprobs=(), num_generated=num_without_eos)
             yield from self._end_completion(num_without_eos, has_model_stopped=True)
+            if held and self.is_finished and not self._parser.is_finished:
+                self._eos_text = held.text.removeprefix(text_before_eos)
             return
         if held:  # The special token was not EOS after all.
             yield from self._emit_text(held.text, held.logprobs, held.num_generated, held.token_id)

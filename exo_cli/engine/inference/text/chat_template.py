@@ -28,6 +28,7 @@ from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.conversation import PROBE_QUESTION, normalize_conversation
 from exo_cli.engine.inference.text.image_markers import with_image_parts
+from exo_cli.engine.inference.text.interjections import Interjection, extract_interjections, insert_interjections
 from exo_cli.engine.inference.text.reasoning_effort import ReasoningLevels
 from exo_cli.engine.inference.text.tool_parser import CALL_ID_LENGTH, derive_call_id, to_openai_tools
 
@@ -35,6 +36,7 @@ THINKING_VARIABLES = ("enable_thinking", "thinking")
 """The variable that switches reasoning has different names in different templates."""
 _MAX_RESULT_SIZE = 1 << 20
 _LIST_EDIT = re.compile(r"\.(?:append|pop)\(")
+_QUOTED_RESULT = re.compile(r"""(to=assistant<\|channel\|>commentary<\|message\|>" \+ message\.content)\s*\|\s*tojson""")
 _PREFILL_END = "EXO_END_OF_PREFILL"
 _PROBE_TEXT = "exo probe"
 _RESERVED_KWARGS = frozenset({
@@ -125,7 +127,10 @@ class ChatTemplate:
             variables |= {name: think and (variables.get(name) or True) for name in THINKING_VARIABLES}
         render_turns = partial(_render_turns, render_function, variables)
 
-        turns = normalize_conversation(messages, render_turns, prefill=prefill) if normalize else list(messages)
+        turns, interjections = list(messages), list[Interjection]()
+        if normalize:
+            turns, interjections = extract_interjections(turns, render_turns)
+            turns = normalize_conversation(turns, render_turns, prefill=prefill)
         if prefill:  # Mark where the prefill ends, to cut off what the template writes after it.
             turns[-1] = turns[-1].model_copy(update={"content": f"{turns[-1].content}{_PREFILL_END} "})
         text = None
@@ -134,6 +139,7 @@ class ChatTemplate:
                 text = render_turns(turns, reasoning_effort=level)
         if text is None:
             text = render_turns(turns)
+        text = insert_interjections(text, interjections)
         return _truncate_after_prefill(text) if prefill else text
 
     def _get_compiled(self, source: str) -> RenderFunction:
@@ -214,6 +220,8 @@ def _with_content_parts(turn: dict[str, Any]) -> dict[str, Any]:
 def _compile(source: str) -> RenderFunction:
     if not source:
         raise EngineError("the model has no chat template, so it supports only text completion", "bad_template")
+    if "trained by OpenAI" in source:  # gpt-oss's template quotes a result as JSON, which openai-harmony does not.
+        source = _QUOTED_RESULT.sub(r"\1", source)
     edits_lists = bool(_LIST_EDIT.search(source))
     try:
         template = _create_environment(edits_lists=edits_lists).from_string(source)
@@ -291,8 +299,12 @@ class _GenerationTag(Extension):
 
 def to_template_messages(messages: Sequence[ChatMessage]) -> list[dict[str, Any]]:
     """Convert messages to the transformers format, adding the tool name to each tool result."""
-    tool_names = {call.id: call.name for message in messages for call in message.calls}
-    return [_to_template_message(message, tool_names) for message in messages]
+    tool_names = dict[str, str]()
+    converted = []
+    for message in messages:
+        tool_names |= {call.id: call.name for call in message.calls}  # Some clients use an ID again in a later turn.
+        converted.append(_to_template_message(message, tool_names))
+    return converted
 
 
 def with_string_arguments(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -55,6 +55,10 @@ class ControlTokens:
         match = self._pattern.search(text, start)
         return (match.start(), match[0]) if match else (len(text), "")
 
+    def find_all(self, text: str) -> list[str]:
+        """Return the control tokens in a text, in order."""
+        return self._pattern.findall(text)
+
     def escape(self, text: str, is_allowed: Callable[[str], bool] = lambda _: False) -> str:
         """Put a `BREAK` inside each control token that is not allowed."""
         breaks = set[int]()

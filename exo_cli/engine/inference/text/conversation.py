@@ -6,16 +6,15 @@ therefore tried from least to most invasive, by rendering the conversation with 
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from itertools import groupby, pairwise
 
 from exo_cli.engine.core.lib.frozen import copy_with
-from exo_cli.engine.core.tasks import ChatMessage
-from exo_cli.engine.core.tools import ToolCall
+from exo_cli.engine.core.tasks import ChatMessage, count_system_messages
 from exo_cli.engine.inference import EngineError
 
 Renderer = Callable[[Sequence[ChatMessage]], str]
-_MARKER = re.compile(r"exo\d+marker")
+MARKER = re.compile(r"exo\d+marker")
+_INSTRUCTION_ROLES = ("system", "developer")
 PROBE_QUESTION = ChatMessage(role="user", content="exo0marker")
 PROBE_SYSTEM = ChatMessage(role="system", content="exo3marker")
 
@@ -27,15 +26,15 @@ def normalize_conversation(
 
     `render` raises EngineError to reject a conversation. With `prefill`, the last message stays an assistant message.
     """
-    merged = _merge_repeated_roles(map(_convert_developer_to_system, messages))
+    merged = _merge_repeated_roles(_label_instructions(messages))
     roles = [message.role for message in merged]
     if roles == ["user"]:  # A lone user message has nothing to rewrite.
         return merged
-    has_system_after_result = ("tool", "system") in pairwise(roles)
-    if has_system_after_result and not _allows_system_after_result(render):
-        merged = _append_system_to_results(merged)
+    if "developer" in roles and not _allows_later_system(render):
+        merged = _convert_system_to_user(merged, start=1)
     rejected: list[list[ChatMessage]] = []
-    for candidate in _generate_rewrites(merged):
+    for rewrite in _generate_rewrites(merged):
+        candidate = list(map(_convert_developer_to_system, rewrite))
         if candidate in rejected:  # Different rewrites may give the same result.
             continue
         if _is_lossless(candidate, render):
@@ -49,8 +48,18 @@ def normalize_conversation(
 
 def normalize_for_unknown_template(messages: Sequence[ChatMessage]) -> list[ChatMessage]:
     """Rewrite a conversation for a template that cannot be tried: one system message, then turns that a user opens."""
-    merged = _merge_repeated_roles(map(_convert_developer_to_system, messages))
+    merged = _merge_repeated_roles(_label_instructions(messages))
     return _start_with_user(_convert_system_to_user(_append_system_to_results(merged), start=1))
+
+
+def _label_instructions(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage]:
+    """Give the system prompt the role `system` and later instructions `developer`, so that they are never merged."""
+    n_system = count_system_messages(messages)
+    for index, message in enumerate(messages):
+        if message.role in _INSTRUCTION_ROLES:
+            yield copy_with(message, {"role": "system" if index < n_system else "developer"})
+        else:
+            yield message
 
 
 def _convert_developer_to_system(message: ChatMessage) -> ChatMessage:
@@ -58,7 +67,7 @@ def _convert_developer_to_system(message: ChatMessage) -> ChatMessage:
 
 
 def _build_transcript(messages: list[ChatMessage]) -> ChatMessage:
-    transcript = _join(f"{message.role}: {message.content}" for message in _inline_tool_history(messages))
+    transcript = join_texts(f"{message.role}: {message.content}" for message in _inline_tool_history(messages))
     return ChatMessage(role="user", content=transcript)
 
 
@@ -87,7 +96,7 @@ def _is_lossless(messages: Sequence[ChatMessage], render: Renderer) -> bool:
     """
     probe, markers = _replace_with_markers(messages)
     try:
-        rendered_markers = _MARKER.findall(render(probe))
+        rendered_markers = MARKER.findall(render(probe))
     except EngineError:
         return False
     positions = {marker: index for index, marker in enumerate(rendered_markers)}
@@ -113,36 +122,21 @@ def _replace_with_markers(messages: Sequence[ChatMessage]) -> tuple[list[ChatMes
     return probe, markers
 
 
-def _allows_system_after_result(render: Renderer) -> bool:
-    """Whether a system message after a tool result stays in place, and does not make the turn drop its reasoning.
+def _allows_later_system(render: Renderer) -> bool:
+    """Whether system messages after the first stay in place.
 
     The probe is fixed, so that the answer, and with it the prompt's prefix, does not change as a conversation grows.
     """
-    # Every text in the probe is a marker of the form `exo<N>marker`, which `_MARKER` finds in the rendered prompt.
-    reasoning_marker = "exo1marker"
-    result_marker = "exo2marker"
-    system_marker = PROBE_SYSTEM.content
-    call = ToolCall(id="probe", name="probe", arguments="{}")
-    step = [
-        ChatMessage(role="assistant", content="", reasoning=reasoning_marker, calls=(call,)),
-        ChatMessage(role="tool", content=result_marker, call_id=call.id),
-    ]
-    with suppress(EngineError):
-        # Two steps test a system message both in the middle of the conversation and at its end.
-        without_system = " ".join(_MARKER.findall(render([PROBE_QUESTION, *step, *step])))
-        with_system = " ".join(_MARKER.findall(render([PROBE_QUESTION, *step, PROBE_SYSTEM, *step, PROBE_SYSTEM])))
-        # Each result must gain a system marker after it. All other markers, including the reasoning's, must remain.
-        expected = without_system.replace(result_marker, f"{result_marker} {system_marker}")
-        return with_system == expected
-    return False
+    answer = copy_with(PROBE_QUESTION, {"role": "assistant"})
+    return _is_lossless([PROBE_SYSTEM, PROBE_SYSTEM, PROBE_QUESTION, answer, PROBE_SYSTEM, PROBE_QUESTION], render)
 
 
 def _append_system_to_results(messages: list[ChatMessage]) -> list[ChatMessage]:
     """Append each system message that follows a tool result to that result. As user text, it would end the turn."""
     folded = messages[:1]
     for message in messages[1:]:
-        if (folded[-1].role, message.role) == ("tool", "system"):
-            folded[-1] = folded[-1].model_copy(update={"content": _join([folded[-1].content, message.content])})
+        if (folded[-1].role, message.role) == ("tool", "developer"):
+            folded[-1] = folded[-1].model_copy(update={"content": join_texts([folded[-1].content, message.content])})
         else:
             folded.append(message)
     return folded
@@ -156,8 +150,8 @@ def _merge_repeated_roles(messages: Iterable[ChatMessage]) -> list[ChatMessage]:
         if role == "tool" or len(run) == 1:
             merged += run
             continue
-        content = _join(message.content for message in run)
-        reasoning = _join(message.reasoning for message in run) or None
+        content = join_texts(message.content for message in run)
+        reasoning = join_texts(message.reasoning for message in run) or None
         calls = tuple(call for message in run for call in message.calls)
         merged.append(ChatMessage(role=role, content=content, reasoning=reasoning, calls=calls))
     return merged
@@ -165,7 +159,7 @@ def _merge_repeated_roles(messages: Iterable[ChatMessage]) -> list[ChatMessage]:
 
 def _convert_system_to_user(messages: list[ChatMessage], start: int) -> list[ChatMessage]:
     return _merge_repeated_roles(
-        message.model_copy(update={"role": "user"}) if message.role == "system" and index >= start else message
+        copy_with(message, {"role": "user"}) if message.role in _INSTRUCTION_ROLES and index >= start else message
         for index, message in enumerate(messages)
     )
 
@@ -221,5 +215,5 @@ def _inline_tool_history(messages: list[ChatMessage]) -> list[ChatMessage]:
     return _merge_repeated_roles(inlined)
 
 
-def _join(texts: Iterable[str | None]) -> str:
+def join_texts(texts: Iterable[str | None]) -> str:
     return "\n\n".join(filter(None, texts))

@@ -12,6 +12,7 @@ from exo_cli.engine.inference.text.answer_wrapper import add_answer_wrapper
 from exo_cli.engine.inference.text.chat_template import THINKING_VARIABLES, ChatTemplate
 from exo_cli.engine.inference.text.control_tokens import ControlTokens
 from exo_cli.engine.inference.text.default_system_prompt import find_default_system_prompt
+from exo_cli.engine.inference.text.generated_replies import ReplyRecorder, find_opening, restore_replies
 from exo_cli.engine.inference.text.infill import InfillFormat
 from exo_cli.engine.inference.text.json_schema import build_response_schema
 from exo_cli.engine.inference.text.output_parser import (
@@ -56,11 +57,12 @@ class ModelFormats(Protocol):
 class Prompt:
     """Prompt text, which may contain `control_tokens.BREAK`, or token IDs.
 
-    If the output continues text, it must keep its leading space.
+    If the output continues text, it must keep its leading space. A new reply in a chat has a `recorder`.
     """
 
     content: str | tuple[int, ...]
     continues_text: bool
+    recorder: ReplyRecorder | None = None
 
 
 def prepare_prompt(task_id: str, params: ChatParams, formats: ModelFormats) -> tuple[Prompt, OutputParser]:
@@ -83,7 +85,7 @@ def _prepare_chat_prompt(task_id: str, params: ChatParams, formats: ModelFormats
     if params.suffix or params.prompt_token_ids or params.prompt_logprobs is not None:
         raise EngineError("a suffix, token IDs or prompt logprobs require a raw prompt", "bad_request")
 
-    params = _mention_forbidden_calls(_normalize_request(_restore_calls(params)))
+    params = _mention_forbidden_calls(_normalize_request(params))
     has_prefill = bool(_get_prefill(params))  # Whether the response continues a final assistant message.
     markers = formats.reasoning_markers
     render = partial(_render, formats)
@@ -91,7 +93,12 @@ def _prepare_chat_prompt(task_id: str, params: ChatParams, formats: ModelFormats
     escaped_params = _escape_control_tokens(params, formats)  # Only this copy of the request is safe to render.
     # Keep past reasoning in the prompt: set the template's options for that, or else move it into message content.
     escaped_params = preserve_reasoning(escaped_params, formats.template)
-    text = render(inline_reasoning(escaped_params, markers, render), has_assistant_prefill=has_prefill)
+
+    def render_with_reasoning(request: ChatParams, *, has_prefill: bool = False) -> str:
+        return render(inline_reasoning(request, markers, render), has_assistant_prefill=has_prefill)
+
+    text = render_with_reasoning(escaped_params, has_prefill=has_prefill)
+    text = restore_replies(text, escaped_params, formats.template, formats.control_tokens, render_with_reasoning)
 
     prompt_suffix, parser = _create_parser(task_id, params, escaped_params, formats, prompt=text)
     if markers and formats.supports_grammar and not params.benchmark:
@@ -101,7 +108,10 @@ def _prepare_chat_prompt(task_id: str, params: ChatParams, formats: ModelFormats
         parser.expect_reasoning(build_warning)
     if "reasoning_effort" not in (params.template_kwargs or {}):  # That variable reaches the template unchanged.
         parser.effort_warning = formats.template.efforts.explain(params.reasoning_effort)
-    return Prompt(text + prompt_suffix, continues_text=has_prefill), parser
+    recorder = None
+    if not has_prefill and (opening := find_opening(text, formats.control_tokens)):
+        recorder = ReplyRecorder(opening + prompt_suffix, formats.control_tokens)
+    return Prompt(text + prompt_suffix, has_prefill, recorder), parser
 
 
 def _create_parser(
@@ -131,18 +141,6 @@ def _escape_control_tokens(params: ChatParams, formats: ModelFormats) -> ChatPar
     get_tool_format = partial(detect_tool_format, formats.template)  # Detection runs only if something needs it.
     is_output_marker = partial(_is_output_marker, formats.reasoning_markers, get_tool_format)
     return formats.control_tokens.escape_request(params, is_output_marker)
-
-
-def _restore_calls(params: ChatParams) -> ChatParams:
-    """Replace the calls to which the client has added defaults with those that the model generated."""
-    generated = dict(params.restored_calls)
-    if not generated:
-        return params
-    messages = tuple(
-        message.model_copy(update={"calls": tuple(generated.get(call, call) for call in message.calls)})
-        for message in params.messages
-    )
-    return params.model_copy(update={"messages": messages})
 
 
 def _mention_forbidden_calls(params: ChatParams) -> ChatParams:

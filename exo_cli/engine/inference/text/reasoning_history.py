@@ -63,11 +63,18 @@ def inline_reasoning(
 
 
 def _find_kept_reasoning_start(params: ChatParams) -> int:
-    """Return the index of the last user message, or 0 if a template variable keeps the reasoning of all turns."""
+    """Return the index at which the current turn starts, or 0 if a template variable keeps all reasoning."""
     template_kwargs = params.template_kwargs or {}
     if any(item in _PRESERVING_VALUES.items() for item in template_kwargs.items()):
         return 0
-    return max((index for index, message in enumerate(params.messages) if message.role == "user"), default=0)
+    start = 0
+    follows_result = False  # A user's message there continues the turn.
+    for index, message in enumerate(params.messages):
+        if message.role in {"assistant", "tool"}:
+            follows_result = message.role == "tool"
+        elif message.role == "user" and not follows_result:
+            start = index
+    return start
 
 
 def _find_reasoning_delimiters(

@@ -2,9 +2,9 @@
 
 import json
 from collections.abc import Callable, Iterator, Sequence
-from itertools import count, takewhile
+from itertools import count
 
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, count_system_messages
 from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT
 from exo_cli.engine.inference.text.tool_grammar import requires_tool_grammar
@@ -61,16 +61,12 @@ def inline_tools(
     if not tool_format.needs_tool_prompt:  # The template describes the tools, so it must still receive them.
         return params.model_copy(update={"messages": tuple(messages)})
     if tools:
-        position = _count_leading_system_messages(messages)
+        position = count_system_messages(messages)
         description = _describe_tools(tools, tool_format)
         if position == 0:  # Our system message would replace the template's own.
             description = f"{get_default_system_prompt()}\n\n{description}".lstrip()
         messages.insert(position, ChatMessage(role="system", content=description))
     return params.model_copy(update={"messages": tuple(messages), "tools": (), "kept_tools": ()})
-
-
-def _count_leading_system_messages(messages: Sequence[ChatMessage]) -> int:
-    return len(list(takewhile(lambda message: message.role in {"system", "developer"}, messages)))
 
 
 def _renumber_calls(messages: Sequence[ChatMessage], tool_format: ToolCallFormat) -> Iterator[ChatMessage]:

@@ -3,9 +3,8 @@
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import takewhile
 
-from exo_cli.engine.core.tasks import ChatMessage, ChatParams
+from exo_cli.engine.core.tasks import ChatMessage, ChatParams, count_system_messages
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.prefixes import common_prefix_length
@@ -37,7 +36,7 @@ def find_turn_boundaries(
         except EngineError:
             return ""
 
-    system = takewhile(lambda message: message.role in ("system", "developer"), params.messages)
+    system = params.messages[: count_system_messages(params.messages)]
     tails = [find_tail(prompt, params, [*system, _USER])]
     # Most templates change only the end of a prompt, which an excerpt shows without rendering the whole history again.
     excerpt = _select_excerpt(params, formats)

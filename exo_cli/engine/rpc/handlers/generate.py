@@ -83,7 +83,7 @@ from exo_cli.engine.store.catalogue import list_model_ids
 from exo_cli.engine.store.presets import Preset
 from exo_cli.engine.system.random_ids import random_id
 
-_INTERNAL_FIELDS = frozenset({"checkpoint", "benchmark", "kept_tools", "prompt_time", "restored_calls"})
+_INTERNAL_FIELDS = frozenset({"checkpoint", "benchmark", "kept_tools", "prompt_time", "generated_replies"})
 """The fields of `ChatParams` for which a client's values are discarded."""
 
 
@@ -253,7 +253,8 @@ class _Generation:
     def _record_turn(self, instance: Instance, response: ResponseTracker) -> None:
         if isinstance(self._request, ChatParams) and self._untruncated_messages and not self._request.count_only:
             request = copy_with(self._request, {"messages": self._untruncated_messages})
-            self._router.stabilizer.record(request, instance.served_card.model_id, response.text, response.calls)
+            model_id = instance.served_card.model_id
+            self._router.stabilizer.record(request, model_id, response.reply, response.generated_text)
 
     def _drop_kept_tools(self) -> bool:
         """Make room in the context by listing only the request's own tools. Return whether others were listed."""

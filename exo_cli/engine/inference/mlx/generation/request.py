@@ -71,6 +71,7 @@ class Request:
 
         _precheck_length(params, tokenizer, context_tokens)
         rendered, self._parser = prepare_prompt(task_id, params, tokenizer)
+        self._recorder = rendered.recorder
         self._init_prompt(rendered.content, tokenizer, add_special_tokens=bool(params.raw))
         if params.count_only:  # The client only wants to know the prompt's length.
             self._max_tokens = 0
@@ -124,6 +125,8 @@ class Request:
         self.allows_drafts = params.benchmark is not True
         self._eos_token_ids = frozenset[int]() if params.benchmark else tokenizer.eos_token_ids
         self._detokenizer = tokenizer.create_detokenizer(continues_text=continues_text)
+        self._decode = tokenizer.decode
+        self._output_texts: list[str] = []
         self._first_token_seconds: float | None = None
         self._num_generated = 0
         # A request that only counts its prompt's tokens has nothing to generate, so it is finished from the start.
@@ -231,10 +234,12 @@ class Request:
         """Detokenize and parse one output token, check the stop conditions, and return the output that is ready."""
         self.output_tokens.append(token)
         if token in self._eos_token_ids:
+            self._output_texts.append(self._decode([token]))
             self.finish_reason = "stop"
             return []
         self._num_generated += 1
         text = self._detokenizer.add_token(token)
+        self._output_texts.append(text)
         outputs = self._parser.feed_token(text)
         self._update_grammar()
         # The grammar of a `Step` covers only a part of the answer, so its end does not stop generation.
@@ -286,6 +291,7 @@ class Request:
             stopped_by=self._parser.stopped_by,
             queue_seconds=queue_left_at - self._queued_at,
             prompt_checksums=self._checksums,
+            generated_text=self._recorder.join(self._output_texts, self._parser) if self._recorder else "",
         )
 
     def _update_grammar(self) -> None:

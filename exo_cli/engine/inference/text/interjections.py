@@ -1,0 +1,111 @@
+"""Render an *interjection*, the user or system messages directly after a tool result, as part of the current turn.
+
+Many templates would reject it, or start a new turn and drop the reasoning so far. Either changes the prompt's prefix.
+Such a template renders the conversation without it, and its own text for a user's message is inserted afterwards.
+If it has none, the interjection is appended to the result.
+"""
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from os.path import commonprefix
+from typing import NamedTuple
+
+from exo_cli.engine.core.lib.frozen import copy_with
+from exo_cli.engine.core.tasks import ChatMessage
+from exo_cli.engine.core.tools import ToolCall
+from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.control_tokens import BREAK
+from exo_cli.engine.inference.text.conversation import MARKER, PROBE_QUESTION, Renderer, join_texts
+
+_PLACE = re.compile(rf"{BREAK}place(\d+)end")
+"""Ends the text of a result whose interjection was taken out, and has the index of that."""
+_RESULT_MARKER = "exo2marker"
+_STEP = (
+    ChatMessage(role="assistant", content="", reasoning="exo1marker", calls=(ToolCall(id="probe", name="probe"),)),
+    ChatMessage(role="tool", content=_RESULT_MARKER, call_id="probe"),
+)
+
+
+class Interjection(NamedTuple):
+    """The `text` of a rendered message, which goes after the `result_end` with which the template closes a result."""
+
+    result_end: str
+    text: str
+
+
+def extract_interjections(
+    messages: Sequence[ChatMessage], render: Renderer
+) -> tuple[list[ChatMessage], list[Interjection]]:
+    """Return the messages without the interjections that the template cannot keep in place, and those."""
+    groups = list[list[ChatMessage]]()
+    for message in messages:
+        if groups and groups[-1][0].role == "tool" and message.role not in {"assistant", "tool"}:
+            groups[-1].append(message)
+        else:
+            groups.append([message])
+
+    allows = cache(lambda role: _allows_interjection(role, render))
+    kept, interjections = list[ChatMessage](), list[Interjection]()
+    for first, *later in groups:
+        if not later or allows("user"):
+            kept.append(first)
+            for message in later:
+                stays = message.role == "user" or allows("system")
+                kept.append(message if stays else copy_with(message, {"role": "user"}))
+            continue
+        text = join_texts(message.content for message in later)
+        if interjection := _render_interjection(text, render):
+            result = first.content.rstrip()  # The template may trim what follows.
+            content = f"{result}{BREAK}place{len(interjections)}end{first.content[len(result) :]}"
+            interjections.append(interjection)
+        else:
+            content = join_texts([first.content, text])
+        kept.append(copy_with(first, {"content": content}))
+    return kept, interjections
+
+
+def insert_interjections(prompt: str, interjections: Sequence[Interjection]) -> str:
+    """Put each interjection into the prompt that was rendered from the other result of `extract_interjections`."""
+    if not interjections:
+        return prompt
+    first, *rest = _PLACE.split(prompt)
+    pieces = [first]
+    for index, part in zip(rest[::2], rest[1::2], strict=True):
+        result_end, text = interjections[int(index)]
+        position = part.index(result_end) + len(result_end) if result_end in part else 0
+        pieces += [part[:position], text, part[position:]]
+    return "".join(pieces)
+
+
+def _render_interjection(text: str, render: Renderer) -> Interjection | None:
+    """Return what a user's message adds to a prompt that ends with a result, or None if it does not only add."""
+    message = ChatMessage(role="user", content=text)
+    try:
+        before = render([PROBE_QUESTION, *_STEP]).partition(_RESULT_MARKER)[2]
+        after = render([PROBE_QUESTION, *_STEP, message]).partition(_RESULT_MARKER)[2]
+    except EngineError:
+        return None
+    shared_end = commonprefix([before[::-1], after[::-1]])[::-1]  # noqa: RUF071  # text, not paths
+    result_end = before.removesuffix(shared_end)
+    if not after.startswith(result_end) or len(after) <= len(before):
+        return None
+    return Interjection(result_end, after.removesuffix(shared_end).removeprefix(result_end))
+
+
+def _allows_interjection(role: str, render: Renderer) -> bool:
+    """Whether a message after a tool result stays in place, and does not make the turn drop its reasoning.
+
+    The probe is fixed, so that the answer, and with it the prompt's prefix, does not change as a conversation grows.
+    """
+    message = copy_with(PROBE_QUESTION, {"role": role, "content": "exo3marker"})
+    try:
+        before = " ".join(MARKER.findall(render([PROBE_QUESTION, *_STEP, *_STEP])))
+    except EngineError:
+        return role == "user"  # The template rejects results as such, so they will be user text too.
+    with suppress(EngineError):
+        # Two steps test the message both in the middle of the conversation and at its end.
+        after = " ".join(MARKER.findall(render([PROBE_QUESTION, *_STEP, message, *_STEP, message])))
+        return after == before.replace(_RESULT_MARKER, f"{_RESULT_MARKER} {message.content}")
+    return False
