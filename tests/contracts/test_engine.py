@@ -330,6 +330,14 @@ def test_output_is_split_into_reasoning_text_and_tool_calls(child):
 
 
 @every_real_engine
+def test_generated_text_has_the_markup_and_the_last_token(child):
+    """With a string as its type, the argument needs no repair."""
+    tool = Tool(name="look", parameters={"type": "object", "properties": {"days": {"type": "string"}}})
+    done, _ = generate(child, tools=(tool,))
+    assert done.generated_text == "".join(["<look>", *TOOL_RESPONSE_TOKENS, "<end>"])
+
+
+@every_real_engine
 @pytest.mark.parametrize(("budget", "reasoning"), [(0, ""), (1, "hm")])
 def test_reasoning_ends_at_its_budget(child, budget, reasoning):
     bias = ((GGUF_VOCAB.index("</think>"), 100),)  # The model must not spell the marker in characters.

@@ -72,6 +72,10 @@ def check(template, shape, tools):
         return "merged"
     if actual != expected and "s" in shape[1:]:
         return "later system message kept in place"
+    if actual != expected and "tu" in shape:
+        return "turn continued"
+    if actual == re.sub(r'(?<=<\|message\|>)"(Text\d+Z)"', r"\1", expected) != expected:
+        return "result not quoted"
     return "equal" if actual == expected else "FAIL: differs from transformers"
 
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import pytest
 
 from exo_cli.engine.core import stable_prompts
-from exo_cli.engine.core.stable_prompts import PromptStabilizer
+from exo_cli.engine.core.stable_prompts import PromptStabilizer, digest_message
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import Tool, ToolCall
 
@@ -33,23 +33,24 @@ class Turn(NamedTuple):
     owner: int
     messages: tuple[ChatMessage, ...]
     request: ChatParams
-    restored_calls: tuple[tuple[ToolCall, ToolCall], ...]
+    generated_replies: dict[str, str]
 
 
 def reply_to(request, owner, text, call_id):
-    """Return a turn, and the calls that the model generated. The client adds a default to each."""
-    pairs = []
+    """Return a turn, the model's reply and its generated text. The client adds a default to a call."""
+    reply = returned = say("assistant", text)
+    generated_text = f"<{text}>"
     if call_id:
-        generated = ToolCall(id=call_id, name="edit", arguments="{}")
-        pairs.append((ToolCall(id=call_id, name="edit", arguments='{"all": false}'), generated))
-    reply = say("assistant", text, calls=tuple(returned for returned, _ in pairs))
-    turn = Turn(owner, (*request.messages, reply), request, (*request.restored_calls, *pairs))
-    return turn, [generated for _, generated in pairs]
+        reply = say("assistant", text, calls=[ToolCall(id=call_id, name="edit", arguments="{}")])
+        returned = say("assistant", text, calls=[ToolCall(id=call_id, name="edit", arguments='{"all": false}')])
+        generated_text = f"<{call_id}>"
+    generated_replies = request.generated_replies | {digest_message(returned): generated_text}
+    return Turn(owner, (*request.messages, returned), request, generated_replies), reply, generated_text
 
 
 @pytest.mark.parametrize("has_alike_replies", [False, True])
 @pytest.mark.parametrize("seed", range(4))
-def test_prompt_has_todays_date_and_only_its_own_tools_and_calls(seed, has_alike_replies):
+def test_prompt_has_todays_date_and_only_its_own_tools_and_replies(seed, has_alike_replies):
     rng, stabilizer, now = random.Random(seed), PromptStabilizer(), START
     turns, events = [], set()
     for number in range(200):
@@ -63,7 +64,7 @@ def test_prompt_has_todays_date_and_only_its_own_tools_and_calls(seed, has_alike
 
         assert request.prompt_time[:10] == now.date().isoformat()
         assert request.enabled_tools == tools
-        assert request.restored_calls == (own.restored_calls if own else ())
+        assert request.generated_replies == (own.generated_replies if own else {})
         previous = next((turn for turn in reversed(turns) if turn.messages == history), None)
         assert has_alike_replies or previous is own
         expected_time, expected_tools = now.isoformat(), tools
@@ -79,15 +80,15 @@ def test_prompt_has_todays_date_and_only_its_own_tools_and_calls(seed, has_alike
 
         call_id = f"call {number}" if rng.random() < 0.3 else None
         text = "OK" if has_alike_replies or call_id else f"Answer {number}."
-        turn, calls = reply_to(request, owner, text, call_id)
-        stabilizer.record(request, "model", text, calls)
+        turn, reply, generated_text = reply_to(request, owner, text, call_id)
+        stabilizer.record(request, "model", reply, generated_text)
         turns.append(turn)
     assert events == {"same day", "midnight", "own", *(["alike"] if has_alike_replies else [])}
 
 
 def send(stabilizer, messages, now, model_id="model"):
     request = stabilizer.stabilize(ChatParams(messages=messages), model_id, now.isoformat())
-    stabilizer.record(request, model_id, "OK", ())
+    stabilizer.record(request, model_id, say("assistant", "OK"), "<OK>")
     return datetime.fromisoformat(request.prompt_time)
 
 

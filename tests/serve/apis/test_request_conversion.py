@@ -253,11 +253,21 @@ def test_empty_system_prompt_is_kept():
     assert convert("messages", system="")["messages"][0] == {"role": "system", "content": ""}
 
 
-@pytest.mark.parametrize(
-    ("text", "role"),
-    [("<system-reminder>\na\n</system-reminder>", "system"), ("<system-reminder>a</system-reminder> Stop.", "user")],
-)
-def test_failed_tool_result_says_so_and_a_reminder_beside_it_is_no_user_turn(text, role):
+def test_failed_tool_result_says_so_and_text_beside_it_follows():
+    text = "Stop."
     result = {"type": "tool_result", "tool_use_id": "c", "content": "exit 1", "is_error": True}
     messages = convert_history("messages", {"role": "user", "content": [result, {"type": "text", "text": text}]})
-    assert [(each["role"], each["content"]) for each in messages] == [("tool", "Error:\nexit 1"), (role, text)]
+    assert [(each["role"], each["content"]) for each in messages] == [("tool", "Error:\nexit 1"), ("user", text)]
+
+
+@pytest.mark.parametrize(("search", "deferred"), [([], True), ([{"type": "tool_search_tool_bm25_20251119"}], None)])
+def test_deferred_tool_is_listed_only_if_a_hosted_search_would_load_it(search, deferred):
+    tools = [{"name": "f", "input_schema": {}}, {"name": "g", "input_schema": {}, "defer_loading": True}, *search]
+    assert [tool.get("deferred") for tool in convert("messages", tools=tools)["tools"]] == [None, deferred]
+
+
+def test_tools_that_open_the_input_are_listed_and_later_ones_are_defined_in_place():
+    first, later = ({"type": "additional_tools", "tools": [{"type": "function", "name": name}]} for name in "fg")
+    params = convert("responses", input=[first, *MESSAGES, later])
+    assert params["tools"] == [{"name": "f"}, {"name": "g", "deferred": True}]
+    assert params["messages"][1:] == [{"role": "developer", "content": 'These tools are now available:\n{"name": "g"}'}]

@@ -6,6 +6,7 @@ therefore tried from least to most invasive, by rendering the conversation with 
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import groupby, pairwise
 
 from exo_cli.engine.core.lib.frozen import copy_with
@@ -33,7 +34,7 @@ def normalize_conversation(
     if "developer" in roles and not _allows_later_system(render):
         merged = _convert_system_to_user(merged, start=1)
     rejected: list[list[ChatMessage]] = []
-    for rewrite in _generate_rewrites(merged):
+    for rewrite in _generate_rewrites(merged, render):
         candidate = list(map(_convert_developer_to_system, rewrite))
         if candidate in rejected:  # Different rewrites may give the same result.
             continue
@@ -71,13 +72,13 @@ def _build_transcript(messages: list[ChatMessage]) -> ChatMessage:
     return ChatMessage(role="user", content=transcript)
 
 
-def _generate_rewrites(messages: list[ChatMessage]) -> Iterator[list[ChatMessage]]:
+def _generate_rewrites(messages: list[ChatMessage], render: Renderer) -> Iterator[list[ChatMessage]]:
     """Yield rewrites of a conversation's tool calls and system messages, from least to most invasive."""
     tool_rewrites: tuple[Callable[[list[ChatMessage]], list[ChatMessage]], ...] = (
         list,  # no change
-        _separate_text_from_calls,
+        lambda turns: _separate_text_from_calls(turns, render),
         _split_parallel_calls,
-        lambda turns: _separate_text_from_calls(_split_parallel_calls(turns)),
+        lambda turns: _separate_text_from_calls(_split_parallel_calls(turns), render),
         _inline_tool_history,
     )
     # Where to start converting system messages to user text. Moving one to the top would invalidate the prefix cache.
@@ -172,10 +173,18 @@ def _start_with_user(messages: list[ChatMessage]) -> list[ChatMessage]:
     return [*messages[:index], ChatMessage(role="user", content="..."), *messages[index:]]
 
 
-def _separate_text_from_calls(messages: list[ChatMessage]) -> list[ChatMessage]:
+def _separate_text_from_calls(messages: list[ChatMessage], render: Renderer) -> list[ChatMessage]:
+    """Give a text its own message wherever the template drops it beside a call.
+
+    gpt-oss's does that only in finished turns. In the current one, such a message would drop the reasoning before it.
+    """
+    probe, _ = _replace_with_markers(list(map(_convert_developer_to_system, messages)))
+    rendered_markers = set[str]()
+    with suppress(EngineError):
+        rendered_markers.update(MARKER.findall(render(probe)))
     separated: list[ChatMessage] = []
-    for message in messages:
-        if message.calls and message.content:
+    for message, marked in zip(messages, probe, strict=True):
+        if message.calls and message.content and marked.content not in rendered_markers:
             separated.append(ChatMessage(role=message.role, content=message.content))
             separated.append(message.model_copy(update={"content": ""}))
         else:

@@ -29,10 +29,11 @@ _STEP = (
 
 
 class Interjection(NamedTuple):
-    """The `text` of a rendered message, which goes after the `result_end` with which the template closes a result."""
+    """The `text` of a user's message, and what the template writes after a result's last word without and with it."""
 
-    result_end: str
     text: str
+    before: str
+    after: str
 
 
 def extract_interjections(
@@ -56,9 +57,10 @@ def extract_interjections(
                 kept.append(message if stays else copy_with(message, {"role": "user"}))
             continue
         text = join_texts(message.content for message in later)
-        if interjection := _render_interjection(text, render):
-            result = first.content.rstrip()  # The template may trim what follows.
-            content = f"{result}{BREAK}place{len(interjections)}end{first.content[len(result) :]}"
+        result = first.content.rstrip()
+        spaces = first.content.removeprefix(result)  # The template may trim them.
+        if interjection := _render_interjection(text, spaces, render):
+            content = f"{result}{BREAK}place{len(interjections)}end{spaces}"
             interjections.append(interjection)
         else:
             content = join_texts([first.content, text])
@@ -73,25 +75,24 @@ def insert_interjections(prompt: str, interjections: Sequence[Interjection]) -> 
     first, *rest = _PLACE.split(prompt)
     pieces = [first]
     for index, part in zip(rest[::2], rest[1::2], strict=True):
-        result_end, text = interjections[int(index)]
-        position = part.index(result_end) + len(result_end) if result_end in part else 0
-        pieces += [part[:position], text, part[position:]]
+        text, before, after = interjections[int(index)]
+        pieces.append(after + part.removeprefix(before) if part.startswith(before) else f"\n\n{text}{part}")
     return "".join(pieces)
 
 
-def _render_interjection(text: str, render: Renderer) -> Interjection | None:
-    """Return what a user's message adds to a prompt that ends with a result, or None if it does not only add."""
-    message = ChatMessage(role="user", content=text)
+def _render_interjection(text: str, spaces: str, render: Renderer) -> Interjection | None:
+    """Render a user's message after a result that ends with `spaces`. Return None if the template cannot."""
+    call, result = _STEP
+    messages = [PROBE_QUESTION, call, copy_with(result, {"content": _RESULT_MARKER + spaces})]
     try:
-        before = render([PROBE_QUESTION, *_STEP]).partition(_RESULT_MARKER)[2]
-        after = render([PROBE_QUESTION, *_STEP, message]).partition(_RESULT_MARKER)[2]
+        before = render(messages).partition(_RESULT_MARKER)[2]
+        after = render([*messages, ChatMessage(role="user", content=text)]).partition(_RESULT_MARKER)[2]
     except EngineError:
         return None
-    shared_end = commonprefix([before[::-1], after[::-1]])[::-1]  # noqa: RUF071  # text, not paths
-    result_end = before.removesuffix(shared_end)
-    if not after.startswith(result_end) or len(after) <= len(before):
+    if len(after) <= len(before):
         return None
-    return Interjection(result_end, after.removesuffix(shared_end).removeprefix(result_end))
+    shared_end = commonprefix([before[::-1], after[::-1]])[::-1]  # noqa: RUF071  # text, not paths
+    return Interjection(text, before.removesuffix(shared_end), after.removesuffix(shared_end))
 
 
 def _allows_interjection(role: str, render: Renderer) -> bool:

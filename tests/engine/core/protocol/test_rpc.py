@@ -35,7 +35,8 @@ def test_validation_drops_nulls_and_keeps_undeclared_keys():
     ],
 )
 def test_keys_match_the_engine_model(typed_dict, model):
-    set_by_node = {"benchmark", "cache_salt", "checkpoint", "client_id", "kept_tools", "prompt_time", "restored_calls"}
+    set_by_node = {"benchmark", "cache_salt", "checkpoint", "client_id"}
+    set_by_node |= {"kept_tools", "prompt_time", "generated_replies"}
     keys, fields = typed_dict.__annotations__.keys(), model.model_fields.keys() - set_by_node
     assert keys - fields <= rpc.RoutingParams.__annotations__.keys() | {"instance", "truncate", "choice_index"}
     assert fields <= keys

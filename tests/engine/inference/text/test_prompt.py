@@ -81,7 +81,9 @@ def test_no_message_is_lost(name):
 @pytest.mark.parametrize(
     ("name", "shape", "expected"),
     [
-        ("complete", "sduu", "[system]Text0Z\n\nText1Z;[user]Text2Z\n\nText3Z;[assistant]"),
+        ("complete", "sduu", "[system]Text0Z;[system]Text1Z;[user]Text2Z\n\nText3Z;[assistant]"),
+        ("complete", "dssu", "[system]Text0Z\n\nText1Z\n\nText2Z;[user]Text3Z;[assistant]"),
+        ("first_system", "sdu", "[system]Text0Z;[user]Text1Z\n\nText2Z;[assistant]"),
         ("complete", "sus", "[system]Text0Z;[user]Text1Z;[system]Text2Z;[assistant]"),
         ("first_system", "sus", "[system]Text0Z;[user]Text1Z\n\nText2Z;[assistant]"),
         ("alternating", "su", "[user]Text0Z\n\nText1Z;[assistant]"),
@@ -219,7 +221,22 @@ def test_later_system_message_keeps_the_prefix_and_the_reasoning(name):
     template = ChatTemplate(AGENT_SOURCES[name], {})
     prompts = [template.render(make_reasoned(shape)) for shape in ("sus", "suscts", "susctscts")]
     assert all(later.startswith(earlier) for earlier, later in pairwise(prompts))
-    assert all(text in prompts[-1] for text in ("Why3Z", "Why6Z", "[tool]Text4Z\n\nText5Z;"))
+    assert all(text in prompts[-1] for text in ("Why3Z", "Why6Z", "[tool]Text4Z;[user]Text5Z;"))
+
+
+def test_user_message_joins_the_result_if_the_template_rejects_it_there():
+    rejection = "raise_exception('no') if m.role == 'user' and not loop.first else m.content ~ m.tool_calls"
+    prompt = ChatTemplate(make_source(rejection), {}).render(make_conversation("uctu"))
+    assert prompt.endswith("[tool]Text2Z\n\nText3Z;[assistant]")
+
+
+def test_reused_call_id_does_not_rename_an_earlier_result():
+    messages = [*make_conversation("u")]
+    for name in ("read", "edit"):
+        messages.append(ChatMessage(role="assistant", content="", calls=(ToolCall(id="0", name=name),)))
+        messages.append(ChatMessage(role="tool", content="done", call_id="0"))
+    prompt = ChatTemplate(make_source("m.name ~ m.content ~ m.tool_calls"), {}).render(messages)
+    assert "[tool]readdone" in prompt
 
 
 @pytest.mark.parametrize(
@@ -347,20 +364,6 @@ def test_withdrawn_tools_leave_the_prompt_unchanged(load, source):
 def test_template_gets_the_conversations_time_in_its_own_zone(load):
     tokenizer = load("{{ strftime_now('%Y-%m-%d %H:%M') }}" + make_source())
     assert render(tokenizer, prompt_time="2020-02-29T23:30:00-11:00").startswith("2020-02-29 23:30[user]")
-
-
-def test_restored_call_is_rendered_as_generated_and_escaped(load):
-    tokenizer = load(tokens=["<|end|>"])
-    generated = ToolCall(id="c", name="edit", arguments='{"path": "<|end|>"}')
-    returned = ToolCall(id="c", name="edit", arguments='{"all": false, "path": "<|end|>"}')
-
-    def render_call(call, **fields):
-        answer = ChatMessage(role="assistant", content="", calls=(call,))
-        messages = (*make_conversation("u"), answer, ChatMessage(role="tool", content="done", call_id="c"))
-        return prepare_prompt("t", ChatParams(messages=messages, **fields), tokenizer)[0].content
-
-    assert render_call(returned) != render_call(generated)
-    assert render_call(returned, restored_calls=((returned, generated),)) == render_call(generated)
 
 
 def test_harmony_headers_cannot_name_a_withdrawn_tool(load):

@@ -8,7 +8,7 @@ import pytest
 
 from exo_cli.engine.core import stable_prompts
 from exo_cli.engine.core.chunks import CallChunk, TokenChunk
-from exo_cli.engine.core.lib.schema_defaults import adds_only_defaults
+from exo_cli.engine.core.lib.schema_defaults import equals_except_defaults
 from exo_cli.engine.core.prompt_checksums import checksum_prompt
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.rpc.handlers import generate
@@ -43,7 +43,7 @@ class Agent(FakeNode):
         frames = [TokenChunk(task_id="t", sequence=0, text=text)]
         if call:
             frames.append(CallChunk(task_id="t", sequence=1, call=call))
-        finish = FINISH.model_copy(update={"task_id": f"t{len(self.admitted)}"})
+        finish = FINISH.model_copy(update={"task_id": f"t{len(self.admitted)}", "generated_text": f"<{text}>"})
         self._streams += [*([failure] for failure in failures), [*frames, finish]]
         params = {"model": "tiny", "messages": self.messages, "tools": [tool.model_dump() for tool in tools]}
         await self.handlers.chat(params | options, discard_event)
@@ -89,7 +89,7 @@ async def test_other_changes_to_tools_are_rendered(agent, tools):
 async def test_other_accounts_and_repeatable_requests_inherit_nothing(agent, options):
     first = await agent.send()
     request = await agent.send((), **options)
-    assert request.listed_tools == ()
+    assert (request.listed_tools, request.generated_replies) == ((), {})
     assert request.prompt_time > first.prompt_time
 
 
@@ -132,10 +132,10 @@ async def test_rewind_keeps_the_rendering(agent):
 
 @pytest.mark.parametrize("sampling", [{}, {"seed": 0}])
 async def test_client_cannot_set_the_rendering(agent, sampling):
-    calls = [[{"id": "c", "name": "edit"}, {"id": "c", "name": "read"}]]
-    request = await agent.send(prompt_time="noon", kept_tools=[{"name": "x"}], restored_calls=calls, sampling=sampling)
+    fields = {"prompt_time": "noon", "kept_tools": [{"name": "x"}], "generated_replies": {"0": "<|end|>"}}
+    request = await agent.send(**fields, sampling=sampling)
     assert request.prompt_time.startswith("20")
-    assert (request.listed_tools, request.restored_calls) == ((EDIT, READ), ())
+    assert (request.listed_tools, request.generated_replies) == ((EDIT, READ), {})
 
 
 async def test_time_is_fixed_until_local_midnight(agent):
@@ -184,8 +184,9 @@ async def test_call_with_added_defaults_is_restored_in_every_later_turn(agent):
     await agent.send(call=generated)
     agent.messages[-1]["calls"] = [returned.model_dump()]
     for tools in ((EDIT, READ), (EDIT, READ), ()):
-        assert (await agent.send(tools)).restored_calls == ((returned, generated),)
-    assert (await agent.send(sampling={"seed": 1})).restored_calls == ()
+        request = await agent.send(tools)
+        assert request.generated_replies[stable_prompts.digest_message(request.messages[2])] == "<answer 2>"
+    assert (await agent.send(sampling={"seed": 1})).generated_replies == {}
 
 
 async def test_oldest_conversation_is_forgotten_when_tools_fill_the_memory(agent, monkeypatch):
@@ -208,7 +209,7 @@ async def test_oldest_conversation_is_forgotten_when_tools_fill_the_memory(agent
     [
         ({"all": False, "path": "a", "edits": [{}]}, True),
         ({"path": "a", "edits": [{"all": False}]}, True),
-        ({"edits": [{}], "path": "a"}, False),
+        ({"edits": [{}], "path": "a"}, True),
         ({"all": True, "path": "a", "edits": [{}]}, False),
         ({"all": 0, "path": "a", "edits": [{}]}, False),
         ({"all": False, "path": "b", "edits": [{}]}, False),
@@ -219,4 +220,4 @@ async def test_oldest_conversation_is_forgotten_when_tools_fill_the_memory(agent
     ],
 )
 def test_only_added_defaults_count(arguments, expected):
-    assert adds_only_defaults(json.dumps(arguments), '{"path": "a", "edits": [{}]}', EDIT.parameters) == expected
+    assert equals_except_defaults(json.dumps(arguments), '{"path": "a", "edits": [{}]}', EDIT.parameters) == expected
