@@ -408,7 +408,9 @@ class ResponseRequest(GenerationRequest, ThinkingBudget):
         opening, _ = self._split_items()
         listed = _convert_tools(self._list_tools(opening))
         entries = self._list_tools(self.items)
-        tools = [tool if name in listed else tool | {"deferred": True} for name, tool in _convert_tools(entries).items()]
+        tools = [
+            tool if name in listed else tool | {"deferred": True} for name, tool in _convert_tools(entries).items()
+        ]
         choice = self.tool_choice
         hosted = list_hosted_tools(tool for _, tool in _unpack_namespaces(entries))
         if choice is None or isinstance(choice, str):

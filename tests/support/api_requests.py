@@ -68,8 +68,10 @@ def _write_responses(messages, tools):
             items.append({"role": message.role, "content": message.content})
         if name := _find_loaded_name(message):
             items.append({"type": "additional_tools", "tools": [definitions[name]]})
-        for call in message.calls:
-            items.append({"type": "function_call", "call_id": call.id, "name": call.name, "arguments": call.arguments})
+        items += [
+            {"type": "function_call", "call_id": call.id, "name": call.name, "arguments": call.arguments}
+            for call in message.calls
+        ]
     listed = [definitions[tool.name] for tool in tools if not tool.deferred]
     return {"instructions": system, "input": items, "tools": listed}
 
@@ -82,9 +84,10 @@ def _write_blocks(message):
     blocks = [{"type": "thinking", "thinking": message.reasoning}] if message.reasoning else []
     if message.content:
         blocks.append({"type": "text", "text": message.content})
-    for call in message.calls:
-        blocks.append({"type": "tool_use", "id": call.id, "name": call.name, "input": json.loads(call.arguments)})
-    return blocks
+    return blocks + [
+        {"type": "tool_use", "id": call.id, "name": call.name, "input": json.loads(call.arguments)}
+        for call in message.calls
+    ]
 
 
 def _write_messages(messages, tools):

@@ -219,7 +219,7 @@ _GGUF_TEXT_TOKENS = ["\u0120", "\u010a", *map(chr, range(0x21, 0x7F)), "ab"]
 GGUF_VOCAB = [*_GGUF_TEXT_TOKENS, _TRIGGER_TOKEN, *TOOL_RESPONSE_TOKENS, "<end>"]
 
 
-def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> Path:
+def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT, template: str = "") -> Path:
     """Write a random Llama GGUF model that generates ASCII and loads in both engines."""
     import mlx.core as mx
 
@@ -262,7 +262,7 @@ def write_gguf_model(path: Path, *, layers: int = 2, context: int = CONTEXT) -> 
         "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": "gpt-2",
         "tokenizer.ggml.tokens": vocab, "tokenizer.ggml.merges": ["a b"],
         "tokenizer.chat_template":
-            f"{_INPUT_CHECKS}{_TOOL_TEMPLATE}{{% if tools %}}{_TRIGGER_TOKEN}{{% endif %}}",
+            template or f"{_INPUT_CHECKS}{_TOOL_TEMPLATE}{{% if tools %}}{_TRIGGER_TOKEN}{{% endif %}}",
         "tokenizer.ggml.token_type": token_types, "tokenizer.ggml.add_bos_token": False,
         "llama.attention.layer_norm_rms_epsilon": 1e-5, **integer_metadata,
     }  # fmt: skip

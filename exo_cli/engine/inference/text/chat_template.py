@@ -36,7 +36,9 @@ THINKING_VARIABLES = ("enable_thinking", "thinking")
 """The variable that switches reasoning has different names in different templates."""
 _MAX_RESULT_SIZE = 1 << 20
 _LIST_EDIT = re.compile(r"\.(?:append|pop)\(")
-_QUOTED_RESULT = re.compile(r"""(to=assistant<\|channel\|>commentary<\|message\|>" \+ message\.content)\s*\|\s*tojson""")
+_QUOTED_RESULT = re.compile(
+    r"""(to=assistant<\|channel\|>commentary<\|message\|>" \+ message\.content)\s*\|\s*tojson"""
+)
 _PREFILL_END = "EXO_END_OF_PREFILL"
 _PROBE_TEXT = "exo probe"
 _RESERVED_KWARGS = frozenset({

@@ -50,7 +50,7 @@ def normalize_conversation(
 def normalize_for_unknown_template(messages: Sequence[ChatMessage]) -> list[ChatMessage]:
     """Rewrite a conversation for a template that cannot be tried: one system message, then turns that a user opens."""
     merged = _merge_repeated_roles(_label_instructions(messages))
-    return _start_with_user(_convert_system_to_user(_append_system_to_results(merged), start=1))
+    return _start_with_user(_convert_system_to_user(_append_to_results(merged), start=1))
 
 
 def _label_instructions(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage]:
@@ -132,11 +132,11 @@ def _allows_later_system(render: Renderer) -> bool:
     return _is_lossless([PROBE_SYSTEM, PROBE_SYSTEM, PROBE_QUESTION, answer, PROBE_SYSTEM, PROBE_QUESTION], render)
 
 
-def _append_system_to_results(messages: list[ChatMessage]) -> list[ChatMessage]:
-    """Append each system message that follows a tool result to that result. As user text, it would end the turn."""
+def _append_to_results(messages: list[ChatMessage]) -> list[ChatMessage]:
+    """Append the user and system messages after a tool result to it. A template may reject them or end the turn."""
     folded = messages[:1]
     for message in messages[1:]:
-        if (folded[-1].role, message.role) == ("tool", "developer"):
+        if folded[-1].role == "tool" and message.role in {"user", "developer"}:
             folded[-1] = folded[-1].model_copy(update={"content": join_texts([folded[-1].content, message.content])})
         else:
             folded.append(message)
@@ -225,4 +225,5 @@ def _inline_tool_history(messages: list[ChatMessage]) -> list[ChatMessage]:
 
 
 def join_texts(texts: Iterable[str | None]) -> str:
+    """Join the texts that are not empty, as paragraphs."""
     return "\n\n".join(filter(None, texts))

@@ -81,7 +81,7 @@ def restore_replies(
     pieces = list[str]()
     end = len(prompt)
     # Go backwards, because among equal replies, the earliest are those that the node has forgotten.
-    for index in range(len(params.messages) - 2, 0, -1):
+    for index in range(len(params.messages) - 1, 0, -1):
         reply = params.messages[index]
         if reply.role != "assistant":
             continue

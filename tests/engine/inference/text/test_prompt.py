@@ -11,6 +11,7 @@ from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.model_capabilities import inspect_model
 from exo_cli.engine.inference.text.chat_template import ChatTemplate
+from exo_cli.engine.inference.text.conversation import normalize_for_unknown_template
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
@@ -228,6 +229,7 @@ def test_user_message_joins_the_result_if_the_template_rejects_it_there():
     rejection = "raise_exception('no') if m.role == 'user' and not loop.first else m.content ~ m.tool_calls"
     prompt = ChatTemplate(make_source(rejection), {}).render(make_conversation("uctu"))
     assert prompt.endswith("[tool]Text2Z\n\nText3Z;[assistant]")
+    assert normalize_for_unknown_template(make_conversation("uctsu"))[-1].content == "Text2Z\n\nText3Z\n\nText4Z"
 
 
 def test_reused_call_id_does_not_rename_an_earlier_result():
