@@ -23,7 +23,8 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from exo_cli import __version__
-from exo_cli.api import EndpointOption, FieldsOption, HeadersOption, Host, OutputOption, PluginInfo
+from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, PluginInfo
+from exo_cli.api.commands import add_fields_option, build_shared_options
 from exo_cli.cmdutil.option_flags import parse_token_count
 from exo_cli.commands import ALIASES, COMMANDS
 from exo_cli.config.settings import (
@@ -127,15 +128,6 @@ def _parse_choice(raw: Any, choices: tuple[Any, ...]) -> Any:
 
 
 BUILTIN_COMMANDS = {row.name: row for row in COMMANDS}
-# These commands accept `--fields`.
-READ_ONLY_COMMANDS = frozenset(
-    {
-        "bench", "cluster show", "config explain", "diff", "doctor", "doctor network", "models", "models fit",
-        "models list", "models search", "models show", "node list", "node logs", "node show", "plugin doctor",
-        "plugin list", "runners", "runners list", "runners why", "status", "tasks", "tasks list", "tasks show",
-        "history", "history list", "history search", "history show",
-    }
-)  # fmt: skip
 ColorMode = Literal["auto", "always", "never"]
 
 
@@ -172,16 +164,11 @@ HelpOption = Annotated[
 
 
 def _declare_common_options(
-    fields: FieldsOption = None,
     color: ColorOption = None,
     verbose: VerboseOption = False,
     help: HelpOption = False,  # noqa: A002 - the option's name
 ) -> None:
-    """Declare the shared options, by this signature alone. Each option takes effect through its own callback.
-
-    `_add_common_options` copies these parameters to every command. Keep `fields` first, because that function drops
-    the first parameter for the commands that do not support --fields.
-    """
+    """Declare the shared options, by this signature alone. Each option takes effect through its own callback."""
 
 
 @cache
@@ -190,6 +177,7 @@ def load_builtin_command(name: str, target: str | None = None) -> Any:
     module, _, attribute = (target or BUILTIN_COMMANDS[name].target).partition(":")
     command = typer.main.get_command(getattr(importlib.import_module(module), attribute))
     command.name = name
+    add_fields_option(command)
     _add_common_options(command)
     install_help(command, name)
     return apply_settings(install_fast_conversion(command))
@@ -197,22 +185,11 @@ def load_builtin_command(name: str, target: str | None = None) -> Any:
 
 def _add_common_options(command: Any) -> None:
     """Add the options of `_declare_common_options` to every command of a tree."""
-    # Have typer build the option objects from a throwaway command.
-    template = typer.Typer(rich_markup_mode=None, add_completion=False)
-    template.command()(_declare_common_options)
-    parameters = typer.main.get_command(template).params
-    for parameter in parameters:
-        parameter.expose_value = False  # Do not pass it to the command's function.
-    without_fields = parameters[1:]  # --fields is declared first.
-
-    def add_to_subtree(subcommand: Any, path: str) -> None:
-        subcommand.params.extend(parameters if path in READ_ONLY_COMMANDS else without_fields)
-        if isinstance(subcommand, TyperGroup):
-            vars(subcommand)["resolve_command"] = _resolve_subcommand
-            for name, child in subcommand.commands.items():
-                add_to_subtree(child, f"{path} {name}")
-
-    add_to_subtree(command, command.name)
+    command.params.extend(build_shared_options(_declare_common_options))
+    if isinstance(command, TyperGroup):
+        vars(command)["resolve_command"] = _resolve_subcommand
+        for child in command.commands.values():
+            _add_common_options(child)
 
 
 def _resolve_subcommand(ctx: Any, args: list[str]) -> Any:

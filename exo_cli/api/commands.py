@@ -9,6 +9,7 @@ import os
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol, cast
 
@@ -708,7 +709,9 @@ def _set_fields(ctx: typer.Context, value: str | None) -> None:
         return
     host = Host.of(ctx)
     if value == "help":
-        for name in _available_fields(ctx):
+        if not (names := _available_fields(ctx)):
+            raise UsageError("this command has no fixed list of fields", Hint.advice("-o json shows them"))
+        for name in names:
             host.console.data(name)
         raise typer.Exit
     host.fields = tuple(field.strip().removeprefix(".") for field in value.split(","))
@@ -727,14 +730,8 @@ def _check_paths_exist(ctx: typer.Context, option: str, paths: Sequence[str]) ->
     """Raise UsageError if the command's output has no field at one of the `paths` given to `option`."""
     from exo_cli.ui.output import validate_fields
 
-    command = _command_name(ctx)
     setting_source = option_source(ctx, option)
-    if setting_source:  # The value does not come from the command line.
-        hint = "exo config explain"
-    elif any(param.name == "fields" for param in ctx.command.params):
-        hint = f"exo {command} --fields help"
-    else:
-        hint = f"exo help {command}"
+    hint = "exo config explain" if setting_source else f"exo {_command_name(ctx)} --fields help"
     source_note = f" (from {setting_source})" if setting_source else ""
     validate_fields(paths, _available_fields(ctx), hint, source_note)
 
@@ -816,6 +813,30 @@ EndpointOption = Annotated[
 HeadersOption = Annotated[
     bool, typer.Option("--headers/--no-headers", help="Print table headers.", callback=_set_headers)
 ]
+
+
+@cache
+def build_shared_options(declaration: Callable[..., None]) -> list[Any]:
+    """Build the options in a function's signature, for use in any command. They act only through their callbacks."""
+    template = typer.Typer(rich_markup_mode=None, add_completion=False)
+    template.command()(declaration)
+    options = typer.main.get_command(template).params
+    for option in options:
+        option.expose_value = False  # Do not pass it to the command's function.
+    return options
+
+
+def _declare_fields_option(fields: FieldsOption = None) -> None:
+    """Declare `--fields`, by this signature alone."""
+
+
+def add_fields_option(command: Any) -> None:
+    """Add `--fields` to each command of a tree that takes `OutputOption`, unless it has a `--fields` of its own."""
+    has_output = any(getattr(param.callback, "__wrapped__", None) is _set_output for param in command.params)
+    if has_output and not any(param.name == "fields" or "--fields" in param.opts for param in command.params):
+        command.params.extend(build_shared_options(_declare_fields_option))
+    for child in getattr(command, "commands", {}).values():
+        add_fields_option(child)
 
 
 def decode_text_file(content: bytes, path: Path, max_bytes: int = 4 << 20) -> str:

@@ -12,7 +12,6 @@ from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import get_json_path
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
-from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.table import Role, align_rows
 
 
@@ -116,7 +115,7 @@ def run_self_test(host: Host) -> None:
     with host.connect_or_start("self-test") as client:
         reply = host.follow(client.stream(rpc.self_test()), lambda event: host.console.progress(event["text"]))
     report = reply["item"]
-    if host.format in TABLE_FORMATS:
+    if host.prints_default_table:
         _print_tables(host, report)
     else:
         host.show_item(_REPORT, reply)

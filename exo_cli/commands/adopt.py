@@ -10,7 +10,6 @@ from exo_cli.engine.core.errors import ExoError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
-from exo_cli.ui.output import TABLE_FORMATS
 
 if TYPE_CHECKING:
     from exo_cli.engine.system.remote_server import RemoteServer
@@ -103,7 +102,7 @@ def _adopt_all(host: Host, client: Client, server: RemoteServer) -> None:
                 errors.append(error)
     if not instances and not errors:
         raise NotFoundError(f"{server.url} has no chat model", Hint.advice("download one on the server"))
-    if host.format in TABLE_FORMATS and not host.fields:
+    if host.prints_default_table:
         for instance in instances:
             host.console.data(instance["instance_id"])
     else:

@@ -30,7 +30,7 @@ from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
-from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
+from exo_cli.ui.console import Format, sanitize
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 _HELP = f"""Apply a placement file to the cluster.
@@ -109,13 +109,13 @@ def apply(
             if not dry_run:
                 host.keep_node(client, rpc.apply(models=wanted.models, prune=prune, dry_run=True))
             applied = submit_file(host, client, wanted, prune=prune, dry_run=dry_run)
-        if not dry_run and host.format not in MACHINE_FORMATS:
+        if not dry_run and not host.prints_items:
             _print_changes(host, applied["items"])
         if wait and not dry_run and applied["rollouts"]:
             is_redeclared = _watch_rollouts(host, client, applied, timeout)
             if is_redeclared and wanted:
                 _require_no_changes(client, wanted.models)
-    if dry_run or host.format in MACHINE_FORMATS:
+    if dry_run or host.prints_items:
         host.show_list(CHANGE, {"items": applied["items"]})
 
 

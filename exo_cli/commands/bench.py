@@ -20,7 +20,6 @@ from exo_cli.api import (
 )
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.protocol import rpc
-from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.table import Role
 from exo_cli.ui.views import field_formatter, format_cell
 
@@ -175,8 +174,7 @@ def bench(
             columns = tuple(column for column in table_kind.columns if column.header not in {"DRAFT", "ACCEPTED"})
             table_kind = replace(table_kind, columns=columns)
     host.show_list(table_kind, reply)
-    is_default_table = host.format in TABLE_FORMATS and not host.fields
-    if is_default_table and len(items[0]["ranks"]) > 1:  # a split model
+    if host.prints_default_table and len(items[0]["ranks"]) > 1:  # a split model
         _show_ranks(host, items)
     warnings = [warning for item in items for warning in item["warnings"]]
     for warning in dict.fromkeys(warnings):

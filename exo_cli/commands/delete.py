@@ -13,7 +13,7 @@ from exo_cli.engine.core.errors import ExoError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import confirm, views
-from exo_cli.ui.console import MACHINE_FORMATS, Format, error_to_dict, sanitize
+from exo_cli.ui.console import Format, error_to_dict, sanitize
 from exo_cli.ui.display_names import shorten_model_name
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -109,13 +109,13 @@ def delete(
         for deletion in deletions:
             if wait and not deletion.absent and deletion.error is None:
                 deletion.wait(host, client, deadline)
-            if deletion.deleted and host.format not in MACHINE_FORMATS:
+            if deletion.deleted and not host.prints_items:
                 _print_deleted(host, deletion)
         revision = None
         if host.format is Format.JSON:
             with suppress(ExoError):  # The outcomes are printed even if the node is gone.
                 revision = client.call(rpc.nodes()).get("revision")
-    if host.format in MACHINE_FORMATS:
+    if host.prints_items:
         host.show_list(views.INSTANCE, {"revision": revision, "items": [deletion.to_item() for deletion in deletions]})
     if failures := [deletion.error for deletion in deletions if deletion.error is not None]:
         host.fail_all(failures)

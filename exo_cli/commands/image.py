@@ -21,7 +21,6 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.filesystem.files import open_private, quote_path
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.schemas import documents
-from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.views import field_formatter
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -147,8 +146,8 @@ def _check_destination(host: Host, out: str | None, count: int) -> None:
     """Raise UsageError if the images cannot be written to --out, before minutes are spent on generating them."""
     hint = f"{_EXAMPLE} --out lighthouse.png"
     if out == "-":
-        if count > 1 or host.format not in TABLE_FORMATS:
-            raise UsageError("--out - writes one PNG to stdout, so it excludes --count and --output", hint)
+        if count > 1 or not host.prints_default_table:
+            raise UsageError("--out - writes one PNG to stdout, so it excludes --count, --output and --fields", hint)
         if sys.stdout.isatty():
             raise UsageError("--out -: stdout is a terminal", hint)
         return

@@ -17,7 +17,6 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
-from exo_cli.ui.console import MACHINE_FORMATS
 
 _HELP_HINT = "exo place --help"
 _OPTIONS = options_of(PlacementOptions)
@@ -157,7 +156,7 @@ def place(
         try:
             reply = host.send_place(client, rpc.place(**params, **host.command_metadata()))
         except InfeasibleError as refusal:
-            if host.format in MACHINE_FORMATS or not host.offer_overcommit(refusal):
+            if host.prints_items or not host.offer_overcommit(refusal):
                 raise
             params["overcommit"] = True
             reply = host.send_place(client, rpc.place(**params, **host.command_metadata()))
@@ -181,7 +180,7 @@ def _show_candidates(host: Host, reply: rpc.Placement, candidates: Sequence[rpc.
 def _show_chosen_plan(host: Host, reply: rpc.Placement) -> None:
     item = reply["item"]
     _print_warnings(host, item)
-    if host.format in MACHINE_FORMATS:
+    if host.prints_items:
         host.show_item(views.INSTANCE, reply)
     else:
         host.show_list(views.NODE_FIT, {"items": item.get("memory")})
@@ -192,7 +191,7 @@ def _show_chosen_plan(host: Host, reply: rpc.Placement) -> None:
 def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:
     """Report a placement. With `wait`, wait until its instance is ready, and update `reply` with that instance."""
     instance = reply["item"]
-    if host.format not in MACHINE_FORMATS:  # Text output prints the instance ID before the wait.
+    if not host.prints_items:  # Text output prints the instance ID before the wait.
         host.show_field(views.INSTANCE, reply, "instance_id")
     _print_warnings(host, instance)
     host.console.step(views.format_placement(host.with_names(instance)))
@@ -201,7 +200,7 @@ def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: 
         host.console.info(f"to place it with other options, first run: exo delete {instance['instance_id']}")
     if wait and instance.get("status") != "ready":
         reply["item"] = host.wait_until_ready(client, instance, timeout)
-    if host.format in MACHINE_FORMATS:  # A format such as JSON prints the whole reply after the wait.
+    if host.prints_items:  # A format such as JSON prints the whole reply after the wait.
         host.show_item(views.INSTANCE, reply)
 
 

@@ -12,8 +12,7 @@ from exo_cli.engine.core.errors import ExoError, UsageError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import replay, views
-from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
-from exo_cli.ui.output import TABLE_FORMATS
+from exo_cli.ui.console import Format, sanitize
 from exo_cli.ui.runner_summary import summarize_runners
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
@@ -62,7 +61,7 @@ def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None
     if watching:
         watch_resource(host, views.RUNNER, "runners", reconnect_seconds)  # does not return
     reply = host.call(rpc.runners())
-    if host.format in TABLE_FORMATS and not host.fields:
+    if host.prints_default_table:
         for item in reply["items"]:  # Show host names even in a pipe, where other tables keep the IDs.
             node_id = item.get("node_id")
             error = item.get("error")
@@ -71,7 +70,7 @@ def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None
     host.show_list(views.RUNNER, reply, "no runners")
     if note := reply.get("note"):
         host.console.warning(note, "exo status")
-    if host.format not in MACHINE_FORMATS:
+    if not host.prints_items:
         _print_fallbacks(host, [fallback for item in reply["items"] for fallback in item.get("fallbacks", ())])
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 import typer
 
 from exo_cli.api import Host, PluginInfo
+from exo_cli.api.commands import add_fields_option
 from exo_cli.config.settings import apply_settings
 from exo_cli.engine.core.errors import ExoError, FailedError, InternalError
 from exo_cli.engine.core.hints import quote
@@ -73,6 +74,7 @@ def build_plugin_command(target: typer.Typer) -> Any:
     """Build a command from a plugin's Typer app, dropping typer's completion options in favor of exo's."""
     command = typer.main.get_command(target)
     command.params = [param for param in command.params if param.name not in {"install_completion", "show_completion"}]
+    add_fields_option(command)
     return apply_settings(command)
 
 

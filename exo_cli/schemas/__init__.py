@@ -56,6 +56,7 @@ KINDS_BY_COMMAND = {
     "adopt": ("Instance", "InstanceList"),
     "plugin doctor": ("PluginList",),
     "plugin list": ("PluginList",),
+    "ps": ("InstanceList",),
     "runners": ("RunnerList", "ReasonList"),
     "runners forget": ("Runner",),
     "runners list": ("RunnerList",),

@@ -56,9 +56,6 @@ class Format(StrEnum):
     VALUE = "value"
 
 
-MACHINE_FORMATS = frozenset({Format.JSON, Format.JSONL, Format.VALUE})
-
-
 def sanitize(text: str, keep: str = "") -> str:
     """Escape control and invisible characters (e.g. as `\\x1b`), except those in `keep`."""
     return _UNSAFE_CHARS.sub(lambda match: match[0] if match[0] in keep else _escape_char(match[0]), text)

@@ -88,6 +88,16 @@ class OutputPrinter:
         return self.format in {Format.TABLE, Format.PLAIN} and not self.fields
 
     @property
+    def prints_items(self) -> bool:
+        """Whether the output is the items' data, which a command that changes them prints only once it has finished."""
+        return self.format in {Format.JSON, Format.JSONL, Format.VALUE} or bool(self.fields)
+
+    @property
+    def prints_default_table(self) -> bool:
+        """Whether the format is one of the tables, without `--fields`."""
+        return self.format in TABLE_FORMATS and not self.fields
+
+    @property
     def truncates_lines(self) -> bool:
         """Whether tables are fitted to the terminal width."""
         return self.format is Format.TABLE
@@ -140,7 +150,7 @@ class OutputPrinter:
 
     def show_field(self, kind: views.Kind, reply: views.Item, name: str) -> None:
         """Print only the field `name`, for `$(exo ...)`, unless `--fields` or a non-table format is selected."""
-        if self.format in TABLE_FORMATS and not self.fields:
+        if self.prints_default_table:
             self.console.data(sanitize(str(reply["item"][name])))
         else:
             self.show_item(kind, reply)

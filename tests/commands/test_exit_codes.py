@@ -206,7 +206,9 @@ def test_output_formats_are_consistent_across_commands(exo, start_node, command_
     assert all(
         isinstance(json.loads(line), dict) for line in exo(*command_line.split(), "-o", "jsonl").out.splitlines()
     )
-    if get_command_fields(get_command_name(command_line)):
+    if fields := get_command_fields(get_command_name(command_line)):
+        table = exo(*command_line.split(), "--fields", f"{fields[0]}.marker").out
+        assert f"{fields[0]}.marker" in table.lower()
         assert_error(exo("-o", "value=.bogus", *command_line.split()), 2)
 
 

@@ -5,7 +5,6 @@ import json
 import pytest
 
 from exo_cli import schemas
-from exo_cli.app import READ_ONLY_COMMANDS
 from tests.commands.test_node_runners import NODE, RUNNER
 from tests.support.fake_rpc_server import reply_with
 
@@ -92,13 +91,15 @@ def test_every_command_with_structured_output_declares_its_kinds():
             isinstance(node["options"].get("--output", ("", None))[1], tuple)
             and "name" in node["options"]["--output"][1]
         ):
+            assert not path or "--fields" in node["options"]
             yield " ".join(path)
         for name, child in node["commands"].items():
             yield from iter_output_commands(child, (*path, name))
 
-    assert {*iter_output_commands(load_command_table(), ())} - {""} == set(schemas.KINDS_BY_COMMAND)
+    table = load_command_table()
+    commands = {*iter_output_commands(table, ()), *iter_output_commands(table["aliases"]["ps"], ("ps",))}
+    assert commands - {""} == set(schemas.KINDS_BY_COMMAND)
     assert {kind for kinds in schemas.KINDS_BY_COMMAND.values() for kind in kinds} <= set(schemas.list_kinds())
-    assert set(schemas.KINDS_BY_COMMAND) >= READ_ONLY_COMMANDS
 
 
 @pytest.mark.long

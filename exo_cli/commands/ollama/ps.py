@@ -56,7 +56,7 @@ _LOADED_MODEL = views.HardwareKind(
     views.INSTANCE.name,
     views.INSTANCE.key,
     (
-        Column("NAME", lambda item: catalog_name(str(item.get("model"))), elastic=True),
+        Column("NAME", views.field_formatter("name"), elastic=True),
         Column("ID", views.field_formatter("instance_id"), role=Role.OPTIONAL),
         Column("SIZE", views.size_formatter("reserved_bytes")),
         Column("PROCESSOR", format_processor),
@@ -81,7 +81,8 @@ def ps(
     reply = list_instances(host)
     items = []
     for item in reply["items"]:
-        names = (item.get("model", ""), *item.get("presets", ()))
-        if any(name.startswith(prefix) for name in names):
-            items.append(item)
+        model = item.get("model", "")
+        short_name = catalog_name(model)
+        if any(name.startswith(prefix) for name in (short_name, model, *item.get("presets", ()))):
+            items.append({**item, "name": short_name})
     host.show_list(_LOADED_MODEL, {**reply, "items": items}, "no model is loaded")

@@ -548,10 +548,12 @@ class Instance(Outcome, PlacementNotes, Residency, total=False):
     `gpu_alternative` has the shorter contexts with which a new instance on CPUs would use a GPU.
     `max_concurrent_requests` is set for llama.cpp, where the plan fixes it. `replaced_because` says how an earlier
     instance of the placement failed, until this one has served. A `terminating` one is deleted once it is idle.
+    Only `exo ps` has `name`, the model's short name.
     """
 
     instance_id: Required[str]
     model: str
+    name: str
     base_model: str
     status: str
     strategy: str
