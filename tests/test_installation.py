@@ -148,6 +148,7 @@ def test_installed_example_plugin_adds_command(program, node, tmp_path):
     items = [{"node_id": "n-a", "model": "org/Qwen3-4B-4bit"}, {"node_id": "n-b\x1b", "model": None}]
     node(runners=reply_with({"revision": 1, "items": items}))
     assert program("where", "qwen3-4b", **site).out == "NODE  MODEL\nn-a   org/Qwen3-4B-4bit\n"
+    assert program("where", "qwen3-4b", "--fields", "node_id", **site).out == "NODE_ID\nn-a\n"
     document = json.loads(program("where", "qwen3-4b", "-o", "json", **site).out)
     assert document == {"kind": "LocationList", "schema": 1, "revision": 1, "items": items[:1]}
     assert re.search(r"^ +where +List the nodes that run a model$", program("--help", **site).out, re.MULTILINE)

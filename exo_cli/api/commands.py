@@ -40,7 +40,7 @@ from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count, format_elapsed, format_latency, parse_duration
 from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
-from exo_cli.engine.core.limits import MAX_VALUES, REASONING_CUT_WARNING
+from exo_cli.engine.core.limits import MAX_VALUES
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.filesystem.files import lock_target, open_atomic, open_private, write_error
 from exo_cli.engine.system.home.paths import Paths, ensure_dir, find_paths
@@ -67,9 +67,9 @@ if TYPE_CHECKING:
     from exo_cli.ui.model_choice import ModelChoice
 
 __all__ = [
+    "DEFAULT_EMBEDDING_MODEL",
     "MAX_VALUES",
     "PRODUCT",
-    "REASONING_CUT_WARNING",
     "AnswerFormat",
     "AnswerWriter",
     "AuthError",
@@ -139,6 +139,7 @@ _PLAN_KEYS = frozenset(
 )
 """The keys of an instance item that describe its plan, and become stale if another instance replaces it."""
 API_VERSION = 1
+DEFAULT_EMBEDDING_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 PRODUCT = f"exo/{__version__}"
 # When several targets fail, the command exits with the first of these codes that occurred.
 PRECEDENCE = (70, 5, 4, 7, 9, 11, 6, 3, 2, 1)

@@ -28,13 +28,14 @@ _TYPE_NAMES = {int: "a number", str: "a string", bool: "true or false"}
 FILE_OPTION = typer.Option("--file", "-f", metavar="FILE", help="TOML placement file; - reads stdin.")
 PruneOption = Annotated[bool, typer.Option("--prune", help="Also delete unlisted models, adopted ones included.")]
 
-
+_PLANNED_ACTIONS = {"created": "create", "changed": "change", "unchanged": "keep", "deleted": "delete"}
+"""The table shows only what has yet to happen. JSON has the same words before and after."""
 CHANGE = views.Kind(
     "Change",
     "instance",
     "instance_id",
     (
-        views.Column("ACTION", views.field_formatter("action")),
+        views.Column("ACTION", lambda item: _PLANNED_ACTIONS.get(item["action"], item["action"])),
         views.Column("INSTANCE", views.field_formatter("instance_id")),
         views.Column("MODEL", views.field_formatter("model")),
         views.Column("REASON", views.field_formatter("why")),

@@ -30,6 +30,10 @@ _FOREIGN_COMMANDS = {
     "kill|unload|models unload|models stop": ("exo delete {MODEL}",),
     "load|models load": ("exo place {MODEL}",),
     "logs": ("exo runners logs {MODEL}", Hint("exo node logs", "for saved conversations, use exo history")),
+    "prune|models prune|system prune|system df|df|du": (
+        Hint("exo ls --cache", "shows what takes disk space"),
+        Hint("exo rm {MODEL}", "deletes a model's files"),
+    ),
     "push": ("exo models path {MODEL}", Hint(hf_command("upload --help"), "publishes those files on Hugging Face")),
     "rollout restart": ("exo runners restart {MODEL}",),
     "serve": (Hint("exo serve --auto-place", "each request names its model"),),

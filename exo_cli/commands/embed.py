@@ -12,7 +12,16 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import PRODUCT, EndpointOption, Host, UsageError, decode_vector, normalize_model_name, split_inputs
+from exo_cli.api import (
+    DEFAULT_EMBEDDING_MODEL,
+    PRODUCT,
+    EndpointOption,
+    Host,
+    UsageError,
+    decode_vector,
+    normalize_model_name,
+    split_inputs,
+)
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
 from exo_cli.engine.core.protocol import rpc
@@ -20,7 +29,6 @@ from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.ui.console import format_json
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
-DEFAULT_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 _MAX_LINE_BYTES = 1 << 20
 _TASKS_PER_REPLICA = 3
 _STALL_NOTICE_SECONDS = 10.0
@@ -133,7 +141,7 @@ def _select_model(instances: list[rpc.Instance]) -> str:
     if len(models) > 1:
         message = f"multiple embedding models are placed: {', '.join(models)}"
         raise UsageError(message, f"exo embed --model {quote(models[0])}", code="several_models")
-    return models[0] if models else DEFAULT_MODEL
+    return models[0] if models else DEFAULT_EMBEDDING_MODEL
 
 
 def _embed_lines(

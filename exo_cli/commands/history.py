@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import FailedError, HeadersOption, Host, OutputOption, UsageError, quote
+from exo_cli.api import FailedError, HeadersOption, Host, OutputOption, UsageError, catalog_name, quote
 from exo_cli.cmdutil.chat_store import INPUT_HISTORY_FILE, SavedChat, open_store
 from exo_cli.cmdutil.transcript import format_markdown
 from exo_cli.config.settings import implicit_options
@@ -22,7 +22,7 @@ from exo_cli.schemas.documents import Conversation
 from exo_cli.ui import confirm
 from exo_cli.ui.display_names import shorten_model_name
 from exo_cli.ui.table import Role, truncate
-from exo_cli.ui.views import Column, Kind, field_formatter
+from exo_cli.ui.views import Column, Item, Kind, field_formatter
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
 
@@ -32,6 +32,13 @@ _EXCERPT_COLUMNS = 40
 _MIN_EXCERPT_COLUMNS = 16
 _CHARACTERS_BEFORE_MATCH = 12
 _MAX_FOLDED_CHARACTERS = 3  # the most that `casefold` makes of one character
+
+
+def _format_model(item: Item) -> str:
+    """Return a catalog model's short name, whichever name the chat has stored, or the end of a path."""
+    return re.sub(r"^/.*/", "…/", catalog_name(item["model"] or "-"))
+
+
 _CONVERSATION = Kind(
     "Conversation",
     "conversation",
@@ -40,7 +47,7 @@ _CONVERSATION = Kind(
         Column("ID", field_formatter("id")),
         Column("NAME", field_formatter("name"), hides_if_empty=True),
         Column("UPDATED", lambda item: item["updated_at"][:16].replace("T", " ")),
-        Column("MODEL", lambda item: re.sub(r"^/.*/", "…/", item["model"] or "-"), elastic=True, role=Role.MODEL),
+        Column("MODEL", _format_model, elastic=True, role=Role.MODEL),
         Column("TURNS", field_formatter("turns"), wide=True),
     ),
 )

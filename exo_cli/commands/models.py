@@ -1,6 +1,7 @@
 """`exo models`: find, download, convert, verify and remove models, and define presets."""
 
 import os
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -37,6 +38,8 @@ from exo_cli.ui.console import sanitize
 from exo_cli.ui.display_names import shorten_model_name
 
 _EXPORT_HINT = "exo models show NAME -o json > card.json"
+_DISK_USE_LABELS = {"model": "models", "cache": "caches", "data": "other data", "stray": "stray files"}
+_MIN_LISTED_BYTES = 1 << 20
 
 PresetNameArgument = Annotated[
     str | None,
@@ -194,10 +197,10 @@ def list_models(
         str | None, typer.Argument(metavar="PREFIX", help="List only names that start with this.", show_default="all")
     ] = None,
     cache: Annotated[
-        bool, typer.Option("--cache", help="Also list cached conversions of GGUF files, which exo models rm deletes.")
+        bool, typer.Option("--cache", help="Also list caches, such as converted GGUF files, and stray files.")
     ] = False,
 ) -> None:
-    """List the models on a machine (same as exo models)."""
+    """List the models on a machine, and exo's total disk use (same as exo models)."""
     host = Host.of(ctx)
     if not sort and ctx.parent:  # The option may precede the subcommand: `exo models --sort size list`.
         sort = ctx.parent.params.get("sort")
@@ -229,28 +232,37 @@ def _select_models[CopyT: rpc.ModelCopy](items: Sequence[CopyT], order: str | No
     return items
 
 
-def _is_cached_conversion(item: rpc.ModelCopy) -> bool:
-    """Return whether an item is the mlx engine's conversion of a GGUF file, which cannot be run by its name."""
-    return item.get("source") == "cache"
-
-
 def _hide_conversions[CopyT: rpc.ModelCopy](host: Host, items: list[CopyT], *, cache: bool) -> list[CopyT]:
     """Drop cached GGUF conversions from a list, unless --cache is set or the output is JSON, which marks them."""
-    return items if cache or host.json_output else [item for item in items if not _is_cached_conversion(item)]
+    return items if cache or host.json_output else [item for item in items if item.get("source") != "cache"]
 
 
 def _print_models(host: Host, order: str | None, prefix: str | None = None, *, cache: bool = False) -> None:
-    """List the stored models with their warnings. On a terminal, also print the size of unlisted GGUF conversions."""
-    reply = call_model_rpc(host, rpc.models())
-    items = _select_models(reply["items"], order, prefix)
-    reply["items"] = _hide_conversions(host, items, cache=cache)
+    """List the stored models with their warnings. A whole table ends with the disk use."""
+    shows_total = host.prints_default_table and host.headers and not prefix
+    reply = call_model_rpc(host, rpc.models(disk_use=True) if shows_total else rpc.models())
+    reply["items"] = _hide_conversions(host, _select_models(reply["items"], order, prefix), cache=cache)
     host.show_list(views.MODEL, reply, "no models")
-    has_hidden_items = len(reply["items"]) < len(items)
-    if host.console.on_terminal and has_hidden_items:
-        size = format_bytes(sum(item.get("on_disk_bytes") or 0 for item in items if _is_cached_conversion(item)))
-        host.console.info(f"cached conversions of GGUF files take {size}: exo models list --cache")
     for item in reply["items"]:
         _print_warning(host, item)
+    if parts := reply.get("disk_use"):
+        _print_disk_use(host, parts, lists_paths=cache)
+
+
+def _print_disk_use(host: Host, parts: Sequence[rpc.DiskUse], *, lists_paths: bool) -> None:
+    sizes = Counter[str]()
+    for part in parts:
+        sizes[part["kind"]] += part["on_disk_bytes"]
+    if sizes.total() < _MIN_LISTED_BYTES:
+        return
+    shares = [f"{label} {format_bytes(sizes[kind])}" for kind, label in _DISK_USE_LABELS.items() if sizes[kind]]
+    host.console.note(f"exo's own files take {format_bytes(sizes.total())}: {', '.join(shares)}")
+    unlisted = [part for part in parts if part["kind"] != "model" and part["on_disk_bytes"] >= _MIN_LISTED_BYTES]
+    if lists_paths:
+        for part in sorted(unlisted, key=lambda part: part["on_disk_bytes"], reverse=True):
+            host.console.info(f"{format_bytes(part['on_disk_bytes']):>11}  {part['kind']:5}  {part['path']}")
+    elif any(part["kind"] == "stray" for part in unlisted):
+        host.console.hint(Hint("exo ls --cache", "shows where they are"))
 
 
 def _print_warning(host: Host, item: rpc.Model) -> None:

@@ -467,7 +467,7 @@ def format_hardware_warnings(item: rpc.Instance) -> Iterator[str]:
     if storage_warning := item.get("storage_warning"):
         yield f"warning: {format_cell(storage_warning)}"
     if names := item.get("unmeasured_nodes"):
-        yield f"warning: cannot measure the speed of {format_cell(names)} (`exo models fit` says why)"
+        yield f"warning: the plan uses estimated speeds for {format_cell(names)} (`exo models fit` names any failure)"
     yield from (f"warning: {format_cell(condition)}" for condition in item.get("health_warnings") or ())
     for warning in item.get("gpu_warnings") or ():
         yield f"warning: {warning['message']}"

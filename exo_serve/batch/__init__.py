@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from exo_cli.api import (
+    DEFAULT_EMBEDDING_MODEL,
     ConflictError,
     EndpointOption,
     FileLister,
@@ -82,7 +83,7 @@ def batch(
             "-m",
             metavar="MODEL",
             help="Model for all rows; loaded first if needed.",
-            show_default="each request's, else the loaded one",
+            show_default="each request's, else the loaded one, else with --embed all-MiniLM-L6-v2",
         ),
     ] = None,
     spread: Annotated[
@@ -145,7 +146,7 @@ def batch(
     chat_defaults |= {"sampling": chat_options.build_sampling_params(chat_flags), "stop": chat_flags["stop"] or []}
     builder = RequestBuilder(
         model=model,
-        find_default_model=cache(partial(_find_placed_model, host, embeds=embed)),
+        find_default_model=cache(partial(_find_default_model, host, embeds=embed)),
         embeds=embed,
         system=chat_options.read_system_prompt(ctx),
         chat_defaults=chat_defaults,
@@ -189,10 +190,10 @@ def _is_on_command_line(ctx: typer.Context, name: str) -> bool:
     return source is not None and source.name == "COMMANDLINE"
 
 
-def _find_placed_model(host: Host, *, embeds: bool) -> str:
-    """Return the only placed (loaded) model of the right kind, as the default for `--model`.
+def _find_default_model(host: Host, *, embeds: bool) -> str:
+    """Return the only placed (loaded) model of the right kind, or else the default one of `exo embed`.
 
-    Raises UsageError if there is none or several: a job runs too long to risk a wrong guess.
+    Raises UsageError if there are several, or no chat model: a job runs too long to risk a wrong guess.
     """
     try:
         with host.connect() as client:
@@ -203,9 +204,13 @@ def _find_placed_model(host: Host, *, embeds: bool) -> str:
         instances = []
     capability = "embedding" if embeds else "completion"
     models = sorted({item["model"] for item in instances if capability in item.get("capabilities", ())})
+    if not models and embeds:
+        models = [DEFAULT_EMBEDDING_MODEL]
     if not models:
         raise UsageError("no suitable model is loaded, so -m MODEL is required", MODELS_HINT)
     if len(models) > 1:
         hint = f"exo batch --model {quote(models[0])} FILE --out FILE"
         raise UsageError(f"multiple models are placed: {', '.join(models)}", hint, code="several_models")
-    return catalog_name(models[0])
+    name = catalog_name(models[0])
+    host.console.info(f"using {name}; -m MODEL selects another")
+    return name

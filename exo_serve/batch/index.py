@@ -13,7 +13,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from exo_cli.api import REASONING_CUT_WARNING, JsonObject
+from exo_cli.api import JsonObject
 from exo_serve.batch.requests import RowRequest, ServedModel, get_token_limit, identify_source, select_pinned
 from exo_serve.batch.rows import row_error
 from exo_serve.generation import ChoiceResult
@@ -50,8 +50,7 @@ def build_record_id(key: str, token_limit: int, ends: Sequence[ChoiceResult], ta
     n_tokens = 1 + max((item["usage"]["tokens"] for item in items), default=0)  # With the stop token.
     parts = [key, f"min{min(n_tokens, token_limit or n_tokens)}"]
     for item in items:
-        was_reasoning_cut = item["usage"].get("warning") == REASONING_CUT_WARNING
-        if "cut_by" in item or was_reasoning_cut or item.get("finish_reason") == "length":  # 0.6.0 has no `cut_by`.
+        if "cut_by" in item:
             parts = [key, f"cut{token_limit}"]
     if contexts := [item["source"]["context_tokens"] for item in items if item.get("cut_by") == "context"]:
         parts.append(f"ctx{min(contexts)}")
@@ -68,10 +67,8 @@ class RowIndex:
         self._database = sqlite3.connect("")  # An unlinked file, which SQLite creates once its cache is full.
         self._database.executescript(_SCHEMA)
         self._has_legacy_results = False
-        self._has_results_without_source = False
         self.n_rows = 0
         self.n_done = 0
-        self.n_legacy = 0
         self.n_unknown_source = 0
         self.n_other_source = 0
 
@@ -113,8 +110,6 @@ class RowIndex:
         assert parts is not None, "the journal checks the IDs that it reads"
         if not parts["ending"] and not result["error"]:
             self._has_legacy_results = True
-        if parts["ending"] and not parts["sources"]:
-            self._has_results_without_source = True
         is_cut = parts["ending"] == "cut" or result.get("finish_reason") == "length"
         values = (*parts.group(0, "key", "ending", "limit", "context", "sources"), is_cut, pickle.dumps(result))
         self._database.execute("INSERT OR IGNORE INTO results VALUES (?, ?, ?, ?, ?, ?, ?, ?)", values)
@@ -141,15 +136,11 @@ class RowIndex:
             key = self._take_key(request.identify(node_request, weights))
             limit = get_token_limit(node_request)
             record_id = self._find_result(key, limit, context_tokens, sources)
-            former = request.to_former()
-            if former.row.prompt != request.row.prompt and self._has_results_without_source:
-                former_key = self._take_key(former.identify(former.to_node_request(model.preset), weights))
-                record_id = record_id or self._find_result(former_key, limit, context_tokens, sources=set())
             if self._has_legacy_results:
-                legacy_key = self._take_key(former.identify_as_legacy())
+                legacy_key = self._take_key(request.identify_as_legacy())
                 if not record_id and self._select("SELECT 1 FROM results WHERE id = ?", [legacy_key]):
                     record_id = legacy_key
-                    self.n_legacy += 1
+                    self.n_unknown_source += 1
             if record_id:
                 self._mark_done(number, record_id)
             else:

@@ -326,12 +326,9 @@ class Job:
     def _report_problems(self) -> None:
         """Warn of doubtful results. Raises BadStateError if any row failed."""
         index = self._index
-        if index.n_legacy:
-            count = format_count(index.n_legacy, "result")
-            self._console.warning(f"kept {count} of exo 0.5.0, which recorded no weights or preset")
         if index.n_unknown_source:
             count = format_count(index.n_unknown_source, "result")
-            self._console.warning(f"kept {count} of exo 0.6.0, which recorded no context, --kv-bits or adopted model")
+            self._console.warning(f"kept {count} of exo 0.6.0 or earlier, which did not record all of their settings")
         for model, context_tokens, is_adopted, n_cut in index.count_cut():
             if self._builder.embeds:
                 self._console.warning(f"the context cut off {n_cut} of {format_count(index.n_rows, 'text')}")

@@ -193,16 +193,6 @@ class RowRequest(NamedTuple):
             choices.append([("image", self.row.image_digest)])
         return json.dumps([weights, self.url, self.custom_id is None, choices, response_options])
 
-    def to_former(self) -> RowRequest:
-        """Return the request that exo 0.6.0 built for this row."""
-        row = self.row.former
-        if row is None:
-            return self
-        if self.url == EMBEDDING_URL:
-            return self._replace(row=row, body=self.body | {"input": row.prompt})
-        *system, question = self.body["messages"]
-        return self._replace(row=row, body=self.body | {"messages": [*system, question | {"content": row.prompt}]})
-
     def identify_as_legacy(self) -> str:
         """Return what exo 0.5.0 hashed. It dropped the columns without a name."""
         fields = None

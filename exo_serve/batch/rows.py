@@ -75,7 +75,6 @@ class Row(NamedTuple):
         delimiter: Set if the row is from a delimited file, whose numbers are text.
         image_digest: Set if `file` is a picture, which goes with the prompt.
         is_optional: Whether it is a picture from a folder, which is skipped among texts if the model cannot see it.
-        former: The row as exo 0.6.0 read it, if that differs: without units, and with formula guards.
     """
 
     file: str
@@ -88,7 +87,6 @@ class Row(NamedTuple):
     delimiter: str | None = None
     image_digest: str | None = None
     is_optional: bool = False
-    former: Row | None = None
 
     @property
     def position(self) -> str:
@@ -522,16 +520,7 @@ class RowReader:
             row = Row(file, line, dict(zip(names, values, strict=False)), cells=stored, delimiter=delimiter)
             bound = bind_template(self._table_template, columns)
             shown = {name: stored[name].to_prompt(formats_all_numbers=is_own) for name in stored.keys() & bound.columns}
-            row = self._fill(row, bound, row.fields | shown)
-            yield self._add_former(row, cells, bound) if is_own or stored else row
-
-    def _add_former(self, row: Row, cells: Sequence[str | Cell], bound: BoundTemplate) -> Row:
-        """Set a table row's `former`, by which the results of earlier releases are found."""
-        fields = row.fields
-        if row.delimiter:
-            fields = {name: re.sub("\r\n?", "\n", str(cell)) for name, cell in zip(fields, cells, strict=False)}
-        former = self._fill(row._replace(fields=fields), bound)
-        return row if former == row else row._replace(former=former)
+            yield self._fill(row, bound, row.fields | shown)
 
 
 def _strip_ends(lines: Iterable[Line]) -> Iterator[Line]:

@@ -88,6 +88,13 @@ def test_outage_is_announced_without_waiting(exo, node, command, code):
     assert "warning: a cannot answer" in outcome.err
 
 
+def test_table_of_a_preview_says_what_would_happen(exo, node):
+    node(apply=reply_with(APPLIED))
+    for command in (("diff",), ("apply", "--dry-run")):
+        assert exo(*command, "-f", "-", stdin="[models.a]").out.splitlines()[1].split() == ["create", "i-1", "a", "-"]
+    assert exo("apply", "--no-wait", "--fields", "action", "-f", "-", stdin="[models.a]").out == "ACTION\ncreated\n"
+
+
 def test_timeout_says_that_the_rollout_continues(exo, node):
     node(apply=reply_with(APPLIED), wait=fail_with(WaitTimeoutError("not ready")))
     outcome = exo("apply", "-f", "-", stdin="[models.a]")

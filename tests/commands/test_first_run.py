@@ -272,4 +272,4 @@ def test_placement_without_a_measurement_warns(household, monkeypatch, command):
     monkeypatch.setattr(f"{__name__}.with_speed", lambda facts: facts)
     household.builds["desk"] = "cuda"
     household.follow("two-cards", [("desk", [*command.split(), "qwen3.5-4b"])])
-    assert household.output.count("warning: cannot measure the speed of desk") == 1
+    assert household.output.count("warning: the plan uses estimated speeds for desk") == 1

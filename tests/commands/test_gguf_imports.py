@@ -2,6 +2,7 @@
 
 import filecmp
 import json
+import re
 
 import numpy as np
 import pytest
@@ -69,6 +70,21 @@ def test_legacy_imports_are_flagged(exo, home, config, dtype, n_weights, flagged
     assert ("warning: old may be corrupt" in exo("models").err) is flagged
     item = show_model(exo, "old")
     assert (item["state"], "warning" in item) == ("complete", flagged)
+
+
+def test_disk_use_counts_each_of_exos_files_once(exo, home, tmp_path):
+    mebibytes = {"models/org--x/big.txt": 2, "cache/prefixes/a": 4, "models/lost/b": 8, "data/log/c": 16}
+    write_stub_model(home / "models/org--x")
+    for name, size in {**mebibytes, tmp_path / "elsewhere/d": 32}.items():
+        (home / name).parent.mkdir(parents=True, exist_ok=True)
+        with (home / name).open("wb") as file:
+            file.truncate(size << 20)
+    (home / "models/hard").hardlink_to(home / "models/org--x/big.txt")
+    (home / "models/soft").symlink_to(tmp_path / "elsewhere")
+    sizes = re.search(r"take (.*): models (.*), caches (.*), other data (.*), stray files (.*)", exo("ls").err).groups()
+    assert [int(float(size.removesuffix(" MiB"))) for size in sizes] == [31, 3, 4, 16, 8]  # The stub model has 1 MiB.
+    assert f"8.0 MiB  stray  {home}/models/lost\n" in exo("ls", "--cache").err
+    assert exo("ls", "--no-headers").err == exo("ls", "-o", "name").err == exo("ls", "org").err == ""
 
 
 @pytest.mark.usefixtures("home")

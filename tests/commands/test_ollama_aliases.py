@@ -42,6 +42,15 @@ def test_ps_without_a_node_lists_nothing_unless_one_was_selected(exo, tmp_path):
     assert exo("stop", "m", "--endpoint", f"unix:{tmp_path}/none").code == 5
 
 
+def test_ps_selects_by_the_short_name(exo, node):
+    items = [
+        {"instance_id": "i-1", "model": "HuggingFaceTB/SmolLM2-135M-Instruct"},
+        {"instance_id": "i-2", "model": "b"},
+    ]
+    node(instances=reply_with({"revision": 1, "items": items}))
+    assert exo("ps", "smol", "--fields", "name,instance_id").out.split() == ["NAME", "INSTANCE_ID", "smollm2", "i-1"]
+
+
 @pytest.mark.parametrize(("gpu_bytes", "text"), [(0, "100% CPU"), (520, "48%/52% CPU/GPU"), (1000, "100% GPU")])
 def test_processor_column(gpu_bytes, text):
     assert format_processor({"reserved_bytes": 1000, "gpu_bytes": gpu_bytes}) == text

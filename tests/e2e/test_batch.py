@@ -275,6 +275,11 @@ def test_stopped_job_leaves_a_workbook_of_its_labels(home, script, tmp_path, num
     home.delete(instance_id)
 
 
+def test_embedding_has_the_default_model_of_exo_embed(home, tmp_path):
+    for command in (("embed", "a"), ("batch", "-", "--embed", "--out", tmp_path / "out")):
+        assert "all-minilm" in home.exo(*command, "--no-place", stdin="a").err.lower()
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -13,7 +13,6 @@ import openpyxl
 import pytest
 
 from exo_cli.api import (
-    REASONING_CUT_WARNING,
     BadDataError,
     BadStateError,
     ConflictError,
@@ -208,19 +207,6 @@ def test_line_that_no_request_holds_costs_only_its_row_with_skip_bad(tmp_path):
 @pytest.mark.parametrize("first", ["[1]", "[INFO] export", "{"])
 def test_bad_first_row_does_not_make_jsonl_a_document(tmp_path, first):
     assert read(tmp_path, "a.jsonl", first + '\n{"prompt": "a"}', skips_bad=True) == [(1, None), (2, "a")]
-
-
-@pytest.mark.parametrize(("source", "expected"), [("", [False, False, False]), ("_kv16", [True, False, True])])
-def test_only_a_result_of_0_6_0_holds_for_the_prompt_as_it_was_then(tmp_path, source, expected):
-    write_workbook(tmp_path / "a.xlsx", [[Cell("output")], [Cell(5, "€0")], [Cell(5)]])
-    write_journal(tmp_path / "b.csv", ["output"], ["- a\r\nb"])
-    model = ServedModel("m", ["w"], {}, [{"context_tokens": 9, "kv_bits": None, "adopted_model": None}])
-    with closing(RowIndex()) as index:
-        for record_id in write_journal(tmp_path / "out", None, ["5", "5", "'- a\nb"]):
-            index.add_result({"id": record_id + source, "error": None})
-        for row in RowReader(print, "{output}").read([str(tmp_path / "a.xlsx"), str(tmp_path / "b.csv")]):
-            index.add_row(BUILDER.build(row))
-        assert list(index.match_rows(model, "completion")) == expected
 
 
 def test_own_output_is_read_back_exactly(tmp_path):
@@ -533,13 +519,10 @@ def test_anthropic_usage_counts_the_whole_prompt_whatever_was_cached(cached_toke
     assert not body["usage"].get("cache_read_input_tokens")
 
 
-@pytest.mark.parametrize(
-    ("warning", "expected"),
-    [(REASONING_CUT_WARNING, "key_cut100"), ("a model adopted from ollama ignores logit_bias", "key_min91")],
-)
-def test_a_row_whose_reasoning_was_cut_short_belongs_to_its_token_limit(warning, expected):
-    usage = {"tokens": 90, "reasoning_tokens": 76, "warning": warning}
-    assert build_record_id("key", 100, [SimpleNamespace(item={"finish_reason": "stop", "usage": usage})]) == expected
+@pytest.mark.parametrize(("cut", "expected"), [({"cut_by": "max_tokens"}, "key_cut100"), ({}, "key_min91")])
+def test_a_row_whose_reasoning_was_cut_short_belongs_to_its_token_limit(cut, expected):
+    item = {"finish_reason": "stop", "usage": {"tokens": 90, "reasoning_tokens": 76}, **cut}
+    assert build_record_id("key", 100, [SimpleNamespace(item=item)]) == expected
 
 
 @pytest.mark.parametrize(

@@ -79,7 +79,7 @@ ConversationId = Annotated[
 ]
 SaveAs = Annotated[
     str | None,
-    typer.Option(metavar="NAME", help="Save the chat, and each later turn, under a name for --conversation."),
+    typer.Option(metavar="NAME", help="Save the chat under a name. One that has another name is copied."),
 ]
 Interactive = Annotated[bool, typer.Option("--interactive", "-i", help="Stay in a session after answering the prompt.")]
 KeepAlive = Annotated[
@@ -166,7 +166,8 @@ def chat(
     skipped, but a possible secret among several names is an error.
 
     Conversations are saved, and exo history lists them. If neither stdin, stdout nor stderr is a terminal, that takes
-    --history or --save-as. When a conversation outgrows the context, the model no longer sees its oldest turns.
+    --history or --save-as. With --conversation NAME --save-as NAME, a conversation is continued, or started if it does
+    not exist. When one outgrows the context, the model no longer sees its oldest turns.
 
     The model is loaded first if needed, provided it fits. If no node is running on this machine, one is started, which
     exits after five idle minutes.
@@ -213,7 +214,7 @@ def chat(
     if resume:
         _resume(host, conversation, conversation_id, words, cli_option_names)
     if save_as is not None:
-        _check_name(host, conversation, save_as, history, cli_option_names)
+        _prepare_name(host, conversation, save_as, history, cli_option_names)
         history = True
     warn_of_file_names(host, words, [*conversation.messages, {"content": full_prompt}], "--file")
 
@@ -238,12 +239,15 @@ def _is_worth_saving(host: Host, conversation: Conversation, cli_option_names: s
     return host.console.has_terminal or "history" in cli_option_names or has_name
 
 
-def _check_name(host: Host, conversation: Conversation, name: str, history: bool, cli_option_names: set[str]) -> None:
-    """Raise ExoError unless the conversation can be saved under a name."""
+def _prepare_name(host: Host, conversation: Conversation, name: str, history: bool, cli_option_names: set[str]) -> None:
+    """Raise ExoError unless the conversation can be saved under a name. One that has another name becomes a copy."""
     if not history and "history" in cli_option_names:
         raise UsageError("--save-as cannot be combined with --no-history", "exo chat --help")
     with open_store(host) as store:
         store.check_name(name, conversation.saved)
+    if conversation.saved and conversation.saved.name not in (None, name):
+        host.console.note(f"continuing in a copy named {name}; {conversation.saved.name} stays as it is")
+        conversation.saved = None
 
 
 def _resume(
@@ -251,7 +255,12 @@ def _resume(
 ) -> None:
     """Load the conversation with an ID or name, or else the last one. `words` are the prompt's arguments."""
     with open_store(host) as store:
-        saved = store.find(chat_id)
+        try:
+            saved = store.find(chat_id)
+        except NotFoundError:
+            if chat_id is not None and chat_id == conversation.new_name:  # --save-as creates it.
+                return
+            raise
         if chat_id is None and words:
             with suppress(NotFoundError):
                 _check_first_word(host, words, is_newest=store.find(words[0]).id == saved.id)

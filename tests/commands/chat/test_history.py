@@ -96,6 +96,31 @@ def test_a_job_holds_a_conversation_by_id_or_name(exo, cluster):
     assert read_contents(exo, "letter")[::2] == ["two", "more", "last"]
 
 
+def test_one_command_continues_a_name_or_creates_it(exo, cluster):
+    assert exo("chat", "--conversation=daily", "--save-as=other", "lost").code == 3
+    for prompt in ("one", "two"):
+        assert exo("chat", "--conversation=daily", "--save-as=daily", prompt).code == 0
+    assert (list_ids(exo), read_contents(exo, "daily")[::2]) == (["1"], ["one", "two"])
+
+
+def test_save_as_copies_a_named_conversation_and_names_another(chat, exo):
+    chat("-m", "text", "one")
+    chat("--conversation=1", "--save-as=daily", "two")
+    chat("--conversation=daily", "--save-as=fork", "three")
+    chat("-c", "--save-as=session", lines=["four", "five"])
+    assert list_ids(exo) == ["3", "2", "1"]
+    assert [" ".join(read_contents(exo, name)[::2]) for name in ("daily", "fork", "session")] == [
+        "one two", "one two three", "one two three four five"
+    ]  # fmt: skip
+
+
+def test_the_list_has_a_catalog_models_short_name_whichever_was_stored(exo):
+    with chat_store.open_store(create_host(), writes=True) as store:
+        for model in ("smollm2", "HuggingFaceTB/SmolLM2-135M-Instruct"):
+            store.save({"model": model, "messages": []}, None, is_session=False)
+    assert exo("history").out.split().count("smollm2") == 2
+
+
 def test_a_name_belongs_to_one_conversation(chat, exo, home):
     chat("--save-as=secret", lines=["one", "/clear", "two"])
     assert "already has the name" in exo("chat", "--save-as=secret", "hi").err

@@ -196,3 +196,4 @@ async def test_placement_outlives_stuck_and_unreachable_nodes(autojump_clock):
         "a": "the measurement is still running",
         "b": "no response",
     }
+    assert await SpeedHandlers(node).measure_cluster() == {"b": "no response"}

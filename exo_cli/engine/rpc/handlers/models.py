@@ -40,6 +40,7 @@ from exo_cli.engine.runner import supervisor
 from exo_cli.engine.runner.speed_probe import SpeedProbe
 from exo_cli.engine.store.catalogue import list_model_ids, resolve_short_name
 from exo_cli.engine.store.conversions import conversion_names
+from exo_cli.engine.store.disk_use import measure_disk_use
 from exo_cli.engine.store.files import import_model_files, read_parameter_count
 from exo_cli.engine.store.gguf_projector import find_projector
 from exo_cli.engine.store.inventory import card_from_path, not_stored_error, read_capabilities, read_gguf
@@ -81,7 +82,7 @@ class LocalModelHandlers:
         self._node = node
         self._on_removed = on_removed
 
-    async def models(self, params: rpc.ModelParams, _emit: object) -> rpc.ListResult[rpc.Model]:
+    async def models(self, params: rpc.ModelParams, _emit: object) -> rpc.ModelList:
         """List the local copies of `model` (default: all models).
 
         The order is presets (unless `presets` is false), stored models, and cached conversions of GGUF files. With
@@ -102,7 +103,10 @@ class LocalModelHandlers:
         for item in items:
             if path := item.get("path"):
                 await _add_file_facts(item, Path(path), with_details=bool(name and params.get("details")))
-        return {"revision": self._node.state.index, "items": items}
+        response: rpc.ModelList = {"revision": self._node.state.index, "items": items}
+        if params.get("disk_use"):
+            response["disk_use"] = await trio.to_thread.run_sync(measure_disk_use, find_paths(), store.locations)
+        return response
 
     async def _resolve_to_stored_name(self, requested: str) -> str:
         source = await resolve_model_source(self._node, requested)

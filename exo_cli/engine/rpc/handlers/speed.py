@@ -18,6 +18,7 @@ _POLL_SECONDS = 0.25
 MIN_MODEL_BYTES = 1 << 30
 """Measuring would take longer than loading a smaller model."""
 WAIT_SECONDS = 30.0
+_STILL_RUNNING = "the measurement is still running"
 _ENGINES_PLANNED_BY_SPEED = {"mlx", "llamacpp"}
 
 
@@ -64,14 +65,16 @@ class SpeedHandlers:
             return {"accepted": False, "problem": error.message}
 
     async def measure_cluster(self) -> dict[str, str]:
-        return await self.measure_nodes(list(self._node.state.nodes), WAIT_SECONDS)
+        """Measure all nodes for a ranking of models. A slow measurement is no problem, since it ends by itself."""
+        problems = await self.measure_nodes(list(self._node.state.nodes), WAIT_SECONDS)
+        return {name: problem for name, problem in problems.items() if problem != _STILL_RUNNING}
 
     async def measure_nodes(self, node_ids: list[str], timeout_seconds: float) -> dict[str, str]:
         """Measure nodes concurrently. Return the problem of each that was busy, failed or took too long, by name."""
         problems = dict[str, str]()
 
         async def measure(node_id: str, name: str) -> None:
-            problem: str | None = "the measurement is still running"
+            problem: str | None = _STILL_RUNNING
             with trio.move_on_after(timeout_seconds):
                 try:
                     problem = await self._wait_for_speeds(node_id)

@@ -25,7 +25,10 @@ QUERIES = {
     "placement_file": Call("Return the cluster's models as the `text` of a placement file."),
     "revisions": Call("List the last ten versions of what was declared for each model, or for `model`."),
     "why": Call("Explain what the planner is doing or waiting for."),
-    "models": Call("List this node's stored models and presets, or only `model`.", ("model", "presets", "details")),
+    "models": Call(
+        "List this node's stored models and presets, or only `model`. `disk_use` adds the sizes of all of exo's files.",
+        ("model", "presets", "details", "disk_use"),
+    ),
     "cluster_models": Call("List the stored models of every node."),
     "model_info": Call(
         "Describe a model. `brief` omits capabilities; `local` asks no peer.", ("model", "brief", "local")

@@ -657,6 +657,14 @@ class ModelCopy(Warned, total=False):
     modified_at: str | None
 
 
+class DiskUse(TypedDict):
+    """A file or directory of exo's. `kind` is model, cache, data, or stray for what is among the models but in none."""
+
+    kind: str
+    path: str
+    on_disk_bytes: int
+
+
 BaseModelName = TypedDict("BaseModelName", {"from": str}, total=False)
 
 

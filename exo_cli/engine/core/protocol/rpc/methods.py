@@ -259,6 +259,13 @@ class ModelParams(TypedDict, total=False):
     local: bool
     brief: bool
     details: bool
+    disk_use: bool
+
+
+class ModelList(ListResult[items.Model]):
+    """The stored models. `disk_use` is present if the parameter of that name was true."""
+
+    disk_use: NotRequired[list[items.DiskUse]]
 
 
 class InstanceList(ListResult[items.Instance]):
@@ -525,7 +532,7 @@ class RecommendParams(SpeedParams, total=False):
     purpose: str
 
 
-models = Method("models", ModelParams, ListResult[items.Model], Never)
+models = Method("models", ModelParams, ModelList, Never)
 cluster_models = Method("cluster_models", Empty, ListResult[items.NodeModel], Never)
 model_info = Method("model_info", ModelParams, ItemResult[items.ModelInfo], Never)
 pull_model = Method("pull_model", ModelParams, ItemResult[items.Model], ProgressEvent)
