@@ -39,7 +39,7 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count, format_elapsed, format_latency, parse_duration
-from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
+from exo_cli.engine.core.lib.vectors import DEFAULT_EMBEDDING_MODEL, decode_vector, split_inputs
 from exo_cli.engine.core.limits import MAX_VALUES
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.filesystem.files import lock_target, open_atomic, open_private, write_error
@@ -56,7 +56,7 @@ from exo_cli.engine.system.software.pins import check_pinned_version
 from exo_cli.ui import views
 from exo_cli.ui.chat_output import AnswerFormat, AnswerWriter
 from exo_cli.ui.console import Console, Format
-from exo_cli.ui.display_names import DisplayNames, shorten_model_name
+from exo_cli.ui.display_names import DisplayNames, catalog_name, shorten_model_name
 from exo_cli.ui.output import OutputPrinter
 from exo_cli.ui.progress import ProgressRow, build_progress_rows
 from exo_cli.ui.table import Table
@@ -139,7 +139,6 @@ _PLAN_KEYS = frozenset(
 )
 """The keys of an instance item that describe its plan, and become stale if another instance replaces it."""
 API_VERSION = 1
-DEFAULT_EMBEDDING_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 PRODUCT = f"exo/{__version__}"
 # When several targets fail, the command exits with the first of these codes that occurred.
 PRECEDENCE = (70, 5, 4, 7, 9, 11, 6, 3, 2, 1)
@@ -448,12 +447,7 @@ class Host(OutputPrinter):
         return instance
 
     def _report_placement(self, instance: rpc.Instance) -> None:
-        for instance_id in instance.get("evicted") or ():
-            self.console.info(f"evicting idle instance {instance_id}")
-        warnings = instance.get("prefix_warning"), instance.get("conversion_warning"), instance.get("mmap_warning")
-        for warning in filter(None, warnings):
-            self.console.info(f"warning: {views.format_cell(warning)}")
-        for line in views.format_hardware_warnings(instance):
+        for line in views.format_placement_warnings(instance):
             self.console.info(line)
         self.console.step(views.format_placement(self.with_names(instance)))
 
@@ -645,13 +639,6 @@ def _is_bare_relative_path(argument: str) -> bool:
     from exo_cli.engine.store.relative_paths import is_model_path  # This import is slow, and rarely needed.
 
     return is_model_path(argument)
-
-
-def catalog_name(model: str) -> str:
-    """Return a model's short name in the catalog, or else `model`."""
-    from exo_cli.engine.store import catalogue
-
-    return catalogue.shorten_model_name(model)
 
 
 def find_context_length(host: Host, model: str) -> int | None:

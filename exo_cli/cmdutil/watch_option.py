@@ -1,4 +1,4 @@
-"""Shared implementation of `--watch`."""
+"""Shared implementation of `--watch`, and the `--timeout` of the commands that wait for a model."""
 
 from typing import Annotated, NoReturn
 
@@ -22,7 +22,11 @@ ReconnectOption = Annotated[
         show_default="1m",
     ),
 ]
-__all__ = ["RECONNECT_SECONDS", "ReconnectOption", "WatchOption", "watch_resource"]
+TimeoutOption = Annotated[
+    float | None,
+    typer.Option(metavar="TIME", help="Maximum total time to wait (e.g. 5m).", show_default="10m without progress"),
+]
+__all__ = ["RECONNECT_SECONDS", "ReconnectOption", "TimeoutOption", "WatchOption", "watch_resource"]
 
 
 def watch_resource(host: Host, kind: views.Kind, resource: str, reconnect_seconds: float) -> NoReturn:

@@ -24,6 +24,7 @@ from exo_cli.cmdutil.placement_file import (
     print_notes,
     submit_file,
 )
+from exo_cli.cmdutil.watch_option import TimeoutOption
 from exo_cli.engine.client.watch_client import ReconnectingClient
 from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.core.hints import Hint
@@ -85,10 +86,7 @@ def apply(
     prune: PruneOption = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the changes without applying them.")] = False,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the rollout has finished.")] = True,
-    timeout: Annotated[
-        float | None,
-        typer.Option(metavar="TIME", help="Maximum total time to wait.", show_default="10m without progress"),
-    ] = None,
+    timeout: TimeoutOption = None,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:

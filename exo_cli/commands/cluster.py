@@ -110,11 +110,7 @@ def promote(
     with host.connect() as client:
         request = rpc.promote(node_id=node.removeprefix("node/"), timeout_seconds=timeout, **host.command_metadata())
         reply = host.follow(client.stream(request))
-    if not host.allows_summary:
-        host.show_item(views.NODE, reply)
-    else:
-        item = reply["item"]
-        host.console.data(f"{sanitize(str(item['node_id']))} is the master")
+    host.show_outcome(views.NODE, reply, f"{reply['item']['node_id']} is the master")
 
 
 def recover(
@@ -137,10 +133,7 @@ def recover(
             confirm.require_confirmation(host.console, question, subject=subject, hint="exo cluster recover --yes")
         reply = host.follow(client.stream(rpc.promote(force=True, **host.command_metadata())))
     host.console.warning(f"any {loss} are lost", Hint("exo ps", "check the placements"))
-    if host.allows_summary:
-        host.console.data(f"{sanitize(reply['item']['name'])} is the master")
-    else:
-        host.show_item(views.NODE, reply)
+    host.show_outcome(views.NODE, reply, f"{reply['item']['name']} is the master")
 
 
 _JOIN_PHASE_LABELS = {"seeking": "looking for the master", "joining": "fetching a snapshot", "catching": "catching up"}

@@ -408,13 +408,12 @@ def check_disk(host: Host) -> Iterator[CheckResult]:
             yield CheckResult("disk", OK, detail)
         else:
             status = FAILED if free_bytes < CRITICAL_BYTES else WARNING
-            remedy = "exo models" if name == "models" else f"df -h {quote(str(existing))}"
+            remedy = "exo ls --cache" if name == "models" else f"df -h {quote(str(existing))}"
             yield CheckResult("disk", status, detail, remedy)
 
 
 def check_models(host: Host) -> Iterator[CheckResult]:
-    """Report models that may be corrupt, and the disk space taken by cached GGUF conversions."""
-    from exo_cli.engine.store.conversions import ConversionCache
+    """Report models that may be corrupt."""
     from exo_cli.engine.store.inventory import scan_models
     from exo_cli.engine.store.locations import model_locations
 
@@ -422,8 +421,6 @@ def check_models(host: Host) -> Iterator[CheckResult]:
     for model in scan_models(writable):
         if model.warning:
             yield CheckResult("models", WARNING, f"{model.name} {model.warning}", "exo models import PATH NEW_NAME")
-    if size := sum(entry.present_bytes for entry in ConversionCache(host.paths.converted).entries()):
-        yield CheckResult("models", OK, f"cached GGUF conversions take {format_bytes(size)} in {host.paths.converted}")
 
 
 def check_ports(*, node_running: bool) -> Iterator[CheckResult]:

@@ -12,18 +12,9 @@ from typing import Annotated
 
 import typer
 
-from exo_cli.api import (
-    DEFAULT_EMBEDDING_MODEL,
-    PRODUCT,
-    EndpointOption,
-    Host,
-    UsageError,
-    decode_vector,
-    normalize_model_name,
-    split_inputs,
-)
+from exo_cli.api import PRODUCT, EndpointOption, Host, UsageError, decode_vector, normalize_model_name, split_inputs
 from exo_cli.engine.core.hints import Hint, quote
-from exo_cli.engine.core.lib.vectors import MAX_TASK_INPUTS
+from exo_cli.engine.core.lib.vectors import DEFAULT_EMBEDDING_MODEL, MAX_TASK_INPUTS
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.ui.console import format_json

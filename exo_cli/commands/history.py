@@ -85,17 +85,7 @@ def history(
             raise UsageError(f"--{name} cannot precede {ctx.invoked_subcommand}", hint)
 
 
-@app.command("list")
-def list_conversations(
-    ctx: typer.Context,
-    last: LastOption = _DEFAULT_LAST,
-    since: SinceOption = None,
-    model: ModelOption = None,
-    output: OutputOption = None,
-    headers: HeadersOption = True,
-) -> None:
-    """List conversations, newest first (same as exo history)."""
-    search(ctx, [], last, since, model)
+app.command("list", help="List conversations, newest first (same as exo history).")(history)
 
 
 @app.command()

@@ -3,7 +3,6 @@
 import base64
 import io
 import itertools
-import math
 import os
 import secrets
 import sys
@@ -87,7 +86,7 @@ def image(
     extra. Each image is saved as soon as it is complete. Ctrl-C cancels the request.
     """
     host = Host.of(ctx)
-    _check_sampling(size, guidance)
+    _check_size(size)
     _check_destination(host, out, count)
     text = _read_prompt(host, prompt, edit)
     source_image = None if edit is None else _read_source_image(edit)
@@ -130,12 +129,9 @@ def image(
         host.show_list(IMAGE, {"revision": reply.get("revision"), "items": items})
 
 
-def _check_sampling(size: str, guidance: float | None) -> None:
-    """Raise UsageError for an invalid --size, or a --guidance of NaN, which passes the option's range check."""
+def _check_size(size: str) -> None:
     from exo_cli.engine.core.images import parse_image_size
 
-    if guidance is not None and math.isnan(guidance):
-        raise UsageError("--guidance must be a number from 0 to 30", f"{_EXAMPLE} --guidance 4")
     try:
         parse_image_size(size)
     except ValueError as error:

@@ -8,6 +8,7 @@ import typer
 
 from exo_cli.api import BadDataError, EndpointOption, ExitCode, Host, OutputOption, UsageError, normalize_model_name
 from exo_cli.cmdutil.option_flags import parse_option_flags
+from exo_cli.cmdutil.watch_option import TimeoutOption
 from exo_cli.config.flag_parameters import with_option_flags
 from exo_cli.config.input_files import load_json
 from exo_cli.config.settings import implicit_options
@@ -110,12 +111,6 @@ PlanFileOption = Annotated[
     typer.Option("--plan", metavar="FILE", help="Apply a plan from --dry-run -o json if still valid; - reads stdin."),
 ]
 WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")]
-TimeoutOption = Annotated[
-    float | None,
-    typer.Option(
-        metavar="TIME", help="Maximum total time to wait (e.g. 90s, 5m, 1h).", show_default="10m without progress"
-    ),
-]
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -222,16 +217,9 @@ def _print_pools(host: Host, item: rpc.Instance) -> None:
 
 
 def _print_warnings(host: Host, item: rpc.Instance) -> None:
-    for instance_id in item.get("evicted") or ():
-        host.console.info(f"evicting idle instance {instance_id}")
     if (is_encrypted := item.get("encrypted")) is not None:
         host.console.info(f"activations between nodes are {'encrypted (TLS)' if is_encrypted else 'unencrypted'}")
-    if item.get("missing_bytes"):
-        host.console.info(views.format_force_warning(item))
-    warnings = item.get("prefix_warning"), item.get("conversion_warning"), item.get("mmap_warning")
-    for warning in filter(None, warnings):
-        host.console.info(f"warning: {views.format_cell(warning)}")
-    for line in views.format_hardware_warnings(item):
+    for line in views.format_placement_warnings(item):
         host.console.info(line)
     if item.get("warning"):
         host.console.info(views.format_model_warning(item))

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, normalize_model_name
-from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
+from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, TimeoutOption, WatchOption, watch_resource
 from exo_cli.engine.core.errors import ExoError, UsageError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.protocol import rpc
@@ -43,17 +43,7 @@ def runners(
         raise UsageError(f"{option} cannot be used with {ctx.invoked_subcommand}", f"exo runners {option}")
 
 
-@app.command("list")
-def list_runners(
-    ctx: typer.Context,
-    watch: WatchOption = False,
-    reconnect_timeout: ReconnectOption = RECONNECT_SECONDS,
-    output: OutputOption = None,
-    headers: HeadersOption = True,
-    endpoint: EndpointOption = None,
-) -> None:
-    """List runners (same as exo runners)."""
-    _print_runners(Host.of(ctx), watch, reconnect_timeout)
+app.command("list", help="List runners (same as exo runners).")(runners)
 
 
 def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None:
@@ -150,10 +140,7 @@ def restart(
     ctx: typer.Context,
     runner: RunnerArgument,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")] = True,
-    timeout: Annotated[
-        float | None,
-        typer.Option(metavar="TIME", help="Maximum total time to wait.", show_default="10m without progress"),
-    ] = None,
+    timeout: TimeoutOption = None,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
@@ -174,11 +161,8 @@ def restart(
             instance_id = str(reply["item"].get("instance_id"))
             reply["item"] = host.wait_instance(client, instance_id, "ready", timeout)
             _print_fallbacks(host, reply["item"].get("fallbacks", []))
-    if host.allows_summary:
-        host.console.data(f"restarted {sanitize(str(reply['item'].get('instance_id')))}")
-    else:
-        view = views.RUNNER if "runner_id" in reply["item"] else views.INSTANCE  # Waiting yields an instance.
-        host.show_item(view, reply)
+    kind = views.RUNNER if "runner_id" in reply["item"] else views.INSTANCE  # Waiting yields an instance.
+    host.show_outcome(kind, reply, f"restarted {reply['item'].get('instance_id')}")
 
 
 @app.command()

@@ -54,19 +54,7 @@ def tasks(
         raise UsageError(f"--finished and --last cannot precede {ctx.invoked_subcommand}", "exo tasks --finished")
 
 
-@app.command("list")
-def list_tasks(
-    ctx: typer.Context,
-    finished: FinishedOption = False,
-    last: LastOption = None,
-    watch: WatchOption = False,
-    reconnect_timeout: ReconnectOption = RECONNECT_SECONDS,
-    output: OutputOption = None,
-    headers: HeadersOption = True,
-    endpoint: EndpointOption = None,
-) -> None:
-    """List running or finished requests (same as exo tasks)."""
-    _print_tasks(Host.of(ctx), watch, reconnect_timeout, finished=finished, last=last)
+app.command("list", help="List running or finished requests (same as exo tasks).")(tasks)
 
 
 def _print_tasks(host: Host, watching: bool, reconnect_seconds: float, *, finished: bool, last: int | None) -> None:

@@ -18,12 +18,9 @@ VERSION = views.Kind("Version", "version", "version", ())
 def version(ctx: typer.Context, output: OutputOption = None) -> None:
     """Print the version. JSON output adds the Python version and platform."""
     host = Host.of(ctx)
-    if host.allows_summary:  # The user asked for no structured output, such as -o json or --fields.
-        host.console.data(f"exo {__version__}")
-        return
     item: documents.Version = {
         "version": __version__,
         "python": platform.python_version(),
         "platform": f"{sys.platform}-{platform.machine()}",
     }
-    host.show_item(VERSION, {"item": item})
+    host.show_outcome(VERSION, {"item": item}, f"exo {__version__}")

@@ -10,8 +10,7 @@ import select
 import stat
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, TextIO
@@ -39,8 +38,6 @@ _RED, _GREEN, _CYAN = 31, 32, 36  # ANSI color codes
 _MAX_SHOWN_HINTS = 2
 SLOW_STDIN_SECONDS = 2.0
 PIPED_PROGRESS_SECONDS = 10.0
-CANCELED_LINE = "\x03"
-"""Sentinel for an input line that was canceled with Ctrl-C."""
 PROSE_CONTROLS = "\n\t\u200c\u200d"
 
 
@@ -247,30 +244,6 @@ class Console:
             return sys.stdin.buffer.read(max_bytes)
         except OSError as error:
             raise BadDataError(f"cannot read stdin: {error.strerror}", "ls -lL /dev/stdin") from None
-
-    def read_lines(self) -> Iterator[str]:
-        """Yield interactive input lines until Ctrl-D.
-
-        Ctrl-C yields `CANCELED_LINE`; a second Ctrl-C within one second raises KeyboardInterrupt.
-        """
-        with suppress(ImportError):
-            import readline  # noqa: F401 - gives input() its editing and history
-        last_interrupt = 0.0
-        while True:
-            try:
-                if not self.on_terminal:  # keep the prompt out of redirected stdout
-                    self.err.write("> ")
-                    self.err.flush()
-                yield input("> " if self.on_terminal else "")
-            except EOFError:
-                self.info("")
-                return
-            except KeyboardInterrupt:
-                self.info("")
-                if time.monotonic() - last_interrupt < 1:
-                    raise
-                last_interrupt = time.monotonic()
-                yield CANCELED_LINE
 
     # -- stderr -------------------------------------------------------------------------------------------------------
 

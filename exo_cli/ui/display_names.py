@@ -28,10 +28,11 @@ def shorten_model_name(model: str) -> str:
     return name if is_owner_and_name and not clashes_with_catalog else short_name
 
 
-def _find_catalog_name(repository: str) -> str:
+def catalog_name(model: str) -> str:
+    """Return a model's short name in the catalog, or else `model`."""
     from exo_cli.engine.store import catalogue
 
-    return catalogue.shorten_model_name(repository)
+    return catalogue.shorten_model_name(model)
 
 
 def _drop_ambiguous(names: Mapping[str, str]) -> dict[str, str]:
@@ -67,7 +68,7 @@ class DisplayNames:
 
     def substitute_message(self, text: str) -> str:
         """Like `substitute`, and also replace repositories with their catalog names."""
-        return self.substitute(_REPOSITORY.sub(lambda match: _find_catalog_name(match[0]), text))
+        return self.substitute(_REPOSITORY.sub(lambda match: catalog_name(match[0]), text))
 
     def apply(self, table: Table) -> Table:
         """Return the table with names in its node, model and message columns."""

@@ -117,7 +117,8 @@ class OutputPrinter:
         """Print the reply's items. On a terminal, `empty_message` replaces an empty table."""
         items = list(reply.get("items") or ())
         if self.format is Format.JSON:
-            self.console.document(views.list_document(kind, reply.get("revision"), items))
+            envelope = {"kind": f"{kind.document}List", "schema": 1, "revision": reply.get("revision")}
+            self.console.document({**envelope, "items": items})
         elif self.format not in TABLE_FORMATS:
             if self.path:
                 self._validate_path(f"{kind.document}List")
@@ -137,7 +138,7 @@ class OutputPrinter:
         """Print the reply's single item. Table formats print one row per field."""
         item = reply.get("item") or {}
         if self.format is Format.JSON:
-            self.console.document({**kind.envelope(reply.get("revision")), "item": dict(item)})
+            self.console.document(views.item_document(kind.document, reply.get("revision"), item))
         elif self.format not in TABLE_FORMATS:
             self._show_lines(kind, [item])
         else:
@@ -152,6 +153,13 @@ class OutputPrinter:
         """Print only the field `name`, for `$(exo ...)`, unless `--fields` or a non-table format is selected."""
         if self.prints_default_table:
             self.console.data(sanitize(str(reply["item"][name])))
+        else:
+            self.show_item(kind, reply)
+
+    def show_outcome(self, kind: views.Kind, reply: views.Item, summary: str) -> None:
+        """Print the line `summary`, or the reply's item if the output options allow no summary."""
+        if self.allows_summary:
+            self.console.data(sanitize(summary))
         else:
             self.show_item(kind, reply)
 

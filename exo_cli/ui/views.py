@@ -48,10 +48,6 @@ class Kind:
         """Return the rows of an item's key-value table."""
         return item
 
-    def envelope(self, revision: object, suffix: str = "") -> JsonObject:
-        """Return the keys that precede the items in JSON output. `suffix` is `List` for a list."""
-        return {"kind": self.document + suffix, "schema": 1, "revision": revision}
-
 
 class HardwareKind(Kind):
     """A kind whose table of fields describes devices and reservations in words."""
@@ -353,11 +349,6 @@ def format_resource_name(kind: Kind, item: Item) -> str:
     return f"{kind.name}/{format_cell(item.get(kind.key))}"
 
 
-def list_document(kind: Kind, revision: object, items: Sequence[Item]) -> JsonObject:
-    """Wrap a list of items in the JSON output envelope."""
-    return {**kind.envelope(revision, "List"), "items": list(items)}
-
-
 def item_document(kind: str, revision: object, item: Item) -> JsonObject:
     """Wrap one item in the JSON output envelope."""
     return {"kind": kind, "schema": 1, "revision": revision, "item": dict(item)}
@@ -462,6 +453,18 @@ def format_model_warning(item: rpc.Instance | rpc.Model | rpc.GenerationEvent) -
     return f"warning: {item.get('model')} {item.get('warning')}"
 
 
+def format_placement_warnings(item: rpc.Instance) -> Iterator[str]:
+    """Format what a placement evicts, and all warnings about it."""
+    for instance_id in item.get("evicted") or ():
+        yield f"evicting idle instance {instance_id}"
+    if missing_bytes := item.get("missing_bytes"):  # It was placed with --force.
+        excess = f"exceeds available memory by {format_bytes(missing_bytes)}"
+        yield f"warning: {format_cell(item.get('model'))} {excess}: it may be slow or get killed"
+    for warning in filter(None, (item.get("prefix_warning"), item.get("conversion_warning"), item.get("mmap_warning"))):
+        yield f"warning: {format_cell(warning)}"
+    yield from format_hardware_warnings(item)
+
+
 def format_hardware_warnings(item: rpc.Instance) -> Iterator[str]:
     """Format the warnings about a placement's disk, unmeasured or impaired nodes, idle GPUs and fallbacks."""
     if storage_warning := item.get("storage_warning"):
@@ -492,14 +495,6 @@ def format_fault(fault: rpc.Fault) -> str:
     what = format_cell(fault.get("what"))
     subject = fault.get("host", fault["id"]) if fault["id"].startswith("n-") else fault["id"]
     return what if "kind" in fault else f"{format_cell(subject)} {what}"
-
-
-def format_force_warning(item: rpc.Instance) -> str:
-    """Format the warning for a `--force` placement that overcommits memory."""
-    missing = format_bytes(item.get("missing_bytes"))
-    return (
-        f"warning: {format_cell(item.get('model'))} exceeds available memory by {missing}: it may be slow or get killed"
-    )
 
 
 def format_chat_stats(item: rpc.Completion) -> str:

@@ -49,7 +49,7 @@ def drain(
         except (InfeasibleError, WaitTimeoutError) as error:
             error.message = host.console.names.substitute(error.message)
             raise
-    _print_node_result(host, reply, "drained")
+    host.show_outcome(views.NODE, reply, f"drained {reply['item']['node_id']}")
 
 
 def _on_drain_event(host: Host, event: rpc.ProgressEvent) -> None:
@@ -77,11 +77,5 @@ def uncordon(
     host = Host.of(ctx)
     with host.connect_to_latest_log() as client:
         request = rpc.uncordon(node_id=node.removeprefix("node/"), reset_limits=reset_limits, **host.command_metadata())
-        _print_node_result(host, client.call(request), "uncordoned")
-
-
-def _print_node_result(host: Host, reply: rpc.ItemResult[rpc.Node], status: str) -> None:
-    if not host.allows_summary:
-        host.show_item(views.NODE, reply)
-    else:
-        host.console.data(f"{status} {sanitize(str(reply['item']['node_id']))}")
+        reply = client.call(request)
+    host.show_outcome(views.NODE, reply, f"uncordoned {reply['item']['node_id']}")

@@ -223,6 +223,9 @@ def _iter_problems(fold: LogFold, instance: Instance, verdicts: Sequence[Reason]
     """Yield the reasons that an instance is not serving, root causes first."""
     state = fold.state
     yield from (f"node {node_id} was lost" for node_id in instance.node_ids if node_id not in state.nodes)
+    for node_id, node in state.nodes.items():
+        if node_id in instance.node_ids and node.facts.is_stopping:  # A lone node stays a member when it stops.
+            yield f"node {node_id} was stopped"
     if is_serving(state, instance):
         return
     downloads = state.downloads_of(instance)

@@ -34,10 +34,9 @@ def _list_parts(paths: Paths, locations: Sequence[ModelLocation]) -> Iterator[tu
         yield "model", folder
     for path in _list_entries(paths.cache):
         yield "cache", path
-    for location in locations:
-        for path in _list_entries(location.root):
-            is_bookkeeping = path.name.startswith(".") and ".draft-" not in path.name  # A draft is a killed import.
-            yield "data" if is_bookkeeping else "stray", path
+    for path in _list_entries(paths.models):  # The rest of a directory in EXO_MODELS_DIRS may be the user's.
+        is_bookkeeping = path.name.startswith(".") and ".draft-" not in path.name  # A draft is a killed import.
+        yield "data" if is_bookkeeping else "stray", path
     for path in (*_list_entries(paths.data), *_list_entries(paths.state)):
         yield "data", path
 

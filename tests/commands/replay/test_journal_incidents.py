@@ -57,6 +57,11 @@ def test_lost_quorum_has_the_only_remedy(exo, paths, steps, voters, advice):
     assert_runs(exo, incident["next"])
 
 
+def test_why_names_a_node_that_was_stopped(exo, paths):
+    write_segments(paths.log, [*SERVING, *map(stopping, HOSTS)])
+    assert "is not ready: node studio was stopped" in exo("replay", "--why", "studio").out
+
+
 @pytest.mark.parametrize("steps", [SERVING, [*CLUSTER, stopping("n-a")]])
 def test_client_with_a_slow_clock_lacks_a_master_until_it_hears_one(exo, paths, steps):
     write_segments(paths.log, steps)

@@ -4,6 +4,7 @@ import base64
 import struct
 from collections.abc import Iterable, Iterator
 
+DEFAULT_EMBEDDING_MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 MAX_TASK_INPUTS = 128
 """Clients split larger requests. Their parts run on all replicas, and each result fits in one frame."""
 _MAX_TASK_CHARACTERS = 1 << 20
