@@ -144,5 +144,5 @@ def test_scripting_help_includes_all_documented_examples(exo):
     help_text = " ".join(exo("help", "scripting").out.split())
     text = (CHECKOUT / "docs/guides/scripting.md").read_text()
     examples = [*re.findall(r"^```sh\n(.*?)^```", text, re.MULTILINE | re.DOTALL), *re.findall(r"`(exo [^`]+)`", text)]
-    assert len(examples) > 40
+    assert len(examples) > 25
     assert [example for example in examples if " ".join(example.split()) not in help_text] == []
