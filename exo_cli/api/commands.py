@@ -9,6 +9,7 @@ import os
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, Protocol, cast
 
@@ -38,8 +39,8 @@ from exo_cli.engine.core.errors import (
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count, format_elapsed, format_latency, parse_duration
-from exo_cli.engine.core.lib.vectors import decode_vector, split_inputs
-from exo_cli.engine.core.limits import MAX_VALUES, REASONING_CUT_WARNING
+from exo_cli.engine.core.lib.vectors import DEFAULT_EMBEDDING_MODEL, decode_vector, split_inputs
+from exo_cli.engine.core.limits import MAX_VALUES
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.filesystem.files import lock_target, open_atomic, open_private, write_error
 from exo_cli.engine.system.home.paths import Paths, ensure_dir, find_paths
@@ -55,7 +56,7 @@ from exo_cli.engine.system.software.pins import check_pinned_version
 from exo_cli.ui import views
 from exo_cli.ui.chat_output import AnswerFormat, AnswerWriter
 from exo_cli.ui.console import Console, Format
-from exo_cli.ui.display_names import DisplayNames, shorten_model_name
+from exo_cli.ui.display_names import DisplayNames, catalog_name, shorten_model_name
 from exo_cli.ui.output import OutputPrinter
 from exo_cli.ui.progress import ProgressRow, build_progress_rows
 from exo_cli.ui.table import Table
@@ -66,9 +67,9 @@ if TYPE_CHECKING:
     from exo_cli.ui.model_choice import ModelChoice
 
 __all__ = [
+    "DEFAULT_EMBEDDING_MODEL",
     "MAX_VALUES",
     "PRODUCT",
-    "REASONING_CUT_WARNING",
     "AnswerFormat",
     "AnswerWriter",
     "AuthError",
@@ -446,12 +447,7 @@ class Host(OutputPrinter):
         return instance
 
     def _report_placement(self, instance: rpc.Instance) -> None:
-        for instance_id in instance.get("evicted") or ():
-            self.console.info(f"evicting idle instance {instance_id}")
-        warnings = instance.get("prefix_warning"), instance.get("conversion_warning"), instance.get("mmap_warning")
-        for warning in filter(None, warnings):
-            self.console.info(f"warning: {views.format_cell(warning)}")
-        for line in views.format_hardware_warnings(instance):
+        for line in views.format_placement_warnings(instance):
             self.console.info(line)
         self.console.step(views.format_placement(self.with_names(instance)))
 
@@ -645,13 +641,6 @@ def _is_bare_relative_path(argument: str) -> bool:
     return is_model_path(argument)
 
 
-def catalog_name(model: str) -> str:
-    """Return a model's short name in the catalog, or else `model`."""
-    from exo_cli.engine.store import catalogue
-
-    return catalogue.shorten_model_name(model)
-
-
 def find_context_length(host: Host, model: str) -> int | None:
     """Return a model's maximum context length from the model store, else from the catalog, else None."""
     from exo_cli.engine.store.catalogue import load_catalog
@@ -708,7 +697,9 @@ def _set_fields(ctx: typer.Context, value: str | None) -> None:
         return
     host = Host.of(ctx)
     if value == "help":
-        for name in _available_fields(ctx):
+        if not (names := _available_fields(ctx)):
+            raise UsageError("this command has no fixed list of fields", Hint.advice("-o json shows them"))
+        for name in names:
             host.console.data(name)
         raise typer.Exit
     host.fields = tuple(field.strip().removeprefix(".") for field in value.split(","))
@@ -727,14 +718,8 @@ def _check_paths_exist(ctx: typer.Context, option: str, paths: Sequence[str]) ->
     """Raise UsageError if the command's output has no field at one of the `paths` given to `option`."""
     from exo_cli.ui.output import validate_fields
 
-    command = _command_name(ctx)
     setting_source = option_source(ctx, option)
-    if setting_source:  # The value does not come from the command line.
-        hint = "exo config explain"
-    elif any(param.name == "fields" for param in ctx.command.params):
-        hint = f"exo {command} --fields help"
-    else:
-        hint = f"exo help {command}"
+    hint = "exo config explain" if setting_source else f"exo {_command_name(ctx)} --fields help"
     source_note = f" (from {setting_source})" if setting_source else ""
     validate_fields(paths, _available_fields(ctx), hint, source_note)
 
@@ -816,6 +801,30 @@ EndpointOption = Annotated[
 HeadersOption = Annotated[
     bool, typer.Option("--headers/--no-headers", help="Print table headers.", callback=_set_headers)
 ]
+
+
+@cache
+def build_shared_options(declaration: Callable[..., None]) -> list[Any]:
+    """Build the options in a function's signature, for use in any command. They act only through their callbacks."""
+    template = typer.Typer(rich_markup_mode=None, add_completion=False)
+    template.command()(declaration)
+    options = typer.main.get_command(template).params
+    for option in options:
+        option.expose_value = False  # Do not pass it to the command's function.
+    return options
+
+
+def _declare_fields_option(fields: FieldsOption = None) -> None:
+    """Declare `--fields`, by this signature alone."""
+
+
+def add_fields_option(command: Any) -> None:
+    """Add `--fields` to each command of a tree that takes `OutputOption`, unless it has a `--fields` of its own."""
+    has_output = any(getattr(param.callback, "__wrapped__", None) is _set_output for param in command.params)
+    if has_output and not any(param.name == "fields" or "--fields" in param.opts for param in command.params):
+        command.params.extend(build_shared_options(_declare_fields_option))
+    for child in getattr(command, "commands", {}).values():
+        add_fields_option(child)
 
 
 def decode_text_file(content: bytes, path: Path, max_bytes: int = 4 << 20) -> str:

@@ -24,13 +24,14 @@ from exo_cli.cmdutil.placement_file import (
     print_notes,
     submit_file,
 )
+from exo_cli.cmdutil.watch_option import TimeoutOption
 from exo_cli.engine.client.watch_client import ReconnectingClient
 from exo_cli.engine.core.errors import WaitTimeoutError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
-from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
+from exo_cli.ui.console import Format, sanitize
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 _HELP = f"""Apply a placement file to the cluster.
@@ -85,10 +86,7 @@ def apply(
     prune: PruneOption = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the changes without applying them.")] = False,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the rollout has finished.")] = True,
-    timeout: Annotated[
-        float | None,
-        typer.Option(metavar="TIME", help="Maximum total time to wait.", show_default="10m without progress"),
-    ] = None,
+    timeout: TimeoutOption = None,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
@@ -109,13 +107,13 @@ def apply(
             if not dry_run:
                 host.keep_node(client, rpc.apply(models=wanted.models, prune=prune, dry_run=True))
             applied = submit_file(host, client, wanted, prune=prune, dry_run=dry_run)
-        if not dry_run and host.format not in MACHINE_FORMATS:
+        if not dry_run and not host.prints_items:
             _print_changes(host, applied["items"])
         if wait and not dry_run and applied["rollouts"]:
             is_redeclared = _watch_rollouts(host, client, applied, timeout)
             if is_redeclared and wanted:
                 _require_no_changes(client, wanted.models)
-    if dry_run or host.format in MACHINE_FORMATS:
+    if dry_run or host.prints_items:
         host.show_list(CHANGE, {"items": applied["items"]})
 
 

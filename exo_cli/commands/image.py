@@ -3,7 +3,6 @@
 import base64
 import io
 import itertools
-import math
 import os
 import secrets
 import sys
@@ -21,7 +20,6 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.system.filesystem.files import open_private, quote_path
 from exo_cli.engine.system.filesystem.text import replace_invalid_utf8
 from exo_cli.schemas import documents
-from exo_cli.ui.output import TABLE_FORMATS
 from exo_cli.ui.views import field_formatter
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -88,7 +86,7 @@ def image(
     extra. Each image is saved as soon as it is complete. Ctrl-C cancels the request.
     """
     host = Host.of(ctx)
-    _check_sampling(size, guidance)
+    _check_size(size)
     _check_destination(host, out, count)
     text = _read_prompt(host, prompt, edit)
     source_image = None if edit is None else _read_source_image(edit)
@@ -131,12 +129,9 @@ def image(
         host.show_list(IMAGE, {"revision": reply.get("revision"), "items": items})
 
 
-def _check_sampling(size: str, guidance: float | None) -> None:
-    """Raise UsageError for an invalid --size, or a --guidance of NaN, which passes the option's range check."""
+def _check_size(size: str) -> None:
     from exo_cli.engine.core.images import parse_image_size
 
-    if guidance is not None and math.isnan(guidance):
-        raise UsageError("--guidance must be a number from 0 to 30", f"{_EXAMPLE} --guidance 4")
     try:
         parse_image_size(size)
     except ValueError as error:
@@ -147,8 +142,8 @@ def _check_destination(host: Host, out: str | None, count: int) -> None:
     """Raise UsageError if the images cannot be written to --out, before minutes are spent on generating them."""
     hint = f"{_EXAMPLE} --out lighthouse.png"
     if out == "-":
-        if count > 1 or host.format not in TABLE_FORMATS:
-            raise UsageError("--out - writes one PNG to stdout, so it excludes --count and --output", hint)
+        if count > 1 or not host.prints_default_table:
+            raise UsageError("--out - writes one PNG to stdout, so it excludes --count, --output and --fields", hint)
         if sys.stdout.isatty():
             raise UsageError("--out -: stdout is a terminal", hint)
         return

@@ -8,6 +8,7 @@ import typer
 
 from exo_cli.api import BadDataError, EndpointOption, ExitCode, Host, OutputOption, UsageError, normalize_model_name
 from exo_cli.cmdutil.option_flags import parse_option_flags
+from exo_cli.cmdutil.watch_option import TimeoutOption
 from exo_cli.config.flag_parameters import with_option_flags
 from exo_cli.config.input_files import load_json
 from exo_cli.config.settings import implicit_options
@@ -17,7 +18,6 @@ from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.placement_options import PlacementOptions, options_of
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import views
-from exo_cli.ui.console import MACHINE_FORMATS
 
 _HELP_HINT = "exo place --help"
 _OPTIONS = options_of(PlacementOptions)
@@ -111,12 +111,6 @@ PlanFileOption = Annotated[
     typer.Option("--plan", metavar="FILE", help="Apply a plan from --dry-run -o json if still valid; - reads stdin."),
 ]
 WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")]
-TimeoutOption = Annotated[
-    float | None,
-    typer.Option(
-        metavar="TIME", help="Maximum total time to wait (e.g. 90s, 5m, 1h).", show_default="10m without progress"
-    ),
-]
 
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -157,7 +151,7 @@ def place(
         try:
             reply = host.send_place(client, rpc.place(**params, **host.command_metadata()))
         except InfeasibleError as refusal:
-            if host.format in MACHINE_FORMATS or not host.offer_overcommit(refusal):
+            if host.prints_items or not host.offer_overcommit(refusal):
                 raise
             params["overcommit"] = True
             reply = host.send_place(client, rpc.place(**params, **host.command_metadata()))
@@ -181,7 +175,7 @@ def _show_candidates(host: Host, reply: rpc.Placement, candidates: Sequence[rpc.
 def _show_chosen_plan(host: Host, reply: rpc.Placement) -> None:
     item = reply["item"]
     _print_warnings(host, item)
-    if host.format in MACHINE_FORMATS:
+    if host.prints_items:
         host.show_item(views.INSTANCE, reply)
     else:
         host.show_list(views.NODE_FIT, {"items": item.get("memory")})
@@ -192,7 +186,7 @@ def _show_chosen_plan(host: Host, reply: rpc.Placement) -> None:
 def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: float | None, *, wait: bool) -> None:
     """Report a placement. With `wait`, wait until its instance is ready, and update `reply` with that instance."""
     instance = reply["item"]
-    if host.format not in MACHINE_FORMATS:  # Text output prints the instance ID before the wait.
+    if not host.prints_items:  # Text output prints the instance ID before the wait.
         host.show_field(views.INSTANCE, reply, "instance_id")
     _print_warnings(host, instance)
     host.console.step(views.format_placement(host.with_names(instance)))
@@ -201,7 +195,7 @@ def _report_and_wait(host: Host, client: Client, reply: rpc.Placement, timeout: 
         host.console.info(f"to place it with other options, first run: exo delete {instance['instance_id']}")
     if wait and instance.get("status") != "ready":
         reply["item"] = host.wait_until_ready(client, instance, timeout)
-    if host.format in MACHINE_FORMATS:  # A format such as JSON prints the whole reply after the wait.
+    if host.prints_items:  # A format such as JSON prints the whole reply after the wait.
         host.show_item(views.INSTANCE, reply)
 
 
@@ -223,16 +217,9 @@ def _print_pools(host: Host, item: rpc.Instance) -> None:
 
 
 def _print_warnings(host: Host, item: rpc.Instance) -> None:
-    for instance_id in item.get("evicted") or ():
-        host.console.info(f"evicting idle instance {instance_id}")
     if (is_encrypted := item.get("encrypted")) is not None:
         host.console.info(f"activations between nodes are {'encrypted (TLS)' if is_encrypted else 'unencrypted'}")
-    if item.get("missing_bytes"):
-        host.console.info(views.format_force_warning(item))
-    warnings = item.get("prefix_warning"), item.get("conversion_warning"), item.get("mmap_warning")
-    for warning in filter(None, warnings):
-        host.console.info(f"warning: {views.format_cell(warning)}")
-    for line in views.format_hardware_warnings(item):
+    for line in views.format_placement_warnings(item):
         host.console.info(line)
     if item.get("warning"):
         host.console.info(views.format_model_warning(item))

@@ -7,13 +7,12 @@ from typing import Annotated
 import typer
 
 from exo_cli.api import EndpointOption, HeadersOption, Host, OutputOption, normalize_model_name
-from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, WatchOption, watch_resource
+from exo_cli.cmdutil.watch_option import RECONNECT_SECONDS, ReconnectOption, TimeoutOption, WatchOption, watch_resource
 from exo_cli.engine.core.errors import ExoError, UsageError
 from exo_cli.engine.core.hints import quote
 from exo_cli.engine.core.protocol import rpc
 from exo_cli.ui import replay, views
-from exo_cli.ui.console import MACHINE_FORMATS, Format, sanitize
-from exo_cli.ui.output import TABLE_FORMATS
+from exo_cli.ui.console import Format, sanitize
 from exo_cli.ui.runner_summary import summarize_runners
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False, invoke_without_command=True)
@@ -44,17 +43,7 @@ def runners(
         raise UsageError(f"{option} cannot be used with {ctx.invoked_subcommand}", f"exo runners {option}")
 
 
-@app.command("list")
-def list_runners(
-    ctx: typer.Context,
-    watch: WatchOption = False,
-    reconnect_timeout: ReconnectOption = RECONNECT_SECONDS,
-    output: OutputOption = None,
-    headers: HeadersOption = True,
-    endpoint: EndpointOption = None,
-) -> None:
-    """List runners (same as exo runners)."""
-    _print_runners(Host.of(ctx), watch, reconnect_timeout)
+app.command("list", help="List runners (same as exo runners).")(runners)
 
 
 def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None:
@@ -62,7 +51,7 @@ def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None
     if watching:
         watch_resource(host, views.RUNNER, "runners", reconnect_seconds)  # does not return
     reply = host.call(rpc.runners())
-    if host.format in TABLE_FORMATS and not host.fields:
+    if host.prints_default_table:
         for item in reply["items"]:  # Show host names even in a pipe, where other tables keep the IDs.
             node_id = item.get("node_id")
             error = item.get("error")
@@ -71,7 +60,7 @@ def _print_runners(host: Host, watching: bool, reconnect_seconds: float) -> None
     host.show_list(views.RUNNER, reply, "no runners")
     if note := reply.get("note"):
         host.console.warning(note, "exo status")
-    if host.format not in MACHINE_FORMATS:
+    if not host.prints_items:
         _print_fallbacks(host, [fallback for item in reply["items"] for fallback in item.get("fallbacks", ())])
 
 
@@ -151,10 +140,7 @@ def restart(
     ctx: typer.Context,
     runner: RunnerArgument,
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the instance is ready.")] = True,
-    timeout: Annotated[
-        float | None,
-        typer.Option(metavar="TIME", help="Maximum total time to wait.", show_default="10m without progress"),
-    ] = None,
+    timeout: TimeoutOption = None,
     output: OutputOption = None,
     endpoint: EndpointOption = None,
 ) -> None:
@@ -175,11 +161,8 @@ def restart(
             instance_id = str(reply["item"].get("instance_id"))
             reply["item"] = host.wait_instance(client, instance_id, "ready", timeout)
             _print_fallbacks(host, reply["item"].get("fallbacks", []))
-    if host.allows_summary:
-        host.console.data(f"restarted {sanitize(str(reply['item'].get('instance_id')))}")
-    else:
-        view = views.RUNNER if "runner_id" in reply["item"] else views.INSTANCE  # Waiting yields an instance.
-        host.show_item(view, reply)
+    kind = views.RUNNER if "runner_id" in reply["item"] else views.INSTANCE  # Waiting yields an instance.
+    host.show_outcome(kind, reply, f"restarted {reply['item'].get('instance_id')}")
 
 
 @app.command()
