@@ -349,7 +349,7 @@ def check_manual() -> Iterator[CheckResult]:
         lookup = subprocess.run([man, "-w", "exo"], capture_output=True, timeout=5, check=False)
         if lookup.returncode != 0:
             detail = "exo help shows the manual pages, but man does not find them"
-            yield CheckResult("manual", OK, detail, f'export MANPATH={quote(str(directory))}:"$MANPATH"')
+            yield CheckResult("manual", OK, detail, "exo help --install")
 
 
 def _is_exo_cli(file: Path) -> bool:
