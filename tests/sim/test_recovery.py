@@ -5,10 +5,10 @@ import pytest
 from exo_cli.engine.core.consensus.effects import FactsChanged
 from exo_cli.engine.core.state import is_serving
 from exo_cli.engine.replay.debug_modes import rerun_recording
+from exo_cli.engine.store.catalogue import load_catalog
 from tests.sim.test_devices import make_cluster, place
 from tests.sim.test_placements import Cluster
 from tests.support.builders import make_adopted_card
-from tests.support.machines import make_mtp_card
 from tests.support.stand_in_node import find_catalog_card
 
 pytestmark = pytest.mark.long
@@ -66,7 +66,7 @@ def test_default_drafts_are_dropped_once_and_stay_off_on_another_node(tmp_path, 
         node.kill()
         node.start()
     cluster.run(20)
-    card = make_mtp_card().model_copy(update={"model_id": "good", "storage_bytes": 1})
+    card = load_catalog()["qwen3.8-27b"].gguf_card.model_copy(update={"model_id": "good", "storage_bytes": 1})
     cluster.place(card, engine="llamacpp", context_tokens=8192)
     cluster.run(20)
     [first] = cluster.settle()

@@ -4,7 +4,6 @@ import functools
 
 from exo_cli.engine.core.devices import Device, Host
 from exo_cli.engine.core.errors import Rejection, rejection_to_error
-from exo_cli.engine.core.models.layout import DraftHead
 from exo_cli.engine.core.placement import plan_placement
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.protocol.messages import PROTOCOL_VERSION
@@ -13,7 +12,6 @@ from exo_cli.engine.core.scheduler.placement_advice import add_advice
 from exo_cli.engine.core.scheduler.placement_candidates import list_plan_options
 from exo_cli.engine.core.scheduler.placement_policy import ModelFormat
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, choose_variant
-from exo_cli.engine.store.catalogue import load_catalog
 from tests.support.builders import make_node_facts
 from tests.support.real_width_ggufs import read_real_width_model
 
@@ -97,10 +95,3 @@ def resolve_real_model(state, name, **options):
 
 def plan_real_model(state, name, **options):
     return plan_with_advice(state, resolve_real_model(state, name, **options), request_real_model(name, **options))
-
-
-def make_mtp_card(name="qwen3.8-27b"):
-    """Return the catalog's estimate of a model as GGUF, with the MTP head that the real file has."""
-    card = load_catalog()[name].gguf_card
-    head = DraftHead(kind="mtp", hidden_size=card.hidden_size, kv_size=2 * 4 * 256, is_whole_file=False)
-    return card.model_copy(update={"gguf_layout": card.gguf_layout.model_copy(update={"draft_head": head})})

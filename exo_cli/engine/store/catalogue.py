@@ -6,8 +6,8 @@ vision tower, or layers at higher precision. A downloaded model gets its card fr
 model as a GGUF file with as many bits. `released` is the month in which the original weights were published, and
 `purposes` has some of chat, code, agent (trained for long tool use), vision and embedding. `lazy_bytes` is the part of
 the tensor bytes in a lookup table that llama.cpp leaves on disk. If exo can load no MLX conversion, `repository` is the
-GGUF file, and the sizes are those that a conversion would have. If a publisher offers files with and without the MTP
-head, `gguf` has the head, and `headless_gguf` is the other.
+GGUF file, and the sizes are those that a conversion would have. `has_mtp_head` says that `gguf` keeps the MTP head.
+If its publisher also offers a file without it, that is `headless_gguf`.
 """
 
 import json
@@ -44,6 +44,7 @@ class CatalogEntry:
     purposes: tuple[str, ...] = ()
     extra_bytes: int = 0
     lazy_bytes: int = 0
+    has_mtp_head: bool = False
     headless_gguf: str | None = None
 
     @property
@@ -54,7 +55,7 @@ class CatalogEntry:
     def prefer_stored(self, stored_ids: Collection[str]) -> CatalogEntry:
         """Return the entry with its headless file as `gguf` if only that is stored, which saves a second download."""
         if self.headless_gguf in stored_ids and self.gguf not in stored_ids:
-            return replace(self, gguf=self.headless_gguf, headless_gguf=None)
+            return replace(self, gguf=self.headless_gguf, has_mtp_head=False, headless_gguf=None)
         return self
 
     @cached_property
@@ -82,7 +83,9 @@ class CatalogEntry:
         projector_bytes = self.extra_bytes if mlx_card.supports("vision") else 0
         resident_bytes = self.storage_bytes - projector_bytes - self.lazy_bytes
         mlx_text_card = card_from_config(self.repository, self.config, resident_bytes)
-        gguf_text_card = estimate_gguf_card(mlx_text_card, model_id, self.routed_fraction, self.lazy_bytes)
+        gguf_text_card = estimate_gguf_card(
+            mlx_text_card, model_id, self.routed_fraction, self.lazy_bytes, has_mtp_head=self.has_mtp_head
+        )
         if not projector_bytes:
             return gguf_text_card
         vision_fields = {"projector_bytes": projector_bytes, "capabilities": mlx_card.capabilities}

@@ -57,7 +57,9 @@ def plan_instance(state, card, engine):
         (["amd"], "qwen3-235b-a22b-2507", {"mmap_experts": True}, "gguf"),
         (["amd"], "qwen3-8b", {"engine": "mlx"}, "mlx"),
         (["amd", "cpu"], "qwen3-8b", {"min_nodes": 2}, "mlx"),
-        (["amd"], "qwen3.6-27b", {"draft": "mtp"}, "mlx"),
+        (["amd"], "qwen3.6-27b", {"draft": "mtp"}, "gguf"),
+        (["nvidia"], "qwen3.6-35b-a3b", {"draft": "mtp"}, "gguf"),
+        (["mac"], "qwen3.6-35b-a3b", {"draft": "mtp"}, "mlx"),
         (["amd", "mac"], "qwen3-8b", {}, "gguf"),  # The card is assumed to be much faster.
         (["amd", "mac"], "qwen3-8b", {"nodes": ("amd",)}, "gguf"),
         (["nvidia"], "qwen3-8b", {}, "mlx"),

@@ -61,7 +61,7 @@ def test_documented_install_places_the_recommended_model_and_says_what_the_card_
 
 
 def test_plan_says_if_it_serves_one_request_at_a_time():
-    assert plan("amd-pc", "qwen3.6-35b-a3b")["max_concurrent_requests"] == 1
+    assert plan("amd-pc", "qwen3.6-35b-a3b", draft="lookup")["max_concurrent_requests"] == 1
     assert plan("amd-pc", "qwen3-0.6b")["max_concurrent_requests"] > 1
 
 

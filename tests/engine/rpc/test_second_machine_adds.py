@@ -23,7 +23,6 @@ from tests.support.households import (
     with_llamacpp_speeds,
     with_speed,
 )
-from tests.support.machines import make_mtp_card
 from tests.support.stand_in_node import StandInNode
 
 MAX_SLOWDOWN = 1.05
@@ -92,7 +91,9 @@ def join_mac(ram_gib, bandwidth, **pc_options):
 
 def test_head_counts_against_a_mac_that_would_otherwise_be_faster():
     def place(draft):
-        command = make_place_command(make_mtp_card("qwen3.8-27b"), engine="llamacpp", context_tokens=8192, draft=draft)
+        command = make_place_command(
+            load_catalog()["qwen3.8-27b"].gguf_card, engine="llamacpp", context_tokens=8192, draft=draft
+        )
         return choose_plan(join_mac(64, 570, card_gib=24), command)
 
     assert place("lookup").node_ids == ("mac",)

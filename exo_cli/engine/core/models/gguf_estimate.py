@@ -2,7 +2,7 @@
 
 from exo_cli.engine.core.cards import ModelCard
 from exo_cli.engine.core.models.hub_names import parse_hub_name
-from exo_cli.engine.core.models.layout import GgufLayer, GgufLayout, LayerSpec
+from exo_cli.engine.core.models.layout import DraftHead, GgufLayer, GgufLayout, LayerSpec
 
 _K_QUANT_GROWTH = 1.1
 """Q4_K_M and its relatives take about 4.9 bits per weight, and MLX's 4-bit format 4.5. Other types have MLX's size."""
@@ -12,13 +12,16 @@ _MLX_4BIT_BITS, _Q6_K_BITS, _Q8_0_BITS = 4.5, 6.5625, 8.5
 _MATRICES_PER_MLP = 3
 
 
-def estimate_gguf_card(card: ModelCard, model_id: str, routed_fraction: float, lazy_bytes: int = 0) -> ModelCard:
+def estimate_gguf_card(
+    card: ModelCard, model_id: str, routed_fraction: float, lazy_bytes: int = 0, *, has_mtp_head: bool = False
+) -> ModelCard:
     """Estimate the card of the GGUF model `model_id` (`org/name:TAG`). The result is only fit for planning.
 
     Args:
         card: The card of the same model in MLX format, quantized to the same number of bits as TAG.
         routed_fraction: The fraction of a layer's experts that a token uses.
         lazy_bytes: The size of a lookup table on disk, which `card` does not include.
+        has_mtp_head: Whether the file keeps its MTP head, which caches as much as one attention layer.
     """
     assert card.layout is not None, "every card of a language model has a layout"
     is_k_quant = "_K" in parse_hub_name(model_id).tag  # Such as Q4_K_M. Other types are as large as in MLX.
@@ -34,6 +37,8 @@ def estimate_gguf_card(card: ModelCard, model_id: str, routed_fraction: float, l
     embedding_table_bytes = (storage_bytes - layer_bytes) // n_embedding_tables
     # Most of a layer is its MLP, so the largest tensor is about one of the MLP's equally large matrices.
     largest_mlp_bytes = max(max(spec.dense_bytes, spec.expert_bytes) for spec in specs)
+    head_kv_size = max(spec.kv_size for spec in specs)
+    head = DraftHead(kind="mtp", hidden_size=card.hidden_size, kv_size=head_kv_size, is_whole_file=False)
     layout = GgufLayout(
         specs=specs,
         pattern=card.layout.pattern,
@@ -42,6 +47,7 @@ def estimate_gguf_card(card: ModelCard, model_id: str, routed_fraction: float, l
         output_bytes=embedding_table_bytes,
         largest_tensor_bytes=largest_mlp_bytes // _MATRICES_PER_MLP,
         activation_size=max(spec.activation_size for spec in card.layout.specs),
+        draft_head=head if has_mtp_head else None,
     )
     size_fields = {"storage_bytes": storage_bytes + lazy_bytes, "layout": None, "gguf_layout": layout}
     return card.model_copy(update={"model_id": model_id, "source": "gguf", "capabilities": None, **size_fields})

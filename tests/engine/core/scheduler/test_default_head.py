@@ -6,10 +6,10 @@ from exo_cli.engine.core.placement.ledger import find_overcommitments
 from exo_cli.engine.core.protocol.instance_json import instance_item
 from exo_cli.engine.core.scheduler.instances import select_context
 from exo_cli.engine.core.scheduler.model_specs import restore_command
+from exo_cli.engine.store.catalogue import load_catalog
 from tests.engine.core.scheduler.test_recovery import Household, make_card_pc
 from tests.support.builders import make_place_command
 from tests.support.households import make_household, make_mac, make_pc
-from tests.support.machines import make_mtp_card
 from tests.support.tiers import sample_first
 
 LOSS = ({"kind": "draft_speedup", "cause": "too slow"},)
@@ -17,7 +17,9 @@ LOSS = ({"kind": "draft_speedup", "cause": "too slow"},)
 
 def place(machine, model="qwen3.8-27b", **options):
     home = Household(machine)
-    command = make_place_command(make_mtp_card(model), engine="llamacpp", **{"context_tokens": 32768} | options)
+    command = make_place_command(
+        load_catalog()[model].gguf_card, engine="llamacpp", **{"context_tokens": 32768} | options
+    )
     home.submit(select_context(home.state, command))
     return home
 
