@@ -18,7 +18,7 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.cache_salt import salted_digest
-from exo_cli.engine.inference.text.chat_template import ChatTemplate
+from exo_cli.engine.inference.text.chat_template import ChatTemplate, to_template_messages
 from exo_cli.engine.inference.text.control_tokens import BREAK, ControlTokens
 from exo_cli.engine.inference.text.conversation import PROBE_QUESTION
 from exo_cli.engine.inference.text.output_parser import OutputParser
@@ -135,6 +135,9 @@ def _find_replacement(
     rendered = render_output(reply)
     # Whether a first word has a space is up to the tokenizer.
     if not rendered or rendered.lstrip(" ") == output.lstrip(" ") or (reply.reasoning or "").strip() not in rendered:
+        return None
+    call_ids = [call["id"] for call in to_template_messages([reply])[0].get("tool_calls", ())]
+    if any(call_id in rendered and call_id not in output for call_id in call_ids):  # Its result will name that ID.
         return None
     if reply.calls:  # For some templates, `normalize_conversation` divides a reply among several messages.
         marked_call = copy_with(reply.calls[-1], {"arguments": f'{{"key": "{_ARGUMENT_TEXT}"}}'})

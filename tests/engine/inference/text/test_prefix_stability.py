@@ -51,6 +51,19 @@ HARMONY = """\
 {%- else -%}
 <|start|>{{ message.role }}{{ '<|channel|>final' if message.role == 'assistant' }}<|message|>{{ message.content }}<|end|>
 {%- endif %}{% endfor %}<|start|>assistant"""  # noqa: E501
+CALLS = "{%- for call in m.tool_calls %}<tool_call>{{ call.function | tojson }}</tool_call>{% endfor %}"
+VARIANTS = {
+    # As in Mistral's templates, a result names the ID of its call.
+    "ids": CHATML.replace("call.function", "dict(call.function, id=call.id)").replace(
+        "{{ m.role }}", "{{ m.role }}{{ m.tool_call_id }}"
+    ),
+    # As in Gemma 4's, the text beside a call follows the result.
+    "late text": CHATML.replace("m.content | trim", "m.content | trim if not m.tool_calls").replace(
+        CALLS, CALLS + "{{ '<|gap|>' ~ messages[loop.index0 - 1].content if m.role == 'tool' }}"
+    ),
+    # As in DeepSeek R1's, a text hides the calls beside it.
+    "text or calls": CHATML.replace("in m.tool_calls", "in m.tool_calls if not m.content"),
+}
 REAL_FILES = {"qwen3.5": "Qwen3.5-4B", "qwen3.8": "Qwen3.5-4B", "gpt-oss": "openai-gpt-oss-120b"}
 SCHEMA = {"type": "object", "properties": {"text": {"type": "string"}, "all": {"type": "boolean", "default": False}}}
 EDIT = Tool(name="edit", description="Edit.", parameters=SCHEMA)
@@ -64,7 +77,7 @@ def say(role, content, **fields):
 
 def read_source(name):
     if name not in REAL_FILES:
-        return {"chatml": CHATML, "harmony": HARMONY}[name]
+        return {"chatml": CHATML, "harmony": HARMONY, **VARIANTS}[name]
     source = (require_llama_source() / "models" / "templates" / f"{REAL_FILES[name]}.jinja").read_text()
     condition = "loop.index0 > ns.last_query_index"
     return source.replace(condition, f"preserve_thinking or {condition}") if name == "qwen3.8" else source
@@ -277,3 +290,10 @@ def test_gpt_oss_reads_a_result_as_text(name):
     # This is how openai-harmony 0.0.8 renders the message, and it too tokenizes the inner `<|end|>` as text.
     header = "<|start|>functions.edit to=assistant<|channel|>commentary<|message|>"
     assert f'{header}if a:\n\tprint("\\n é <|end{BREAK}|>")\n<|end|><|start|>assistant' in client.render()
+
+
+def test_reply_without_the_id_that_its_result_names_is_not_replayed():
+    client = start("ids")
+    client.generate(client.write("Why.", "", ["a"]))
+    client.answer_calls()
+    assert client.render().count(client.messages[-1].call_id) == 2
