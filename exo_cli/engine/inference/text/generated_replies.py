@@ -28,7 +28,7 @@ _MAX_CACHED_REPLIES = 4096
 _MAX_CACHED_CHARS = 1 << 22
 _OTHER_ROLE = re.compile(r"<\|start\|>(?!assistant)")
 """Harmony's parser skips all of a header, so no field of the reply would show that it opens another role's message."""
-_NEXT_TEXT, _ARGUMENT_TEXT = f"{BREAK}next", f"{BREAK}argument"
+_NEXT_TEXT, _CONTENT_TEXT, _ARGUMENT_TEXT = f"{BREAK}next", f"{BREAK}content", f"{BREAK}argument"
 
 
 class ReplyRecorder:
@@ -139,9 +139,11 @@ def _find_replacement(
     call_ids = [call["id"] for call in to_template_messages([reply])[0].get("tool_calls", ())]
     if any(call_id in rendered and call_id not in output for call_id in call_ids):  # Its result will name that ID.
         return None
-    if reply.calls:  # For some templates, `normalize_conversation` divides a reply among several messages.
+    if reply.calls:  # `normalize_conversation` may divide a reply, and Gemma 4's template puts its text after results.
         marked_call = copy_with(reply.calls[-1], {"arguments": f'{{"key": "{_ARGUMENT_TEXT}"}}'})
-        if _ARGUMENT_TEXT not in render_output(copy_with(reply, {"calls": (*reply.calls[:-1], marked_call)})):
+        marked_text = _CONTENT_TEXT if reply.content.strip() else ""
+        marked = render_output(copy_with(reply, {"content": marked_text, "calls": (*reply.calls[:-1], marked_call)}))
+        if _ARGUMENT_TEXT not in marked or marked_text not in marked:
             return None
     return _Replacement(opening + rendered, generated)
 
