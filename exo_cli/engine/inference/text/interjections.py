@@ -8,7 +8,7 @@ If it has none, the interjection is appended to the result.
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from os.path import commonprefix
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ from exo_cli.engine.inference.text.conversation import MARKER, PROBE_QUESTION, R
 _PLACE = re.compile(rf"{BREAK}place(\d+)end")
 """Ends the text of a result whose interjection was taken out, and has the index of that."""
 _RESULT_MARKER = "exo2marker"
+_REPLY_TEXT = f"{BREAK}reply"
 _STEP = (
     ChatMessage(role="assistant", content="", reasoning="exo1marker", calls=(ToolCall(id="probe", name="probe"),)),
     ChatMessage(role="tool", content=_RESULT_MARKER, call_id="probe"),
@@ -48,8 +49,12 @@ def extract_interjections(
             groups.append([message])
 
     allows = cache(lambda role: _allows_interjection(role, render))
+    render_interjection = cache(partial(_render_interjection, render))  # Agents repeat their reminders.
     kept, interjections = list[ChatMessage](), list[Interjection]()
+    reply_text = ""
     for first, *later in groups:
+        if first.role == "assistant":
+            reply_text = first.content.strip()
         if not later or allows("user"):
             kept.append(first)
             for message in later:
@@ -59,9 +64,12 @@ def extract_interjections(
         text = join_texts(message.content for message in later)
         result = first.content.rstrip()
         spaces = first.content.removeprefix(result)  # The template may trim them.
-        if interjection := _render_interjection(text, spaces, render):
+        if interjection := render_interjection(text, spaces, has_reply_text=bool(reply_text)):
             content = f"{result}{BREAK}place{len(interjections)}end{spaces}"
-            interjections.append(interjection)
+            before, after = (
+                part.replace(_REPLY_TEXT, reply_text) for part in (interjection.before, interjection.after)
+            )
+            interjections.append(Interjection(text, before, after))
         else:
             content = join_texts([first.content, text])
         kept.append(copy_with(first, {"content": content}))
@@ -80,9 +88,13 @@ def insert_interjections(prompt: str, interjections: Sequence[Interjection]) -> 
     return "".join(pieces)
 
 
-def _render_interjection(text: str, spaces: str, render: Renderer) -> Interjection | None:
-    """Render a user's message after a result that ends with `spaces`. Return None if the template cannot."""
+def _render_interjection(render: Renderer, text: str, spaces: str, *, has_reply_text: bool) -> Interjection | None:
+    """Render a user's message after a result that ends with `spaces`. Return None if the template cannot.
+
+    `_REPLY_TEXT` stands for any text beside the call, which Gemma 4's template writes after the result.
+    """
     call, result = _STEP
+    call = copy_with(call, {"content": _REPLY_TEXT if has_reply_text else ""})
     messages = [PROBE_QUESTION, call, copy_with(result, {"content": _RESULT_MARKER + spaces})]
     try:
         before = render(messages).partition(_RESULT_MARKER)[2]

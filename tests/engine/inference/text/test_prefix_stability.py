@@ -304,3 +304,11 @@ def test_text_that_the_template_puts_after_the_result_is_not_repeated():
     client.generate(client.write("Why.", "I will look.", ["a"]))
     client.answer_calls()
     assert client.render().count("I will look.") == 1
+
+
+def test_user_after_a_result_follows_the_text_that_the_template_puts_there():
+    client = start("late text")
+    client.generate(client.write("Why.", "I will look.", ["a"]))
+    client.answer_calls()
+    client.messages.append(say("user", "Stop."))
+    assert "ok<|gap|>I will look.<|im_end|>\n<|im_start|>user\nStop.<|im_end|>" in client.render()
