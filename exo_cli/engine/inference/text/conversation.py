@@ -174,7 +174,7 @@ def _start_with_user(messages: list[ChatMessage]) -> list[ChatMessage]:
 
 
 def _separate_text_from_calls(messages: list[ChatMessage], render: Renderer) -> list[ChatMessage]:
-    """Give a text its own message wherever the template drops it beside a call.
+    """Give a text its own message wherever the template drops it, or a call beside it.
 
     gpt-oss's does that only in finished turns. In the current one, such a message would drop the reasoning before it.
     """
@@ -184,7 +184,8 @@ def _separate_text_from_calls(messages: list[ChatMessage], render: Renderer) -> 
         rendered_markers.update(MARKER.findall(render(probe)))
     separated: list[ChatMessage] = []
     for message, marked in zip(messages, probe, strict=True):
-        if message.calls and message.content and marked.content not in rendered_markers:
+        markers = MARKER.findall(" ".join([marked.content, *(call.arguments for call in marked.calls)]))
+        if message.calls and message.content and not rendered_markers.issuperset(markers):
             separated.append(ChatMessage(role=message.role, content=message.content))
             separated.append(message.model_copy(update={"content": ""}))
         else:

@@ -312,3 +312,10 @@ def test_user_after_a_result_follows_the_text_that_the_template_puts_there():
     client.answer_calls()
     client.messages.append(say("user", "Stop."))
     assert "ok<|gap|>I will look.<|im_end|>\n<|im_start|>user\nStop.<|im_end|>" in client.render()
+
+
+def test_calls_that_a_text_would_hide_keep_the_model_s_format():
+    client = start("text or calls")
+    client.generate(client.write("Why.", "I will look.", ["a"]))
+    client.answer_calls()
+    assert re.search(r"I will look.*<tool_call>.*<\|im_start\|>tool\nok", client.render(), re.DOTALL)
