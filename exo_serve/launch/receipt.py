@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 _UPDATE_INTERVAL_SECONDS = 30.0
 _POLL_SECONDS = 0.05
+_TOKENIZING_ENGINES = frozenset({"mlx", "llamacpp"})
+"""An adopted server would log a failed task for each count, and a plugin might generate instead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +113,7 @@ class Receipt:
         n_prefilled = sum((task["prompt_tokens"] or 0) - (task["cached_tokens"] or 0) for task in tasks)
         if new is None or new.is_at_least(n_prefilled, prompt_tokens=tasks[-1]["prompt_tokens"] or 0):
             return
-        n_new = await _count_tokens(node, new)
+        n_new = await _count_tokens(node, new, tasks[-1]["instance_id"])
         if n_new is None:
             self._n_unmeasured += 1
         elif (n_lost := n_prefilled - n_new) > 0:
@@ -142,12 +144,15 @@ class Receipt:
         return lines
 
 
-async def _count_tokens(node: AsyncClient, new: NewText) -> int | None:
-    """Return the tokens of new text with its markers, or None if it has images or the engine has no tokenizer."""
+async def _count_tokens(node: AsyncClient, new: NewText, instance_id: str) -> int | None:
+    """Return the tokens of new text with its markers, or None if the instance that read it cannot count them now."""
     if new.has_images:
         return None
     if not new.parts:
         return new.marker_tokens
+    instances = (await node.call(rpc.instances()))["items"]
+    if not any(each["instance_id"] == instance_id and _can_tokenize(each) for each in instances):
+        return None
     request = rpc.chat(
         model=new.model,
         client="exo launch",
@@ -160,8 +165,13 @@ async def _count_tokens(node: AsyncClient, new: NewText) -> int | None:
         async with node.stream(request) as events:
             answer = [event["text"] async for event in events if event["type"] == "chunk"]
         return len(json.loads("".join(answer))["tokens"]) + new.marker_tokens
-    except ExoError, ValueError, LookupError, TypeError:  # A plugin's engine may ignore the query.
+    except ExoError, ValueError, LookupError, TypeError:  # Another engine's replica may have answered.
         return None
+
+
+def _can_tokenize(instance: rpc.Instance) -> bool:
+    is_serving = instance["status"] == "ready" and not instance.get("terminating")
+    return is_serving and instance["engine"].partition(":")[0] in _TOKENIZING_ENGINES
 
 
 def _format_misses(misses: Sequence[_Miss], *, is_lower_bound: bool) -> str:

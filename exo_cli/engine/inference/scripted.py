@@ -372,7 +372,7 @@ class ScriptedEngine:
         """Schedule the directives for the next request. One that only counts tokens runs none, and gets no number."""
         if isinstance(params, EmbeddingParams):
             raise EngineError("the scripted engine does not support embeddings", "unsupported")
-        if self._script.recording and isinstance(params, ChatParams) and not params.tokenizer_query:
+        if self._script.recording and isinstance(params, ChatParams):
             with self._script.recording.open("a", encoding="utf-8") as file:
                 file.write(params.model_dump_json(exclude_defaults=True) + "\n")
         directives: Sequence[Directive] = ()

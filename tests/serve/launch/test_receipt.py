@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from exo_cli.api import UnavailableError, UsageError, rpc
+from exo_cli.api import UnavailableError, rpc
 from exo_serve.generation import ChoiceResult, Generation, NodeRequest
 from exo_serve.launch.receipt import Receipt
 
@@ -23,10 +23,11 @@ SYSTEM, QUESTION, ANSWER = say("system", "rule", 1000), say("user", "ask"), say(
 class Node:
     """Logs one more of its tasks before each reply, and prefills 100 tokens per second."""
 
-    def __init__(self, *, has_tokenizer=True):
+    def __init__(self, **instance):
         self.receipt = Receipt()
         self.unlogged, self.logged = [], []
-        self.has_tokenizer, self.n_queries = has_tokenizer, 0
+        self.instance = {"instance_id": "i", "engine": "mlx", "status": "ready", **instance}
+        self.n_queries = 0
 
     def run(self, *messages, cached_tokens=0, cause=None, finish_reason="stop"):
         """Count a request whose reply has 100 tokens, and whose template adds 16 to each message and to the reply."""
@@ -41,7 +42,8 @@ class Node:
         prefill_seconds = (prompt_tokens - cached_tokens) / 100
         times = {"seconds": prefill_seconds + 10, "prefill_seconds": prefill_seconds, "decode_seconds": 10}
         miss = {"cache_miss": {"cause": cause}} if cause else {}
-        self.unlogged.append({"task_id": task_id, "finish_reason": finish_reason, **usage, **times, **miss})
+        task = {"task_id": task_id, "instance_id": "i", "finish_reason": finish_reason}
+        self.unlogged.append({**task, **usage, **times, **miss})
         return prompt_tokens + 100
 
     async def summarize(self):
@@ -49,14 +51,14 @@ class Node:
         return self.receipt.format_lines()
 
     async def call(self, request):
+        if "task_ids" not in request.params:
+            return {"items": [self.instance]}
         if self.unlogged:
             self.logged.append(self.unlogged.pop(0))
         return {"items": [task for task in self.logged if task["task_id"] in request.params["task_ids"]]}
 
     @asynccontextmanager
     async def stream(self, request):
-        if not self.has_tokenizer:
-            raise UsageError("an adopted server does not support tokenization")
         self.n_queries += 1
 
         async def answer():
@@ -129,14 +131,25 @@ async def test_an_abandoned_request_is_named_and_its_retry_is_no_miss(autojump_c
     ]
 
 
-@pytest.mark.parametrize(("has_tokenizer", "fields"), [(False, {}), (True, {"images": ["picture"]})])
-async def test_text_that_cannot_be_counted_makes_the_misses_a_lower_bound(autojump_clock, has_tokenizer, fields):
-    node = Node(has_tokenizer=has_tokenizer)
+@pytest.mark.parametrize(
+    ("instance", "fields"),
+    [
+        ({"engine": "adopted:server#m"}, {}),
+        ({"engine": "plugin"}, {}),
+        ({"status": "loading"}, {}),
+        ({"terminating": True}, {}),
+        ({"instance_id": "another"}, {}),
+        ({}, {"images": ["picture"]}),
+    ],
+)
+async def test_text_that_cannot_be_counted_makes_the_misses_a_lower_bound(autojump_clock, instance, fields):
+    node = Node(**instance)
     node.run(SYSTEM, QUESTION)
     node.run(SYSTEM, say("user", "other", **fields))
     assert await node.summarize() == ["exo: 2 requests took 43.0 s (prefill 23.0 s, decode 20.0 s)"]
     node.run(SYSTEM, QUESTION)
     assert (await node.summarize())[1].startswith("exo: cache misses cost at least 11.3 s and 1132 tokens")
+    assert node.n_queries == 0
 
 
 @pytest.mark.parametrize("other_node", [Node(), LostNode()])
