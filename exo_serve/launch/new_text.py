@@ -18,6 +18,7 @@ class NewText:
 
     Attributes:
         parts: The new lines of each message that has any, and each new tool definition.
+        is_countable: Whether `parts` has all that is new, unlike with images, token IDs, a suffix or several prompts.
         history_tokens: The tokens of the request and reply that it continues: 0 if all of it is new, None if unknown.
     """
 
@@ -25,7 +26,7 @@ class NewText:
     conversation_key: int = 0
     keys: set[int] = field(default_factory=set)
     parts: list[str] = field(default_factory=list)
-    has_images: bool = False
+    is_countable: bool = True
     history_tokens: int | None = None
 
     @property
@@ -47,9 +48,13 @@ class SentText:
         self._keys = set[int]()
         self._tokens_by_conversation = dict[int, int]()
 
-    def add(self, request: Mapping[str, Any]) -> NewText:
-        """Record the parameters of a `chat` call, and return what is new in them."""
+    def add(self, choices: Sequence[Mapping[str, Any]]) -> NewText:
+        """Record the parameters of a request's `chat` calls, and return what is new in them."""
+        request = choices[0]
         new = NewText(request.get("model"))
+        has_one_prompt = all(choice["messages"] == request["messages"] for choice in choices)
+        if not has_one_prompt or any(choice.get("prompt_token_ids") or choice.get("suffix") for choice in choices):
+            new.is_countable = False
         occurrences = Counter[object]()
         for tool in request.get("tools") or ():
             self._add_part(new, "tool", [json.dumps(tool, ensure_ascii=False)], occurrences)
@@ -60,7 +65,8 @@ class SentText:
             else:
                 source = (message["role"], message.get("call_id"))
                 follows_new_text = self._add_part(new, source, _list_lines(message), occurrences)
-                new.has_images |= follows_new_text and bool(message.get("images"))
+                if follows_new_text and message.get("images"):
+                    new.is_countable = False
             new.conversation_key = hash((new.conversation_key, message["content"], message.get("call_id")))
         if len(new.keys) == occurrences.total():
             new.history_tokens = 0

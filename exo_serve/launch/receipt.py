@@ -63,7 +63,7 @@ class Receipt:
         if any(choice.get("count_only") for choice in request.choices):
             yield
             return
-        new_text = self._sent_text.add(request.choices[0]) if request.method is rpc.chat else None
+        new_text = self._sent_text.add(request.choices) if request.method is rpc.chat else None
         try:
             yield
         finally:
@@ -146,7 +146,7 @@ class Receipt:
 
 async def _count_tokens(node: AsyncClient, new: NewText, instance_id: str) -> int | None:
     """Return the tokens of new text with its markers, or None if the instance that read it cannot count them now."""
-    if new.has_images:
+    if not new.is_countable:
         return None
     if not new.parts:
         return new.marker_tokens

@@ -29,12 +29,13 @@ class Node:
         self.instance = {"instance_id": "i", "engine": "mlx", "status": "ready", **instance}
         self.n_queries = 0
 
-    def run(self, *messages, cached_tokens=0, cause=None, finish_reason="stop"):
+    def run(self, *messages, cached_tokens=0, cause=None, finish_reason="stop", choices=({},)):
         """Count a request whose reply has 100 tokens, and whose template adds 16 to each message and to the reply."""
         prompt_tokens = sum(len(each["content"].split()) + MARKER_TOKENS for each in messages) + MARKER_TOKENS
         usage = {"prompt_tokens": prompt_tokens, "cached_tokens": cached_tokens, "tokens": 100}
         task_id = f"t-{len(self.unlogged + self.logged)}"
-        generation = Generation("g", self, NodeRequest(rpc.chat, [{"model": "m", "messages": messages}]))
+        request = NodeRequest(rpc.chat, [{"model": "m", "messages": messages, **choice} for choice in choices])
+        generation = Generation("g", self, request)
         with self.receipt.count(generation):
             generation.task_ids.append(task_id)
             if finish_reason == "stop":
@@ -160,3 +161,15 @@ async def test_a_missing_timing_makes_the_time_a_lower_bound(autojump_clock, oth
     node.run(SYSTEM, QUESTION)
     await node.receipt.update(other_node, 1)
     assert node.receipt.format_lines() == ["exo: 2 requests took at least 21.5 s (prefill 11.5 s, decode 10.0 s)"]
+
+
+@pytest.mark.parametrize(
+    "choices",
+    [[{"prompt_token_ids": [1, 2]}], [{"suffix": "return"}], [{}, {"messages": [say("user", "other")]}]],
+    ids=["token IDs", "a suffix", "several prompts"],
+)
+async def test_a_prompt_outside_the_messages_is_not_taken_for_a_miss(autojump_clock, choices):
+    node = Node()
+    node.run(QUESTION)
+    node.run(QUESTION, choices=choices)
+    assert await node.summarize() == ["exo: 2 requests took 22.6 s (prefill 2.6 s, decode 20.0 s)"]
