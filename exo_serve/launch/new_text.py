@@ -56,10 +56,11 @@ class SentText:
         if not has_one_prompt or any(choice.get("prompt_token_ids") or choice.get("suffix") for choice in choices):
             new.is_countable = False
         occurrences = Counter[object]()
-        for tool in request.get("tools") or ():
-            self._add_part(new, "tool", [json.dumps(tool, ensure_ascii=False)], occurrences)
-        follows_new_text = False
-        for message in request["messages"]:
+        tools = [json.dumps(tool, ensure_ascii=False) for tool in request.get("tools") or ()]
+        for tool in tools:
+            self._add_part(new, "tool", [tool], occurrences)
+        follows_new_text = has_new_instructions = False
+        for index, message in enumerate(request["messages"]):
             if message["role"] == "assistant" and not follows_new_text:  # It is the reply to an earlier request.
                 new.history_tokens = self._tokens_by_conversation.get(new.conversation_key)
             else:
@@ -68,7 +69,13 @@ class SentText:
                 if follows_new_text and message.get("images"):
                     new.is_countable = False
             new.conversation_key = hash((new.conversation_key, message["content"], message.get("call_id")))
-        if len(new.keys) == occurrences.total():
+            if index == 0 and message["role"] == "system":
+                n_chars = sum(map(len, tools)) + len(message["content"])
+                has_new_instructions = sum(map(len, new.parts)) > n_chars / 2
+        # No cache holds what another agent has read, such as the user's prompt in a request for a title.
+        has_reply = any(message["role"] == "assistant" for message in request["messages"])
+        is_new_agent = has_new_instructions and not has_reply
+        if is_new_agent or len(new.keys) == occurrences.total():
             new.history_tokens = 0
         self._keys |= new.keys
         return new

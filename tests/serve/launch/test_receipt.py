@@ -173,3 +173,13 @@ async def test_a_prompt_outside_the_messages_is_not_taken_for_a_miss(autojump_cl
     node.run(QUESTION)
     node.run(QUESTION, choices=choices)
     assert await node.summarize() == ["exo: 2 requests took 22.6 s (prefill 2.6 s, decode 20.0 s)"]
+
+
+async def test_a_question_under_new_instructions_is_no_miss(autojump_clock):
+    node = Node()
+    node.run(say("system", "title"), QUESTION)  # opencode asks for a title beside its first request.
+    n_known = node.run(SYSTEM, QUESTION)
+    node.run(SYSTEM, QUESTION, ANSWER, QUESTION, cached_tokens=n_known)
+    assert (await node.summarize())[0].endswith("with no cache misses")
+    node.run(say("system", "other", 1000), QUESTION, ANSWER, QUESTION)
+    assert "cache misses cost" in (await node.summarize())[1]
