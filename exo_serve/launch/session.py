@@ -50,12 +50,12 @@ class SessionContext(ServerContext):
     receipt: Receipt = field(default_factory=Receipt)
 
     def build_node_request(self, body: GenerationBody) -> NodeRequest:
+        if body.model != self.model:
+            return ServerContext.build_node_request(self, body)
         with accept_any_content() as placeholders:
             request = ServerContext.build_node_request(self, body)
         for placeholder in placeholders:
             self.add_warning(f"part of a message was replaced with {placeholder!a}")
-        if body.model != self.model:
-            return request
         if not self.has_vision and _has_images(request):  # The node replaces these.
             self.add_warning(f"{self.model}: images were replaced with a note, because this model reads only text")
         routing = rpc.RoutingParams(place=True, placement=drop_none(**self.placement))

@@ -30,3 +30,10 @@ async def test_no_part_of_the_latest_message_is_refused(node, api, context, path
         "part of a message was replaced with '[image omitted: it was not sent inline]'",
         "m: images were replaced with a note, because this model reads only text",
     ]
+
+
+async def test_an_image_for_another_model_is_not_dropped_unnoticed(node, api):
+    fake = node(chat=reply_with_chat("a"))
+    await api.request("POST", "/v1/messages", {"model": "other", "messages": [{"role": "user", "content": [IMAGE]}]})
+    [message] = fake.requests[0]["params"]["messages"]
+    assert [image["optional"] for image in message["images"]] == [False]
