@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from exo_cli.api import UnavailableError, UsageError, rpc
+from exo_cli.api import UnavailableError, rpc
 from exo_serve.generation import ChoiceResult, Generation, NodeRequest
 from exo_serve.launch.receipt import Receipt
 
@@ -23,17 +23,19 @@ SYSTEM, QUESTION, ANSWER = say("system", "rule", 1000), say("user", "ask"), say(
 class Node:
     """Logs one more of its tasks before each reply, and prefills 100 tokens per second."""
 
-    def __init__(self, *, has_tokenizer=True):
+    def __init__(self, **instance):
         self.receipt = Receipt()
         self.unlogged, self.logged = [], []
-        self.has_tokenizer, self.n_queries = has_tokenizer, 0
+        self.instance = {"instance_id": "i", "engine": "mlx", "status": "ready", **instance}
+        self.n_queries = 0
 
-    def run(self, *messages, cached_tokens=0, cause=None, finish_reason="stop"):
+    def run(self, *messages, cached_tokens=0, cause=None, finish_reason="stop", choices=({},)):
         """Count a request whose reply has 100 tokens, and whose template adds 16 to each message and to the reply."""
         prompt_tokens = sum(len(each["content"].split()) + MARKER_TOKENS for each in messages) + MARKER_TOKENS
         usage = {"prompt_tokens": prompt_tokens, "cached_tokens": cached_tokens, "tokens": 100}
         task_id = f"t-{len(self.unlogged + self.logged)}"
-        generation = Generation("g", self, NodeRequest(rpc.chat, [{"model": "m", "messages": messages}]))
+        request = NodeRequest(rpc.chat, [{"model": "m", "messages": messages, **choice} for choice in choices])
+        generation = Generation("g", self, request)
         with self.receipt.count(generation):
             generation.task_ids.append(task_id)
             if finish_reason == "stop":
@@ -41,7 +43,8 @@ class Node:
         prefill_seconds = (prompt_tokens - cached_tokens) / 100
         times = {"seconds": prefill_seconds + 10, "prefill_seconds": prefill_seconds, "decode_seconds": 10}
         miss = {"cache_miss": {"cause": cause}} if cause else {}
-        self.unlogged.append({"task_id": task_id, "finish_reason": finish_reason, **usage, **times, **miss})
+        task = {"task_id": task_id, "instance_id": "i", "finish_reason": finish_reason}
+        self.unlogged.append({**task, **usage, **times, **miss})
         return prompt_tokens + 100
 
     async def summarize(self):
@@ -49,14 +52,14 @@ class Node:
         return self.receipt.format_lines()
 
     async def call(self, request):
+        if "task_ids" not in request.params:
+            return {"items": [self.instance]}
         if self.unlogged:
             self.logged.append(self.unlogged.pop(0))
         return {"items": [task for task in self.logged if task["task_id"] in request.params["task_ids"]]}
 
     @asynccontextmanager
     async def stream(self, request):
-        if not self.has_tokenizer:
-            raise UsageError("an adopted server does not support tokenization")
         self.n_queries += 1
 
         async def answer():
@@ -129,14 +132,25 @@ async def test_an_abandoned_request_is_named_and_its_retry_is_no_miss(autojump_c
     ]
 
 
-@pytest.mark.parametrize(("has_tokenizer", "fields"), [(False, {}), (True, {"images": ["picture"]})])
-async def test_text_that_cannot_be_counted_makes_the_misses_a_lower_bound(autojump_clock, has_tokenizer, fields):
-    node = Node(has_tokenizer=has_tokenizer)
+@pytest.mark.parametrize(
+    ("instance", "fields"),
+    [
+        ({"engine": "adopted:server#m"}, {}),
+        ({"engine": "plugin"}, {}),
+        ({"status": "loading"}, {}),
+        ({"terminating": True}, {}),
+        ({"instance_id": "another"}, {}),
+        ({}, {"images": ["picture"]}),
+    ],
+)
+async def test_text_that_cannot_be_counted_makes_the_misses_a_lower_bound(autojump_clock, instance, fields):
+    node = Node(**instance)
     node.run(SYSTEM, QUESTION)
     node.run(SYSTEM, say("user", "other", **fields))
     assert await node.summarize() == ["exo: 2 requests took 43.0 s (prefill 23.0 s, decode 20.0 s)"]
     node.run(SYSTEM, QUESTION)
     assert (await node.summarize())[1].startswith("exo: cache misses cost at least 11.3 s and 1132 tokens")
+    assert node.n_queries == 0
 
 
 @pytest.mark.parametrize("other_node", [Node(), LostNode()])
@@ -147,3 +161,25 @@ async def test_a_missing_timing_makes_the_time_a_lower_bound(autojump_clock, oth
     node.run(SYSTEM, QUESTION)
     await node.receipt.update(other_node, 1)
     assert node.receipt.format_lines() == ["exo: 2 requests took at least 21.5 s (prefill 11.5 s, decode 10.0 s)"]
+
+
+@pytest.mark.parametrize(
+    "choices",
+    [[{"prompt_token_ids": [1, 2]}], [{"suffix": "return"}], [{}, {"messages": [say("user", "other")]}]],
+    ids=["token IDs", "a suffix", "several prompts"],
+)
+async def test_a_prompt_outside_the_messages_is_not_taken_for_a_miss(autojump_clock, choices):
+    node = Node()
+    node.run(QUESTION)
+    node.run(QUESTION, choices=choices)
+    assert await node.summarize() == ["exo: 2 requests took 22.6 s (prefill 2.6 s, decode 20.0 s)"]
+
+
+async def test_a_question_under_new_instructions_is_no_miss(autojump_clock):
+    node = Node()
+    node.run(say("system", "title"), QUESTION)  # opencode asks for a title beside its first request.
+    n_known = node.run(SYSTEM, QUESTION)
+    node.run(SYSTEM, QUESTION, ANSWER, QUESTION, cached_tokens=n_known)
+    assert (await node.summarize())[0].endswith("with no cache misses")
+    node.run(say("system", "other", 1000), QUESTION, ANSWER, QUESTION)
+    assert "cache misses cost" in (await node.summarize())[1]
