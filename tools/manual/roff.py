@@ -40,7 +40,9 @@ def _render_blocks(text: str) -> Iterator[str]:
     for index, piece in enumerate(re.split(r"^```.*\n", text, flags=re.MULTILINE)):
         is_code = index % 2 == 1  # Splitting at the fences alternates prose and code.
         if is_code:
-            yield from (".PP", ".nf", *map(escape_roff, piece.rstrip().split("\n")), ".fi")
+            if not follows_heading:
+                yield ".PP"
+            yield from (".nf", *map(escape_roff, piece.rstrip().split("\n")), ".fi")
             follows_heading = False
             continue
         for block in filter(None, piece.strip().split("\n\n")):
