@@ -278,6 +278,7 @@ def test_ctrl_c_prints_one_line_and_exits_by_sigint(node, start_program):
     assert message == b"interrupted\n"
 
 
+@pytest.mark.long
 def test_ctrl_c_stops_enclosing_shell_loop(node, program_path, tmp_path):
     node(watch=reply_with_events({"type": "changed", "revision": 1, "items": []}, outcome=None))
     loop = 'for i in 1 2; do echo "$i" >> "$1"; "$2" runners --watch; done'
@@ -304,6 +305,7 @@ def test_broken_pipe_exits_silently_by_sigpipe(node, start_program):
     assert process.stderr.read() == b""
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 def test_full_disk_prints_error_without_traceback(node, program_path):
     node(runners=reply_with(RUNNERS))
@@ -344,6 +346,7 @@ def test_missing_option_value_suggests_subcommand_help(exo, argv, command):
     assert (outcome.code, outcome.err.splitlines()[1]) == (2, f"hint: exo {command} --help")
 
 
+@pytest.mark.long
 def test_fast_conversion_gives_commands_what_typer_would():
     """Commands must not notice which of the two converted an option, even one that is not set."""
     n_compared = 0

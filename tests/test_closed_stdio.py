@@ -39,6 +39,7 @@ def test_closed_stdout_prints_error_and_hint(node, argv):
         assert (process.returncode, process.stdout, process.stderr) == (1, "", "")
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 def test_version_reports_full_disk():
     with Path("/dev/full").open("wb") as full:
@@ -46,6 +47,7 @@ def test_version_reports_full_disk():
     assert (process.returncode, process.stderr.splitlines()[1]) == (1, "hint: df -h")
 
 
+@pytest.mark.long
 def test_errors_reach_stderr_when_stdout_is_closed():
     process = run_with_closed_fds("01", "runners")
     assert process.returncode == 5

@@ -6,6 +6,7 @@ import tomllib
 from itertools import chain
 from pathlib import Path
 
+import pytest
 from packaging.requirements import Requirement
 
 from exo_cli.commands import COMMANDS
@@ -27,6 +28,7 @@ def relative_path(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
+@pytest.mark.long
 def test_source_has_no_todo_markers():
     texts = {path: path.read_text() for path in FILES if path != Path(__file__)}
     violations = [

@@ -91,6 +91,7 @@ def test_another_version_of_a_pinned_package_is_refused(tmp_path, monkeypatch, p
         use()
 
 
+@pytest.mark.long
 def test_only_registered_modules_patch_dependencies():
     idiom = re.compile(
         r"(?m)\bpatches\.[a-z_]+\(|\.__class__ = |sys\.modules\[.*\] = |^ *mx\.[\w.]+ = |__pydantic_(?!config)"
@@ -440,6 +441,7 @@ def test_http_connection():
     assert "self._task_group" in inspect.getsource(connection.protocol_send)
 
 
+@pytest.mark.long
 def test_pydantic_fast_paths():
     value, update = RunnerLoading(total_layers=2), {"layers_loaded": 1}
     ours, theirs = copy_with(value, update), value.model_copy(update=update)

@@ -113,6 +113,7 @@ def test_installs_cuda_with_its_runtime_and_is_undone(exo, install, mirror):
     assert (list_builds(), find_llama_server(), exo("engine", "rollback").code) == ([], None, ExitCode.NOT_FOUND)
 
 
+@pytest.mark.long
 def test_next_backend_is_tried(install, wrong_devices):
     wrong_devices.add("CUDA0")
     result = install()

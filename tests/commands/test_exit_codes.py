@@ -157,6 +157,7 @@ def test_tables_cover_every_command():
     ] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command_line", list(iter_leaf_commands(load_command_table())))
 def test_unknown_option_exits_2(exo, command_line):
     assert_error(exo(*command_line.split(), "--bogus"), 2)

@@ -200,6 +200,7 @@ def test_unclosed_actions_are_refused_at_once(create):
     assert (refused.code, refused.err.splitlines()[0]) == (12, "error: <stdin>:2: TEMPLATE: unclosed {{")
 
 
+@pytest.mark.long
 def test_long_url_takes_linear_time():
     assert parse("FROM hf.co/a/b/blob/main/" + "Q4_" * 100_000 + "!") == {"from": "a/b"}
 

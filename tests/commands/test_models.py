@@ -254,6 +254,7 @@ def test_show_has_the_size_precision_and_context(exo, home):
     assert item["parameters"] == 151936 * 1024, "the stub has no weights, so only the embedding counts"
 
 
+@pytest.mark.long
 def test_show_says_where_each_sampling_default_comes_from(exo, home):
     config = json.dumps(load_catalog()["qwen3-0.6b"].config).encode()
     files = {"config.json": config, "generation_config.json": b'{"top_k": 5}'}

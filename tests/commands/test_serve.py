@@ -72,6 +72,7 @@ def test_serve_listens_on_ipv6(node, start_server):
     assert wait_for_exit(process)[0] == 0
 
 
+@pytest.mark.long
 def test_second_signal_forces_exit_despite_stalled_client(node, start_server):
     larger_than_socket_buffers = "x" * 20_000_000
     node(

@@ -85,6 +85,7 @@ def home(tmp_path_factory, release, adopted_server):
         yield restored
 
 
+@pytest.mark.long
 def test_log_ends_with_devices_and_a_condition():
     ids = read_fixture("home.json", V0_4)
     state = run_exo_json("replay", V0_4 / "home")["item"]["state"]
@@ -96,6 +97,7 @@ def test_log_ends_with_devices_and_a_condition():
     assert (condition["kind"], condition["subject"]) == ("runner_stalled", f"{ids['gpu_id']}-0")
 
 
+@pytest.mark.long
 def test_log_ends_with_speeds_and_a_memory_limit():
     state = run_exo_json("replay", V0_5 / "home")["item"]["state"]
     [limit], [decision] = state["memory_limits"], released_events(V0_5, "RecoveryDecided")

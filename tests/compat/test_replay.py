@@ -91,6 +91,7 @@ def test_explain_includes_the_journal():
     assert_superset("explain", json_entries(item | {"state": None, "story": story}) | hashes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.name)
 def test_recording_replays_as_a_log(recording):
     header, *steps = map(json.loads, zstandard.decompress(recording.read_bytes()).splitlines())

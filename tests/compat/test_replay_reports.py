@@ -78,6 +78,7 @@ def assert_keeps_placements(state, released):
         assert view.spec.reschedule == placement.get("reschedule", True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("log", REPLAYS)
 def test_log_keeps_its_records_incidents_and_findings(log):
     released, check = REPLAYS[log]["replay"], REPLAYS[log]["check"]

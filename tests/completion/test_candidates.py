@@ -268,6 +268,7 @@ def test_bash_completes_commands_and_option_values(line, expected, program_path)
     assert _complete_in_bash(line, program_path) == expected
 
 
+@pytest.mark.long
 def test_bash_completes_names_with_colons_and_slashes(node, program_path):
     node(complete=reply_with({"lines": ["gemma3:270m\tx", "mlx-community/Qwen3\ty"]}))
     _get_candidates("place", "")  # Fills the cache, so that bash gets the same names whether or not the node is late.
@@ -289,6 +290,7 @@ def test_bash_without_compopt_completes_files(program_path, tmp_path, monkeypatc
     assert sorted(process.stdout.split("|")) == ["", "log\\ of\\ today ", "logs/"]
 
 
+@pytest.mark.long
 def test_bash_does_not_execute_candidates(node, program_path, tmp_path):
     canary = tmp_path / "ran"
     node(complete=reply_with({"lines": [line.format(canary) for line in UNSAFE_CANDIDATES]}))

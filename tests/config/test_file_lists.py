@@ -110,6 +110,7 @@ def test_file_is_read_only_when_its_turn_comes():
 PATTERNS = ["*.o", "/z", "b/", "b", "a/*.c", "**/a/z", "top/b", "[xy].?", "# z", "/a", "a/**", "a/*", "*/", "*.tmp"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(25))
 def test_folder_has_the_files_that_git_does_not_ignore(seed):
     random = Random(seed)

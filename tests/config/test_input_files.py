@@ -61,6 +61,7 @@ def test_every_reader_accepts_resaved_files(resave):
     assert [text for _, text in iter_lines(str(resave("a\né\u2028😀\nc")), "")] == ["a", "é\u2028😀", "c"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [(), ("--check",), ("--at", "3")])
 def test_resaved_export_replays_identically(exo, resave, write, options):
     clean = exo("replay", str(write(EXPORT.read_bytes())), *options, "-o", "json")

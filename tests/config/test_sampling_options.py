@@ -21,6 +21,7 @@ def list_edge_values(option):
     return [option.value_type(bound + offset) for bound in bounds for offset in (-step, 0, step)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", SAMPLING_OPTIONS)
 def test_a_flag_accepts_exactly_what_the_node_does(exo, node, key):
     requests = node(chat=reply_with_chat("x")).requests

@@ -209,6 +209,7 @@ def test_flags_override_conflicting_settings(exo, node, monkeypatch, tmp_path):
     assert exo("replay", STALE, "-o", "text").out.startswith("stale_runner")
 
 
+@pytest.mark.long
 def test_every_numeric_setting_accepts_a_number(exo):
     for key, kind in load_command_table()["settings"].items():
         if kind == "number":

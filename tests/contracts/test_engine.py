@@ -641,6 +641,7 @@ def test_response_resumes_inside_a_stop_string(child):
     assert assert_resumes_anywhere(child, params)[0] == ["", text[:4]]
 
 
+@pytest.mark.long
 @every_real_engine
 def test_constrained_response_resumes_if_sampling_differs(child):
     """Another machine may round differently, which a changed bias imitates."""

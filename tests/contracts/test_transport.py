@@ -481,6 +481,7 @@ def garbage() -> list[bytes]:
     ]
 
 
+@pytest.mark.long
 async def test_malformed_traffic_is_counted_without_disrupting_peers(garbage: list[bytes]) -> None:
     rig = NngRig()
     client = await rig.listen()

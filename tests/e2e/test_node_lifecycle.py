@@ -194,6 +194,7 @@ def test_eight_concurrent_chats_complete(home, scripts):
     home.delete(instance)
 
 
+@pytest.mark.long
 def test_sigint_and_broken_pipe_cancel_chat_and_free_runner(home, scripts):
     instance = home.place("endless", scripts["endless"])
     counts = home.record_counts()

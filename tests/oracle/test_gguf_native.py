@@ -97,6 +97,7 @@ def test_floats_from_the_file_match_transformers(tmp_path, name):
     assert sum(card.native_bytes) <= read_gguf(file, "m")[0].storage_bytes
 
 
+@pytest.mark.long
 def test_blocks_cannot_be_used_without_the_kernels(tmp_path):
     file, _ = write_quantized(gguf_cases.write_gguf(tmp_path, "qwen3"), Type.Q8_0)
     folder = open_stage(file, None)

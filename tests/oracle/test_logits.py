@@ -182,6 +182,7 @@ def test_architecture_that_mlx_lm_means_differently_is_refused(config):
     assert config["model_type"] in find_unsupported_setting(normalize_config(config))
 
 
+@pytest.mark.long
 def test_rope_scaling_added_to_a_transformers_5_config_keeps_its_base(tmp_path):
     """Model cards tell users to add `rope_scaling` for long contexts."""
     found = cases.load_cases("qwen3_moe")

@@ -120,6 +120,7 @@ def test_text_half_with_a_leftover_vision_config_takes_no_images():
     assert not card_from_config("org/tiny", config, 1 << 20).supports("vision")
 
 
+@pytest.mark.long
 def test_text_half_is_split_without_a_check(tmp_path):
     path, expected = write_case(tmp_path, "qwen3_5_moe_text")
     stages = runner.load(path, StageSpec(range(1))), runner.load(path, StageSpec(range(1, 4), is_first_rank=False))

@@ -46,6 +46,7 @@ def test_internal_imports_that_the_manual_of_0_7_showed():
     assert (ChatParams, GenerationParams) == (api.ChatParams, api.GenerationParams)
 
 
+@pytest.mark.long
 def test_runner_with_an_engine_plugin_loads_no_terminal_ui():
     code = "import sys, exo_cli.engine.runner.child, exo_echo; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-B", "-c", code], cwd=CHECKOUT / "examples/exo-echo", text=True)

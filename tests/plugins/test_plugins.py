@@ -167,6 +167,7 @@ def test_plugin_doctor_imports_each_plugin_in_isolation(exo, site):
     assert exo("plugin", "doctor", "bogus").code == 3
 
 
+@pytest.mark.long
 def test_plugin_doctor_times_out_on_hung_import(exo, site, monkeypatch):
     monkeypatch.setattr(plugin, "IMPORT_TIMEOUT_SECONDS", 1.0)
     outcome = exo("plugin", "doctor", "hangs")
@@ -205,6 +206,7 @@ def test_executable_on_path_runs_as_subcommand(program, bin_dir):
     assert program("__complete", "bash", "exo gree").out == "greet \n:done\n"
 
 
+@pytest.mark.long
 def test_executable_plugin_has_default_sigpipe_handling(bin_dir, program_path):
     _write_executable(bin_dir, "exo-spam", "#!/bin/sh\nexec yes\n")
     script = '"$1" spam | head -n 1; echo "${PIPESTATUS[0]}"'

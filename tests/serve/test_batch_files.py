@@ -196,6 +196,7 @@ def test_malformed_row_costs_only_itself_with_skip_bad(tmp_path, bad):
     assert prompts == {"1": "a", "2": None, "3": "c", "4": "d\ne"}
 
 
+@pytest.mark.long
 def test_line_that_no_request_holds_costs_only_its_row_with_skip_bad(tmp_path):
     with pytest.raises(BadDataError, match=":3: line is longer") as caught:
         read(tmp_path, "a.csv", f"prompt\r\na\r\n{'x' * (17 << 20)}\r\nb")
@@ -370,6 +371,7 @@ EDITS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("columns", [None, ["output"]])
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("texts", ["ab", "abc"])

@@ -23,6 +23,8 @@ from tests.support.fake_rpc_server import (
     reply_with_events,
 )
 
+pytestmark = pytest.mark.long
+
 MODELS = {"items": [{"model": "org/m", "status": "ready", "context_tokens": 4096}]}
 
 
@@ -46,7 +48,6 @@ def client(context, openai):
         yield client
 
 
-@pytest.mark.long
 def test_openai_sdk_chats_with_and_without_streaming(node, client):
     node(chat=reply_with_chat("Hel", "lo"))
     response = client.chat.completions.create(model="m", messages=MESSAGES, max_tokens=9, temperature=0.5, n=2, seed=3)
@@ -131,7 +132,6 @@ def test_openai_sdk_completes_raw_prompts(node, client):
     assert [request["params"]["raw"] for request in fake.requests] == [True, True]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("args", [[], pytest.param(["--no-stream"], marks=pytest.mark.slow)])
 def test_llm_cli_chats_with_server(node, context, tmp_path, args):
     """Configure `llm` as its documentation describes, with plugins disabled."""
@@ -193,7 +193,6 @@ def openapi_url(node, context):
         yield url.replace("/v1", "/openapi.json")
 
 
-@pytest.mark.long
 def test_sampled_requests_conform_to_openapi_schema(openapi_url):
     import schemathesis
 

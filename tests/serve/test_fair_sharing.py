@@ -39,6 +39,7 @@ def identify(node, api):
     return send
 
 
+@pytest.mark.long
 async def test_key_names_the_same_account_in_every_api(identify, context):
     context.access_policy = AccessPolicy(("secret-1", "secret-2", "secret-3"), owner_key="secret-3")
     clients = {await identify(path, authorization="Bearer secret-1") for path in BODIES}

@@ -78,6 +78,7 @@ def count_values(value):
     return 1 + sum(map(count_values, children)) if isinstance(children, list) else 1
 
 
+@pytest.mark.long
 @given(st.lists(st.recursive(st.text(',[]{}"\\', max_size=5), st.lists, max_leaves=8), max_size=3))
 def test_values_are_counted_without_parsing(document):
     assert weigh_json(json.dumps(document).encode()) == MAX_BODY_BYTES * count_values(document) // MAX_VALUES
@@ -141,6 +142,7 @@ async def test_oldest_idle_connection_yields_but_a_running_request_does_not(few_
         await running.read_until("the server is stopping")
 
 
+@pytest.mark.long
 async def test_slow_reader_outlasts_idle_connections(few_connections, fake, context, api):
     fake.methods["chat"] = reply_with_chat("x" * (8 << 20))  # This exceeds the socket buffers.
     async with api.connect() as slow, AsyncExitStack() as stack:

@@ -103,6 +103,7 @@ parametrize_interruptions = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.long
 @parametrize_interruptions
 async def test_interrupted_stream_ends_with_one_error_and_done(
     fake, context, api, paused, monkeypatch, end, error, status
@@ -132,6 +133,7 @@ async def test_interruption_before_first_token_sets_http_status(fake, context, a
     assert (response.status, response.error["code"]) == (status, error.code)
 
 
+@pytest.mark.long
 @parametrize_interruptions
 async def test_interrupted_non_streaming_request_sets_http_status(fake, context, api, paused, end, error, status):
     async with unaffected_stream(fake, api), open_request(api, paused) as client:

@@ -82,6 +82,7 @@ def test_no_hint_exports_a_variable_that_replaces_the_authorities(certificates):
     assert exported == ["export NODE_EXTRA_CA_CERTS"]
 
 
+@pytest.mark.long
 async def test_long_response_and_early_error_arrive_over_tls(node, api, certificates):
     node(chat=reply_with_chat("x" * (8 << 20)))  # This exceeds the socket buffers.
     async with api.connect() as plain:

@@ -50,6 +50,7 @@ def place_on_single_node(model_id: str) -> tuple[World, Clients]:
     return world, clients
 
 
+@pytest.mark.long
 def test_concurrent_placements_with_default_context_create_one_instance():
     world = make_world(1, n_nodes=3)
     for node in world.nodes.values():

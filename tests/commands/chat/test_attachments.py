@@ -46,6 +46,7 @@ def project(cluster, tmp_path, monkeypatch):
     os.mkfifo("src/pipe")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("names", "expected"),
     [
@@ -100,6 +101,7 @@ def test_json_output_lists_what_was_skipped(exo, project):
     assert "skipped" not in json.loads(exo("chat", "--file", "a.md", "hi", "-o", "json").out)["item"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "code"),
     [

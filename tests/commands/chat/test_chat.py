@@ -589,6 +589,7 @@ def test_contradicting_options_are_rejected(exo, options):
     assert (outcome.code, "cannot be combined" in outcome.err) == (2, True)
 
 
+@pytest.mark.long
 def test_typed_option_overrides_a_setting_that_it_contradicts(exo, node):
     requests = node(chat=reply_with_chat("x")).requests
     assert exo("config", "set", "chat.think", "false").code == 0

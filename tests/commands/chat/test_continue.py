@@ -85,6 +85,7 @@ def test_scripts_and_no_history_leave_no_text_behind(chat, exo, home):
     assert get_contents(chat("-c", "--no-history", "more")[1]) == ["kept", "Hello.", "more"]
 
 
+@pytest.mark.long
 def test_continue_does_not_skip_an_unsaved_chat(chat, exo, monkeypatch):
     chat("old")
     exo("chat", "from a job")

@@ -38,6 +38,7 @@ def read(exo, tmp_path):
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("start", "steps", "periods"),
     [
@@ -95,6 +96,7 @@ def test_many_loads_do_not_push_out_the_downtime_of_an_incident(read, monkeypatc
     assert [incident["effect"] for incident in item["incidents"]] == ["qwen3-4b was down until it loaded"]
 
 
+@pytest.mark.long
 def test_why_fits_a_screen_and_verbose_has_the_rest(exo, tmp_path):
     log = str(write_segments(tmp_path / "log", generate_events(3000)))
     n_instances = len(json.loads(exo("replay", log, "--why", "tiny", "-o", "json").out)["item"]["causes"])

@@ -68,7 +68,7 @@ def bad_inputs(tmp_path, monkeypatch, zstd_bomb):
         (("pipe", "--follow"), 2, "--follow requires a native log"),
         pytest.param(("bomb.zst", "--at", "-1"), 12, "not an event log", marks=pytest.mark.long),
         (("state.json",), 12, "state.json is not an event log"),
-        (("bomb.zst",), 12, "bomb.zst"),
+        pytest.param(("bomb.zst",), 12, "bomb.zst", marks=pytest.mark.long),
         (("empty", "--reducer", "exo_cli.engine.core.reducer:apply"), 12, "empty contains no event log"),
         (("x" * 5000,), 12, "File name too long"),
         (("x" * 5000, "--follow"), 12, "File name too long"),

@@ -320,6 +320,7 @@ SCENARIOS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_symptoms_belong_to_the_fault_that_explains_them(name):
     steps, expected = SCENARIOS[name]

@@ -257,6 +257,7 @@ def assert_runs(exo, command):
     assert outcome.out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_each_fault_is_one_incident_with_a_working_command(exo, write_log, name):
     log_events, headline, detail = SCENARIOS[name]
@@ -377,6 +378,7 @@ def test_why_leads_with_the_cause(exo, write_log, scenario, query, expected):
     assert expected in exo("replay", write_log(SCENARIOS[scenario][0]), "--why", query).out.splitlines()[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [
@@ -490,6 +492,7 @@ def boot(node_id, incarnation, boot_id):
     return events.NodeJoined(node_id=node_id, facts=facts, incarnation=incarnation)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("has_peer", "is_clean", "boot_ids", "cause"),
     [

@@ -36,6 +36,7 @@ def write_journal(paths, kind, year=2027, **fields):
         journal.record(kind, **fields)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("steps", "voters", "advice"),
     [

@@ -37,6 +37,7 @@ def test_answer_begins_with_the_stale_runner(exo, query):
     assert "1 incident, 1 left stale state" in result.out
 
 
+@pytest.mark.long
 def test_stale_runner_in_our_own_log_is_found_without_check(exo, write_log):
     a_minute = [events.NodeGatheredInfo(node_id="n-c", facts=join("n-c").facts)] * 320
     log = write_log([*SERVING, CRASH, events.InstanceDeleted(instance_id="i-old"), *a_minute])
@@ -144,6 +145,7 @@ def test_show_lists_the_changes_in_a_pipe(exo, write_log):
         assert exo("replay", f"/dev/fd/{reader}", *options).out == exo("replay", str(segment), *options).out != ""
 
 
+@pytest.mark.long
 def test_show_prints_the_placement_file_of_a_moment(exo):
     command = ("replay", str(V0_8 / "home"), "--show", "placement-file", "--at", "30")
     assert tomllib.loads(exo(*command).out)["models"]["pair"]["replicas"] == 2

@@ -65,6 +65,7 @@ def test_events_print_as_text_lines_or_jsonl(exo):
     assert [int(line.split()[0]) for line in last] == [110, 111, 112]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "args",
     [(), ("--check",), ("--stats",), ("--explain", RUNNER), ("--at", "33", "--why", RUNNER), ("--show", "runners"),
@@ -83,6 +84,7 @@ def test_json_and_jsonl_outputs_agree(exo, args, monkeypatch):
         assert lines == [document]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "args", [("--check",), ("--check", "--stats"), (), ("--show", "runners"), ("--explain", LOST_RUNNER)]
 )
@@ -98,6 +100,7 @@ def test_to_option_is_only_an_upper_bound(exo):
     assert exo("replay", LOST, "--at", "50", "--to", "40") == exo("replay", LOST, "--at", "40")
 
 
+@pytest.mark.long
 def test_check_output_follows_other_sections(exo):
     finding, _, summary = exo("replay", STALE, "--check").out.partition("\n\n")
     check = f"{summary}\n{finding}\n"

@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.terminal import Terminal
 
+pytestmark = pytest.mark.long
+
 LOG = Path("tests/data/recordings/node-lost.bin.zst").resolve()
 
 
@@ -71,7 +73,6 @@ def test_sigint_restores_terminal(stepper):
     assert stepper.wait_for_exit() == -signal.SIGINT
 
 
-@pytest.mark.long
 def test_step_requires_a_terminal(program_path):
     outcome = subprocess.run(
         [program_path, "replay", str(LOG), "--step"], stdin=subprocess.DEVNULL, capture_output=True, text=True

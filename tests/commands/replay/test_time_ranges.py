@@ -29,6 +29,7 @@ def log(exo, tmp_path, monkeypatch):
     time.tzset()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "first", "last"),
     [
@@ -89,6 +90,7 @@ def test_clock_jump_is_named_and_hides_no_incident(exo, tmp_path, jump, options)
     assert [item["kind"] for item in incidents] == ["clock_jumped", "runner_crashed"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("jump", "option", "seconds", "first", "last", "is_in_doubt"),
     [

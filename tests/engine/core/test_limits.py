@@ -38,6 +38,7 @@ def test_long_chains_are_rejected(prefix, last):
             check(document)
 
 
+@pytest.mark.long
 def test_bound_covers_every_path_of_random_graphs():
     def longest(edges, path):
         return max((1 + longest(edges, [*path, child]) for child in edges[path[-1]] if child not in path), default=0)

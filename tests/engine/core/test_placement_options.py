@@ -25,6 +25,7 @@ def test_a_new_option_needs_only_its_declaration():
     assert (result.returncode, result.stdout) == (0, "checked\n"), result.stderr
 
 
+@pytest.mark.long
 def test_an_option_is_named_in_few_files():
     files = [path for package in ("exo_cli", "exo_serve") for path in (ROOT / package).rglob("*.py")]
     # These choose a value that fits, instead of passing the option on.

@@ -105,6 +105,7 @@ def retarget_command(state: State, command: protocol_commands.Command, pick: int
 # Folding
 
 
+@pytest.mark.long
 @quick
 @given(LOGS, st.integers(0, 25))
 def test_incremental_fold_matches_full_fold(records, cut):

@@ -97,6 +97,7 @@ def test_single_compressed_segment_replays_alone(folder):
     assert replay(str(first), strict=True)["item"]["state_hash"] == hashes[last]
 
 
+@pytest.mark.long
 def test_oldest_segments_are_pruned_at_size_limit(folder):
     hashes = write_log(folder, LogLimits(segment_bytes=4000, total_bytes=12_000))
     assert sum(path.stat().st_size for path in list_segments(folder)) < 12_000 + 4500

@@ -94,6 +94,7 @@ async def test_nodes_with_different_secrets_cannot_communicate(caplog: pytest.Lo
         assert secret.text not in caplog.text
 
 
+@pytest.mark.long
 async def test_blocking_requester_reports_secret_mismatch() -> None:
     async with run_node(SECRET) as node:
         for secret in (SECRET, OTHER_SECRET):

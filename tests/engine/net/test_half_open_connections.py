@@ -21,6 +21,7 @@ def plain_tcp(monkeypatch):
     use_plain_tcp(monkeypatch)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("completes_handshake", [True, False])
 async def test_idle_subscription_reconnects(nursery, monkeypatch, completes_handshake):
     monkeypatch.setattr(transport, "_IDLE_RECONNECT_SECONDS", 0.2)

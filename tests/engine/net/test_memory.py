@@ -122,6 +122,7 @@ async def test_handler_runs_for_lost_response_but_not_lost_request(nodes: EchoNo
     assert nodes.requests == [b"2"]
 
 
+@pytest.mark.long
 async def test_full_inbox_drops_oldest_messages(nodes: EchoNodes, autojump_clock: MockClock) -> None:
     a, b = await nodes.add("a"), await nodes.add("b")
     b.subscribe("a", "events")

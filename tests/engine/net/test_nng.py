@@ -240,6 +240,7 @@ async def test_self_test_ends_on_its_own_message(monkeypatch: pytest.MonkeyPatch
     await node.aclose()
 
 
+@pytest.mark.long
 async def test_sender_rejects_oversized_messages(caplog: pytest.LogCaptureFixture) -> None:
     limits = TransportLimits(message_bytes=1000, published_bytes=1000)
     node = await listen("127.0.0.1", free_port(), limits=limits)
@@ -282,6 +283,7 @@ async def run_frozen_node(port: int, *, task_status: trio.TaskStatus[None]) -> N
         task_status.started()
 
 
+@pytest.mark.long
 async def test_requests_to_frozen_node_time_out_without_leaking_memory(nursery: trio.Nursery, monkeypatch) -> None:
     monkeypatch.setattr("exo_cli.engine.net.transport._STALLED_SECONDS", float("inf"))  # keep one connection
     use_plain_tcp(monkeypatch)
@@ -309,6 +311,7 @@ async def test_requests_to_frozen_node_time_out_without_leaking_memory(nursery: 
     await node.aclose()
 
 
+@pytest.mark.long
 async def test_subprocess_can_start_while_sockets_are_open() -> None:
     node = await listen("127.0.0.1", free_port())
     async with trio.open_nursery() as nursery:
@@ -365,6 +368,7 @@ def requester() -> Iterator[BlockingRequester]:
     client.close()
 
 
+@pytest.mark.long
 def test_blocking_requester_survives_node_restart(requester: BlockingRequester) -> None:
     for _ in range(2):
         with ThreadedNode(requester.address):
@@ -409,6 +413,7 @@ def test_blocking_requester_times_out_on_a_silent_listener() -> None:
         client.close()
 
 
+@pytest.mark.long
 def test_blocking_requester_imports_neither_trio_nor_psutil() -> None:
     program = "import sys, exo_cli.engine.net.blocking; sys.exit('trio' in sys.modules or 'psutil' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

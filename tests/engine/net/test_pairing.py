@@ -62,6 +62,7 @@ def exchange_lines(server, *lines):
     return responses
 
 
+@pytest.mark.long
 async def test_correct_code_returns_credentials_only_once(server, rejections, caplog):
     caplog.set_level("INFO")
     assert await redeem(server, CODE) == CREDENTIALS
@@ -83,6 +84,7 @@ async def test_joiner_tries_each_address_and_names_those_that_fail(server):
     assert await trio.to_thread.run_sync(redeem_at_any, [closed, (HOST, server.port)], CODE) == (HOST, CREDENTIALS)
 
 
+@pytest.mark.long
 async def test_three_failed_attempts_revoke_code(server, rejections, caplog):
     for attempts_left in (2, 1, 0):
         await assert_rejected(
@@ -139,6 +141,7 @@ async def test_replayed_exchange_is_rejected(server, nursery):
     assert (list(key_share), rejection) == (["half"], {"closed": "wrong", "tries": 2})
 
 
+@pytest.mark.long
 async def test_idle_connections_do_not_block_pairing(server, rejections):
     idle_streams = [await trio.open_tcp_stream(HOST, server.port) for _ in range(3 * MAX_IDLE_CONNECTIONS)]
     try:
@@ -152,6 +155,7 @@ async def test_idle_connections_do_not_block_pairing(server, rejections):
             await trio.sleep(0.005)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "payload",
     [

@@ -165,6 +165,7 @@ async def test_model_on_no_peer_keeps_original_error(cluster):
         await cluster.nodes["b"].resolve("mine")
 
 
+@pytest.mark.long
 async def test_only_model_files_of_folder_are_served(cluster, tmp_path):
     private = dict.fromkeys(("credentials.json", "notes.txt", ".env", "train.py", "optimizer.safetensors"), b"{}")
     folder = write_files(tmp_path / "mine", REQUIRED_FILES | private)
@@ -179,6 +180,7 @@ async def test_only_model_files_of_folder_are_served(cluster, tmp_path):
         assert (await cluster.nodes["a"].handle_request("b", request)).content == b"", file
 
 
+@pytest.mark.long
 async def test_symlink_to_other_file_is_not_served(cluster, tmp_path):
     (tmp_path / "diary").write_text("private")
     (write_files(tmp_path / "mine") / "merges.txt").symlink_to(tmp_path / "diary")
@@ -198,6 +200,7 @@ async def test_invalid_manifest_writes_nothing(cluster, tmp_path, name, has_dige
     assert (list(tmp_path.glob("b/**/*")), cluster.take_transferred_files()) == ([], set())
 
 
+@pytest.mark.long
 async def test_own_copy_is_used_only_while_identical(cluster, tmp_path):
     await cluster.place_path(write_files(tmp_path / "mine"))
     copy = write_files(tmp_path / "copy")
@@ -233,6 +236,7 @@ async def test_node_without_sharing_refuses_differing_copy(cluster, tmp_path):
     assert "copy differs from the model that was placed" in cluster.reports["b"].error_message
 
 
+@pytest.mark.long
 async def test_pipeline_rank_fetches_and_repairs_only_its_files(cluster, tmp_path):
     await cluster.place_path(write_files(tmp_path / "mine", SHARDED_FILES))
     replica = await cluster.load("b")
@@ -244,6 +248,7 @@ async def test_pipeline_rank_fetches_and_repairs_only_its_files(cluster, tmp_pat
     assert cluster.take_transferred_files() == {"model-3.safetensors"}
 
 
+@pytest.mark.long
 async def test_weights_are_hashed_once_across_restarts(cluster, tmp_path, monkeypatch):
     hashed, run = [], ChecksumCache._run
     monkeypatch.setattr(ChecksumCache, "_run", lambda cache, file, job: (hashed.append(file), run(cache, file, job)))
@@ -275,6 +280,7 @@ async def test_resolving_reports_the_progress_of_a_peer_that_is_hashing(cluster,
     assert "hashing mine: 0 % on a" in reports
 
 
+@pytest.mark.long
 async def test_replacement_fetches_from_replica_once_it_is_reachable(cluster, tmp_path):
     card = await cluster.place_path(write_files(tmp_path / "mine"))
     await cluster.load("b")
@@ -300,6 +306,7 @@ async def test_truncated_original_must_be_restored_instead_of_placed_again(clust
     assert await cluster.load("a") == folder
 
 
+@pytest.mark.long
 async def test_original_changed_after_placement_fails_only_split_instance(cluster, tmp_path):
     card = await cluster.place_path(folder := write_files(tmp_path / "mine"))
     corrupt(folder / WEIGHTS_FILE)
@@ -322,6 +329,7 @@ async def test_origin_without_sharing_fails_permanently(cluster, tmp_path):
     assert "a was started with --no-share" in cluster.reports["b"].error_message
 
 
+@pytest.mark.long
 async def test_edited_model_transfers_only_changed_files(cluster, tmp_path):
     await cluster.place_path(folder := write_files(tmp_path / "mine"))
     first = await cluster.load("b")
@@ -415,6 +423,7 @@ async def test_peers_are_not_asked_for_gguf_headers_of_safetensors(cluster):
     assert (await cluster.nodes["b"].gguf_headers(CARD), cluster.requests) == ([], [])
 
 
+@pytest.mark.long
 async def test_rescheduled_rank_fetches_only_missing_files_if_they_fit(cluster, tmp_path, monkeypatch):
     card = await cluster.place_path(write_files(tmp_path / "mine", SHARDED_FILES))
     replica = await cluster.load("b")
@@ -450,6 +459,7 @@ async def test_hub_outage_is_retried_when_peers_cannot_supply_model(cluster, tmp
     assert "timed out" in cluster.reports["b"].error_message
 
 
+@pytest.mark.long
 async def test_pull_waits_for_hashing_and_finds_replica_beside_failed_download(cluster, monkeypatch):
     write_files(cluster.folder("a"))
     write_files(cluster.folder("b"), {})

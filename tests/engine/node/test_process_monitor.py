@@ -59,6 +59,7 @@ async def test_starting_node_kills_its_stopped_runner_but_not_that_of_a_copied_h
     assert (own.poll(), other.poll()) == (-signal.SIGKILL, None)
 
 
+@pytest.mark.long
 async def test_second_scan_kills_leftovers_but_not_a_helper_in_its_own_session(tmp_path, spawn_runner):
     home_id = create_home(tmp_path)
     earlier_attempt = spawn_runner(home_id)

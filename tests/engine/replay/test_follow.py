@@ -150,6 +150,7 @@ def test_tail_of_single_file_ends_on_deletion(writer):
     assert len(list(tail_log(path, None, writer.wait))) == 2
 
 
+@pytest.mark.long
 def test_tail_rejects_corrupt_or_unterminated_line(writer):
     path = newest_segment(writer)
     for garbage in (b"{}\n", b"\0" * (40 << 20)):

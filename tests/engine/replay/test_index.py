@@ -76,6 +76,7 @@ QUERIES = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("query", QUERIES, ids=str)
 def test_query_resumes_from_a_checkpoint(log, cache, lines_fed, query):
     result = replay_or_error(log, cache, **query)
@@ -83,11 +84,13 @@ def test_query_resumes_from_a_checkpoint(log, cache, lines_fed, query):
     assert result == replay_or_error(log, None, **query)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("query", [{"why": "t-000000000100"}, {"explain": "n-0"}, {"at": "2025-01-01"}], ids=str)
 def test_query_that_needs_the_start_gets_it(log, cache, query):
     assert replay_or_error(log, cache, **query) == replay_or_error(log, None, **query)
 
 
+@pytest.mark.long
 def test_index_outlives_appends_rotation_and_compression(log, cache, lines_fed):
     compressed = list(log.glob("*.zst"))
     shutil.rmtree(log)
@@ -136,6 +139,7 @@ def restore_other_history(log):
     write_segments(log, generate_events(N_EVENTS, seed=1), LIMITS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "change",
     [
@@ -154,6 +158,7 @@ def test_index_hides_no_change_of_the_log(log, cache, change):
     assert replay_or_error(log, cache) == replay_or_error(log, cache) == replay_or_error(log, None) != before
 
 
+@pytest.mark.long
 def test_other_source_of_the_same_version_reads_the_whole_log(log, cache, lines_fed, tmp_path, monkeypatch):
     core = shutil.copytree(index._CORE_DIRECTORY, tmp_path / "core", ignore=shutil.ignore_patterns("__pycache__"))
     monkeypatch.setattr(index, "_CORE_DIRECTORY", core)
@@ -164,6 +169,7 @@ def test_other_source_of_the_same_version_reads_the_whole_log(log, cache, lines_
     assert len(lines_fed) > N_EVENTS
 
 
+@pytest.mark.long
 def test_runner_that_is_still_shutting_down_costs_no_full_read(tmp_path, cache, lines_fed):
     log = str(write_segments(tmp_path / "log", generate_events(1450), LIMITS))
     full = replay(log, cache=cache)
@@ -182,6 +188,7 @@ def test_small_log_has_no_index(intact_log, tmp_path):
     assert not (tmp_path / "cache").exists()
 
 
+@pytest.mark.long
 def test_equivalent_paths_share_one_index(log, cache, tmp_path, monkeypatch):
     monkeypatch.chdir(log.parent)
     (tmp_path / "link").symlink_to(log)
@@ -190,6 +197,7 @@ def test_equivalent_paths_share_one_index(log, cache, tmp_path, monkeypatch):
     assert len(list(cache.iterdir())) == 1
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform == "darwin", reason="macOS requires UTF-8 file names")
 def test_log_with_non_utf8_path_is_indexed(intact_log, cache, tmp_path):
     log = shutil.copytree(intact_log, tmp_path / os.fsdecode(b"l\xff"))
@@ -202,6 +210,7 @@ def corrupt_checkpoints(sidecar):
         connection.execute("UPDATE checkpoint SET fold = substr(fold, 1, 100)")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "damage",
     [corrupt_checkpoints, lambda path: path.write_bytes(b""), lambda path: path.write_bytes(b"junk" * 1000)],
@@ -216,6 +225,7 @@ def test_corrupt_index_is_rebuilt(log, cache, lines_fed, damage):
     assert len(lines_fed) < MAX_RECORDS_PER_CHECKPOINT
 
 
+@pytest.mark.long
 def test_unwritable_cache_falls_back_to_full_fold(intact_log, cache):
     cache.write_text("not a directory")
     assert replay_or_error(intact_log, cache) == replay_or_error(intact_log, None)

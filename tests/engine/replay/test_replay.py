@@ -194,6 +194,7 @@ def test_empty_newest_segment_is_a_torn_tail(tmp_path):
 # Corruption
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", range(1, 5))
 def test_corruption_error_includes_record_and_offset(write_log, number):
     offset = len(b"".join(LINES[:number]))

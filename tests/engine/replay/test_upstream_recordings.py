@@ -211,6 +211,7 @@ def test_unknown_events_are_counted_or_rejected_when_strict(tmp_path):
         replay(str(path), strict=True)
 
 
+@pytest.mark.long
 def test_replay_at_index_matches_fold_of_prefix(tmp_path):
     events = load_events("node-lost.bin.zst")
     path = tmp_path / "cut.bin"
@@ -331,6 +332,7 @@ def test_infinite_number_is_a_skippable_bad_event(tmp_path, kind, field):
     assert replay(str(path), skip_bad=True)["item"]["notes"]["damaged_events"] == 1
 
 
+@pytest.mark.long
 def test_deeply_nested_node_id_is_a_skippable_bad_event(tmp_path):
     path = tmp_path / "events.bin"
     for depth in range(850, 1020, 10):
@@ -348,6 +350,7 @@ def test_invalid_node_facts_do_not_affect_later_events(tmp_path):
     assert replay(str(path), skip_bad=True)["item"]["notes"]["damaged_events"] == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(60))
 def test_random_corruption_raises_only_bad_data_error(tmp_path, seed):
     rng = random.Random(seed)

@@ -78,11 +78,13 @@ def with_indexes(events, start):
     return [{"idx": index, "event": event} for index, event in enumerate(events)][start:]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("events", HEALTHY.values(), ids=HEALTHY)
 def test_every_suffix_of_a_healthy_log_passes(events):
     assert [start for start in range(len(events)) if check(events[start:])] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "last_starts"),
     [
@@ -163,6 +165,7 @@ def test_export_of_a_whole_log_keeps_an_earlier_stale_runner(tmp_path):
     assert summarize_findings(result) == [("stale_runner", "runner-2217beaddbc496cb", 79)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", EXPECTED)
 def test_remote_window_takes_the_rest_from_the_state(name):
     events = load_events(name)

@@ -97,6 +97,7 @@ def test_placed_format_keeps_the_name():
     assert [serves_model(on_llamacpp, name) for name in (ENTRY.name, ENTRY.repository)] == [True, False]
 
 
+@pytest.mark.long
 def test_file_with_the_head_is_chosen_unless_only_the_one_without_is_stored():
     entry = load_catalog()["qwen3.6-35b-a3b"]
     command = PlaceInstance(model_card=entry.card, engine="auto")

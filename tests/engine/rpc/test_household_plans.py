@@ -128,6 +128,7 @@ def test_refusal_names_the_setup_that_would_let_another_machine_help():
     assert plan("mac-and-pc-rpc-cable", "qwen3.5-122b-a10b")["engine"] == "llamacpp"
 
 
+@pytest.mark.long
 def test_refusal_names_the_build_that_would_let_the_gpu_help():
     assert (
         "it would fit with a GPU build of llama.cpp on pc"
@@ -219,6 +220,7 @@ def test_small_gpu_is_not_added_to_a_faster_cpu():
     assert StandInNode(state).place("qwen3-14b", dry_run=True)["item"]["nodes"] == ["pc"]
 
 
+@pytest.mark.long
 def test_busy_model_makes_place_take_another_format_and_a_request_wait(monkeypatch):
     node = StandInNode(HOUSEHOLDS["nvidia-pc"]())
     busy_id = place_idle(node, "qwen3-8b")

@@ -29,6 +29,7 @@ def test_refusal_and_fit_need_no_hub():
     assert {item["name"] for item in node.fit_models("qwen3-0.6b")["items"]} == {"qwen3-0.6b", "qwen3-0.6b-8bit"}
 
 
+@pytest.mark.long
 def test_random_households_are_valid_and_follow_their_seed():
     for seed in range(50):
         first, second = (make_random_household(random.Random(seed)) for _ in range(2))

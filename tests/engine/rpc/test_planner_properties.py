@@ -165,6 +165,7 @@ def heal_link(rng, state):
         set_link(state, edge.source, edge.sink, is_broken=False, blocked_port=None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", SEEDS)
 def test_a_better_cluster_never_turns_a_fit_into_a_refusal(seeds):
     for seed in seeds:

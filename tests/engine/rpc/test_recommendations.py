@@ -135,6 +135,7 @@ def test_pc_gets_a_mixture_of_experts_that_also_places_from_its_header():
     assert (plan.context_tokens, plan.uses_gpu) == (item["context_tokens"], True)
 
 
+@pytest.mark.long
 def test_what_another_machine_would_add_is_what_a_pair_gets():
     gains = {item["purpose"]: item["name"] for item in recommend("mac16")[0] if item["with_node_like"] == "mac16"}
     pair = {purpose: item["name"] for purpose, item in best("mac16 other16").items()}
@@ -142,6 +143,7 @@ def test_what_another_machine_would_add_is_what_a_pair_gets():
     assert gains == {purpose: name for purpose, name in pair.items() if name != best("mac16")[purpose]["name"]}
 
 
+@pytest.mark.long
 def test_another_machine_that_improves_nothing_gets_a_note():
     items, note = recommend("pc")
     assert not any(item["with_node_like"] for item in items)
@@ -154,6 +156,7 @@ def test_agent_without_a_gpu_has_a_caveat():
     assert best("pc")["agent"]["caveat"] is None
 
 
+@pytest.mark.long
 def test_placed_model_does_not_change_the_recommendation():
     chat = best("mac16")["chat"]
     instance = place(state_of("mac16"), chat["command"], "completion").to_instance("c")
@@ -161,6 +164,7 @@ def test_placed_model_does_not_change_the_recommendation():
     assert Recommender.for_idle_cluster(busy, "auto", ()).recommend("chat") == chat
 
 
+@pytest.mark.long
 def test_model_must_fit_the_disk_unless_it_is_downloaded():
     state, usual = make_state(nodes={"a": make_mac("a", 128, 450, free_disk_bytes=4 * GIB)}), best("mac128")["chat"]
     assert Recommender(state, "auto", ()).recommend("chat")["total_bytes"] < 4 * GIB

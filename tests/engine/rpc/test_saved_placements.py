@@ -104,6 +104,7 @@ def test_deleting_one_replica_saves_the_other():
     assert reload(node)["context_tokens"] == 1024
 
 
+@pytest.mark.long
 def test_pin_changes_in_place_and_is_named_in_a_refusal():
     node = StandInNode(make_household(make_mac("a", 32)))
     node.place("qwen3-32b", context_tokens=512, keep_alive_seconds=60)

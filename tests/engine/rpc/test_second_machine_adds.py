@@ -108,6 +108,7 @@ def test_split_with_experts_in_ram_gets_the_large_batch():
     assert [shard.offload.batch_tokens for shard in plan.shards] == [2048, 2048]
 
 
+@pytest.mark.long
 def test_slow_recommendation_names_the_quick_model():
     notes = Recommender(join_mac(32, 180), "auto", ()).describe_quicker_models()
     assert any(
@@ -115,6 +116,7 @@ def test_slow_recommendation_names_the_quick_model():
     )
 
 
+@pytest.mark.long
 def test_split_that_wins_on_time_does_not_shorten_the_default_context():
     state = make_household(make_mac("large", 24), make_mac("small1", 16), make_mac("small2", 16))
     item = StandInNode(state).place("llama3.1-8b-8bit", dry_run=True)["item"]

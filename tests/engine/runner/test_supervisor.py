@@ -329,6 +329,7 @@ async def test_the_log_is_rotated(tmp_path):
     assert newer.stat().st_mode & 0o077 == 0
 
 
+@pytest.mark.long
 async def test_unwritable_log_does_not_fail_runner(tmp_path):
     (tmp_path / "logs").write_text("a file where the folder should be")
     async with supervise(make_host(tmp_path, "floods_stderr")) as recorder:

@@ -66,6 +66,7 @@ def test_catalog_entry_is_consistent_with_mlx_lm(row):
     assert card.bits == (int(precision[1] or precision[2]) if precision else 4 if name == "kimi-k2.5" else None)
 
 
+@pytest.mark.long
 def test_purposes_match_capabilities():
     for entry in load_catalog().values():
         assert re.fullmatch(r"20\d\d-(0[1-9]|1[0-2])", entry.released)

@@ -119,6 +119,7 @@ async def test_model_from_a_peer_or_a_disabled_check_costs_nothing(tmp_path, job
     assert (jobs, hub.requests) == ([], [])
 
 
+@pytest.mark.long
 async def test_unreachable_hub_neither_refuses_nor_passes(tmp_path, jobs):
     await model_check.ModelChecker(tmp_path / "passes", {"HF_ENDPOINT": "no URL"}).check(CARD, None)
     assert (jobs, list(tmp_path.iterdir())) == ([], [])

@@ -120,6 +120,7 @@ def test_confirmed_link_is_removed_without_its_target(exo, answer, disk, tmp_pat
     assert (answer("y", "rm", "mine").code, list_names(disk), list_names(target)) == (0, [], names)
 
 
+@pytest.mark.long
 def test_models_of_0_7_0_can_be_removed(exo, answer, home, disk):
     models = shutil.copytree(V0_7 / "solo-home/models", home / "models")
     assert exo("rm", "--force", "org/tiny").code == 0
@@ -173,6 +174,7 @@ def test_copy_of_a_peers_local_model_is_private(tmp_path):
     assert (tmp_path / "copy").stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.long
 def test_interrupted_work_can_be_removed(exo, hub, disk):
     Downloader(hub, disk / "org--tiny").write_partial(b"x")
     write_file(disk / "org--unknown/.lock", b"")

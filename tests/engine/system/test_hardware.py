@@ -74,6 +74,7 @@ def stub_probe_process(monkeypatch, tmp_path, code, deadline_seconds=20.0):
     return lambda: len(count.read_text())
 
 
+@pytest.mark.long
 def test_backend_probe_is_cached_per_version(monkeypatch, tmp_path):
     packages = tmp_path / "site-packages"
     packages.mkdir()
@@ -118,6 +119,7 @@ def test_failed_probe_reports_reason_and_is_not_cached(monkeypatch, tmp_path, co
     assert not (tmp_path / "cache").exists()
 
 
+@pytest.mark.long
 def test_probe_that_gets_little_cpu_time_outlasts_its_timeout(monkeypatch, tmp_path):
     trickle = "import time\nfor _ in range(7):\n    time.sleep(0.15)\n    sum(range(10**6))\n"
     stub_probe_process(monkeypatch, tmp_path, f"{trickle}print({json.dumps(PROBE_OUTPUT)!r})", deadline_seconds=1.0)

@@ -28,6 +28,7 @@ def launch(agent, fitting_tokens, *, placed_tokens=None, max_tokens=131_072, **o
     return item["context_tokens"], item.get("kv_bits"), "\n".join(host.warnings)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fitting_tokens", "options", "expected", "warning"),
     [

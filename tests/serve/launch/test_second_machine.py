@@ -57,6 +57,7 @@ def test_no_split_is_offered_over_a_lossy_link():
     assert [use["kind"] for use in item["second_machine"]] == ["replica"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("household", ["mac-and-pc-cable", "mac-and-pc-rpc-cable", "mac-and-pc-rpc-wifi"])
 def test_a_possible_split_does_not_move_an_agent_to_the_slower_machine(household):
     item = StandInNode(HOUSEHOLDS[household]()).place("qwen3.6-35b-a3b", context_tokens=65536, dry_run=True)["item"]

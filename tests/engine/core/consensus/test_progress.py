@@ -99,6 +99,7 @@ def test_voters_are_added_one_at_a_time():
     assert voter_history == [("a",), ("a", "b"), ("a", "b", "c")]
 
 
+@pytest.mark.long
 def test_lost_voter_is_replaced_and_two_node_cluster_has_single_voter():
     node = start_master("b", "c", "d")
     for survivors in (("b", "c", "d"), ("c", "d"), ("d",)):

@@ -75,6 +75,7 @@ def draw_history(state, engine, random):
         yield
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("engine", "seed"), list(product(ENGINES, [*range(12), 26, 89])))
 def test_equal_machines_get_equal_layers_after_any_history(engine, seed):
     names = "abc" if seed % 2 else "ab"
@@ -157,6 +158,7 @@ def test_use_of_the_first_machine_does_not_change_what_a_second_is_good_for(slow
     assert [kind for kind, _ in before] == ["split", "replica"]
 
 
+@pytest.mark.long
 def test_slow_machine_is_not_told_that_its_untried_twin_would_run_a_better_model():
     state = make_household(make_pc("a", 32, bytes_per_second=100e9))
     recommender = Recommender(state, "mlx", ())

@@ -78,6 +78,7 @@ def test_explicit_shares_are_not_rounded():
     assert plan(make_gpu_cluster(METAL, (1, 1)), nodes=("a", "b"), layers=(13, 8)).shares == (13, 8)
 
 
+@pytest.mark.long
 def test_finer_shares_are_used_when_aligned_ones_do_not_fit():
     card, alignments = load_catalog()["qwen3-235b-a22b-2507"].card, set()
     for backend, gib in product((METAL, CUDA), range(84, 100, 2)):

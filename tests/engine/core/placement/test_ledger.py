@@ -67,6 +67,7 @@ def test_node_per_card_pools_the_cards():
     ]
 
 
+@pytest.mark.long
 def test_card_that_two_nodes_and_both_engines_see_counts_once():
     nodes = {name: make_machine(name, 64, make_card_device(24, runs_mlx=True), host_id="pc") for name in "ab"}
     assert isinstance(plan(nodes, 30), Rejection)

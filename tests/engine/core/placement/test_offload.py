@@ -120,6 +120,7 @@ def test_build_that_limits_logits_leaves_their_room_to_experts():
     assert n_in_ram[1] <= n_in_ram[0] - 3
 
 
+@pytest.mark.long
 def test_sliding_window_layers_are_charged_only_their_window():
     on_card = place(make_machine("a", 64, make_card_device(26)), "gemma4-31b", context_tokens=65536)
     layers = on_card.model_card.gguf_layout.layers
@@ -143,6 +144,7 @@ def test_concurrency_never_displaces_weights():
     assert (roomy.n_slots, roomy.cache_tokens, roomy.cpu_expert_layers) == (8, 2 * 32768, ())
 
 
+@pytest.mark.long
 def test_second_card_is_used_only_when_the_first_is_full():
     assert count_gpu_layers(place("two cards", "qwen3-8b")) == {"gpu1": 36 + 1}
     layers = count_gpu_layers(place("two cards", "qwen3.6-27b"))
@@ -165,6 +167,7 @@ def test_gpu_that_shares_the_ram_adds_no_memory():
     assert rejection.details["missing_bytes"] > 0
 
 
+@pytest.mark.long
 def test_limits_cap_a_device_and_the_node():
     capped = make_machine("a", 64, make_card_device(24, max_memory_bytes=6 * GIB))
     assert 5 * GIB < place(capped, "qwen3-30b-a3b").shards[0].devices[0].memory_bytes <= 6 * GIB
@@ -220,6 +223,7 @@ def test_expert_cache_takes_the_room_of_the_experts_on_the_card():
     assert cached.memory_bytes - plain.memory_bytes == cached.offload.expert_cache_bytes > 0
 
 
+@pytest.mark.long
 def test_engine_that_fits_is_taken():
     only_mlx_has_card = make_machine("a", 64, make_card_device(12, runs_mlx=True, llamacpp_name=None))
     small, large = (place(only_mlx_has_card, name) for name in ("qwen3-8b", "qwen3-30b-a3b"))
@@ -257,6 +261,7 @@ def test_idle_model_is_evicted_from_the_card_although_the_ram_has_room():
     assert list_evictions(roomy, command) == ()
 
 
+@pytest.mark.long
 def test_dry_run_divides_the_layers_and_bytes_among_the_pools():
     plan = plan_real_model(state_of("two cards"), "gpt-oss-120b")
     [node] = explain_plan(plan).memory

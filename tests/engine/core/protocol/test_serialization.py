@@ -234,6 +234,7 @@ def drop_none(value: Any) -> Any:
     return [drop_none(inner) for inner in value] if isinstance(value, list | tuple) else value
 
 
+@pytest.mark.long
 @settings(max_examples=50, deadline=None, database=None)
 @given(build_model_strategy(SegmentHeader), build_model_strategy(SegmentFooter))
 def test_header_and_footer_round_trip(header, footer):

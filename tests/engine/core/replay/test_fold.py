@@ -115,6 +115,7 @@ def test_empty_log_yields_header_state():
     assert load(result["state"]) == state_at(4)
 
 
+@pytest.mark.long
 @settings(max_examples=40, deadline=None, database=None)
 @given(st.integers(-1, 6), st.integers(-1, 6))
 def test_state_is_independent_of_segment_boundaries(cut_a, cut_b):

@@ -95,6 +95,7 @@ def generate_examples():
 EXAMPLES = list(generate_examples())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("event", EXAMPLES, ids=lambda event: event.type)
 def test_only_hardware_and_messages_survive_redaction(event):
     record = fill_with_secrets(Record, count(1000)).model_copy(update={"event": event, "index": 0})
@@ -140,6 +141,7 @@ def test_bare_name_in_a_node_option_is_replaced(option):
     assert "home" not in redactor.redact_text("cannot use home_server")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", ["'/a/b ", "ggml-", "exo_cli/", "liba-", "health check failed:", "by signal 1 ("])
 def test_work_is_not_quadratic(part):
     """With quadratic work, this would outlast any test's time limit."""

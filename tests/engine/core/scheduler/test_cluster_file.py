@@ -31,6 +31,7 @@ def test_empty_cluster():
     assert check_round_trip(Cluster(a=1), a=1) == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("params", "expected"),
     [
@@ -50,6 +51,7 @@ def test_placement(params, expected):
     assert check_round_trip(cluster, a=2, b=2) == {"m": {"replicas": 1, **expected}}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("contexts", [(128, 256), (None, 256), (256, None), (128, 128, 256)])
 def test_placements_of_one_model_with_different_options(contexts):
     cluster = Cluster(a=4)
@@ -66,6 +68,7 @@ def test_model_that_only_a_request_has_loaded_is_left_out():
     assert cluster.export() == "[models]"
 
 
+@pytest.mark.long
 def test_further_table_is_rolled_out_and_may_stay_unloaded():
     cluster = Cluster(a=2)
     cluster.settle("[[models.m]]\ncontext = 128\n[[models.m]]\ncontext = 256")
@@ -82,6 +85,7 @@ def test_further_table_that_does_not_fit_changes_nothing():
     assert cluster.settle() == ["m:128@a"]
 
 
+@pytest.mark.long
 def test_unloaded_models_stay_unloaded_and_keep_their_options():
     cluster = Cluster(a=1)
     for name in "xy":
@@ -103,6 +107,7 @@ def test_invalid_unloaded(text):
         Cluster(a=2).apply(text)
 
 
+@pytest.mark.long
 def test_running_rollout_is_printed_as_declared_and_a_stopped_one_as_it_serves():
     cluster = Cluster(a=2)
     cluster.settle(table(128))

@@ -118,6 +118,7 @@ def table(context, replicas=1, name="m", extra=""):
     return f"[models.{name}]\ncontext = {context}\nreplicas = {replicas}\n{extra}\n"
 
 
+@pytest.mark.long
 def test_repeated_apply_leaves_the_last_serving_replica():
     cluster = Cluster(a=1, b=1)
     cluster.settle(table(128, 2))
@@ -140,6 +141,7 @@ def test_outage_is_announced_if_no_node_has_room():
     assert cluster.step() == ["m:128@a"]
 
 
+@pytest.mark.long
 def test_successor_serves_before_the_last_replica_makes_room_for_another_model():
     cluster = Cluster(a=1, b=1, c=1)
     cluster.settle(table(128, extra="nodes = ['a']") + table(128, name="x", extra="nodes = ['c']"))
@@ -149,6 +151,7 @@ def test_successor_serves_before_the_last_replica_makes_room_for_another_model()
     assert cluster.settle() == ["m:256@b", "x:128@c", "y:128@a"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("can_load", [True, False])
 def test_bridge_serves_on_a_node_that_another_model_gets_later(can_load):
     cluster = Cluster(a=1, b=1)
@@ -162,6 +165,7 @@ def test_bridge_serves_on_a_node_that_another_model_gets_later(can_load):
         assert cluster.load(failing_context=256) == ["m:128@a", "y:128@b?"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("room", [{"a": 1}, {"a": 2}, {"a": 1, "b": 1}, {"a": 2, "b": 2}], ids=str)
 def test_version_that_cannot_load_stops_and_leaves_the_old_one(room):
     cluster = Cluster(**room)
@@ -187,6 +191,7 @@ def test_displaced_replica_returns_even_if_it_may_not_be_rescheduled():
     assert cluster.settle() == old
 
 
+@pytest.mark.long
 def test_repeated_apply_replaces_a_first_version_that_has_failed():
     cluster = Cluster(a=3)
     for _ in range(3):
@@ -414,6 +419,7 @@ def test_merge_keeps_a_new_model_when_the_declarations_are_full():
     assert cluster.merge(other) == ["m:128@a"]
 
 
+@pytest.mark.long
 def test_node_that_missed_many_declarations_does_not_bring_back_a_deleted_model():
     cluster = Cluster(a=2)
     cluster.settle(table(128))

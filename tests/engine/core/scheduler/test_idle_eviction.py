@@ -129,6 +129,7 @@ def test_master_unloads_idle_instance_once():
     assert get_delete_reasons(node) == ["idle"]
 
 
+@pytest.mark.long
 def test_keep_alive_restarts_when_task_ends():
     node, instance_id = start_master_with_instance()
     advance_clock(node, 59)

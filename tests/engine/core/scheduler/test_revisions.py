@@ -62,6 +62,7 @@ def test_history_says_what_each_revision_changed():
     ]
 
 
+@pytest.mark.long
 def test_undo_goes_back_and_forth_or_to_a_number():
     cluster = Cluster(a=2)
     for context in (128, 256, 512):
@@ -80,6 +81,7 @@ def test_undo_brings_back_a_deleted_model():
     assert (cluster.settle(), undo(cluster)) == ([], ["m:128@a"])
 
 
+@pytest.mark.long
 def test_full_history_keeps_the_revision_that_answered():
     cluster = Cluster(a=2)
     cluster.settle(table(64))
@@ -137,6 +139,7 @@ def test_prune_is_reverted_if_the_successor_cannot_load():
     assert not cluster.state.declarations["m"].is_rolling
 
 
+@pytest.mark.long
 def test_no_limit_forgets_an_unloaded_model():
     cluster = Cluster(a=1)
     names = [f"m{number}" for number in range(MAX_DELETED_DECLARATIONS + 5)]

@@ -215,6 +215,7 @@ def test_request_avoids_a_server_that_would_refuse_or_ignore_part_of_it(options,
     assert routing.prefer_capable(cluster.state, replicas, request) == replicas[:count]
 
 
+@pytest.mark.long
 def test_job_queues_few_rows_on_an_adopted_server_that_finishes_few():
     cluster, counts = Cluster(), Counter()
     adopt(cluster, "k")

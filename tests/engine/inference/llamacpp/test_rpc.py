@@ -80,6 +80,7 @@ def start_server(stack, program, devices="CPU"):
     return process, connect
 
 
+@pytest.mark.long
 def test_server_stores_tensors_for_one_client_after_another(stack, program):
     _, connect = start_server(stack, program)
     for _ in range(2):
@@ -88,6 +89,7 @@ def test_server_stores_tensors_for_one_client_after_another(stack, program):
             assert (rpc.count_devices(), rpc.echo(WEIGHTS)) == (1, WEIGHTS)
 
 
+@pytest.mark.long
 def test_server_drops_a_client_that_skips_the_handshake_and_lives_on(stack, program):
     _, connect = start_server(stack, program)
     with connect() as connection, suppress(ConnectionResetError):
@@ -96,6 +98,7 @@ def test_server_drops_a_client_that_skips_the_handshake_and_lives_on(stack, prog
     assert RpcConnection(connect()).count_devices() == 1
 
 
+@pytest.mark.long
 def test_server_exits_if_a_device_is_unknown(stack, program):
     assert start_server(stack, program, devices="CUDA7")[0].returncode == 1
 
@@ -168,6 +171,7 @@ def test_damaged_cache_fails_one_load_and_is_never_used(stack, fake_server, tmp_
     assert load()[1].result() == WEIGHTS
 
 
+@pytest.mark.long
 def test_only_the_rank_of_a_dead_server_fails_at_once(stack, fake_server, tmp_path, monkeypatch):
     monkeypatch.setattr(client, "LOSS_GRACE_SECONDS", 0.01)
     split = Split(stack, fake_server[1], tmp_path / "cache")
@@ -181,6 +185,7 @@ def test_only_the_rank_of_a_dead_server_fails_at_once(stack, fake_server, tmp_pa
         rpc.socket.recv(1, socket.MSG_DONTWAIT)
 
 
+@pytest.mark.long
 def test_rank_whose_device_is_full_reports_the_failed_load(stack, fake_server, tmp_path):
     split = Split(stack, fake_server[1], tmp_path / "cache")
     for buffer in ("CUDA0", f"RPC0[{split.client.endpoint}0]"):
@@ -192,6 +197,7 @@ def test_rank_whose_device_is_full_reports_the_failed_load(stack, fake_server, t
     assert (str(failure), failure.code) == ("failed to allocate a buffer of size 2", "load_failed")
 
 
+@pytest.mark.long
 def test_small_inputs_and_a_reply_each_take_one_frame(stack, fake_server, tmp_path, monkeypatch):
     rpc, payloads, send = Split(stack, fake_server[1], tmp_path / "cache").connect(), [], Tunnel.send
     monkeypatch.setattr(Tunnel, "send", lambda end, kind, data: (payloads.append(data), send(end, kind, data)))
@@ -202,6 +208,7 @@ def test_small_inputs_and_a_reply_each_take_one_frame(stack, fake_server, tmp_pa
     assert len(payloads) == 2
 
 
+@pytest.mark.long
 def test_only_one_batch_queues_up_and_decode_waits_for_nothing(stack, fake_server, tmp_path, monkeypatch):
     split, senders, send = Split(stack, fake_server[1], tmp_path / "cache"), [], Tunnel.send
     rpc = split.connect()
@@ -216,6 +223,7 @@ def test_only_one_batch_queues_up_and_decode_waits_for_nothing(stack, fake_serve
         assert "".join("<" if end is split.second else ">" for end in senders) == expected_frames
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("row", "is_compressed"), [(bytes(8000) + b"\x00\xfc" * 96, True), (WEIGHTS[:8192], False)], ids=["mask", "states"]
 )
@@ -230,6 +238,7 @@ def test_only_attention_masks_are_compressed(stack, fake_server, tmp_path, monke
     assert sent_bytes / len(batch) == pytest.approx(0 if is_compressed else 1, abs=0.01)
 
 
+@pytest.mark.long
 def test_rank_fails_once_rank0_is_gone(stack, fake_server, tmp_path, monkeypatch):
     monkeypatch.setattr(server, "LOSS_GRACE_SECONDS", 0.01)
     split = Split(stack, fake_server[1], tmp_path / "cache")
@@ -318,6 +327,7 @@ def test_unusable_cache_folder_is_reported_and_stores_nothing(tmp_path):
     assert "Not a directory" in fallback.cause
 
 
+@pytest.mark.long
 @linux_only
 def test_server_has_no_port(stack, program):
     process, connect = start_server(stack, program)
@@ -325,6 +335,7 @@ def test_server_has_no_port(stack, program):
     assert psutil.Process(process.pid).net_connections("inet") == []
 
 
+@pytest.mark.long
 @linux_only
 @pytest.mark.parametrize("arguments", ["AF_INET", "AF_INET6", "AF_INET, SOCK_DGRAM"])
 def test_server_that_listens_in_another_way_fails(stack, arguments):
@@ -333,6 +344,7 @@ def test_server_that_listens_in_another_way_fails(stack, arguments):
     assert "Address family not supported" in subprocess.run(argv, capture_output=True, text=True, check=False).stderr
 
 
+@pytest.mark.long
 @linux_only
 def test_rank0_admits_only_its_own_processes(stack, fake_server, tmp_path):
     """The stranger is an orphan, and so no descendant of this process."""

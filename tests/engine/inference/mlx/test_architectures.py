@@ -36,6 +36,7 @@ def test_every_architecture_has_tiny_model():
     assert {*CONFIGS, *ALL_CONFIGS, *VISION_FAMILIES} - {*VARIANTS} == {*ARCHITECTURES}
 
 
+@pytest.mark.long
 def test_tensor_parallelism_is_offered_wherever_mlx_lm_can_shard():
     shardable = [row for row in ARCHITECTURES.values() if hasattr(import_model_module(row.module).Model, "shard")]
     assert {row.supports_tensor_parallel for row in shardable} == {True}

@@ -57,6 +57,7 @@ def test_unusable_module_fails_the_load(kind, path, message, tmp_path):
         EmbeddingModel(folder, is_reranker=False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", [mx.float32, mx.float16], ids=str)
 @pytest.mark.parametrize("name", TINY_MODELS)
 def test_padding_beyond_the_sliding_window_changes_no_vector(name, dtype):

@@ -48,6 +48,7 @@ def test_only_the_loaded_weights_are_wired(folder, monkeypatch, setting):
         assert limit_bytes == active_bytes + device._WIRED_MARGIN_BYTES
 
 
+@pytest.mark.long
 def test_padding_leaves_no_room_for_a_later_buffer_in_the_wired_set(monkeypatch):
     monkeypatch.setattr("platform.mac_ver", lambda: ("26.1", "", ""))
     monkeypatch.setattr(mx, "set_wired_limit", lambda _limit: None)
@@ -70,6 +71,7 @@ def mlx_lm_counts(folder):
     return count_per_token(lambda n_tokens: list(generate_step(mx.array([1, 2]), model, max_tokens=n_tokens)))
 
 
+@pytest.mark.long
 def test_node_reports_a_gpu_and_no_cpu_kernels():
     assert probe_capabilities()["backends"][0] in ("mlx_metal", "mlx_cuda")
     assert not device.has_cpu_kernels()

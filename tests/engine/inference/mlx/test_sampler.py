@@ -65,6 +65,7 @@ def test_top_k_top_p_and_min_p_restrict_candidates(sampling, expected):
     assert set(sample_tokens(temperature=1, count=600, **sampling)) == expected
 
 
+@pytest.mark.long
 def test_low_temperature_is_nearly_greedy():
     assert set(sample_tokens(temperature=0.05)) == {0}
 

@@ -155,6 +155,7 @@ def test_seeded_output_is_stable_as_batch_changes(models, runner_factory):
     assert harness.finish()["sampled"] == expected
 
 
+@pytest.mark.long
 def test_decode_continues_during_chunked_prefill(models):
     harness = SchedulerHarness(models("llama"))
     harness.add_request("decoding", "x", max_tokens=100)
@@ -334,6 +335,7 @@ def test_cancellation_does_not_affect_other_requests(models, runner_factory):
     assert expected["t-1"].startswith(texts["t-1"])
 
 
+@pytest.mark.long
 def test_prefill_error_fails_only_affected_request(models, monkeypatch):
     harness = SchedulerHarness(models("llama"))
     harness.add_request("t-1", PROMPTS["t-1"])
@@ -349,6 +351,7 @@ def test_prefill_error_fails_only_affected_request(models, monkeypatch):
     assert harness.finish()["t-1"] == generate_unbatched(models("llama"), {"t-1": PROMPTS["t-1"]})["t-1"]
 
 
+@pytest.mark.long
 @parametrize_model_runner
 def test_decode_error_fails_batch_but_not_later_requests(models, monkeypatch, runner_factory):
     harness = SchedulerHarness(models("llama"), runner_factory=runner_factory)

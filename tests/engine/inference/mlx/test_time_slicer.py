@@ -85,6 +85,7 @@ def test_turn_covers_a_prompt_that_takes_several_small_passes(model):
     assert harness.requests["long"].num_computed_tokens == CHUNK_TOKENS
 
 
+@pytest.mark.long
 def test_small_requests_do_not_keep_memory_from_another_clients_large_one(model, monkeypatch):
     harness = Harness(model)
     monkeypatch.setattr(harness.scheduler._cache_manager, "ensure_capacity", lambda sizes: max(sizes) * len(sizes) < 40)

@@ -71,6 +71,7 @@ def list_control_tokens(full, tokens):
     return [token for token in map(full.id_to_token, tokens) if token in (*SPECIAL, *UNFLAGGED)]
 
 
+@pytest.mark.long
 @given(text=TEXTS)
 def test_user_text_is_tokenized_as_if_there_were_no_control_tokens(tokenizers, text):
     tokenizer, full, plain = tokenizers

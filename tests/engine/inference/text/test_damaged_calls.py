@@ -69,6 +69,7 @@ def render_marked_call(name, arguments):
     return lead + render_call(name, "write", arguments)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rounds", ROUNDS)
 @pytest.mark.parametrize("name", EVERY_FORMAT)
 def test_quoted_example_never_runs(name, rounds):
@@ -113,6 +114,7 @@ def test_call_in_reasoning_never_runs(name):
             assert run_parser(create_parser(name, [WRITE], THINK), pieces) == (reasoning, "", [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", EVERY_FORMAT)
 def test_call_after_prose_runs_despite_stray_delimiters(name):
     rng, arguments = random.Random(name), {"text": "Run `ls`:\n```sh\nls\n```\n`"}

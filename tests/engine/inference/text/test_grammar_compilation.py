@@ -87,6 +87,7 @@ def engine(tmp_path_factory):
     return engine
 
 
+@pytest.mark.long
 def test_decode_continues_during_grammar_compilation(engine):
     compiler = BlockingCompiler(engine._leader.tokenizer.precompile_grammar)
     engine._grammar_queue = GrammarQueue(compiler)

@@ -11,6 +11,7 @@ from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS, Harmony
 from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT, TOOL_FORMATS
 from exo_cli.engine.inference.text.tool_parser import ToolCallParser
 from tests.support.monotonous_traces import TRACES, make_trace
+from tests.support.tiers import sample
 
 DOUBT = "Wait, the user wants a short answer, so I should check the file once more before I reply to them.\n"
 CODE = "    if (count[0] > 10) {\n        total += count[0] * 2;\n    }\n"
@@ -49,7 +50,7 @@ def feed_in_chunks(parser, text):
     return sum(len(output.text) for output in feed_until_loop(parser, text, ".{1,256}"))
 
 
-@pytest.mark.parametrize("trace", TRACES, ids=lambda trace: trace.__name__)
+@pytest.mark.parametrize("trace", sample(TRACES, *TRACES[:2]), ids=lambda trace: trace.__name__)
 def test_correct_monotonous_text_is_no_loop(trace):
     for seed in range(30):
         text = make_trace(trace, seed)

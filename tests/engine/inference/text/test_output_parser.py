@@ -292,6 +292,7 @@ def test_stop_string_or_call_limit_finishes_harmony_parsing():
     )
 
 
+@pytest.mark.long
 def test_kimi_k3_response_markers_are_stripped():
     """Kimi K3's prompt opens the reasoning block."""
     markers = detect_reasoning_markers({"<|open|>", "<|end_of_msg|>"}.__contains__, "")

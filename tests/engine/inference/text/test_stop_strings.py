@@ -36,6 +36,7 @@ def test_output_is_independent_of_token_boundaries(text, stops, cuts):
     assert run_filter(pieces, stops) == truncate_at_stop(text, stops)
 
 
+@pytest.mark.long
 @given(TEXTS, STOPS)
 def test_partial_stop_string_is_never_emitted(text, stops):
     stop_filter, out = StopFilter(stops), ""

@@ -54,6 +54,7 @@ def test_tokenizer_truncation_setting_is_ignored(tmp_path):
     assert len(load_tokenizer(tmp_path, CONFIGS["llama"]).apply_chat_template(HELLO)) > 5
 
 
+@pytest.mark.long
 @given(st.text(max_size=40))
 def test_detokenizer_preserves_multibyte_characters(text):
     token_ids = list(text.encode())

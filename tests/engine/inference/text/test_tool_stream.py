@@ -123,6 +123,7 @@ def test_calls_in_one_section_are_emitted_in_order(step, parallel_tool_calls):
     assert [arguments["text"] for _, arguments in calls] == ([TEXT, "short", TEXT] if parallel_tool_calls else [TEXT])
 
 
+@pytest.mark.long
 def test_truncated_or_malformed_call_is_never_completed():
     text = render("hermes")
     [(prefix, arguments)] = stream("hermes", text.removesuffix("</tool_call>"), is_complete=False)

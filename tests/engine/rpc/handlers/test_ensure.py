@@ -59,6 +59,7 @@ def test_other_cache_precision_needs_another_instance():
     assert [ensure(scenario, kv_bits=bits).get("kv_bits") for bits in (None, 8)] == [None, 8]
 
 
+@pytest.mark.long
 def test_longer_context_replaces_one_replica_until_it_is_idle():
     scenario = start(replicas=2, context=256, keep_alive="forever")
     assert ensure(scenario, context_tokens=1024)["context_tokens"] == 1024

@@ -102,6 +102,7 @@ def ago(seconds):
     return (NOW - timedelta(seconds=seconds)).isoformat()
 
 
+@pytest.mark.long
 async def test_time_is_found_without_reading_the_log(node, monkeypatch):
     first = node.append_at(range(3000, 0, -1))
     batches, read = [], node.log.read

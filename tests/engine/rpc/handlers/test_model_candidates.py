@@ -43,6 +43,7 @@ async def test_query_also_lists_models_that_do_not_fit():
     assert [item["why_not"] for item in large] == ["needs 23.5 GiB more memory"]
 
 
+@pytest.mark.long
 async def test_fit_fails_without_backend():
     with pytest.raises(InfeasibleError, match="no node has a backend"):
         await fit_models({"a": {"backends": ()}})

@@ -97,6 +97,7 @@ def run_tune(monkeypatch):
     return run
 
 
+@pytest.mark.long
 def test_winners_are_kept_and_become_the_defaults_on_those_nodes(run_tune):
     node = make_node(make_gpu(12, llamacpp="cuda"))
     placement_id = node.place(MOE, context_tokens=16384, draft="lookup")["item"]["instance_id"]
@@ -113,6 +114,7 @@ def test_winners_are_kept_and_become_the_defaults_on_those_nodes(run_tune):
     assert TunableOptions.of(find_instance(node)) == TunableOptions(threads=2, batch_tokens=4096)
 
 
+@pytest.mark.long
 def test_note_says_why_a_saved_draft_is_not_used(run_tune):
     node = make_node(make_gpu(12, llamacpp="cuda"))
     node.place(DENSE)
@@ -124,6 +126,7 @@ def test_note_says_why_a_saved_draft_is_not_used(run_tune):
     assert note.startswith("not using --draft mtp from exo bench --tune: found no MTP head in ")
 
 
+@pytest.mark.long
 def test_expert_cache_is_tried_where_it_has_an_effect(run_tune):
     node = make_node(make_gpu(12, llamacpp="cuda"))
     node.place(MOE, context_tokens=16384)
@@ -138,6 +141,7 @@ def test_expert_cache_is_tried_where_it_has_an_effect(run_tune):
     assert warning["message"].startswith("--expert-cache has no effect")
 
 
+@pytest.mark.long
 def test_expert_cache_that_wins_only_with_a_cpu_share_is_found(run_tune):
     node = make_node(make_gpu(12, llamacpp="cuda"))
     node.place(MOE, context_tokens=16384)
@@ -197,6 +201,7 @@ def test_one_disturbed_trial_does_not_hide_a_gain(run_tune, disturbed):
     assert find_instance(node).threads == 4
 
 
+@pytest.mark.long
 def test_integrated_gpu_is_compared_with_the_cpu(run_tune):
     node = make_node(make_gpu(16, "amd", llamacpp="vulkan", shares_ram=True))
     assert node.place(DENSE)["item"]["reservations"]
@@ -274,6 +279,7 @@ def test_only_an_agent_trades_decode_for_prefill(context_tokens, is_faster):
     assert trial.is_clearly_faster(original) == is_faster
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("winner", [{"pc"}, {"mac"}, {"pc", "mac"}], ids=["pc", "mac", "split"])
 def test_race_keeps_the_fastest_nodes_and_declares_nothing(run_tune, winner):
     node = make_cluster()
@@ -292,6 +298,7 @@ def test_race_keeps_the_fastest_nodes_and_declares_nothing(run_tune, winner):
     assert node.state.declarations[declaration.model_id].specs == declaration.specs
 
 
+@pytest.mark.long
 def test_saved_winner_yields_to_flags_replicas_memory_and_a_later_race(run_tune):
     def plan(**options):
         return node.place(MOE, dry_run=True, **{"context_tokens": 32768, **options})["item"]
@@ -312,6 +319,7 @@ def test_saved_winner_yields_to_flags_replicas_memory_and_a_later_race(run_tune)
     assert plan()["nodes"] == ["pc"]
 
 
+@pytest.mark.long
 def test_options_are_tuned_on_the_winner_and_saved_for_its_nodes(run_tune):
     node = make_cluster()
     run_tune(node, lambda each: 20 if each.threads == 4 else 10)
@@ -321,6 +329,7 @@ def test_options_are_tuned_on_the_winner_and_saved_for_its_nodes(run_tune):
     assert TunableOptions.of(find_instance(node)) == TunableOptions(threads=4)
 
 
+@pytest.mark.long
 def test_nothing_is_downloaded_without_consent(run_tune):
     node = make_cluster()
     card, n_records = find_instance(node).model_card, len(node.records)
@@ -334,6 +343,7 @@ def test_nothing_is_downloaded_without_consent(run_tune):
     assert find_instance(node).node_ids == ("mac",)
 
 
+@pytest.mark.long
 def test_draft_model_counts_as_a_download(run_tune):
     sizes = []
     for options in ({}, {"draft": load_catalog()["qwen3-0.6b"].gguf}):
@@ -356,6 +366,7 @@ def test_race_leaves_replicas_on_separate_machines(run_tune):
     assert tune.list_rivals(node.state, instance) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("n_trials", range(1, 8))
 def test_interrupted_race_leaves_the_model_as_it_was(run_tune, n_trials):
     node, disturbances = make_cluster(), iter([False] * n_trials)
@@ -365,6 +376,7 @@ def test_interrupted_race_leaves_the_model_as_it_was(run_tune, n_trials):
     assert (describe(node), node.state.tunings) == (before, ())
 
 
+@pytest.mark.long
 def test_placement_that_fails_is_reported_and_left(run_tune):
     def speed(instance):
         if "mac" in instance.node_ids:

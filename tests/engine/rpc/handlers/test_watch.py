@@ -234,6 +234,7 @@ async def test_wait_fails_when_instance_is_deleted():
         await run_wait(node, "i")
 
 
+@pytest.mark.long
 async def test_wait_timeout_reports_status_of_pending_targets(autojump_clock):
     node = FakeNode(instances=[INSTANCE], runners={"i-0": make_status("Loading", layers_loaded=3, total_layers=12)})
     start = trio.current_time()

@@ -231,6 +231,7 @@ def test_token_is_not_sent_to_redirect_host(hub, fetch):
     assert {request.token for request in hub.requests if "localhost" not in request.host} == {f"Bearer {TOKEN}"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "error_type", "message", "kept_bytes"),
     [
@@ -590,6 +591,7 @@ def test_download_subprocess_exits_with_parent(hub, fetch):
         assert process.wait(20) == 1  # The hub stalls for 30 s.
 
 
+@pytest.mark.long
 def test_hub_subprocess_avoids_heavy_imports():
     """Each of these imports would add half a second to every lookup."""
     code = "import sys, exo_cli.engine.store.hub.__main__; print({'pydantic', 'trio'} & set(sys.modules))"

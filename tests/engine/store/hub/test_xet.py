@@ -82,6 +82,7 @@ def test_failed_xet_transfer_falls_back_to_http(cas, fetch, fault):
     assert fetch.hub.requested_ranges()[0] is None
 
 
+@pytest.mark.long
 def test_file_too_large_for_http_retries_xet(cas, fetch, monkeypatch):
     monkeypatch.setattr(download, "MAX_HTTP_DOWNLOAD_SIZE", 1000)
     cas.status = 503

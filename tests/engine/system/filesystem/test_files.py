@@ -51,6 +51,7 @@ def test_create_once_runs_once_and_removes_lock(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["m"]
 
 
+@pytest.mark.long
 def test_lock_stays_exclusive_when_lock_file_is_deleted(tmp_path):
     holders, max_holders = 0, 0
 

@@ -354,6 +354,7 @@ def test_idle_cards_are_rarely_queried_and_never_woken(pc):
     assert pc.count_nvidia_smi_calls() == 2
 
 
+@pytest.mark.long
 def test_runner_ram_includes_child_processes(pc):
     child = f"{sys.executable} -Sc 'import sys; data = b\"x\" * (64 << 20); print(flush=True); sys.stdin.read()'; :"
     with subprocess.Popen(["/bin/sh", "-c", child], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as runner:

@@ -24,6 +24,7 @@ def run_scenario(text: str) -> str:
     return "\n".join(output) + "\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", SCENARIO_FILES, ids=lambda path: path.stem)
 def test_scenario_output_matches_file(path, request):
     expected = path.read_text()

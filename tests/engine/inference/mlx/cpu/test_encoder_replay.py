@@ -108,6 +108,7 @@ def layer():
     mx.enable_compile()
 
 
+@pytest.mark.long
 def test_small_input_is_captured_once_its_shape_repeats(layer):
     x = mx.random.normal((1, 3, 32))
     expected = layer(x)

@@ -105,6 +105,7 @@ def test_placement_knows_the_types_that_have_kernels():
     assert set(BLOCK_FORMATS) == NATIVE_TYPES
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("isa", "name"),
     [
@@ -158,6 +159,7 @@ def test_padded_panels_and_other_formats_share_an_input():
     assert_product(outputs[2], x, last_weights)
 
 
+@pytest.mark.long
 def test_experts_give_the_same_result_in_any_group():
     (matrix, weights), x = make_matrix("Q4_K", 3, 96, 256), normal(200, 256)
     experts = np.random.default_rng(0).integers(0, 3, (200, 2))

@@ -112,6 +112,7 @@ def select_tier(isa, name):
     return pytest.mark.long if is_sampled else pytest.mark.numerics
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("isa", "name"),
     [

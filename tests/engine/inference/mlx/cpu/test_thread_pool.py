@@ -71,6 +71,7 @@ define void @task(ptr %args, ptr %scratch) {
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("limit", "expected"), [(None, 4), (2, 2), (1, 1)])
 def test_limit_selects_how_many_threads_run(monkeypatch, limit, expected):
     pool, scratch_addresses = ThreadPool(), np.zeros(40, np.int64)
@@ -97,6 +98,7 @@ def test_tasks_keep_their_kernel_alive():
     assert sums.tolist() == list(range(20))
 
 
+@pytest.mark.long
 def test_idle_workers_sleep(add_kernel):
     pool = ThreadPool()
     pool.set_thread_count(3)

@@ -140,6 +140,7 @@ def test_unencrypted_group_refuses_a_local_relay():
             assert "relays the connection to rank 1" in second.wait_for_status("RunnerFailed", 60).error_message
 
 
+@pytest.mark.long
 def test_rank_holds_only_its_share():
     layer = build_model(CONFIGS["llama"] | DIMENSIONS | {"num_attention_heads": 8, "num_key_value_heads": 4}).layers[0]
     slice_layer(layer, 1, (3, 1), None)

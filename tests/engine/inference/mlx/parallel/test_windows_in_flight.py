@@ -171,6 +171,7 @@ def test_further_windows_do_not_evict_another_conversation(monkeypatch, get_fold
     assert server.run(make_conversation("a" * 560, "ok", "more")).cached_tokens >= len(first.prompt) - 8
 
 
+@pytest.mark.long
 @pytest.mark.gpu_path
 def test_pipeline_starts_the_next_step_before_it_emits_a_token(get_folder):
     server = create_server(get_folder("llama"), 2)
@@ -200,6 +201,7 @@ def test_chunks_shrink_with_more_stages_and_shorter_prompts(n_tokens, n_stages, 
     assert select_pipeline_chunk(n_tokens, n_stages, overhead_tokens) == expected
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("passes", "expected"),
     [([], 32), ([(1, 900), (1, 3), (32, 900), (32, 32)], 32), ([(1, 900), (1, 65), (32, 900), (64, 64), (8, 1)], 128)],
