@@ -60,6 +60,11 @@ def test_documented_install_places_the_recommended_model_and_says_what_the_card_
     assert notes[-1] == "with a GPU build of llama.cpp, an agent would get qwen3.6-35b-a3b"
 
 
+def test_default_head_spreads_no_layers_to_a_second_card():
+    default, plain = (plan("two-cards", "qwen3.6-27b", engine="llamacpp", draft=draft) for draft in (None, "lookup"))
+    assert default["tokens_per_second"] == plain["tokens_per_second"]
+
+
 def test_plan_says_if_it_serves_one_request_at_a_time():
     assert plan("amd-pc", "qwen3.6-35b-a3b", draft="lookup")["max_concurrent_requests"] == 1
     assert plan("amd-pc", "qwen3-0.6b")["max_concurrent_requests"] > 1

@@ -133,7 +133,8 @@ class LlamaCppProposer:
         if with_head := self._add_default_head(plan):  # A fixed layout has none yet.
             layout = Layout(plan.node_ids, [plan.shards[0].layers])
             upgrades = (self._stages.improve(with_head, layout, settings) for settings in MTP_SETTINGS)
-            return next(filter(None, upgrades), with_head)
+            on_one_gpu = (upgrade for upgrade in upgrades if upgrade and len(upgrade.shards[0].devices) == 1)
+            return next(on_one_gpu, with_head)
         best, settings = self._select_settings(plan, may_move_layers=may_move_layers)
         uses_gpu = any(shard.devices for shard in best.shards)
         generates_text = self._card.supports("completion")
