@@ -149,13 +149,16 @@ def test_presets(setup, tmp_path):
     home.exo("place", "copy", "--context", 512, seconds=180).ok()
     prompt = "Tell me about the hero."
     result = home.exo("chat", "-m", "story:v2", prompt, "-o", "json", seconds=180).ok().item
-    assert sorted(item["context_tokens"] for item in home.call("instances")["items"]) == [512, 1024]
+    wait_until(
+        lambda: [item["context_tokens"] for item in home.call("instances")["items"]] == [1024], "the resized replica"
+    )
     assert (result["seed"], result["stopped_by"]) == (7, ".")
     # On llama.cpp, a cache hit can change the sampled text, so the comparison starts with the second request.
     expected = home.exo("chat", "-m", "story:v2", prompt).ok().out.strip()
     print(expected)
 
-    home.exo("batch", "-", "-m", "story:v2", "--out", tmp_path / "out.jsonl", stdin=prompt).ok()
+    for name in ("cold.jsonl", "out.jsonl"):  # Other requests do not share a chat's prefix.
+        home.exo("batch", "-", "-m", "story:v2", "--out", tmp_path / name, stdin=prompt).ok()
     answers = {"batch": json.loads((tmp_path / "out.jsonl").read_text())["output"]}
     url = start_server(home)
     messages = [{"role": "user", "content": prompt}]

@@ -4,6 +4,7 @@ import os
 import shlex
 import shutil
 import signal
+import urllib.error
 import urllib.request
 from contextlib import suppress
 
@@ -77,8 +78,12 @@ class ForeignServer:
         headers = {"Authorization": f"Bearer {KEY}", "Content-Type": "application/json"}
         request = urllib.request.Request(self.url + route, data, headers)
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with enter_namespace(self.machine.namespace), opener.open(request, timeout=300) as response:
-            return response.read()
+        try:
+            with enter_namespace(self.machine.namespace), opener.open(request, timeout=300) as response:
+                return response.read()
+        except urllib.error.HTTPError as error:  # A loading server answers 503, and the error holds its connection.
+            error.close()
+            raise
 
     def kill(self):
         self.machine.signal_all(signal.SIGKILL)
