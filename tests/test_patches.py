@@ -27,6 +27,7 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.protocol.secret import Secret
 from exo_cli.engine.core.runners import RunnerLoading
 from exo_cli.engine.inference import EngineError, patches
+from exo_cli.engine.inference.mlx.emulated_gpu import enforcing_cuda_rules
 from exo_cli.engine.inference.mlx.loading.model_check import STORED_DTYPES
 from exo_cli.engine.inference.mlx_lm_imports import import_mlx_lm_full, import_model_module
 from exo_cli.engine.inference.mlx_vlm_imports import import_mlx_vlm
@@ -279,6 +280,21 @@ def test_quantized_cache():
     with patches.replace_temporarily(base, "scaled_dot_product_attention", attend):
         model(mx.array([[1]]), cache=import_model_module("cache").make_prompt_cache(model))
     assert received == [("keys", "values")] * 2
+
+
+@pytest.mark.gpu_path
+def test_cuda_rules():
+    """An array exports its strides, and MLX's layers look the matmuls up on each call."""
+    x, matrix = mx.ones((2, 1, 64), mx.bfloat16), mx.quantize(mx.ones((2, 8, 64), mx.bfloat16))
+    layer = nn.QuantizedLinear(64, 8)
+    layer.weight = mx.concatenate([layer.weight] * 2, axis=1)[:, :8]
+    with enforcing_cuda_rules():
+        for multiply in (mx.quantized_matmul, mx.gather_qmm):
+            assert multiply(x, *matrix).shape == (2, 1, 8)
+            with pytest.raises(RuntimeError, match="strided operand"):
+                multiply(x, *(part[:, :4] for part in matrix))
+        with pytest.raises(RuntimeError, match="strided operand"):
+            layer(x)
 
 
 def parse_mlx_vlm(*patterns):

@@ -15,7 +15,7 @@ from tests.e2e.self_tests import (
 from tests.engine.inference.llamacpp_env import require_lavapipe_env
 
 pytestmark = [pytest.mark.numerics, pytest.mark.timeout(2 * SELF_TEST_SECONDS)]
-MODELS = ("full", "window", "recurrent", "latent")
+MODELS = ("full", "quantized", "window", "recurrent", "latent")
 
 
 @pytest.fixture

@@ -104,6 +104,11 @@ PATCHES = {
         ".inference.mlx.caches.quantized_cache .inference.mlx.caches.quantized_attention",
         "Replaces `make_cache` and attention, because mlx-lm's quantized cache neither rotates keys nor batches.",
     ),
+    "cuda_rules": Patch(
+        "mlx",
+        ".inference.mlx.emulated_gpu",
+        "Wraps the quantized matmuls of the emulated GPU, because MLX's CPU accepts strides that CUDA rejects.",
+    ),
     "stand_in_weights": Patch(
         "mlx",
         ".inference.mlx.loading.model_check",

@@ -17,6 +17,8 @@ from exo_cli.engine.core.tasks import ChatMessage, ChatParams
 MODEL_PREFIX = "exo-self-test-"
 PLAIN_ARCHITECTURE = "llama"
 """The architecture with full attention, in both engines."""
+KV_BITS: Mapping[str, int] = {"quantized": 8}
+"""The models that are placed with `--kv-bits`."""
 VOCAB_SIZE, CONTEXT_TOKENS, WINDOW_TOKENS = 512, 2048, 128
 SPEED_TOKENS = 64
 _CYCLE = tuple(range(300, 307))

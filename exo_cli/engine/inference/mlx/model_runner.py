@@ -15,6 +15,7 @@ from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore, PromptCache, cache_state
 from exo_cli.engine.inference.mlx.caches.rank_cache import RankCache, RankMethod
+from exo_cli.engine.inference.mlx.emulated_gpu import enforcing_cuda_rules
 from exo_cli.engine.inference.mlx.stages.dataflow import get_dataflow
 from exo_cli.engine.inference.mlx.stages.frames import pack_frame, unpack_frame
 from exo_cli.engine.inference.mlx.stages.partial_pass import Arrays, PartialPass
@@ -140,7 +141,8 @@ class GenericModel(ModelAdapter):
 
     def forward_tokens(self, tokens: mx.array, cache: PromptCache) -> mx.array:
         """Return the logits of all positions, [B, L, V]."""
-        logits: mx.array = self._model(tokens, cache=cache)
+        with enforcing_cuda_rules():
+            logits: mx.array = self._model(tokens, cache=cache)
         return logits
 
     def compute_logits(self, hidden: mx.array) -> mx.array:
@@ -338,10 +340,11 @@ class Stage(ModelAdapter):
         """Run a partial pass with the pending image inputs, which it consumes, and return the outgoing frame."""
         images = self.image_inputs
         self.image_inputs = None
-        if not images:
-            return pack_frame(partial_pass.outgoing, partial_pass.run_layers(tokens, cache, arrays, **options))
-        with images.applied_to(get_model_parts(self._model).backbone.layers, self._local_layers):
-            return pack_frame(partial_pass.outgoing, partial_pass.run_layers(tokens, cache, arrays, **options))
+        with enforcing_cuda_rules():
+            if not images:
+                return pack_frame(partial_pass.outgoing, partial_pass.run_layers(tokens, cache, arrays, **options))
+            with images.applied_to(get_model_parts(self._model).backbone.layers, self._local_layers):
+                return pack_frame(partial_pass.outgoing, partial_pass.run_layers(tokens, cache, arrays, **options))
 
 
 def prune_to_stage(model: Any, stage_spec: StageSpec) -> None:

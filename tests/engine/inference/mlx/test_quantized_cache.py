@@ -6,8 +6,9 @@ import pytest
 
 from exo_cli.engine.inference.mlx.caches.kv_cache import KVCacheStore
 from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray, quantize
-from exo_cli.engine.inference.mlx.caches.quantized_attention import quantized_attention
+from exo_cli.engine.inference.mlx.caches.quantized_attention import KV_SPLITS, quantized_attention
 from exo_cli.engine.inference.mlx.caches.quantized_cache import QuantizedCache, quantize_kv_cache
+from exo_cli.engine.inference.mlx.emulated_gpu import enforcing_cuda_rules
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 from tests.engine.inference.mlx.test_checkpoints import FIRST, Server, chat, write_model
 from tests.engine.inference.mlx.test_disk_cache import LONG, LONG_NEXT
@@ -79,6 +80,41 @@ def test_attention_matches_numpy(path, bits, dtype, length, form):
     assert actual.dtype == dtype
     error = relative_error(np.array(actual.astype(mx.float32)), weights @ values / totals)
     assert error < (1e-3 if dtype == mx.float32 else 5e-3)
+
+
+@pytest.mark.gpu_path
+@pytest.mark.parametrize("history", ["fresh", "rolled back", "extracted", "batched", "filtered"])
+def test_decoding_multiplies_by_the_whole_buffer_as_cuda_needs(history):
+    def draw(n_rows, length, n_heads=2):
+        return mx.random.normal((n_rows, n_heads, length, 32))
+
+    def prefill(length):
+        cache = QuantizedCache(8, CACHE.KVCache(), CACHE.KVCache())
+        cache.update_and_fetch(draw(1, length), draw(1, length))
+        return cache
+
+    cache = prefill(37)
+    if history == "rolled back":  # What remains past the end must not count, whatever it is.
+        cache.update_and_fetch(*[draw(1, 5) * float("nan")] * 2)
+        cache.trim(5)
+    elif history == "extracted":
+        cache = cache.merge([cache]).extract(0)
+    elif history != "fresh":
+        cache = cache.merge([cache, prefill(50), prefill(9)])
+    if history == "filtered":
+        cache.update_and_fetch(draw(3, 1), draw(3, 1))
+        cache.filter([0, 2])
+    n_rows = cache.keys[0].shape[0]
+    queries = draw(n_rows, 1, n_heads=4)
+    keys, values = cache.update_and_fetch(draw(n_rows, 1), draw(n_rows, 1))
+    with enforcing_cuda_rules():
+        actual = quantized_attention(queries, keys, values, scale=0.2)
+
+    assert values.pad_to_buffer().words is cache.values[0]
+    assert cache.values[0].shape[2] % KV_SPLITS == 0
+    keys, values = (decode_features(each.words, each.scales).repeat(2, axis=1) for each in (keys, values))
+    weights = np.exp(0.2 * np.array(queries) @ keys.swapaxes(2, 3))
+    assert relative_error(np.array(actual), weights @ values / weights.sum(axis=-1, keepdims=True)) < 1e-3
 
 
 def test_rows_keep_their_contents_as_they_join_and_leave_a_batch():

@@ -26,11 +26,13 @@ class QuantizedArray:
     Attributes:
         words: The levels, packed into uint32 as MLX packs them, [B, H, S, D * bits / 32].
         scales: float16, [B, H, S, D / KV_GROUP_SIZE].
+        buffer: If `words` is the start of a cache's buffer, that whole buffer, [B, H, capacity, D * bits / 32].
     """
 
     words: mx.array
     scales: mx.array
     dtype: mx.Dtype
+    buffer: mx.array | None = None
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -43,6 +45,15 @@ class QuantizedArray:
     def astype(self, dtype: mx.Dtype) -> QuantizedArray:
         return replace(self, dtype=dtype)
 
+    def pad_to_buffer(self) -> QuantizedArray:
+        """Return the whole buffer without copying its words. The positions from S on stand for zeros.
+
+        CUDA cannot multiply by `words`, which has gaps between the heads unless the buffer is full.
+        """
+        if self.buffer is None:
+            return self
+        return QuantizedArray(self.buffer, pad_axis(self.scales, self.buffer.shape[2], axis=2), self.dtype)
+
     def to_affine(self, dtype: mx.Dtype) -> tuple[mx.array, mx.array, mx.array]:
         """Return the words, scales and biases that MLX's quantized operations take."""
         scales = self.scales.astype(dtype)
@@ -51,6 +62,13 @@ class QuantizedArray:
     def dequantize(self, dtype: mx.Dtype) -> mx.array:
         """Return the features, still rotated."""
         return mx.dequantize(*self.to_affine(dtype), group_size=KV_GROUP_SIZE, bits=self.bits)
+
+
+def pad_axis(x: mx.array, size: int, *, axis: int) -> mx.array:
+    """Append zeros to an axis of `x` until it has this size."""
+    widths = [(0, 0)] * x.ndim
+    widths[axis] = (0, size - x.shape[axis])
+    return mx.pad(x, widths)
 
 
 def rotation_size(width: int) -> int:

@@ -1,5 +1,6 @@
 """Attention over a quantized cache, for every model that calls mlx-lm's `scaled_dot_product_attention`."""
 
+import math
 from functools import cache
 from typing import Any
 
@@ -8,9 +9,11 @@ import mlx.core as mx
 from exo_cli.engine.core.models.layout import KV_GROUP_SIZE
 from exo_cli.engine.inference import patches
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray, rotate
+from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray, pad_axis, rotate
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
+KV_SPLITS = 32
+"""The parts in which a head's values are summed (split-K). CUDA would walk a whole head in one or two thread blocks."""
 _MAX_UNFUSED_POSITIONS = 8
 """Up to this length, storing the scores costs less than dequantizing the cache for MLX's fused attention."""
 
@@ -75,15 +78,7 @@ def _attend_packed(
     queries: mx.array, keys: QuantizedArray, values: QuantizedArray, mask: Any, sinks: mx.array | None
 ) -> mx.array:
     """Attend from scaled float32 queries, with one matmul for all heads that share a KV head."""
-
-    def multiply(x: mx.array, matrix: QuantizedArray, *, transpose: bool) -> mx.array:
-        batch, n_kv_heads = matrix.shape[:2]
-        rows = x.reshape(batch, n_kv_heads, -1, x.shape[-1])  # The heads of each group become rows of one matrix.
-        affine = matrix.to_affine(mx.float32)
-        product = mx.quantized_matmul(rows, *affine, transpose=transpose, group_size=KV_GROUP_SIZE, bits=matrix.bits)
-        return product.reshape(*x.shape[:-1], -1)
-
-    scores = multiply(queries, keys, transpose=True)  # [B, H, q_len, kv_len]
+    scores = _multiply_by_keys(queries, keys)  # [B, H, q_len, kv_len]
     q_len, kv_len = scores.shape[2:]
     if isinstance(mask, str):  # "causal", where the queries are the last positions.
         mask = mx.arange(kv_len - q_len, kv_len)[:, None] >= mx.arange(kv_len)
@@ -96,4 +91,25 @@ def _attend_packed(
         sink_column = mx.broadcast_to(sinks[:, None, None], (*scores.shape[:-1], 1))
         scores = mx.concatenate([scores, sink_column], axis=-1)
     probs = mx.softmax(scores, axis=-1)[..., :kv_len]  # Drop any sink column.
-    return multiply(probs, values, transpose=False)
+    return _multiply_by_values(probs, values)
+
+
+def _multiply_by_keys(queries: mx.array, keys: QuantizedArray) -> mx.array:
+    """Return the scores [B, H, q_len, kv_len] of float32 queries [B, H, q_len, D]."""
+    batch, n_kv_heads, kv_len, width = keys.shape
+    rows = queries.reshape(batch, n_kv_heads, -1, width)  # The heads of each group become rows of one matrix.
+    affine = keys.pad_to_buffer().to_affine(mx.float32)
+    scores = mx.quantized_matmul(rows, *affine, transpose=True, group_size=KV_GROUP_SIZE, bits=keys.bits)
+    return scores.reshape(*queries.shape[:-1], -1)[..., :kv_len]
+
+
+def _multiply_by_values(probs: mx.array, values: QuantizedArray) -> mx.array:
+    """Return the sums [B, H, q_len, D] of the values, weighted by float32 `probs` [B, H, q_len, kv_len]."""
+    values = values.pad_to_buffer()
+    batch, n_kv_heads, capacity, _ = values.shape
+    n_splits = math.gcd(capacity, KV_SPLITS)
+    split_len = capacity // n_splits
+    rows = pad_axis(probs, capacity, axis=-1).reshape(batch, n_kv_heads, -1, n_splits, split_len).swapaxes(2, 3)
+    affine = [part.reshape(batch, n_kv_heads, n_splits, split_len, -1) for part in values.to_affine(mx.float32)]
+    partial_sums = mx.quantized_matmul(rows, *affine, transpose=False, group_size=KV_GROUP_SIZE, bits=values.bits)
+    return partial_sums.sum(axis=2).reshape(*probs.shape[:-1], -1)

@@ -1,13 +1,14 @@
 """A full-attention cache of 4 or 8 bits, for one request or a batch."""
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
 import mlx.core as mx
 
 from exo_cli.engine.inference.mlx import device
-from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray, quantize
-from exo_cli.engine.inference.mlx.caches.quantized_attention import install_quantized_attention
+from exo_cli.engine.inference.mlx.caches.quantization import QuantizedArray, pad_axis, quantize
+from exo_cli.engine.inference.mlx.caches.quantized_attention import KV_SPLITS, install_quantized_attention
 from exo_cli.engine.inference.mlx_lm_imports import import_model_module
 
 
@@ -36,6 +37,21 @@ def _quantize(x: mx.array, bits: int) -> tuple[mx.array, mx.array]:
         if cpu_has_float16_instructions:  # The kernel needs them to write the scales.
             return kv_quantization.quantize(x, bits)
     return quantize(x, bits)
+
+
+def _align_capacity(cache: Any, n_new: int) -> None:
+    """Give an mlx-lm cache room for `n_new` more positions, in a buffer whose capacity `KV_SPLITS` divides.
+
+    mlx-lm allocates whole steps at first, but leaves any capacity after it has grown, merged or filtered a cache.
+    """
+    if cache.empty():
+        return
+    length, capacity = cache.size(), cache.keys.shape[2]
+    if length + n_new <= capacity and capacity % KV_SPLITS == 0:
+        return
+    capacity = math.ceil((length + n_new) / cache.step) * cache.step
+    cache.keys = pad_axis(cache.keys[:, :, :length], capacity, axis=2)
+    cache.values = pad_axis(cache.values[:, :, :length], capacity, axis=2)
 
 
 def _shared_property(name: str) -> Any:
@@ -79,10 +95,12 @@ class QuantizedCache:
         word_cache, scale_cache = self.parts
         key_words, key_scales = _quantize(keys, self.level_bits)
         value_words, value_scales = _quantize(values, self.level_bits)
+        if not device.has_cpu_kernels():
+            _align_capacity(word_cache, keys.shape[2])
         all_key_words, all_value_words = word_cache.update_and_fetch(key_words, value_words)
         all_key_scales, all_value_scales = scale_cache.update_and_fetch(key_scales, value_scales)
-        all_keys = QuantizedArray(all_key_words, all_key_scales, keys.dtype)
-        return all_keys, QuantizedArray(all_value_words, all_value_scales, values.dtype)
+        all_keys = QuantizedArray(all_key_words, all_key_scales, keys.dtype, buffer=word_cache.keys)
+        return all_keys, QuantizedArray(all_value_words, all_value_scales, values.dtype, buffer=word_cache.values)
 
     def make_mask(self, *args: Any, **kwargs: Any) -> Any:
         return self.parts[0].make_mask(*args, **kwargs)

@@ -38,6 +38,7 @@ _COMMON = {
 }
 CONFIGS: dict[str, dict[str, Any]] = {
     "full": {**_COMMON, "model_type": PLAIN_ARCHITECTURE, "head_dim": 128},
+    "quantized": {**_COMMON, "model_type": PLAIN_ARCHITECTURE, "head_dim": 128},
     "window": {
         **_COMMON,
         "model_type": "gpt_oss",

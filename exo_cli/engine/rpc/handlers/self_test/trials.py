@@ -22,6 +22,7 @@ from exo_cli.engine.core.protocol import rpc
 from exo_cli.engine.core.protocol.commands import DeleteInstance, PlaceInstance
 from exo_cli.engine.core.protocol.self_test import (
     CONTEXT_TOKENS,
+    KV_BITS,
     MODEL_PREFIX,
     PROMPTS,
     Reference,
@@ -185,6 +186,7 @@ class TrialRunner:
             "strategy": strategy,
             "transport": transport,
             "context_tokens": CONTEXT_TOKENS,
+            "kv_bits": KV_BITS.get(model),
             "new": True,
             # If this node dies, these two keep the instance from outliving the test.
             "reschedule": False,
