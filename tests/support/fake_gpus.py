@@ -1,18 +1,31 @@
-"""A fake PC: a sysfs tree, `nvidia-smi` and `llama-server`, in the output formats of the real ones."""
+"""A fake PC: a sysfs tree, NVIDIA's driver libraries and `llama-server`, with the interfaces of the real ones."""
 
+import os
 import shlex
+import shutil
+import subprocess
+import tempfile
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
+from uuid import UUID
+
+from tests.support.system_requirements import skip_for_lack_of
 
 GIB, MIB = 1 << 30, 1 << 20
-_NVIDIA_SMI = """#!/bin/sh
-echo "$1" >> {folder}/nvidia-smi.calls
-case "$*" in
-"--query-gpu=uuid,pci.bus_id,memory.total,memory.free,name --format=csv,noheader,nounits") /bin/cat {folder}/cards ;;
-"--query-compute-apps=gpu_uuid,pid,used_memory --format=csv,noheader,nounits") /bin/cat {folder}/apps ;;
-*) exit 2 ;;
-esac
-"""
+_DRIVER_SOURCE = Path(__file__).with_name("fake_nvidia_driver.c")
+
+
+@cache
+def compile_nvidia_driver():
+    """Return the fake driver's shared library, as bytes."""
+    if not shutil.which("cc", path=os.defpath):
+        skip_for_lack_of("a C compiler")
+    with tempfile.TemporaryDirectory() as folder:
+        library = Path(folder, "driver.so")
+        command = ("cc", "-shared", "-fPIC", "-o", library, _DRIVER_SOURCE, "-ldl")
+        subprocess.run(command, check=True, timeout=60, env={"PATH": os.defpath})
+        return library.read_bytes()
 
 
 def write_program(file, text):
@@ -36,7 +49,7 @@ def card_uuid(bus):
 
 @dataclass
 class FakePc:
-    """`root` stands for the file system's root. Put `bin` on PATH."""
+    """`root` stands for the file system's root. Put `bin` on PATH, and `lib` on LD_LIBRARY_PATH."""
 
     root: Path
     cards: dict = field(default_factory=dict)
@@ -44,6 +57,15 @@ class FakePc:
     @property
     def bin(self):
         return self.root / "usr/bin"
+
+    @property
+    def lib(self):
+        return self.root / "usr/lib"
+
+    @property
+    def driver(self):
+        """The folder of NVIDIA's libraries, and of the files from which they answer."""
+        return self.lib / "wsl/lib" if (self.root / "dev/dxg").exists() else self.lib
 
     def write(self, files, folder=""):
         for name, content in files.items():
@@ -61,18 +83,36 @@ class FakePc:
         sizes = {"mem_info_vram_total": vram_bytes, "mem_info_vram_used": used_bytes, "mem_info_gtt_total": gtt_bytes}
         self.add_pci(f"0000:{bus:02x}:00.0", "0x1002", sizes | ({"hwmon/hwmon3/in1_label": "vddnb"} if is_apu else {}))
 
-    def set_nvidia(self, bus, name, total_mib, free_mib, *, wsl=False):
-        """Add or update a card. WSL2 has no sysfs entry for it, and keeps nvidia-smi off a service's PATH."""
-        self.cards[bus] = f"{card_uuid(bus)}, 00000000:{bus:02X}:00.0, {total_mib}, {free_mib}, {name}"
-        self.write({"cards": "\n".join(self.cards.values()), "dev/dxg" if wsl else "dev/nvidiactl": ""})
-        folder = self.root / "usr/lib/wsl/lib" if wsl else self.bin
-        write_program(folder / "nvidia-smi", _NVIDIA_SMI.format(folder=self.root))
+    def set_nvidia(self, bus, name, total_mib, free_mib, *, wsl=False, capability=(8, 6), cuda=(13, 0)):
+        """Add or update a card, with sizes of None for unified memory. WSL2 has no sysfs entry for it."""
+        sizes = (-1, -1) if total_mib is None else (total_mib * MIB, free_mib * MIB)
+        self.cards[bus] = (card_uuid(bus), f"00000000:{bus:02X}:00.0", *sizes, *capability, name)
+        self._install_nvidia_driver("dev/dxg" if wsl else "dev/nvidiactl", cuda)
         if not wsl:
             self.add_pci(f"0000:{bus:02x}:00.0", "0x10de")
 
-    def set_processes(self, *rows):
-        """Set the compute processes, given as (bus, PID, MiB)."""
-        self.write({"apps": "\n".join(f"{card_uuid(bus)}, {pid}, {mib}" for bus, pid, mib in rows)})
+    def add_jetson(self):
+        self.cards[0] = (card_uuid(0).removeprefix("GPU-"), "-", -1, -1, 8, 7, "Orin (nvgpu)")
+        self._install_nvidia_driver("dev/nvgpu", (12, 6))
 
-    def count_nvidia_smi_calls(self):
-        return len((self.root / "nvidia-smi.calls").read_text().splitlines())
+    def _install_nvidia_driver(self, device_file, cuda):
+        self.write({device_file: ""})
+        rows = [" ".join(map(str, card)) for card in self.cards.values()]
+        self.write({"cards": "\n".join([str(1000 * cuda[0] + 10 * cuda[1]), *rows])}, self.driver)
+        for name in ("libnvidia-ml.so.1", "libcuda.so.1"):
+            if not (self.driver / name).exists():
+                (self.driver / name).write_bytes(compile_nvidia_driver())
+        write_program(self.bin / "nvidia-smi", "#!/bin/sh\nexit 1\n")  # It only shows that the driver is installed.
+
+    def set_cuda_order(self, *buses):
+        uuids = [UUID(card_uuid(bus).removeprefix("GPU-")) for bus in buses]
+        (self.driver / "cuda-order").write_bytes(b"".join(uuid.bytes for uuid in uuids))
+
+    def set_processes(self, *rows):
+        """Set the compute processes, given as (bus, PID, MiB or None)."""
+        lines = [f"{card_uuid(bus)} {pid} {-1 if mib is None else mib * MIB}" for bus, pid, mib in rows]
+        self.write({"processes": "\n".join(lines)}, self.driver)
+
+    def list_nvml_callers(self):
+        """Return the PID of each process that has initialized NVML."""
+        return list(map(int, (self.driver / "calls").read_text().split()))

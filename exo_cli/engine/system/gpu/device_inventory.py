@@ -111,7 +111,8 @@ def _restrict_cuda_devices(gpus: Sequence[Gpu]) -> tuple[list[Gpu], str]:
     """Return `gpus` with their CUDA indexes renumbered from 0, and the `CUDA_VISIBLE_DEVICES` that has that effect."""
     cards = [gpu for gpu in gpus if gpu.cuda_index is not None]
     renumbered = [_renumber(gpu, cards.index(gpu)) if gpu in cards else gpu for gpu in gpus]
-    return renumbered, ",".join(gpu.uuid or str(gpu.cuda_index) for gpu in cards)
+    names = [gpu.uuid if gpu.uuid.startswith("GPU-") else str(gpu.cuda_index) for gpu in cards]  # CUDA takes no other.
+    return renumbered, ",".join(names)
 
 
 def find_mlx_gpu(gpus: Iterable[Gpu]) -> Gpu | None:
@@ -144,8 +145,8 @@ def _merge_device(gpu: Gpu, device: LlamaDevice) -> Gpu:
     The first device that is merged becomes the one that drives the GPU.
     """
     gpu = replace(gpu, aliases=(*gpu.aliases, device.name))
-    is_from_nvidia_smi = bool(gpu.uuid)
-    if gpu.cuda_index is None and not is_from_nvidia_smi:  # Without nvidia-smi, the index comes from a name like CUDA0.
+    is_from_nvml = bool(gpu.uuid)
+    if gpu.cuda_index is None and not is_from_nvml:  # Without NVML, the index comes from a name like CUDA0.
         gpu = replace(gpu, cuda_index=_parse_cuda_index(device))
     is_first_device = gpu.llamacpp_name is None
     return _set_driving_device(gpu, device) if is_first_device else gpu
@@ -155,8 +156,8 @@ def _set_driving_device(gpu: Gpu, device: LlamaDevice) -> Gpu:
     """Return `gpu` with the name and backend of the llama.cpp device that drives it, and with missing facts added."""
     backend = _parse_backend(device.name)
     gpu = replace(gpu, llamacpp_name=device.name, backend=backend)
-    is_from_nvidia_smi = bool(gpu.uuid)
-    if not is_from_nvidia_smi:  # Only nvidia-smi reliably gives a product name, so use llama.cpp's description.
+    is_from_nvml = bool(gpu.uuid)
+    if not is_from_nvml:  # Only NVML reliably gives a product name, so use llama.cpp's description.
         gpu = replace(gpu, name=device.description)
     if backend == "metal":  # The RAM that macOS grants the GPU can change while the node runs, so store no size.
         return gpu
@@ -182,7 +183,7 @@ def _match_gpu(gpus: Sequence[Gpu], device: LlamaDevice) -> Gpu | None:
         if is_same_index or is_same_address:
             return gpu
     if cuda_index is not None:
-        # The GPUs that have a UUID got their CUDA indexes from nvidia-smi, and the loop above has ruled them out.
+        # The GPUs that have a UUID got their CUDA indexes from NVML, and the loop above has ruled them out.
         # A hidden GPU cannot be this device either, because CUDA does not see hidden GPUs.
         candidates = [gpu for gpu in candidates if not gpu.uuid and not gpu.is_hidden]
     same_vendor = [gpu for gpu in candidates if vendor and gpu.vendor == vendor]
@@ -207,9 +208,9 @@ def _measure_mismatch(gpu: Gpu, device: LlamaDevice) -> _Mismatch:
     # For a device with that name, the best match is a discrete GPU with the same memory size, if there is one.
     has_ambiguous_name = _description_matches(_AMBIGUOUS_NAME, device)
     is_size_match = has_ambiguous_name and not gpu.shares_ram and memory_gap_gib <= 1
-    is_listed_by_nvidia_smi = bool(gpu.uuid)  # Such a GPU can be hidden only from CUDA, so Vulkan still reaches it.
+    is_listed_by_nvml = bool(gpu.uuid)  # Such a GPU can be hidden only from CUDA, so Vulkan still reaches it.
     return _Mismatch(
-        is_unreachable=gpu.is_hidden and not is_listed_by_nvidia_smi,
+        is_unreachable=gpu.is_hidden and not is_listed_by_nvml,
         has_other_name=gpu.name != device.description,
         lacks_size_match=not is_size_match,
         differs_in_integration=gpu.shares_ram != device.looks_integrated,

@@ -29,6 +29,7 @@ class Gpu:
         cuda_index: Its position among the cards that CUDA sees.
         is_hidden: Whether `CUDA_VISIBLE_DEVICES`, a container or a virtual machine keeps it from this process.
         aliases: All its names in the llama.cpp build, which has one for each backend.
+        cuda_version: The newest version of CUDA that its driver supports.
     """
 
     device_id: str
@@ -44,10 +45,12 @@ class Gpu:
     is_hidden: bool = False
     llamacpp_name: str | None = None
     aliases: tuple[str, ...] = ()
+    compute_capability: tuple[int, int] | None = None
+    cuda_version: tuple[int, int] | None = None
 
 
 def list_gpus(root: Path = ROOT) -> list[Gpu]:
-    """List the GPUs in sysfs and nvidia-smi, or a Mac's one GPU.
+    """List the GPUs in sysfs and NVML, or a Mac's one GPU.
 
     Each ID is the vendor plus the position among that vendor's cards in PCI order, such as `nvidia0`.
     """
@@ -56,22 +59,24 @@ def list_gpus(root: Path = ROOT) -> list[Gpu]:
         return [Gpu("metal", "Apple", name, "metal", shares_ram=True)]
     by_address = {gpu.pci_address: gpu for gpu in _scan_pci_bus(root)}
     nvidia_cards = list_nvidia_cards(root)
-    # Once nvidia-smi lists any card, those that it omits are hidden. The next loop overwrites the ones that it lists.
+    # Once NVML lists any card, those that it omits are hidden. The next loop overwrites the ones that it lists.
     for address, gpu in by_address.items():
         if nvidia_cards and gpu.vendor == "NVIDIA":
             by_address[address] = replace(gpu, is_hidden=True)
-    visible_uuids = list_visible_uuids(nvidia_cards)
+    visible_uuids = list_visible_uuids(nvidia_cards, root)
     for card in nvidia_cards:
-        by_address[card.pci_address] = Gpu(
+        by_address[card.pci_address or card.uuid] = Gpu(
             device_id="",
             vendor="NVIDIA",
             name=card.name,
             backend="cuda",
             memory_bytes=card.memory_bytes or 0,
             free_bytes=card.free_bytes or 0,
-            shares_ram=card.memory_bytes is None,  # nvidia-smi reports no size for unified memory.
+            shares_ram=card.memory_bytes is None,  # NVML reports no size for unified memory.
             pci_address=card.pci_address,
             uuid=card.uuid,
+            compute_capability=card.compute_capability,
+            cuda_version=card.cuda_version,
             cuda_index=visible_uuids.index(card.uuid) if card.uuid in visible_uuids else None,
             is_hidden=card.uuid not in visible_uuids,
         )

@@ -66,7 +66,7 @@ def splits_need_llamacpp(state: State) -> bool:
 
 
 def lacks_nvidia_driver(device: Device) -> bool:
-    """Whether a GPU is NVIDIA's, but nvidia-smi has not reported its size."""
+    """Whether a GPU is NVIDIA's, but its driver has not reported its size."""
     return device.backend == "cuda" and device.is_idle and not device.memory_bytes and not device.shares_ram
 
 

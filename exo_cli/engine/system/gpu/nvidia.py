@@ -1,78 +1,79 @@
-"""NVIDIA cards and their memory use, from nvidia-smi. Cards are named by UUID, because CUDA numbers them differently.
+"""NVIDIA cards and their memory use, from NVML. Cards are named by UUID, because CUDA numbers them differently."""
 
-As a program, this module prints the UUIDs of the cards that CUDA sees, in CUDA's order.
-"""
-
-import ctypes
+import json
 import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from uuid import UUID
+from typing import Any
 
 from exo_cli.engine.system.machine.resources import ROOT
 from exo_cli.engine.system.machine.wsl import has_wsl_gpu
 
 VISIBLE_DEVICES_ENV = "CUDA_VISIBLE_DEVICES"
-CUDA_ORDER_COMMAND = (sys.executable, "-P", "-m", __name__)
+QUERY_TIMEOUT_SECONDS = 10.0
+_QUERY_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.system.gpu.nvidia_query")
 _WSL_LIBRARY_DIR = "usr/lib/wsl/lib"
-_TIMEOUT_SECONDS = 10.0
+_DEVICE_FILES = ("dev/nvidiactl", "dev/nvgpu")  # The second is a Jetson's.
+_abandoned_queries = list[subprocess.Popen[bytes]]()
+"""Queries that timed out. One that is stuck in the kernel outlives SIGKILL."""
 
 
 @dataclass(frozen=True, slots=True)
 class NvidiaCard:
-    """A row of nvidia-smi. The sizes are None for unified memory, which it does not report."""
+    """A card as its driver reports it. The sizes are None for unified memory.
+
+    Attributes:
+        uuid: Starts with `GPU-`, except on a Jetson.
+        pci_address: As in sysfs, or empty on a Jetson.
+        cuda_version: The newest version of CUDA that the driver supports.
+        process_bytes: The memory of each compute process, by PID. WSL2 reports none.
+    """
 
     uuid: str
     pci_address: str
     memory_bytes: int | None
     free_bytes: int | None
     name: str
+    compute_capability: tuple[int, int] | None = None
+    cuda_version: tuple[int, int] | None = None
+    process_bytes: Mapping[int, int] = field(default_factory=dict[int, int])
 
 
 def has_nvidia_driver(root: Path = ROOT) -> bool:
-    """Whether NVIDIA's driver is loaded. WSL2 has /dev/dxg for every vendor, and gets nvidia-smi from Windows."""
-    is_wsl = has_wsl_gpu(root) and (root / _WSL_LIBRARY_DIR / "nvidia-smi").exists()
-    return is_wsl or (root / "dev/nvidiactl").exists()
+    """Whether NVIDIA's driver is loaded. WSL2 has /dev/dxg for every vendor, and gets NVML from Windows."""
+    is_wsl = has_wsl_gpu(root) and (root / _WSL_LIBRARY_DIR / "libnvidia-ml.so.1").exists()
+    return is_wsl or any((root / name).exists() for name in _DEVICE_FILES)
 
 
 def list_nvidia_cards(root: Path = ROOT) -> list[NvidiaCard]:
     """List the cards in PCI order, whatever `CUDA_VISIBLE_DEVICES` says. This wakes suspended cards."""
-    cards = list[NvidiaCard]()
-    for row in _query(root, "--query-gpu=uuid,pci.bus_id,memory.total,memory.free,name"):
-        match row:
-            case [uuid, bus_id, total_mib, free_mib, *name_parts] if name_parts and uuid.startswith("GPU-"):
-                pci_address = bus_id.lower()[-12:]  # The PCI domain has eight digits here, and four in sysfs.
-                name = ", ".join(name_parts)
-                cards.append(NvidiaCard(uuid, pci_address, _parse_mib(total_mib), _parse_mib(free_mib), name))
-    return sorted(cards, key=lambda card: card.pci_address)
+    # Without a desktop, the driver may be installed but not loaded. NVML then loads it.
+    if not has_nvidia_driver(root) and not shutil.which("nvidia-smi"):
+        return []
+    return sorted(map(_parse_card, _query_driver("cards", root)), key=lambda card: card.pci_address)
 
 
-def read_process_bytes(root: Path = ROOT) -> dict[tuple[str, int], int]:
-    """Return the memory that compute processes use, by card UUID and PID. WSL2 reports none."""
-    used_bytes = dict[tuple[str, int], int]()
-    for row in _query(root, "--query-compute-apps=gpu_uuid,pid,used_memory"):
-        if len(row) != 3:
-            continue
-        uuid, pid, used_mib = row
-        size = _parse_mib(used_mib)
-        if pid.isdecimal() and size is not None:
-            used_bytes[uuid, int(pid)] = size
-    return used_bytes
+def _parse_card(fields: dict[str, Any]) -> NvidiaCard:
+    for name in ("compute_capability", "cuda_version"):
+        if fields[name] is not None:
+            fields[name] = tuple(fields[name])
+    process_bytes = dict(fields.pop("processes"))
+    return NvidiaCard(**fields, process_bytes=process_bytes)
 
 
-def list_visible_uuids(cards: Sequence[NvidiaCard]) -> list[str]:
+def list_visible_uuids(cards: Sequence[NvidiaCard], root: Path = ROOT) -> list[str]:
     """Return the UUIDs of the cards that CUDA can see under `CUDA_VISIBLE_DEVICES`, in CUDA's order.
 
-    CUDA numbers the fastest card first, so with several cards a subprocess asks its driver. With one card, or if that
-    fails, the variable is parsed here, assuming PCI order.
+    CUDA numbers the fastest card first, so with several cards its driver is asked. With one card, or if that fails,
+    the variable is parsed here, assuming PCI order.
     """
     uuids = [card.uuid for card in cards]
     if len(cards) > 1:
-        in_cuda_order = [uuid for uuid in _run(CUDA_ORDER_COMMAND).split() if uuid in uuids]
+        in_cuda_order = [uuid for uuid in _query_driver("cuda-order", root) if uuid in uuids]
         if in_cuda_order:
             return in_cuda_order
 
@@ -92,46 +93,33 @@ def _parse_visible_devices(value: str, uuids: Sequence[str]) -> list[str]:
     return visible
 
 
-def _query(root: Path, query: str) -> list[list[str]]:
-    """Run nvidia-smi and return its CSV rows, or none on failure. A service's PATH lacks WSL2's directory."""
-    program = shutil.which("nvidia-smi") or shutil.which("nvidia-smi", path=root / _WSL_LIBRARY_DIR)
-    output = _run((program, query, "--format=csv,noheader,nounits")) if program else ""
-    return [[cell.strip() for cell in line.split(",")] for line in output.splitlines()]
-
-
-def _run(argv: Sequence[str]) -> str:
-    """Return a command's stdout whatever its exit code: nvidia-smi still lists the other cards when one fails."""
+def _query_driver(query: str, root: Path) -> list[Any]:
+    """Run `nvidia_query` and return its answer. That is empty if it fails, times out, or an earlier one still hangs."""
+    _abandoned_queries[:] = [process for process in _abandoned_queries if process.poll() is None]
+    if _abandoned_queries:
+        return []
+    environment = dict(os.environ)
+    if has_wsl_gpu(root):  # A Linux driver that was installed by mistake must not shadow the libraries of Windows.
+        folders = (str(root / _WSL_LIBRARY_DIR), environment.get("LD_LIBRARY_PATH"))
+        environment["LD_LIBRARY_PATH"] = os.pathsep.join(filter(None, folders))
     try:
-        return subprocess.run(
-            argv,
+        process = subprocess.Popen(
+            (*_QUERY_COMMAND, query),
             stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            errors="replace",
-            timeout=_TIMEOUT_SECONDS,
-            check=False,
-        ).stdout
-    except OSError, subprocess.SubprocessError:
-        return ""
-
-
-def _parse_mib(cell: str) -> int | None:
-    return int(cell) << 20 if cell.isdecimal() else None
-
-
-def _print_cuda_order() -> None:
-    """Print each card's UUID in CUDA's order. Stop at the first driver call that fails, which returns nonzero."""
-    driver = ctypes.CDLL("libcuda.so.1")
-    count = ctypes.c_int()
-    if driver.cuInit(0) or driver.cuDeviceGetCount(ctypes.byref(count)):
-        return
-    for index in range(count.value):
-        device = ctypes.c_int()
-        uuid = ctypes.create_string_buffer(16)
-        if driver.cuDeviceGet(ctypes.byref(device), index) or driver.cuDeviceGetUuid(uuid, device):
-            return
-        sys.stdout.write(f"GPU-{UUID(bytes=uuid.raw)}\n")
-
-
-if __name__ == "__main__":
-    _print_cuda_order()
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            env=environment,
+        )
+    except OSError:
+        return []
+    try:
+        output, _ = process.communicate(timeout=QUERY_TIMEOUT_SECONDS)
+        return list(json.loads(output))
+    except subprocess.TimeoutExpired:  # `subprocess.run` would now wait for the process, without a limit.
+        process.kill()
+        if process.stdout:
+            process.stdout.close()
+        _abandoned_queries.append(process)
+        return []
+    except ValueError:
+        return []

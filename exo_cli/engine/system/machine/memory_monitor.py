@@ -10,13 +10,13 @@ import psutil
 from exo_cli.engine.core.devices import Device, Host
 from exo_cli.engine.system.gpu.device_inventory import DeviceInventory, find_mlx_gpu
 from exo_cli.engine.system.gpu.gpus import Gpu, is_suspended, read_free_vram_bytes
-from exo_cli.engine.system.gpu.nvidia import list_nvidia_cards, read_process_bytes
+from exo_cli.engine.system.gpu.nvidia import list_nvidia_cards
 from exo_cli.engine.system.machine.host import read_boot_id, read_host_id
 from exo_cli.engine.system.machine.macos_memory import physical_footprint_bytes
 from exo_cli.engine.system.machine.resources import ROOT
 
 IDLE_QUERY_SECONDS = 60.0
-"""The interval of nvidia-smi while no runner uses a card. Each query keeps a laptop's card awake for a while."""
+"""The interval of NVML queries while no runner uses a card. Each query keeps a laptop's card awake for a while."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +99,7 @@ class MemoryMonitor:
     def read_devices(
         self, runners: Sequence[RunnerProcess], *, has_mlx_gpu: bool, shared_bytes: int
     ) -> tuple[Device, ...]:
-        """Return each GPU with its free memory and the memory that `runners` use on it. This may run nvidia-smi.
+        """Return each GPU with its free memory and the memory that `runners` use on it. This may query NVML.
 
         `has_mlx_gpu` says whether MLX has a GPU backend. `shared_bytes` caps the size of a GPU that shares host RAM.
         """
@@ -146,21 +146,22 @@ class MemoryMonitor:
         return usage
 
     def _query_nvidia(self, gpus: Sequence[Gpu], *, was_any_gpu_busy: bool) -> _NvidiaSample:
-        """Return the memory use that nvidia-smi reports now. While all `gpus` are idle, most calls skip the query."""
+        """Return the memory use that NVML reports now. While all `gpus` are idle, most calls skip the query."""
         now = self._clock()
         is_busy = any(gpu.device_id in self._busy_gpu_ids for gpu in gpus)
         if not is_busy and not self._is_idle_query_due(gpus, now, was_any_gpu_busy=was_any_gpu_busy):
             return _NvidiaSample()  # For a GPU that the sample lacks, the monitor reports the baseline.
-        free_bytes = {card.uuid: card.free_bytes for card in list_nvidia_cards(self._root)}
-        process_bytes = read_process_bytes(self._root) if is_busy else {}
+        cards = list_nvidia_cards(self._root)
+        free_bytes = {card.uuid: card.free_bytes for card in cards}
+        process_bytes = {(card.uuid, pid): size for card in cards for pid, size in card.process_bytes.items()}
         self._last_query_at = now
         return _NvidiaSample(free_bytes, process_bytes)
 
     def _is_idle_query_due(self, gpus: Sequence[Gpu], now: float, *, was_any_gpu_busy: bool) -> bool:
-        """Return whether to run nvidia-smi although all `gpus` are idle."""
+        """Return whether to query NVML although all `gpus` are idle."""
         if all(is_suspended(gpu.pci_address, self._root) for gpu in gpus):  # A query would wake them.
             return False
-        if was_any_gpu_busy:  # If a runner has just exited, nvidia-smi may still report its memory as used.
+        if was_any_gpu_busy:  # If a runner has just exited, NVML may still report its memory as used.
             return False
         return now - self._last_query_at >= IDLE_QUERY_SECONDS
 

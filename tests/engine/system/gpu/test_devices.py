@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import signal
 import subprocess
 import sys
 
@@ -19,6 +20,7 @@ from exo_cli.engine.system.machine.memory_monitor import IDLE_QUERY_SECONDS, Mem
 from exo_cli.engine.system.node_options import CPU_ONLY_ENV, NodeOptions
 from exo_cli.engine.system.software import llama_server
 from exo_cli.engine.system.software.llama_server import LlamaBuild, LlamaDevice, find_llama_server
+from tests.e2e.cluster import wait_until
 from tests.support.builders import make_instance, make_state
 from tests.support.fake_gpus import GIB, MIB, FakePc, card_uuid, write_llama_server, write_program
 from tests.support.machines import make_card_device, make_machine
@@ -36,17 +38,17 @@ def pc(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(pc.bin))
     for name in ("EXO_LLAMA_SERVER", "EXO_EMULATE_GPU", "CUDA_VISIBLE_DEVICES"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr(nvidia, "CUDA_ORDER_COMMAND", ("/bin/false",))
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(pc.lib))
     monkeypatch.setattr(llama_server, "_inspect_wheel", lambda: None)
     return pc
 
 
 @pytest.fixture
-def two_cards(pc, monkeypatch):
-    """CUDA puts the faster card first, and nvidia-smi second. llama.cpp has two backends."""
+def two_cards(pc):
+    """CUDA puts the faster card first, and NVML second. llama.cpp has two backends."""
     pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
     pc.set_nvidia(0x0A, RTX_4090, 24564, 24000)
-    monkeypatch.setattr(nvidia, "CUDA_ORDER_COMMAND", ("/bin/echo", card_uuid(0x0A), card_uuid(0x01)))
+    pc.set_cuda_order(0x0A, 0x01)
     cuda = [("CUDA0", RTX_4090, 24080), ("CUDA1", RTX_3060, 11900)]
     write_llama_server(pc.bin, ("Vulkan0", RTX_3060, 12288), ("Vulkan1", RTX_4090, 24564), *cuda)
     return pc
@@ -219,12 +221,61 @@ def test_cuda_visible_devices_hides_cards_from_vulkan_too(pc, monkeypatch, varia
     assert list(read_devices(start_monitor(pc))) == expected
 
 
-def test_card_without_nvidia_smi_takes_its_size_from_llama_cpp(pc):
+def test_card_without_nvml_takes_its_size_from_llama_cpp(pc):
     pc.add_pci("0000:01:00.0", "0x10de")
     write_llama_server(pc.bin, ("CUDA0", RTX_3060, 11900))
     monitor = start_monitor(pc)
     assert summarize(monitor) == [("nvidia0", "cuda", "CUDA0", True)]
     assert read_devices(monitor)["nvidia0"].free_bytes == 11800 * MIB
+
+
+def test_driver_reports_the_capability_and_cuda_version_of_each_card_that_answers(pc):
+    pc.set_nvidia(0x01, "lost", 12288, 12000)
+    pc.set_nvidia(0x0A, RTX_4090, 24564, 24000, capability=(8, 9), cuda=(12, 8))
+    [gpu] = start_monitor(pc).inventory.gpus
+    assert (gpu.name, gpu.pci_address, gpu.memory_bytes) == (RTX_4090, "0000:0a:00.0", 24564 * MIB)
+    assert (gpu.compute_capability, gpu.cuda_version) == ((8, 9), (12, 8))
+
+
+def test_driver_that_is_not_loaded_lists_no_card(pc):
+    pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
+    (pc.driver / "cards").unlink()
+    assert nvidia.list_nvidia_cards(pc.root) == []
+    assert len(pc.list_nvml_callers()) == 1
+
+
+def test_machine_without_the_driver_starts_no_process(pc, monkeypatch):
+    monkeypatch.delattr(subprocess, "Popen")
+    assert nvidia.list_nvidia_cards(pc.root) == []
+
+
+@pytest.mark.long
+def test_hung_driver_is_neither_awaited_nor_asked_again(pc, monkeypatch):
+    pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
+    (pc.driver / "hangs").touch()
+    with monkeypatch.context() as patch:
+        patch.setattr(nvidia, "QUERY_TIMEOUT_SECONDS", 0.5)
+        patch.setattr(subprocess.Popen, "kill", lambda _: None)  # A process that is stuck in the kernel ignores it.
+        assert nvidia.list_nvidia_cards(pc.root) == []
+    [pid] = wait_until(lambda: (pc.driver / "calls").exists() and pc.list_nvml_callers(), "the query")
+    try:
+        (pc.driver / "hangs").unlink()
+        assert nvidia.list_nvidia_cards(pc.root) == []
+        assert pc.list_nvml_callers() == [pid]
+    finally:
+        os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: nvidia.list_nvidia_cards(pc.root), "the card")
+
+
+def test_jetson_has_a_gpu_that_shares_its_ram(pc):
+    pc.add_jetson()
+    write_llama_server(pc.bin, ("CUDA0", "Orin", 7607), ("Vulkan0", "NVIDIA Tegra Orin (nvgpu)", 7607))
+    monitor = start_monitor(pc, "nvidia0")
+    [device] = read_devices(monitor).values()
+    assert (device.llamacpp_name, device.runs_mlx, device.shares_ram) == ("CUDA0", True, True)
+    assert monitor.inventory.environment["CUDA_VISIBLE_DEVICES"] == "0"
+    assert len(start_monitor(pc).inventory.gpus) == 1
+    assert nvidia.has_nvidia_driver(pc.root)
 
 
 def test_mac_has_one_gpu_for_both_engines(pc, monkeypatch):
@@ -269,7 +320,7 @@ def test_vulkan_devices_are_matched_with_discrete_and_integrated_cards(pc):
 
 
 def test_unified_memory_shares_ram_unless_the_firmware_reserved_it(pc):
-    pc.set_nvidia(0x01, "NVIDIA GB10", "[N/A]", "[N/A]")
+    pc.set_nvidia(0x01, "NVIDIA GB10", None, None)
     pc.add_amd(0xC5, 96 * GIB, is_apu=True)
     devices = read_devices(start_monitor(pc)).values()
     assert [(d.shares_ram, d.memory_bytes // GIB) for d in devices] == [(True, 64), (False, 96)]
@@ -298,7 +349,7 @@ def test_unattributed_vram_keeps_the_figure_from_before_the_runner(pc, platform)
     def set_free(mib):
         if platform == "wsl":
             pc.set_nvidia(0x01, RTX_4090, 24576, mib, wsl=True)
-            pc.set_processes((0x01, os.getpid(), "[N/A]"))
+            pc.set_processes((0x01, os.getpid(), None))
         else:
             pc.add_amd(0x03, 24 * GIB, used_bytes=24 * GIB - mib * MIB)
             write_llama_server(pc.bin, ("Vulkan0", RX_7900, 24560))
@@ -347,11 +398,11 @@ def test_idle_cards_are_rarely_queried_and_never_woken(pc):
     monitor = start_monitor(pc, clock=iter(range(0, 1000, 10)).__next__)
     for _ in range(6):
         read_devices(monitor)
-    assert pc.count_nvidia_smi_calls() == 2
+    assert len(pc.list_nvml_callers()) == 2
     pc.write_pci("0000:01:00.0", {"power/runtime_status": "suspended"})
     for _ in range(20):
         assert read_devices(monitor)["nvidia0"].free_bytes == 12000 * MIB
-    assert pc.count_nvidia_smi_calls() == 2
+    assert len(pc.list_nvml_callers()) == 2
 
 
 @pytest.mark.long
