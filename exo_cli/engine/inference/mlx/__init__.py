@@ -1,5 +1,5 @@
 """The MLX engine. Every engine and one-shot job on MLX imports this package before it computes."""
 
-from exo_cli.engine.inference.mlx.device import apply_device_selection
+from exo_cli.engine.inference.mlx.device import configure_backend
 
-apply_device_selection()
+configure_backend()

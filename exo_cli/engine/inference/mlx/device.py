@@ -13,9 +13,12 @@ from importlib.util import find_spec
 
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.mlx.blas_symbols import find_blas_function
+from exo_cli.engine.inference.mlx.cuda_kernel_cache import configure_kernel_cache
+from exo_cli.engine.system.gpu.nvidia import VISIBLE_DEVICES_ENV
 from exo_cli.engine.system.machine.macos_memory import keeps_weights_wired
 from exo_cli.engine.system.machine.resources import memory_bytes
-from exo_cli.engine.system.node_options import CPU_KERNELS_ENV, CPU_ONLY_ENV, MAX_MEMORY_ENV, emulates_gpu
+from exo_cli.engine.system.node_options import CPU_KERNELS_ENV, CPU_ONLY_ENV, MAX_MEMORY_ENV, MLX_CARD_ENV, emulates_gpu
+from exo_cli.engine.system.software.installation import find_mlx_cuda_build
 
 _MIN_GLIBC = (2, 35)
 _BANDWIDTH_TRIALS, _GPU_READS_PER_EVAL = 5, 8
@@ -28,13 +31,34 @@ _MIN_WIRED_BUFFER_BYTES = 256
 _wired_padding: list[object] = []
 
 
-def apply_device_selection() -> None:
-    """Make the CPU the default device if the node's `--device` excludes the GPU."""
-    if os.environ.get(CPU_ONLY_ENV):
-        with suppress(ImportError, RuntimeError, OSError):  # `detect_backends` explains a broken installation.
-            import mlx.core as mx
+def configure_backend() -> None:
+    """Set up CUDA's kernel cache, and make the CPU the default device if the node's `--device` excludes the GPU."""
+    cuda_build = find_mlx_cuda_build()
+    card = os.environ.get(MLX_CARD_ENV)
+    if cuda_build:
+        configure_kernel_cache(cuda_build, card or "default")
+    if not os.environ.get(CPU_ONLY_ENV):
+        return
+    with suppress(ImportError, RuntimeError, OSError):  # `detect_backends` explains a broken installation.
+        if cuda_build and card:
+            _open_hidden_card(card)
+        import mlx.core as mx
 
-            mx.set_default_device(mx.Device(mx.cpu))
+        mx.set_default_device(mx.Device(mx.cpu))
+
+
+def _open_hidden_card(card: str) -> None:
+    """Start CUDA on a card that the node hides, because a CUDA build of MLX allocates even the CPU's arrays with it.
+
+    CUDA reads its variable once, so the card is hidden again for subprocesses.
+    """
+    os.environ[VISIBLE_DEVICES_ENV] = card
+    try:
+        import mlx.core as mx
+
+        mx.array([0])
+    finally:
+        os.environ[VISIBLE_DEVICES_ENV] = ""
 
 
 def detect_backends() -> list[str]:
@@ -183,7 +207,9 @@ def set_blas_threads(threads: int) -> None:
 
 
 def _explain_backend_error(error: Exception) -> str:
-    """Return why MLX does not work here: an unsupported Mac, an old libc, or else the error itself."""
+    """Return why MLX does not work here: an unsupported Mac, an old libc, a hidden card, or else the error itself."""
+    if "no CUDA-capable device" in str(error):
+        return "this build of mlx needs an NVIDIA card, even to compute on the CPU, and CUDA sees none"
     machine = platform.machine()
     release = platform.mac_ver()[0]
     macos_major = release.partition(".")[0] or 0

@@ -15,7 +15,13 @@ from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.system.gpu.gpus import Gpu, list_gpus
 from exo_cli.engine.system.gpu.nvidia import VISIBLE_DEVICES_ENV
 from exo_cli.engine.system.machine.resources import ROOT
-from exo_cli.engine.system.node_options import CPU_ONLY_ENV, EMULATE_GPU_ENV, NodeOptions, parse_device_option
+from exo_cli.engine.system.node_options import (
+    CPU_ONLY_ENV,
+    EMULATE_GPU_ENV,
+    MLX_CARD_ENV,
+    NodeOptions,
+    parse_device_option,
+)
 from exo_cli.engine.system.software.llama_server import (
     AUTO,
     LLAMA_SERVER_ENV,
@@ -67,6 +73,9 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     environment = {LLAMA_SERVER_ENV: _choose_subprocess_setting(build, options.llama_server)}
     llama_devices = build.devices if build else ()
     gpus = [gpu for gpu in merge_devices(list_gpus(root), llama_devices) if not gpu.is_hidden]
+    mlx_gpu = find_mlx_gpu(gpus)
+    if mlx_gpu and mlx_gpu.cuda_index is not None:
+        environment[MLX_CARD_ENV] = _name_for_cuda(mlx_gpu)
     if not options.devices:
         return DeviceInventory(tuple(gpus[:MAX_DEVICES]), build, environment=environment)
 
@@ -74,9 +83,11 @@ def discover_devices(options: NodeOptions, root: Path = ROOT) -> DeviceInventory
     selected = list(selection)
     if any(gpu.cuda_index is not None for gpu in gpus):
         # Hide the other GPUs from subprocesses. CUDA then numbers the selected GPUs from 0, so their indexes change.
-        selected, visible_devices = _restrict_cuda_devices(selected)
-        environment[VISIBLE_DEVICES_ENV] = visible_devices
-    excludes_mlx_gpu = find_mlx_gpu(gpus) and not find_mlx_gpu(selected)
+        selected, names = _restrict_cuda_devices(selected)
+        environment[VISIBLE_DEVICES_ENV] = ",".join(names)
+        if names:
+            environment[MLX_CARD_ENV] = names[0]
+    excludes_mlx_gpu = mlx_gpu and not find_mlx_gpu(selected)
     if excludes_mlx_gpu:  # Keep MLX on the CPU, and also turn off the GPU emulation that tests use.
         environment |= {CPU_ONLY_ENV: "1", EMULATE_GPU_ENV: ""}
     memory_limits = {gpu.device_id: limit for gpu, limit in selection.items() if limit is not None}
@@ -107,12 +118,16 @@ def _select_gpus(gpus: Sequence[Gpu], entries: Sequence[str]) -> dict[Gpu, int |
     return caps
 
 
-def _restrict_cuda_devices(gpus: Sequence[Gpu]) -> tuple[list[Gpu], str]:
-    """Return `gpus` with their CUDA indexes renumbered from 0, and the `CUDA_VISIBLE_DEVICES` that has that effect."""
+def _restrict_cuda_devices(gpus: Sequence[Gpu]) -> tuple[list[Gpu], list[str]]:
+    """Return `gpus` with their CUDA indexes renumbered from 0, and the `CUDA_VISIBLE_DEVICES` entries for that."""
     cards = [gpu for gpu in gpus if gpu.cuda_index is not None]
     renumbered = [_renumber(gpu, cards.index(gpu)) if gpu in cards else gpu for gpu in gpus]
-    names = [gpu.uuid if gpu.uuid.startswith("GPU-") else str(gpu.cuda_index) for gpu in cards]  # CUDA takes no other.
-    return renumbered, ",".join(names)
+    return renumbered, list(map(_name_for_cuda, cards))
+
+
+def _name_for_cuda(gpu: Gpu) -> str:
+    """Return a card's entry in `CUDA_VISIBLE_DEVICES`, which takes no UUID in a Jetson's format."""
+    return gpu.uuid if gpu.uuid.startswith("GPU-") else str(gpu.cuda_index)
 
 
 def find_mlx_gpu(gpus: Iterable[Gpu]) -> Gpu | None:

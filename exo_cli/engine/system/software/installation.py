@@ -9,6 +9,7 @@ import re
 import shlex
 import sys
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,10 +31,19 @@ def backend_install_command() -> str:
 
     if sys.platform != "linux":
         return reinstall_command()
-    has_cuda_build = any(_read_package_metadata(name, "METADATA") for name in ("mlx-cuda-12", "mlx-cuda-13"))
-    if has_cuda_build and not list_nvidia_cards():  # The cpu extra would overwrite that build.
+    if find_mlx_cuda_build() and not list_nvidia_cards():  # The cpu extra would overwrite that build.
         return Hint("nvidia-smi", "must list the card: install NVIDIA's driver, or reboot after its update")
     return install_command("cuda" if has_nvidia_driver() else "cpu")
+
+
+def find_mlx_cuda_build() -> str | None:
+    """Return the installed CUDA build of MLX as `PACKAGE-VERSION`, if there is one."""
+    from importlib.metadata import PackageNotFoundError, version
+
+    for package in ("mlx-cuda-12", "mlx-cuda-13"):
+        with suppress(PackageNotFoundError):
+            return f"{package}-{version(package)}"
+    return None
 
 
 def cpu_kernels_install_command() -> str:

@@ -17,7 +17,7 @@ from exo_cli.engine.system.gpu import nvidia
 from exo_cli.engine.system.gpu.device_inventory import discover_devices
 from exo_cli.engine.system.machine.host import read_host_id
 from exo_cli.engine.system.machine.memory_monitor import IDLE_QUERY_SECONDS, MemoryMonitor, RunnerProcess
-from exo_cli.engine.system.node_options import CPU_ONLY_ENV, NodeOptions
+from exo_cli.engine.system.node_options import CPU_ONLY_ENV, MLX_CARD_ENV, NodeOptions
 from exo_cli.engine.system.software import llama_server
 from exo_cli.engine.system.software.llama_server import LlamaBuild, LlamaDevice, find_llama_server
 from tests.e2e.cluster import wait_until
@@ -174,6 +174,7 @@ def test_card_seen_by_both_engines_and_two_backends_is_listed_once(two_cards):
     assert summarize(monitor) == [("nvidia0", "cuda", "CUDA1", False), ("nvidia1", "cuda", "CUDA0", True)]
     assert read_devices(monitor)["nvidia1"].free_bytes == 24000 * MIB
     assert "CUDA_VISIBLE_DEVICES" not in monitor.inventory.environment
+    assert monitor.inventory.environment[MLX_CARD_ENV] == card_uuid(0x0A)
 
 
 @pytest.mark.parametrize("name", ["nvidia0", "CUDA1", "vulkan0"])
@@ -182,6 +183,7 @@ def test_selected_card_keeps_its_id_and_is_the_only_one_that_runners_see(two_car
     assert summarize(monitor) == [("nvidia0", "cuda", "CUDA0", True)]
     assert read_devices(monitor)["nvidia0"].max_memory_bytes == 8 * GIB
     assert monitor.inventory.environment["CUDA_VISIBLE_DEVICES"] == card_uuid(0x01)
+    assert monitor.inventory.environment[MLX_CARD_ENV] == card_uuid(0x01)
     assert CPU_ONLY_ENV not in monitor.inventory.environment
 
 
@@ -190,6 +192,7 @@ def test_cpu_selects_no_gpu(two_cards, name):
     inventory = start_monitor(two_cards, name).inventory
     assert inventory.gpus == ()
     assert (inventory.environment["CUDA_VISIBLE_DEVICES"], inventory.environment[CPU_ONLY_ENV]) == ("", "1")
+    assert inventory.environment[MLX_CARD_ENV] == card_uuid(0x0A), "a CUDA build of MLX cannot start without a card"
 
 
 @pytest.mark.parametrize(
