@@ -79,7 +79,14 @@ def select_service_variables(environment: Mapping[str, str]) -> dict[str, str]:
     prefixed_keys = sorted(key for key in environment if key.startswith(_INHERITED_ENV_PREFIXES))
     settings = [key for key in prefixed_keys if not key.endswith("_KEY")]  # MLX_VLM_SERVER_API_KEY is a secret.
     keys = (*_INHERITED_ENV_VARS, *settings)
-    return {key: environment[key] for key in keys if environment.get(key) and key not in withheld}
+    return {key: environment[key] for key in keys if _is_set(key, environment) and key not in withheld}
+
+
+def _is_set(name: str, environment: Mapping[str, str]) -> bool:
+    """Return whether a variable has an effect. An empty one has none, except that an empty list of GPUs hides all."""
+    if name.endswith("_VISIBLE_DEVICES"):
+        return name in environment
+    return bool(environment.get(name))
 
 
 def select_setting_variables(environment: Mapping[str, str]) -> dict[str, str]:
