@@ -111,6 +111,7 @@ def test_node_holds_its_figure_for_a_neighbor_that_cannot_measure_vram(state):
             "mlx",
             {"nvidia1": ("one card", "exo engine install")},
         ),
+        ([make_device("nvidia0", compute_capability=(6, 1))], "mlx", {"nvidia0": ("MLX cannot", "exo engine install")}),
         ([make_device("amd0")], "mlx", {"amd0": ("GGUF file on a GPU build", "exo engine install")}),
         ([make_device("amd0", llamacpp_name="ROCm0")], "mlx", {"amd0": ("a GGUF file can", "--engine llamacpp")}),
         ([make_device("amd0", llamacpp_name="ROCm0"), make_device("intel0", shares_ram=True)], "llamacpp", {}),

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from exo_cli.engine.core.lib.frozen import FrozenModel
+from exo_cli.engine.core.lib.frozen import FrozenModel, is_none
 
 MAX_DEVICES = 32
 CPU_ID = "cpu"
@@ -15,6 +15,7 @@ Backend = Literal["cuda", "rocm", "vulkan", "metal", "sycl", "other"]
 DeviceId = Annotated[str, Field(pattern=r"^[A-Za-z0-9_.:-]{1,64}$")]
 Bytes = Annotated[int, Field(ge=0, lt=1 << 60)]
 Throughput = Annotated[int, Field(ge=1, lt=1 << 60)]
+ComputeCapability = tuple[Annotated[int, Field(ge=0, lt=1000)], Annotated[int, Field(ge=0, lt=1000)]]
 _BASIC_GPU_PATTERN = re.compile(
     r"\bU?HD Graphics|Xe Graphics|Iris|RAPHAEL|MENDOCINO|Core Processor|Radeon.* 610M", re.IGNORECASE
 )
@@ -53,6 +54,7 @@ class Device(FrozenModel):
         max_memory_bytes: The limit that `--device` sets for all of this node's runners.
         runs_mlx: Whether this node's MLX runners compute on it. At most one device of a node does.
         llamacpp_name: Its name in the node's llama.cpp build, such as `CUDA0`. Null if that build cannot use it.
+        compute_capability: That of an NVIDIA card, such as (8, 6). Absent before format 11.
     """
 
     device_id: DeviceId
@@ -65,6 +67,7 @@ class Device(FrozenModel):
     max_memory_bytes: Bytes | None = None
     runs_mlx: bool = False
     llamacpp_name: DeviceId | None = None
+    compute_capability: ComputeCapability | None = Field(default=None, exclude_if=is_none)
 
     @property
     def is_integrated(self) -> bool:
@@ -114,6 +117,7 @@ class OffloadPlan(FrozenModel):
         n_checkpoints: How many copies of its sliding-window and recurrent state each slot keeps in RAM.
         cpu_expert_layers: The layers on a GPU whose experts are in RAM instead.
         expert_cache_bytes: The part of the GPU's reservation that caches those experts.
+        lent_cache_bytes: The part of its compute buffer that caches them too, between prefills. Absent before format 11.
         mapped_bytes: The experts for which no RAM is reserved. They are paged in from the file.
         has_gpu_head: Whether the shard's last GPU, if any, holds the output head. In a split, only rank 0 has one.
         defaults_to_lookup: Whether prompt lookup is on without `--draft`. Absent before format 6.
@@ -127,6 +131,7 @@ class OffloadPlan(FrozenModel):
     n_checkpoints: int = Field(default=0, ge=0, le=256)
     cpu_expert_layers: tuple[int, ...] = Field(default=(), max_length=10_000)
     expert_cache_bytes: Bytes = 0
+    lent_cache_bytes: Bytes = 0
     mapped_bytes: Bytes = 0
     has_gpu_head: bool = True
     defaults_to_lookup: bool = False

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from exo_cli.engine.core.devices import Device
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.core.state import State
+from exo_cli.engine.system.gpu.nvidia import supports_mlx
 from exo_cli.engine.system.software.installation import backend_install_command
 
 _GGUF_COMMAND = "exo place ORG/MODEL-GGUF:Q4_K_M --engine llamacpp"
@@ -87,7 +88,8 @@ def _advise_device(device: Device, wanted_engine: str | None, *, mlx_has_gpu: bo
         scope = "" if device.is_idle else " for GGUF models"
         return Advice(f"{subject} is idle{scope}: no installed llama.cpp build drives it", (gguf_command,))
     alternative = "a GGUF file" if device.llamacpp_name else "a GGUF file on a GPU build of llama.cpp"
-    if device.backend not in ("metal", "cuda") and not device.device_id.startswith("nvidia"):
+    is_other_vendor = device.backend not in ("metal", "cuda") and not device.device_id.startswith("nvidia")
+    if is_other_vendor or not supports_mlx(device.compute_capability):
         return Advice(f"{subject} is idle: MLX cannot use it, but {alternative} can", (gguf_command,))
     if mlx_has_gpu:  # A second card needs llama.cpp, which uses all of a node's cards, or a second node for MLX.
         second_node = f"EXO_HOME=~/exo-{device.device_id} exo node start --device {device.device_id}"

@@ -15,6 +15,7 @@ from exo_cli.engine.system.machine.wsl import has_wsl_gpu
 
 VISIBLE_DEVICES_ENV = "CUDA_VISIBLE_DEVICES"
 QUERY_TIMEOUT_SECONDS = 10.0
+_MIN_MLX_CAPABILITY = (7, 5)
 _QUERY_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.system.gpu.nvidia_query")
 _WSL_LIBRARY_DIR = "usr/lib/wsl/lib"
 _DEVICE_FILES = ("dev/nvidiactl", "dev/nvgpu")  # The second is a Jetson's.
@@ -55,6 +56,11 @@ def list_nvidia_cards(root: Path = ROOT) -> list[NvidiaCard]:
     if not has_nvidia_driver(root) and not shutil.which("nvidia-smi"):
         return []
     return sorted(map(_parse_card, _query_driver("cards", root)), key=lambda card: card.pci_address)
+
+
+def supports_mlx(compute_capability: tuple[int, int] | None) -> bool:
+    """Whether MLX's CUDA builds have kernels for a card. One of unknown capability may work."""
+    return compute_capability is None or compute_capability >= _MIN_MLX_CAPABILITY
 
 
 def _parse_card(fields: dict[str, Any]) -> NvidiaCard:

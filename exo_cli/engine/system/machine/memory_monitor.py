@@ -127,6 +127,7 @@ class MemoryMonitor:
                     max_memory_bytes=self.inventory.caps.get(gpu.device_id),
                     runs_mlx=gpu is mlx_gpu,
                     llamacpp_name=gpu.llamacpp_name,
+                    compute_capability=gpu.compute_capability,
                 )
             )
         return tuple(devices)

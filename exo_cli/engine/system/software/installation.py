@@ -27,13 +27,15 @@ def install_command(extra: str) -> str:
 
 def backend_install_command() -> str:
     """Return the command that installs the MLX backend for this machine, or checks the driver that it needs."""
-    from exo_cli.engine.system.gpu.nvidia import has_nvidia_driver, list_nvidia_cards
+    from exo_cli.engine.system.gpu.nvidia import has_nvidia_driver, list_nvidia_cards, supports_mlx
 
     if sys.platform != "linux":
         return reinstall_command()
-    if find_mlx_cuda_build() and not list_nvidia_cards():  # The cpu extra would overwrite that build.
+    cards = list_nvidia_cards()
+    if find_mlx_cuda_build() and not cards:  # The cpu extra would overwrite that build.
         return Hint("nvidia-smi", "must list the card: install NVIDIA's driver, or reboot after its update")
-    return install_command("cuda" if has_nvidia_driver() else "cpu")
+    can_use_cuda = any(supports_mlx(card.compute_capability) for card in cards) if cards else has_nvidia_driver()
+    return install_command("cuda" if can_use_cuda else "cpu")
 
 
 def find_mlx_cuda_build() -> str | None:

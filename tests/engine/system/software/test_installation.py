@@ -79,15 +79,18 @@ def test_cuda_replaces_only_the_backend_of_the_extra_all(install, tmp_path):
     [
         ("mlx_cuda_13", False, [], "nvidia-smi"),
         ("mlx_cuda_12", True, [], "nvidia-smi"),
-        ("mlx_cuda_12", True, ["card"], "[cuda]"),
+        ("mlx_cuda_12", True, [(7, 5)], "[cuda]"),
+        ("mlx_cuda_12", True, [(6, 1)], "[cpu]"),
+        ("mlx_cpu", True, [(7, 0)], "[cpu]"),
         ("mlx_cpu", False, [], "[cpu]"),
     ],
 )
-def test_cuda_build_without_a_working_driver_is_kept(install, tmp_path, monkeypatch, build, is_loaded, cards, expected):
+def test_backend_suits_the_driver_and_the_card(install, tmp_path, monkeypatch, build, is_loaded, cards, expected):
     (info := tmp_path / f"{build}-1.dist-info").mkdir()
     (info / "METADATA").write_text(f"Name: {build}\nVersion: 1\n")
     install("pip", None)
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
     monkeypatch.setattr(nvidia, "has_nvidia_driver", lambda: is_loaded)
+    cards = [nvidia.NvidiaCard("GPU-a", "", None, None, "Card", capability) for capability in cards]
     monkeypatch.setattr(nvidia, "list_nvidia_cards", lambda: cards)
     assert expected in backend_install_command()
