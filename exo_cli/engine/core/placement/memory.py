@@ -23,6 +23,7 @@ from exo_cli.engine.core.placement.engines import EMBEDDING_CPU_BATCH_TOKENS, En
 from exo_cli.engine.core.placement.runtime_memory import (
     FLOAT16_BYTES,
     FLOAT32_BYTES,
+    FusedPrefill,
     RuntimeMemory,
     count_cpu_workspace_tokens,
 )
@@ -84,6 +85,7 @@ def estimate_memory(
     options: EngineOptions | None = None,
     fast_kernels: bool = False,
     gguf_kernels: bool = False,
+    fused_prefill: FusedPrefill = FusedPrefill.ALWAYS,
 ) -> MemoryCost:
     """Estimate a model's memory cost on a rank that holds `tensor_slice` of its layers.
 
@@ -98,6 +100,7 @@ def estimate_memory(
             tensor_slice=tensor_slice,
             options=options,
             fast_kernels=fast_kernels,
+            fused_prefill=fused_prefill,
         )
         keeps_gguf_blocks = gguf_kernels and on_cpu and tensor_slice == WHOLE
         return _estimate_from_layout(
@@ -187,10 +190,19 @@ def estimate_draft_bytes(
     on_cpu: bool,
     precision: Precision | None,
     gguf_kernels: bool = False,
+    fused_prefill: FusedPrefill = FusedPrefill.ALWAYS,
 ) -> int:
     """Estimate the weights, KV cache and workspace that a draft model adds to a runner process."""
     profile = engine_profile(engine)
-    cost = estimate_memory(card, engine, context_tokens, on_cpu=on_cpu, precision=precision, gguf_kernels=gguf_kernels)
+    cost = estimate_memory(
+        card,
+        engine,
+        context_tokens,
+        on_cpu=on_cpu,
+        precision=precision,
+        gguf_kernels=gguf_kernels,
+        fused_prefill=fused_prefill,
+    )
     return cost.total_bytes(card.n_layers, is_first=True) - _process_bytes(profile, on_cpu=on_cpu)
 
 

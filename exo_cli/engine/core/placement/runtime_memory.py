@@ -6,10 +6,12 @@ Placement reserves these amounts, and the runner's scheduler uses the same funct
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from enum import IntEnum
 from functools import lru_cache
 from itertools import cycle, zip_longest
 
 from exo_cli.engine.core.cards import ModelCard
+from exo_cli.engine.core.devices import ComputeCapability
 from exo_cli.engine.core.models.architectures import ARCHITECTURES
 from exo_cli.engine.core.models.layout import KV_GROUP_SIZE, LayerSpec, ModelLayout, grouped_query_attention
 from exo_cli.engine.core.models.tensor_split import WHOLE, TensorSlice
@@ -35,6 +37,21 @@ _QUANTIZATION_COPIES = 10
 """Float32 copies of new keys and values while four candidate scales are tried."""
 
 
+class FusedPrefill(IntEnum):
+    """When a GPU can prefill without storing attention scores. The lowest value among its ranks holds for a split."""
+
+    NEVER = 0
+    IN_16_BITS = 1
+    ALWAYS = 2
+
+    @classmethod
+    def for_gpu(cls, compute_capability: ComputeCapability | None) -> FusedPrefill:
+        """Metal, which has no compute capability, has its own kernel. CUDA uses cuDNN's, which needs Ampere."""
+        if compute_capability is None:
+            return cls.ALWAYS
+        return cls.IN_16_BITS if compute_capability >= (8, 0) else cls.NEVER
+
+
 class RuntimeMemory:
     """The cache and workspace sizes on one rank of an instance.
 
@@ -53,6 +70,7 @@ class RuntimeMemory:
         tensor_slice: TensorSlice = WHOLE,
         options: EngineOptions | None = None,
         fast_kernels: bool = False,
+        fused_prefill: FusedPrefill = FusedPrefill.ALWAYS,
     ) -> None:
         self.layout = card.layout or _uniform_layout(card)
         self._context_tokens = context_tokens
@@ -65,6 +83,8 @@ class RuntimeMemory:
         is_gguf_tensor_split = card.source == "gguf" and tensor_slice != WHOLE
         computes_in_float32 = on_cpu or card.bits == 32 or is_gguf_tensor_split
         self._element_bytes = FLOAT32_BYTES if computes_in_float32 else FLOAT16_BYTES
+        required_level = FusedPrefill.ALWAYS if computes_in_float32 else FusedPrefill.IN_16_BITS
+        self._has_fused_prefill = fused_prefill >= required_level
 
         # A model whose card has no per-layer layout is sized without the savings of the fast kernels.
         uses_fast_kernels = on_cpu and fast_kernels and card.layout is not None
@@ -186,7 +206,7 @@ class RuntimeMemory:
         # Otherwise MLX's kernels run. They store the scores, unless the layer has a fused kernel on the GPU.
         score_copies = _CPU_SCORE_COPIES
         if not self._on_cpu:
-            score_copies = 0 if attention.is_fused else _GPU_SCORE_COPIES
+            score_copies = 0 if attention.is_fused and self._has_fused_prefill else _GPU_SCORE_COPIES
         if is_mla:  # The scores of the rotary dimensions are computed separately.
             score_copies += 1
         n_scores = score_copies * n_heads * chunk_tokens * kv_len

@@ -122,6 +122,16 @@ def on_gpu() -> bool:
     return bool(mx.default_device() == mx.Device(mx.gpu)) or emulates_gpu()
 
 
+def read_compute_capability() -> tuple[int, int] | None:
+    """Return the compute capability of the default device, or None unless that is an NVIDIA card."""
+    import mlx.core as mx
+
+    info = mx.device_info()
+    if "compute_capability_major" not in info:
+        return None
+    return int(info["compute_capability_major"]), int(info["compute_capability_minor"])
+
+
 def working_set_bytes() -> int:
     """Return Metal's recommended maximum working set size, or 0 on other backends."""
     import mlx.core as mx

@@ -10,7 +10,7 @@ from exo_cli.engine.core.models.layout import LayerSpec, ModelLayout
 from exo_cli.engine.core.placement import Plan, choose_plan, plan_placement
 from exo_cli.engine.core.placement.draft import validate_draft
 from exo_cli.engine.core.placement.memory import estimate_memory
-from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, CacheBudget, RuntimeMemory
+from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, CacheBudget, FusedPrefill, RuntimeMemory
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
 from tests.support.published_configs import PUBLISHED_CONFIGS
@@ -88,6 +88,18 @@ def test_chunks_shrink_only_where_scores_are_materialized():
     )
     assert [latent.fit_chunk(2048, position) for position in (0, 128_000)] == [2048, 128]
     assert fused.fit_chunk(2048, 128_000) == 2048
+
+
+@pytest.mark.parametrize(
+    ("capability", "bits", "is_fused"),
+    [(None, 32, True), ((8, 0), 4, True), ((12, 0), 32, False), ((7, 5), 4, False)],
+)
+def test_cuda_stores_scores_before_ampere_and_in_float32(capability, bits, is_fused):
+    card = make_4bit_card("Qwen/Qwen3-32B", 18 * GIB).model_copy(update={"bits": bits})
+    memory = RuntimeMemory(card, 32_768, on_cpu=False, fused_prefill=FusedPrefill.for_gpu(capability))
+    score_bytes = 2 * card.n_heads * MAX_CHUNK_TOKENS * 32_768
+    assert (memory.prefill_bytes(MAX_CHUNK_TOKENS, 32_768) < score_bytes) == is_fused
+    assert memory.prefill_bytes(memory.fit_chunk(MAX_CHUNK_TOKENS, 30_000), 30_000) <= memory.workspace_bytes
 
 
 def test_budget_is_limited_by_the_fullest_rank():

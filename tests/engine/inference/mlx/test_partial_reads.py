@@ -19,7 +19,9 @@ def open_sliced(file, weight, axis, ranges):
 
 @pytest.mark.parametrize("dtype", [mx.bfloat16, mx.uint32], ids=str)
 @pytest.mark.parametrize("axis", [0, -2, -1])
-def test_slice_matches_numpy_and_the_whole_tensor_stays_unread(tmp_path, monkeypatch, axis, dtype):
+@pytest.mark.parametrize("capability", [None, (8, 6)], ids=["unified", "cuda"])
+def test_slice_matches_numpy_and_the_whole_tensor_stays_unread(tmp_path, monkeypatch, axis, dtype, capability):
+    monkeypatch.setattr(partial_reads.device, "read_compute_capability", lambda: capability)
     monkeypatch.setattr(partial_reads, "_BLOCK_BYTES", 700)
     values = np.random.default_rng(0).integers(250, size=(7, 9, 64))
     module, stored = open_sliced(tmp_path / "m.safetensors", mx.array(values, dtype), axis, [range(1, 3), range(5, 7)])

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.store.files import read_safetensors_header
 
 _BLOCK_BYTES = 1 << 20
@@ -96,8 +97,24 @@ def _read_ranges(array: mx.array, axis: int, ranges: Sequence[range]) -> mx.arra
                 column += part_bytes
     except (OSError, ValueError) as error:
         raise EngineError(f"{tensor.file} cannot be read: {error}", "bad_model") from error
-    result = mx.array(out)
+    result = _upload(out)
     return result if result.dtype == array.dtype else result.view(array.dtype)
+
+
+def _upload(bits: NDArray[Any]) -> mx.array:
+    """Copy unsigned integers into the default device's own memory.
+
+    On CUDA, MLX puts an array from NumPy into managed memory, and under WSL2 into pinned RAM, where it would stay.
+    """
+    staged = mx.array(bits)
+    if device.read_compute_capability() is None:
+        return staged
+    result = staged + 0  # While `staged` has a name, MLX cannot write the sum into its buffer.
+    mx.eval(result)
+    mx.synchronize()
+    del staged
+    mx.clear_cache()  # MLX would give the freed buffer to the next weight of its size.
+    return result
 
 
 def _read_strided(file: BinaryIO, offset: int, stride_bytes: int, target: NDArray[np.uint8]) -> None:

@@ -16,7 +16,7 @@ from exo_cli.engine.core.models.gguf_mlx import list_requantized_types
 from exo_cli.engine.core.models.sharding import is_splittable
 from exo_cli.engine.core.models.vision import supports_image_input
 from exo_cli.engine.core.models.weight_files import get_text_config
-from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS, CacheBudget, RuntimeMemory
+from exo_cli.engine.core.placement.runtime_memory import MIN_CHUNK_TOKENS, CacheBudget, FusedPrefill, RuntimeMemory
 from exo_cli.engine.core.strategies import STRATEGIES
 from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, Progress
 from exo_cli.engine.inference.cache_files import CacheFiles
@@ -163,6 +163,8 @@ class ShardLoader:
         self._all_on_gpu = self._all_agree(device.on_gpu())
         self._uses_disk = self._negotiate_disk_cache()
         self._all_have_fast_kernels = self._all_agree(device.on_gpu() or self.precision.fast_kernels)
+        own_level = FusedPrefill.for_gpu(device.read_compute_capability())
+        self._fused_prefill = max(level for level in FusedPrefill if self._all_agree(own_level >= level))
 
     def _note_requantized_types(self) -> None:
         headers = list(read_gguf_headers(self._path).values())
@@ -274,7 +276,12 @@ class ShardLoader:
     ) -> SchedulerConfig:
         """Return the scheduler's config, with prefill chunks that fit the memory that placement has reserved."""
         instance = self._config.instance
-        budget = reserved_cache_budget(instance, on_cpu=not self._all_on_gpu, fast_kernels=self._all_have_fast_kernels)
+        budget = reserved_cache_budget(
+            instance,
+            on_cpu=not self._all_on_gpu,
+            fast_kernels=self._all_have_fast_kernels,
+            fused_prefill=self._fused_prefill,
+        )
         chunk_tokens = budget.memory.chunk_tokens
         if not instance.model_card.layout:  # Without the layers' sizes, placement reserved no memory for large chunks.
             chunk_tokens = min(chunk_tokens, _FALLBACK_CHUNK_TOKENS)
@@ -347,7 +354,8 @@ class ShardLoader:
             loader.compute_in_weight_dtype(model)
         self.model_bytes += loader.model_bytes(model)
         self._install_kernels_and_adapter(model, adapter=None)
-        return DraftModel(self._capture(Stage(model, stage_spec), model, path), card, target, draft.context_tokens)
+        stage = self._capture(Stage(model, stage_spec), model, path)
+        return DraftModel(stage, card, target, draft.context_tokens, self._fused_prefill)
 
     def _load_mtp_drafter(self) -> MtpDrafter | None:
         """Load the checkpoint's multi-token prediction head as a drafter, or return None if none was requested."""
@@ -456,10 +464,15 @@ def negotiate_precision(config: EngineConfig, tensor_ring: Ring | None) -> loade
     return replace(precision, float32_activations=all_have_kernels)
 
 
-def reserved_cache_budget(instance: Instance, *, on_cpu: bool, fast_kernels: bool = False) -> CacheBudget:
+def reserved_cache_budget(
+    instance: Instance, *, on_cpu: bool, fast_kernels: bool = False, fused_prefill: FusedPrefill = FusedPrefill.ALWAYS
+) -> CacheBudget:
     """Return the memory that placement reserved for caches and prefill. A CPU rank sets the limits for its group."""
     create = partial(RuntimeMemory, instance.model_card, instance.context_tokens, on_cpu=on_cpu, options=instance)
-    memory, *followers = (create(tensor_slice=each, fast_kernels=fast_kernels) for each in instance.tensor_slices)
+    memory, *followers = (
+        create(tensor_slice=each, fast_kernels=fast_kernels, fused_prefill=fused_prefill)
+        for each in instance.tensor_slices
+    )
     return CacheBudget(memory, [shard.layers for shard in instance.shards], followers)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import mlx.core as mx
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.placement.runtime_memory import RuntimeMemory
+from exo_cli.engine.core.placement.runtime_memory import FusedPrefill, RuntimeMemory
 from exo_cli.engine.inference.mlx import device
 from exo_cli.engine.inference.mlx.caches.kv_cache import PromptCache, cache_state, select_checkpointed, trim_cache
 from exo_cli.engine.inference.mlx.caches.snapshots import restore_snapshot
@@ -37,12 +37,19 @@ class DraftModel:
     hidden_states = None
     """Unlike an MTP head, it needs none from the target."""
 
-    def __init__(self, model: ModelAdapter, card: ModelCard, target: ModelCard, context_tokens: int) -> None:
+    def __init__(
+        self,
+        model: ModelAdapter,
+        card: ModelCard,
+        target: ModelCard,
+        context_tokens: int,
+        fused_prefill: FusedPrefill = FusedPrefill.ALWAYS,
+    ) -> None:
         self._model = model
         self.context_tokens = context_tokens
         self._vocab_size = card.vocab_size
         self._target_vocab_size = target.vocab_size
-        self._memory = RuntimeMemory(card, context_tokens, on_cpu=not device.on_gpu())
+        self._memory = RuntimeMemory(card, context_tokens, on_cpu=not device.on_gpu(), fused_prefill=fused_prefill)
         self.token_cost = _STEP_OVERHEAD + card.storage_bytes / max(1, target.storage_bytes)
         self._cache = model.new_cache()
         self._needs_snapshots = bool(select_checkpointed(self._cache))
