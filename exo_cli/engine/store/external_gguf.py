@@ -45,10 +45,10 @@ def _list_variants(folder: Path) -> dict[str, str]:
 
 
 def list_ollama_models(root: Path, name: str | None = None) -> Iterator[tuple[str, Path]]:
-    """Yield the name and weight blob of each of Ollama's models, or only of the one called `name`."""
+    """Yield the name and first weight blob of each of Ollama's models, or only of the one called `name`."""
     blobs = dict[str, Path]()
     for model_name, layers in read_ollama_manifests(root, name):
-        if blob := find_layer(root, layers, "model"):
+        if blob := _find_weights(root, layers):
             blobs.setdefault(model_name, blob)
     yield from blobs.items()
 
@@ -98,7 +98,33 @@ def read_ollama_layers(blob: Path, name: str) -> list[JsonObject]:
     """Return the layers of Ollama's model `name` if its weights are `blob`, else nothing. Models can share a blob."""
     root = blob.parent.parent
     manifests = read_ollama_manifests(root, name) if blob.parent.name == "blobs" else ()
-    return next((layers for _, layers in manifests if find_layer(root, layers, "model") == blob), [])
+    return next((layers for _, layers in manifests if _find_weights(root, layers) == blob), [])
+
+
+def list_ollama_parts(blob: Path) -> list[Path]:
+    """Return all weight blobs, present or not, of the model that starts with `blob`.
+
+    The result is only `blob` unless it is in Ollama's store, and all manifests that start with it agree on the rest.
+    """
+    if blob.parent.name != "blobs":
+        return [blob]
+    root = blob.parent.parent
+    models = {_list_weight_blobs(root, layers) for _, layers in read_ollama_manifests(root)}
+    matches = [parts for parts in models if parts[:1] == (blob,)]
+    return list(matches[0]) if len(matches) == 1 else [blob]
+
+
+def _find_weights(root: Path, layers: list[JsonObject]) -> Path | None:
+    """Return the first weight blob of a manifest, if it is present."""
+    parts = _list_weight_blobs(root, layers)
+    return parts[0] if parts and parts[0].is_file() else None
+
+
+def _list_weight_blobs(root: Path, layers: list[JsonObject]) -> tuple[Path, ...]:
+    """Return a manifest's weight blobs in order, one for each GGUF part, or none if a digest is invalid or repeated."""
+    weight_layers = select_layers(layers, "model")
+    parts = tuple(blob for layer in weight_layers if (blob := _locate_blob(root, layer)))
+    return parts if len(set(parts)) == len(weight_layers) else ()
 
 
 def find_ollama_projector(blob: Path, name: str) -> Path | None:
@@ -113,7 +139,7 @@ def find_ollama_projector(blob: Path, name: str) -> Path | None:
         return find_layer(root, layers, "projector")
     projectors = set[Path]()
     for _, layers in read_ollama_manifests(root):
-        if find_layer(root, layers, "model") == blob and (projector := find_layer(root, layers, "projector")):
+        if _find_weights(root, layers) == blob and (projector := find_layer(root, layers, "projector")):
             projectors.add(projector)
     return projectors.pop() if len(projectors) == 1 else None
 
@@ -124,14 +150,19 @@ def select_layers(layers: list[JsonObject], kind: str) -> list[JsonObject]:
 
 
 def find_layer(root: Path, layers: list[JsonObject], kind: str) -> Path | None:
-    """Return the blob of a manifest's one layer of a kind, such as `model`; None if it is absent or ambiguous."""
+    """Return the blob of a manifest's one layer of a kind, such as `system`; None if it is absent or ambiguous."""
     matches = select_layers(layers, kind)
     return _find_blob(root, matches[0]) if len(matches) == 1 else None
 
 
 def _find_blob(root: Path, descriptor: JsonObject) -> Path | None:
+    blob = _locate_blob(root, descriptor)
+    return blob if blob and blob.is_file() else None
+
+
+def _locate_blob(root: Path, descriptor: JsonObject) -> Path | None:
+    """Return where a descriptor's blob belongs, or None if its digest is invalid."""
     digest = str(descriptor.get("digest"))
     if not re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
         return None
-    blob = root / "blobs" / digest.replace(":", "-")
-    return blob if blob.is_file() else None
+    return root / "blobs" / digest.replace(":", "-")

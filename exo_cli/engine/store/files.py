@@ -22,6 +22,7 @@ from exo_cli.engine.core.models.config_fields import as_mapping
 from exo_cli.engine.core.models.weight_files import FileSelection, is_code_file, requires_remote_code
 from exo_cli.engine.store import diffusers_layout
 from exo_cli.engine.store.checksums import record_file
+from exo_cli.engine.store.external_gguf import list_ollama_parts
 from exo_cli.engine.store.snapshots import find_repository, list_possible_files
 from exo_cli.engine.system.filesystem.file_identity import FileIdentity, identify_file
 from exo_cli.engine.system.filesystem.files import create_once, parse_json_object, read_json
@@ -310,10 +311,18 @@ def gguf_parts(file: Path) -> list[Path]:
     """Return all parts of a split GGUF model, present or not, or just `file` if it is not split."""
     match = re.fullmatch(r"(.*)-[0-9]{5}-of-([0-9]{5})\.gguf", file.name)
     if match is None:
-        return [file]
+        return list_ollama_parts(file)
     stem, count = match.groups()
     parts = [file.with_name(f"{stem}-{i + 1:05}-of-{count}.gguf") for i in range(int(count))]
     return parts or [file]
+
+
+def name_gguf_parts(parts: list[Path]) -> list[Path]:
+    """Return the parts of a model under names by which they find each other. Ollama's blobs need new ones."""
+    first_part = parts[0]
+    if len(parts) == 1 or first_part.suffix == ".gguf":
+        return parts
+    return gguf_parts(first_part.with_name(f"{first_part.name}-00001-of-{len(parts):05}.gguf"))
 
 
 _CHUNK_BYTES = 1 << 24
@@ -359,7 +368,9 @@ def import_model_files(
 
 def _list_gguf_imports(source: Path, projector: Path | None) -> dict[str, Path]:
     """Return the parts and projector of a GGUF model, by their name after the import."""
-    files = {f"{part.name.removesuffix('.gguf').lstrip('.')}.gguf": part for part in gguf_parts(source)}
+    parts = gguf_parts(source)
+    names = [f"{part.name.removesuffix('.gguf').lstrip('.')}.gguf" for part in name_gguf_parts(parts)]
+    files = dict(zip(names, parts, strict=True))
     if projector:
         first_part = min(files)
         files[f"mmproj-{first_part}"] = projector

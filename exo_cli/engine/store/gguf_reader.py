@@ -6,6 +6,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from exo_cli.engine.core.models.gguf_header import Header, ShortHeaderError, parse_header
+from exo_cli.engine.store.files import gguf_parts
 from exo_cli.engine.system.filesystem.file_identity import FileIdentity, identify_file
 
 _FIRST_READ_BYTES, MAX_HEADER_BYTES = 1 << 22, 1 << 26
@@ -23,20 +24,22 @@ def read_headers(file: Path) -> dict[Path, Header]:
     if not isinstance(n_parts, int) or n_parts < 2:
         return {file: first_header}
 
-    # The other parts are found by name, so this must be the first part under its standard name.
+    # The other parts are found by name or in Ollama's manifest, so this must be the first part.
     name_match = re.fullmatch(rf"(.*)-\d{{5}}-of-{n_parts:05}\.gguf", file.name)
     stem = name_match[1] if name_match else "NAME"
     first_name = f"{stem}-00001-of-{n_parts:05}.gguf"
     is_later_part = bool(first_header.metadata.get("split.no"))  # Parts are numbered from 0.
     if is_later_part:
         raise ValueError(f"not the first part of a split GGUF: use {first_name}")
-    if name_match is None or file.name != first_name:
+    parts = gguf_parts(file)
+    if len(parts) != n_parts and file.parent.name == "blobs":
+        raise ValueError("Ollama's manifests do not tell which parts follow this first part of a split GGUF")
+    if len(parts) != n_parts or parts[0] != file:
         raise ValueError(f"the first part of a split GGUF must be named {first_name}")
 
     headers = {file: first_header}
     n_tensors = first_header.metadata.get("split.tensors.count")
-    for index in range(1, n_parts):
-        part = file.with_name(f"{stem}-{index + 1:05}-of-{n_parts:05}.gguf")
+    for index, part in enumerate(parts[1:], 1):
         if not part.is_file():
             raise ValueError(f"part {index + 1} of {n_parts} is missing: {part.name}")
         try:

@@ -1,16 +1,20 @@
 """GGUF models in the caches of Ollama, LM Studio and Hugging Face."""
 
 import json
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
 
 from exo_cli.engine.core.errors import BadDataError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.state import State
+from exo_cli.engine.inference.llamacpp.part_names import link_parts
 from exo_cli.engine.rpc.handlers.models import ModelImportHandlers
 from exo_cli.engine.rpc.names import expand_alias
 from exo_cli.engine.rpc.server import discard_event
+from exo_cli.engine.store.gguf_reader import read_headers
 from tests.engine.core.test_gguf import make_gguf
+from tests.engine.inference.mlx.test_gguf_conversion import write_llama_gguf
 from tests.engine.store.test_locations import make_store
 from tests.support.fake_hub import COMMIT, sha256, write_stub_model
 
@@ -101,6 +105,46 @@ async def test_ollama_model_is_found_by_its_ollama_name_and_never_deleted(node, 
 def test_unusable_ollama_manifest_is_skipped(node, tmp_path, layers):
     write_ollama_model(tmp_path, layers=layers)
     assert node.store.models() == []
+
+
+def write_split_ollama_model(home):
+    """Store a GGUF model of three parts as Ollama does. Return the blobs and the layers."""
+    files = sorted(write_llama_gguf(home / "source", split_max_tensors=1).parent.iterdir())
+    contents = [file.read_bytes() for file in files]
+    layers = [WEIGHT_LAYER | {"digest": f"sha256:{sha256(content)}"} for content in contents]
+    write_ollama_model(home, layers=layers)
+    return [write_file(home / f".ollama/models/blobs/sha256-{sha256(each)}", each) for each in contents], layers
+
+
+async def test_ollama_model_in_several_parts_is_used_whole(node, tmp_path):
+    blobs, _ = write_split_ollama_model(tmp_path)
+    [model] = node.store.models()
+    assert (model.name, model.total_bytes) == ("ollama/tiny:3B", sum(blob.stat().st_size for blob in blobs))
+    assert await locate(node, "tiny:3b") == blobs[0]
+    assert list(read_headers(blobs[0])) == blobs
+    assert sorted(node.store.verify(model.name, lambda *_: None).intact) == sorted(blob.name for blob in blobs)
+
+    await ModelImportHandlers(node).import_model({"path": str(blobs[0]), "model": "mine"}, discard_event)
+    with ExitStack() as resources:
+        for first_part in (link := link_parts(blobs[0], resources), await locate(node, "mine")):
+            assert first_part.name.endswith("-00001-of-00003.gguf")
+            assert [part.read_bytes() for part in read_headers(first_part)] == [blob.read_bytes() for blob in blobs]
+    assert not link.parent.exists()
+
+
+async def test_ollama_model_that_lacks_a_part_is_listed_but_not_used(node, tmp_path):
+    blobs, _ = write_split_ollama_model(tmp_path)
+    blobs[-1].unlink()
+    assert [model.missing for model in node.store.models()] == [(blobs[-1].name,)]
+    with pytest.raises((NotFoundError, UnavailableError)):
+        await locate(node, "ollama/tiny:3b")
+
+
+def test_ollama_models_that_share_only_their_first_part_are_not_mixed_up(tmp_path):
+    blobs, layers = write_split_ollama_model(tmp_path)
+    write_ollama_model(tmp_path, "registry.ollama.ai/library/tiny/tuned", [*layers[:2], WEIGHT_LAYER])
+    with pytest.raises(ValueError, match="split GGUF"):
+        read_headers(blobs[0])
 
 
 async def test_blob_is_recognized_by_its_magic_bytes(node, tmp_path):
