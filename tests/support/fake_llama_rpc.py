@@ -75,6 +75,19 @@ def write_build(folder, llama_server="/bin/false", version="version: 9222 (3c585
     return folder / "llama-server"
 
 
+def write_dated_program(folder, build, reported_number):
+    """Write a llama-server that only prints a version, and a help with some of the options that `build` has."""
+    options = {"--direct-io": 7880, "--mmproj-device": 10541, "--moe-cache-mib": 11480}
+    options |= {"--service-sock": 13177, "--moe-cache-fit": 13435}
+    help_text = " ".join(option for option, first_build in options.items() if first_build <= build)
+    program = folder / "llama-server"
+    program.write_text(
+        f'#!/bin/sh\n[ "$1" = --help ] && echo {help_text} || echo "version: {reported_number} (f5e6915)"\n'
+    )
+    program.chmod(0o755)
+    return program
+
+
 def _serve(argv):
     parser = argparse.ArgumentParser()
     for option in ("--host", "--port", "--threads", "--device"):

@@ -77,11 +77,13 @@ class LlamaRpcFacts(FrozenModel):
     Attributes:
         commit: The commit of a numbered build. A build without a number has it as its `build`. Absent before format 6.
         is_exposed: Whether other users of the machine could reach the RPC port, and the node has not allowed that.
+        may_overrun_scratch: Whether the build may give a remote GPU's attention too little scratch memory.
     """
 
     build: str = Field(pattern=r"^\w{1,32}$")
     commit: Annotated[str, Field(pattern=r"^\w{1,32}$")] | None = None
     is_exposed: bool = False
+    may_overrun_scratch: bool = False
 
 
 class NodeFacts(FrozenModel):
@@ -117,6 +119,8 @@ class NodeFacts(FrozenModel):
         is_client: Whether it only sends requests. It then has no backends and does not vote.
         llama_rpc: Whether it can hold a part of a model on the llamacpp engine.
         limits_logits: Whether its llama.cpp allocates logits for sampled positions, and not for a whole batch.
+        caches_experts_in_graph: Whether its llama.cpp runs the expert cache inside the graph, and also caches experts
+            in its prefill buffers.
         threads: The CPU threads of a runner that is alone. Null before protocol 6.
     """
 
@@ -160,6 +164,7 @@ class NodeFacts(FrozenModel):
     is_client: bool = False
     llama_rpc: LlamaRpcFacts | None = None
     limits_logits: bool = False
+    caches_experts_in_graph: bool = False
     threads: int | None = Field(default=None, ge=1)
 
     @property

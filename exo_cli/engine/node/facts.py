@@ -28,7 +28,8 @@ from exo_cli.engine.system.machine.macos_memory import keeps_weights_wired
 from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor, RunnerProcess
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.software.build import running_package
-from exo_cli.engine.system.software.llama_rpc import limits_logits, probe_rpc
+from exo_cli.engine.system.software.llama_rpc import probe_rpc
+from exo_cli.engine.system.software.llama_version import caches_experts_in_graph, limits_logits
 
 FACTS_REFRESH_SECONDS = 10.0
 INTERFACE_POLL_SECONDS = 1.0
@@ -87,6 +88,7 @@ class FactsProbe:
         probe_llama_rpc = partial(probe_rpc, self._llama_server, trusts_local_users=self._options.trust_local_users)
         updates["llama_rpc"] = await trio.to_thread.run_sync(probe_llama_rpc)
         updates["limits_logits"] = await trio.to_thread.run_sync(limits_logits, self._llama_build)
+        updates["caches_experts_in_graph"] = await trio.to_thread.run_sync(caches_experts_in_graph, self._llama_build)
         updates |= {"is_restarting": self.is_restarting, "is_on_demand": self.is_on_demand}
         updates |= {"is_stopping": self._stopping.is_set(), "build": running_package().build}
         return self.speed_probe.add_speeds(facts.model_copy(update=updates))

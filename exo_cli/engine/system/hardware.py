@@ -45,8 +45,8 @@ from exo_cli.engine.system.software.engine_plugins import (
     discover_plugin_capabilities,
     is_disabled,
 )
-from exo_cli.engine.system.software.llama_rpc import read_build
 from exo_cli.engine.system.software.llama_server import file_stamp, locate_program
+from exo_cli.engine.system.software.llama_version import read_build
 from exo_cli.engine.system.software.model_libraries import find_implementation, list_model_types
 
 PROBE_COMMAND = (sys.executable, "-P", "-m", "exo_cli.engine.runner.child", "--probe")

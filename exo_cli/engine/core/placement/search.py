@@ -79,7 +79,7 @@ class Search:
         if reason := _validate_layer_counts(self.problem, counts):
             return Rejection("usage", f"--layers: {reason}", "exo place --help", ExitCode.USAGE)
         if self._is_connected(names):
-            return None
+            return self.proposer.reject_order(names)
         return self._reject_nodes(names, f"--layers: {', '.join(names)} cannot reach each other")
 
     @cached_property
@@ -123,7 +123,9 @@ class Search:
         shards_per_replaced_instance = problem.scope.former
         for shards in shards_per_replaced_instance:
             for layout in self._adapt_replaced_layout(shards):
-                if len(layout.node_ids) in self._supported_node_counts and self._is_connected(layout.node_ids):
+                if len(layout.node_ids) not in self._supported_node_counts or not self._is_connected(layout.node_ids):
+                    continue
+                if self.proposer.reject_order(layout.node_ids) is None:
                     layouts.append(layout)
         return layouts
 

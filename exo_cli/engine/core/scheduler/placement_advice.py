@@ -22,7 +22,7 @@ from exo_cli.engine.core.placement.ledger import Ledger
 from exo_cli.engine.core.placement.memory import shard_bytes
 from exo_cli.engine.core.placement.other_programs import can_overcommit, describe_other_programs, without_other_programs
 from exo_cli.engine.core.placement.proposers.contract import CONTEXT_STEP
-from exo_cli.engine.core.placement.proposers.rpc_builds import reject_rpc_nodes
+from exo_cli.engine.core.placement.proposers.rpc_builds import reject_remote_ranks, reject_rpc_nodes
 from exo_cli.engine.core.placement.replicas import satisfies_command
 from exo_cli.engine.core.placement.reports import ContextLimit, Nearest
 from exo_cli.engine.core.scheduler.placement_request import PlacementRequest, list_variants, plan_request
@@ -318,8 +318,10 @@ def _list_setup_steps(state: State, request: PlacementRequest) -> Iterator[_Setu
     with_unused_gpus = [facts for facts in servers.values() if _enable_gpus(facts) != facts]
     if names := ", ".join(shorten_node_name(facts.name) for facts in with_unused_gpus):
         yield _SetupStep(f"a GPU build of llama.cpp on {names}", llamacpp_install_hint(names), _enable_gpus)
-    rejection = reject_rpc_nodes(state, list(servers)) if len(servers) > 1 else None
-    if rejection:
+    if len(servers) < 2:
+        return
+    node_ids = list(servers)
+    if rejection := reject_rpc_nodes(state, node_ids) or reject_remote_ranks(state, node_ids, request.command):
         yield _SetupStep("a split over llama.cpp's RPC", rejection.hint or "exo doctor", _enable_rpc, rejection.reason)
 
 

@@ -44,7 +44,7 @@ from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
 from exo_cli.engine.inference.llamacpp.program import ProgramBackend
 from exo_cli.engine.inference.llamacpp.request import Request
 from exo_cli.engine.inference.llamacpp.rpc.client import RpcClient, defer_to_rank, describe_transfer
-from exo_cli.engine.inference.llamacpp.rpc.engine import require_protection
+from exo_cli.engine.inference.llamacpp.rpc.engine import list_remote_gpus, require_enough_scratch, require_protection
 from exo_cli.engine.inference.llamacpp.rpc.tunnel import Tunnel, open_tunnel
 from exo_cli.engine.inference.llamacpp.settings import ServerSettings, default_plan, limit_spinning, plan_settings
 from exo_cli.engine.inference.llamacpp.slots import SlotLease, SlotPool
@@ -214,7 +214,8 @@ class LlamaCppEngine:
             self._mapped_files = MappedFiles(files, self._open_resources)
         if program:
             listener_fds = [client.listener_fd for client in rpc_clients]
-            self._backend = ProgramBackend(settings, metadata, program, self._report_loss, listener_fds)
+            remote_gpus = list_remote_gpus(config.instance)
+            self._backend = ProgramBackend(settings, metadata, program, self._report_loss, listener_fds, remote_gpus)
         else:
             self._backend = WheelBackend(settings, metadata)
         self._backend.client.reads_in_bursts = config.shard.uses_cpu and config.threads >= usable_cpu_count()
@@ -301,6 +302,7 @@ class LlamaCppEngine:
         if program is None:
             raise EngineError("the xllamacpp wheel cannot split a model: exo engine install", "no_backend")
         require_protection()
+        require_enough_scratch(program, self._config.instance)
         clients = (RpcClient(self._tunnels[rank], rank, self._report_loss) for rank in range(1, n_ranks))
         return [self._open_resources.enter_context(closing(client)) for client in clients]
 

@@ -1,7 +1,6 @@
 """The backend for any `llama-server` program, which runs as a child process that ends with the runner."""
 
 import os
-import re
 import signal
 import subprocess
 from collections.abc import Callable, Mapping, Sequence
@@ -27,7 +26,8 @@ from exo_cli.engine.inference.llamacpp.settings import (
     server_arguments,
 )
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
-from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, VERSION_MARKERS, build_command
+from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, VERSION_MARKERS, build_command, parse_help
+from exo_cli.engine.system.software.llama_version import may_send_unsupported_kv_rows
 
 OLDEST_BUILD = 7880
 _LAUNCH_ATTEMPTS = 5
@@ -44,15 +44,17 @@ class ProgramBackend(Backend):
         program: Path,
         on_exit: Callable[[GroupLostError], None],
         pass_fds: Sequence[int] = (),
+        remote_gpus: Sequence[str] = (),
     ) -> None:
         """If the server exits between a successful `start` and `close`, a background thread calls `on_exit`.
 
-        The server inherits the descriptors in `pass_fds`.
+        The server inherits the descriptors in `pass_fds`. `remote_gpus` are those of other ranks, such as `CUDA0`.
         """
         super().__init__(settings, metadata)
         self._program = program
         self._on_exit = on_exit
         self._pass_fds = pass_fds
+        self._remote_gpus = remote_gpus
         self._process: ServerProcess | None = None
 
     @property
@@ -136,6 +138,8 @@ class ProgramBackend(Backend):
         environment = build_environment()
         if self.settings.first_device:
             environment["MTMD_BACKEND_DEVICE"] = self.settings.first_device
+        if disables_kv_rows(self._program, self.settings, self._remote_gpus):
+            environment["LLAMA_KV_ROWS_DISABLE"] = "1"
         config_home = Path(environment.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"))  # noqa: PTH111
         if (config_home / "llama.cpp" / "config.ini").exists():
             environment["XDG_CONFIG_HOME"] = str(self.folder.path)
@@ -171,9 +175,16 @@ class ProgramBackend(Backend):
         return False
 
 
-def parse_help(help_text: str) -> frozenset[str]:
-    """Return the words of a build's help, which include its flags and their possible values."""
-    return frozenset(re.findall(r"[\w-]+", help_text))
+def disables_kv_rows(program: Path, settings: ServerSettings, remote_gpus: Sequence[str]) -> bool:
+    """Return whether attention must mask the whole KV cache, instead of reading each sequence's own rows.
+
+    To read rows, Metal reserves a copy of a layer's whole cache for each slot.
+    """
+    if settings.gpu_layers is None:  # The server picks the GPUs only on a Mac.
+        return True
+    if any(name.startswith("MTL") for name in (*settings.gpu_layers, *remote_gpus)):
+        return True
+    return bool(remote_gpus) and may_send_unsupported_kv_rows(program)
 
 
 def check_arguments(program: Path, arguments: list[str], known: frozenset[str]) -> None:

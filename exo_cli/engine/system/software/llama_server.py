@@ -197,8 +197,10 @@ def _choose_program_or_wheel(program: Path, wheel: LlamaBuild, root: Path) -> Ll
         return wheel
     if wheel.fault:
         return program_build
-    is_better = _rank(program_build, root) > _rank(wheel, root) and _is_recent_enough(program, file_stamp(program))
-    return program_build if is_better else wheel
+    if _rank(program_build, root) <= _rank(wheel, root):
+        return wheel
+    is_recent_enough = bool(VERSION_MARKERS & read_help_words(program, file_stamp(program)))
+    return program_build if is_recent_enough else wheel
 
 
 class _Rank(NamedTuple):
@@ -227,13 +229,17 @@ def _rank(build: LlamaBuild, root: Path) -> _Rank:
 
 
 @lru_cache(maxsize=8)
-def _is_recent_enough(program: Path, _stamp: tuple[int, ...]) -> bool:
-    """Return whether the program's `--help` lists one of `VERSION_MARKERS`. `_stamp` only keys the cache."""
+def read_help_words(program: Path, _stamp: tuple[int, ...]) -> frozenset[str]:
+    """Return the words of a program's `--help`, or none if that fails. `_stamp` only keys the cache."""
     try:
-        help_text = run_listing(build_command(program, "--help"))
+        return parse_help(run_listing(build_command(program, "--help")))
     except OSError:
-        return False
-    return any(option in help_text for option in VERSION_MARKERS)
+        return frozenset()
+
+
+def parse_help(help_text: str) -> frozenset[str]:
+    """Return the words of a build's help, which include its flags and their possible values."""
+    return frozenset(re.findall(r"[\w-]+", help_text))
 
 
 def file_stamp(file: Path) -> tuple[int, ...]:

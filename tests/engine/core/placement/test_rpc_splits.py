@@ -4,14 +4,23 @@ from pathlib import Path
 
 import pytest
 
-from exo_cli.engine.core.errors import Rejection
+from exo_cli.engine.core.errors import Rejection, rejection_to_error
+from exo_cli.engine.core.placement import plan_placement
 from exo_cli.engine.core.placement.ledger import find_overcommitments
 from exo_cli.engine.core.placement.workloads import RequestSize
+from exo_cli.engine.core.scheduler.placement_advice import add_advice
 from exo_cli.engine.core.topology import LlamaRpcFacts, NodeSpeed
 from exo_cli.engine.inference.llamacpp.settings import list_served_devices, plan_settings, server_arguments
 from tests.support.builders import make_state
 from tests.support.households import ETHERNET, WIFI, make_household, make_pc, without_engine
-from tests.support.machines import make_card_device, make_machine, make_unified_machine, plan_real_model
+from tests.support.machines import (
+    make_card_device,
+    make_machine,
+    make_unified_machine,
+    plan_real_model,
+    request_real_model,
+    resolve_real_model,
+)
 from tests.support.tiers import sample_first
 
 RPC = {"llama_rpc": LlamaRpcFacts(build="b9222")}
@@ -148,6 +157,49 @@ def test_node_with_another_build_is_left_out():
     other = make_machine("b", 20, llama_rpc=LlamaRpcFacts(build="b1000"))
     state = make_cluster(make_machine("a", 18, **RPC), other, make_machine("c", 18, **RPC))
     assert count_layers(place(state, "qwen3-32b")).keys() == {"a", "c"}
+
+
+def make_old_machine(name, llamacpp_name, card_gib=16):
+    """Return a machine with only llama.cpp, whose build may overrun the scratch memory of a remote GPU."""
+    card = make_card_device(card_gib, llamacpp_name=llamacpp_name)
+    rpc = LlamaRpcFacts(build="b12651", may_overrun_scratch=True)
+    return without_engine(make_machine(name, 8, card, llama_rpc=rpc), "mlx")
+
+
+@pytest.mark.parametrize(
+    ("gpu", "options", "is_refused"),
+    [
+        ("MTL0", {}, True),
+        ("MTL0", {"processor": "cpu"}, False),
+        ("SYCL0", {}, True),
+        ("CUDA0", {}, False),
+        ("CUDA0", {"kv_bits": 8}, True),
+        ("ROCm0", {"kv_bits": 4}, True),
+        ("Vulkan0", {"kv_bits": 8}, False),
+    ],
+)
+def test_old_build_serves_no_gpu_whose_scratch_grows(gpu, options, is_refused):
+    state = make_cluster(make_old_machine("a", "Vulkan0"), make_old_machine("b", gpu))
+    options = options | {"engine": "llamacpp", "nodes": ("a", "b"), "layers": (18, 18)}
+    result = plan_placement(state, resolve_real_model(state, "qwen3-8b", **options))
+    assert isinstance(result, Rejection) == is_refused
+    if is_refused:
+        error = add_advice(rejection_to_error(result), state, request_real_model("qwen3-8b", **options))
+        assert "the build on b is too old to serve its GPU" in error.message
+        assert "exo engine install  # on each node of the split, then restart the node" in error.hints
+
+
+@pytest.mark.parametrize("options", [{}, {"force": True, "context_tokens": 40960}])
+def test_gpu_that_an_old_build_cannot_serve_takes_rank_0(options):
+    machines = make_old_machine("a", "CUDA0"), make_old_machine("b", "CUDA0"), make_old_machine("mac", "MTL0", 8)
+    assert plan(make_cluster(*machines), "qwen3-32b", min_nodes=3, **options).node_ids[0] == "mac"
+
+
+def test_two_gpus_that_an_old_build_cannot_serve_never_share_a_split():
+    macs = make_old_machine("mac1", "MTL0"), make_old_machine("mac2", "MTL0")
+    assert "could give wrong text" in plan(make_cluster(*macs), "qwen3-32b", min_nodes=2).reason
+    first, second = place(make_cluster(*macs, make_old_machine("pc", "CUDA0")), "qwen3-32b", min_nodes=2).node_ids
+    assert (first[:3], second) == ("mac", "pc")
 
 
 @pytest.mark.parametrize("options", [{"strategy": "tensor"}, {"transport": "tcp"}])

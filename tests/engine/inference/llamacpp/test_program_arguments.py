@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.llamacpp.program import check_arguments, parse_help
+from exo_cli.engine.inference.llamacpp.program import check_arguments
+from exo_cli.engine.system.software.llama_server import parse_help
 
 ARGUMENTS = ["--no-slots", "--spec-type", "ngram-simple,draft-dflash"]
 HELP = "--load-mode MODE\n--moe-cache-mib N\n--slots, --no-slots\n--spec-type none,draft-dflash,ngram-simple"

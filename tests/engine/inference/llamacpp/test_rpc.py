@@ -390,17 +390,3 @@ def test_open_ports_need_the_opt_in(monkeypatch, tmp_path):
         assert (facts.build, facts.commit, facts.is_exposed) == ("b9222", "3c585b3", not trusts)
     (tmp_path / "rpc-server").unlink()
     assert llama_rpc.probe_rpc(tmp_path / "llama-server", trusts_local_users=True) is None
-
-
-@pytest.mark.parametrize(
-    ("text", "build"),
-    [
-        ("version: 9222 (3c585b3c1)\nbuilt with GNU", "b9222"),
-        ("version: 1 (3c585b3c1)", "3c585b3"),
-        ("version: 0.5.0-dev (build 11549, commit f5e6915c2)", "b11549"),
-        ("version: 1.0.0 (build 0, commit unknown)", "unknown"),
-        ("", "unknown"),
-    ],
-)
-def test_build_name(text, build):
-    assert llama_rpc.parse_build(text) == build

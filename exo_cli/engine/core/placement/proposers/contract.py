@@ -35,6 +35,9 @@ class Proposer(Protocol):
     def reject_nodes(self, node_ids: NodeSet) -> Rejection | None:
         """Return why `divide_group` would not keep these nodes together, or None if it would."""
 
+    def reject_order(self, node_ids: NodeSet) -> Rejection | None:
+        """Return why nodes that form a group cannot take the ranks in this order, or None if they can."""
+
     def propose(self, node_ids: NodeSet, context_tokens: int) -> Iterator[Plan]:
         """Yield the plans worth comparing that use all of these nodes. It may leave out those that would not fit."""
 

@@ -22,7 +22,12 @@ from exo_cli.engine.core.placement.offload import (
 )
 from exo_cli.engine.core.placement.plan import PlacementProblem, Plan
 from exo_cli.engine.core.placement.proposers.contract import Layout
-from exo_cli.engine.core.placement.proposers.rpc_builds import group_by_build, reject_rpc_nodes
+from exo_cli.engine.core.placement.proposers.rpc_builds import (
+    group_by_build,
+    list_first_only,
+    reject_remote_ranks,
+    reject_rpc_nodes,
+)
 from exo_cli.engine.core.placement.proposers.rpc_stages import StagePlanner
 
 MAX_DEVICES = 15
@@ -60,10 +65,13 @@ class LlamaCppProposer:
         return self._problem.rules.validate(self._card, n_nodes)
 
     def divide_group(self, group: NodeSet) -> Iterator[NodeSet]:
-        return iter(group_by_build(self._problem.state, group))
+        return group_by_build(self._problem.state, group, self._problem.command)
 
     def reject_nodes(self, node_ids: NodeSet) -> Rejection | None:
-        return reject_rpc_nodes(self._problem.state, node_ids)
+        return reject_rpc_nodes(self._problem.state, node_ids, self._problem.command)
+
+    def reject_order(self, node_ids: NodeSet) -> Rejection | None:
+        return reject_remote_ranks(self._problem.state, node_ids[1:], self._problem.command)
 
     def propose(self, node_ids: NodeSet, context_tokens: int) -> Iterator[Plan]:
         """Yield the plans on all of these nodes, for each choice of rank 0, with the smallest settings."""
@@ -92,6 +100,8 @@ class LlamaCppProposer:
         """
         problem = self._problem
         card = self._card
+        if first_only := list_first_only(problem.state, node_ids, problem.command):
+            return first_only
 
         def file_sort_key(node_id: str) -> tuple[bool, float]:
             lacks_disk = storable_layers(problem.state, node_id, card) < card.n_layers
@@ -113,7 +123,8 @@ class LlamaCppProposer:
         memory = self._problem.memory
         largest_first = sorted(group, key=lambda node_id: -memory[node_id].usable_bytes)
         max_nodes = sizes[-1]
-        node_ids = tuple(largest_first[:max_nodes])
+        first_only = list_first_only(self._problem.state, group, self._problem.command)
+        node_ids = tuple(sorted(largest_first[:max_nodes], key=lambda node_id: node_id not in first_only))
         proportions = [1.0 + memory[node_id].usable_bytes for node_id in node_ids]  # The 1 keeps their sum above zero.
         layers = apportion(n_layers, proportions, capacities=[n_layers] * len(node_ids))
         assert layers is not None, "`check_node_count` allows no more nodes than layers"

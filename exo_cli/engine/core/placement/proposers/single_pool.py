@@ -164,6 +164,9 @@ class SinglePoolProposer:
             # Also offer the subset without its slow CPUs, because the remaining ranks may then need less memory.
             yield tuple(node_id for node_id in subset if node_id not in self._slow_cpu_ids)
 
+    def reject_order(self, node_ids: NodeSet) -> Rejection | None:
+        """Return None, since any node can take any rank."""
+
     def reject_nodes(self, node_ids: NodeSet) -> Rejection | None:
         """Return why these nodes cannot form a split (GPUs mixed with CPUs, or a missing RDMA link), or None."""
         is_mixed = 0 < len(self._cpu_ids.intersection(node_ids)) < len(node_ids)

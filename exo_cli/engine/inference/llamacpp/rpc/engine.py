@@ -8,7 +8,9 @@ from pathlib import Path
 
 from exo_cli.engine.core.errors import UsageError
 from exo_cli.engine.core.failure_causes import FailureCause
+from exo_cli.engine.core.instance import Instance
 from exo_cli.engine.core.placement.gguf_memory import count_cache_bytes, count_weight_bytes
+from exo_cli.engine.core.placement.proposers.rpc_builds import has_growing_scratch
 from exo_cli.engine.core.tasks import GenerationParams
 from exo_cli.engine.inference import Cancelled, EngineConfig, EngineError, EngineOutput, LoadResult, Progress
 from exo_cli.engine.inference.llamacpp.process import ServerProcess, build_environment
@@ -21,6 +23,7 @@ from exo_cli.engine.inference.llamacpp.socket_folder import SocketFolder
 from exo_cli.engine.system.node_options import TRUST_LOCAL_USERS_ENV
 from exo_cli.engine.system.private_ports import has_private_ports, wrap_command
 from exo_cli.engine.system.software.llama_server import find_llama_server, find_rpc_server
+from exo_cli.engine.system.software.llama_version import may_overrun_scratch
 
 
 class RpcServerEngine:
@@ -168,6 +171,23 @@ def require_protection() -> None:
     if not has_private_ports() and not os.environ.get(TRUST_LOCAL_USERS_ENV):
         reason = "other users could reach llama.cpp's RPC port"
         raise EngineError(f"{reason}: allow that with exo node restart --trust-local-users", "no_backend")
+
+
+def require_enough_scratch(program: Path, instance: Instance) -> None:
+    """Raise EngineError if rank 0's build could give wrong text on a GPU of another rank.
+
+    The planner avoids such a split, but an earlier release may have placed it, or the build may have been rolled back.
+    """
+    affected = [name for name in list_remote_gpus(instance) if has_growing_scratch(name, instance.kv_bits)]
+    if affected and may_overrun_scratch(program):
+        reason = f"this llama.cpp may give wrong text on another node's {affected[0]}"
+        remedy = "run exo engine install && exo node restart on each node of the split"
+        raise EngineError(f"{reason}: {remedy}", "no_backend", cause=FailureCause.INSTALLATION)
+
+
+def list_remote_gpus(instance: Instance) -> list[str]:
+    """Return llama.cpp's names for the GPUs of all ranks but the first, as each rank's own build lists them."""
+    return [gpu.llamacpp_name for shard in instance.shards[1:] for gpu in shard.devices if gpu.llamacpp_name]
 
 
 def _connect(address: Path | int) -> socket.socket:
