@@ -13,6 +13,7 @@ from exo_cli.engine.core.placement.memory import estimate_memory
 from exo_cli.engine.core.placement.runtime_memory import MAX_CHUNK_TOKENS, CacheBudget, FusedPrefill, RuntimeMemory
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from tests.support.builders import MIB, make_card, make_node_facts, make_place_command, make_state
+from tests.support.machines import make_card_device, make_machine
 from tests.support.published_configs import PUBLISHED_CONFIGS
 from tests.support.tiers import sample_first
 
@@ -100,6 +101,16 @@ def test_cuda_stores_scores_before_ampere_and_in_float32(capability, bits, is_fu
     score_bytes = 2 * card.n_heads * MAX_CHUNK_TOKENS * 32_768
     assert (memory.prefill_bytes(MAX_CHUNK_TOKENS, 32_768) < score_bytes) == is_fused
     assert memory.prefill_bytes(memory.fit_chunk(MAX_CHUNK_TOKENS, 30_000), 30_000) <= memory.workspace_bytes
+
+
+def test_one_card_without_fused_prefill_raises_the_reservation_of_every_rank():
+    def reserve(*capabilities):
+        cards = [make_card_device(24, runs_mlx=True, compute_capability=each) for each in capabilities]
+        nodes = {name: make_machine(name, 64, card) for name, card in zip("ab", cards, strict=True)}
+        command = make_place_command(make_4bit_card("Qwen/Qwen3-32B", 18 * GIB), context_tokens=32_768, min_nodes=2)
+        return sum(shard.memory_bytes for shard in plan_placement(make_state(nodes=nodes), command).shards)
+
+    assert reserve((8, 6), (8, 6)) + GIB < reserve((8, 6), (7, 5)) == reserve((7, 5), (7, 5))
 
 
 def test_budget_is_limited_by_the_fullest_rank():

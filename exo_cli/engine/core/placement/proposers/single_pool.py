@@ -36,6 +36,7 @@ from exo_cli.engine.core.placement.proposers.capacity import RankCapacity, can_h
 from exo_cli.engine.core.placement.proposers.contract import Layout
 from exo_cli.engine.core.placement.proposers.cuts import align_to_cuts
 from exo_cli.engine.core.placement.proposers.tensor_shares import split_shares
+from exo_cli.engine.core.placement.runtime_memory import FusedPrefill
 from exo_cli.engine.core.protocol.commands import PlaceInstance
 from exo_cli.engine.core.rdma import MAX_RDMA_RANKS, explain_incomplete_mesh, rdma_links
 from exo_cli.engine.core.strategies import load_strategy
@@ -96,6 +97,7 @@ class _Runner(NamedTuple):
     fast_kernels: bool
     gguf_kernels: bool
     has_vision: bool
+    fused_prefill: FusedPrefill
     tensor_slice: TensorSlice = WHOLE
     precision: Precision | None = None
 
@@ -125,6 +127,10 @@ class SinglePoolProposer:
         self._slow_cpu_ids = {node_id for node_id in self._cpu_ids if not have_fast_kernels(problem.state, [node_id])}
         if problem.command.has_float32_cache:  # The fast kernels need a float16 cache.
             self._slow_cpu_ids = self._cpu_ids
+        self._fused_prefill = dict[str, FusedPrefill]()
+        for node_id, facts in self._facts.items():
+            gpu = default_device(engine, facts)
+            self._fused_prefill[node_id] = FusedPrefill.for_gpu(gpu.compute_capability if gpu else None)
         self._vision_ids = set[str]()
         if self._card.supports("vision"):
             self._vision_ids = {node_id for node_id, facts in self._facts.items() if has_multimodal(facts)}
@@ -330,6 +336,7 @@ class SinglePoolProposer:
     def _list_members(self, node_ids: NodeSet, context_tokens: int) -> list[_Member]:
         """Return a member for each node, with the settings and memory that the node has in a split over `node_ids`."""
         has_no_slow_cpu = self._slow_cpu_ids.isdisjoint(node_ids)
+        fused_prefill = min(self._fused_prefill[node_id] for node_id in node_ids)
         budgets = self._problem.share_memory(node_ids)
         members = list[_Member]()
         for node_id in node_ids:
@@ -339,6 +346,7 @@ class SinglePoolProposer:
                 fast_kernels=has_no_slow_cpu,
                 gguf_kernels=has_no_slow_cpu and self._facts[node_id].gguf_kernels,
                 has_vision=node_id in self._vision_ids,
+                fused_prefill=fused_prefill,
             )
             usable_bytes = min(budgets[node_id][pool] for pool in self._problem.pools[node_id])
             members.append(_Member(node_id, runner, usable_bytes, max_layers=self._card.n_layers))
@@ -414,6 +422,7 @@ class SinglePoolProposer:
             options=command,
             fast_kernels=runner.fast_kernels,
             gguf_kernels=runner.gguf_kernels,
+            fused_prefill=runner.fused_prefill,
         )
         adapter_bytes = estimate_adapter_bytes(card, command.adapter, on_cpu=runner.on_cpu) if command.adapter else 0
         return replace(
@@ -436,4 +445,5 @@ class SinglePoolProposer:
             on_cpu=runner.on_cpu,
             precision=runner.precision,
             gguf_kernels=runner.gguf_kernels and runner.tensor_slice == WHOLE,
+            fused_prefill=runner.fused_prefill,
         )
