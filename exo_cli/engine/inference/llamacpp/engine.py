@@ -40,6 +40,7 @@ from exo_cli.engine.inference.llamacpp.backend import Backend, Chunk
 from exo_cli.engine.inference.llamacpp.cache_setup import create_slot_pool, read_state_format
 from exo_cli.engine.inference.llamacpp.completion import Completion
 from exo_cli.engine.inference.llamacpp.mapped_files import MappedFiles
+from exo_cli.engine.inference.llamacpp.part_names import link_parts
 from exo_cli.engine.inference.llamacpp.prefill_gate import Prefill, PrefillGate
 from exo_cli.engine.inference.llamacpp.program import ProgramBackend
 from exo_cli.engine.inference.llamacpp.request import Request
@@ -235,12 +236,13 @@ class LlamaCppEngine:
 
     def _choose_settings(self, model_path: Path, clients: Sequence[RpcClient], *, fits_in_ram: bool) -> ServerSettings:
         config = self._config
+        draft_path = config.resources.draft_path
         return plan_settings(
             config.instance,
             config.shard,
-            model_path,
+            link_parts(model_path, self._open_resources),
             threads=config.threads,
-            draft_path=config.resources.draft_path,
+            draft_path=draft_path and link_parts(draft_path, self._open_resources),
             projector_path=config.resources.projector_path,
             has_gpu=sys.platform == "darwin" and not os.environ.get(CPU_ONLY_ENV),
             fits_in_ram=fits_in_ram,
