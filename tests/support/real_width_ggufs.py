@@ -9,10 +9,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from exo_cli.engine.store.inventory import read_gguf
+from tests.support.gguf_files import add_metadata
+
+_N_STREAMS, _N_HASHES = 4, 16
+"""The residual streams of Qwen4, and the rows of its n-gram table that a token reads."""
 
 
 class Recipe(NamedTuple):
-    """`layer(index)` returns the shapes of a layer's tensors. `keys` lack the architecture's prefix."""
+    """`layer(index)` returns the shapes of a layer's tensors. `keys` lack the architecture's prefix.
+
+    `outer_shapes` are those of the tensors besides the layers and embeddings, unless that is only `output_norm`.
+    """
 
     architecture: str
     n_layers: int
@@ -21,6 +28,17 @@ class Recipe(NamedTuple):
     keys: dict
     layer: object
     is_tied: bool = False
+    outer_shapes: dict | None = None
+
+    def list_shapes(self):
+        """Return the shapes of all tensors by name."""
+        shapes = {"token_embd.weight": (self.vocab_size, self.width)}
+        if not self.is_tied:
+            shapes["output.weight"] = shapes["token_embd.weight"]
+        shapes |= self.outer_shapes or _norms(self.width, "output_norm")
+        for index in range(self.n_layers):
+            shapes |= {f"blk.{index}.{name}": shape for name, shape in self.layer(index).items()}
+        return shapes
 
 
 def _norms(width, *names):
@@ -198,6 +216,106 @@ def _nanbeige():
     return Recipe("nanbeige", 22, 3072, 166144, keys, lambda _: layer)
 
 
+def _weights(**shapes):
+    return {f"{name}.weight": shape for name, shape in shapes.items()}
+
+
+def _qwen4(n_layers, width, heads, value_heads, inner, *, n_experts, n_used, rank, hash_rows, has_mtp):
+    """Return a Qwen4 or Flash-Next: Qwen3.5's layers with hyper-connections, an indexer, and an n-gram table."""
+    import numpy as np
+
+    streams, values, channels = _N_STREAMS * width, 128 * value_heads, 128 * (value_heads + 2 * 16)
+    rest = _experts(width, inner, n_experts) | _mlp(width, inner, suffix="_shexp")
+    rest |= _weights(ffn_gate_inp_shexp=(width,))
+    for name in ("hc_attn", "hc_ffn"):
+        rest |= {f"{name}_norm.weight": (streams,), f"{name}_up.weight": (streams, rank)}
+        rest[f"{name}_down_inject.weight"] = (rank + _N_STREAMS, streams)
+    delta = _weights(attn_qkv_gate=(channels + values, width), ssm_beta_alpha=(2 * value_heads, width))
+    delta |= _weights(ssm_conv1d=(channels, 4), ssm_norm=(128,), ssm_out=(width, values))
+    delta |= {"ssm_a": (value_heads,), "ssm_dt.bias": (value_heads,)}
+    indexer = _weights(q_proj=(512, width), k_proj=(128, width), q_norm=(128,), k_norm=(128,))
+    attention = _attention(width, heads, 2, 256, query_factor=2)
+    attention |= {f"indexer.{name}": shape for name, shape in indexer.items()}
+    ple = _weights(ple_key=(streams, width), ple_value=(width, width), ple_conv1d=(streams, 4))
+    ple |= _weights(ple_norm_key=(streams,), ple_norm_query=(streams,), ple_norm_conv=(streams,))
+    head = _weights(norm=(streams,), down=(rank, streams), up=(streams, rank))
+    mtp = _weights(eh_proj=(width, 2 * width), enorm=(width,), hnorm=(streams,))
+    mtp |= {f"hc_head_{name}": shape for name, shape in head.items()}
+    is_recurrent = [(index + 1) % 4 != 0 for index in range(n_layers)] + [False] * has_mtp
+
+    def layer(index):
+        shapes = rest | (delta if is_recurrent[index] else attention)
+        if index == 1:
+            shapes |= ple
+        if index == n_layers:
+            shapes |= {f"nextn.{name}": shape for name, shape in mtp.items()}
+        return shapes
+
+    keys = _head_keys(heads, 2, 256) | _expert_keys(n_experts, n_used, inner)
+    keys |= {
+        "expert_shared_feed_forward_length": inner, "nextn_predict_layers": int(has_mtp),
+        "rope.dimension_count": 64, "rope.dimension_sections": [11, 11, 10, 0], "ssm.conv_kernel": 4,
+        "ssm.inner_size": values, "ssm.state_size": 128, "ssm.group_count": 16, "ssm.time_step_rank": value_heads,
+        "attention.recurrent_layers": is_recurrent, "hyper_connection.count": _N_STREAMS,
+        "hyper_connection.low_rank": rank, "attention.indexer.head_count": 4, "attention.indexer.key_length": 128,
+        "attention.indexer.top_k": 2048, "attention.compress_ratios": [0 if flag else 4 for flag in is_recurrent],
+        "ple.layers": [1], "ple.ngram_size": 3, "ple.heads_per_ngram": 8, "ple.conv_kernel": 4, "ple.eos_token_id": 0,
+        "embedding_length_per_layer_input": width // _N_HASHES,
+        "ple.layer_multipliers": np.uint64([23703573157769, 20109073645365, 8052911324071]),
+        "ple.head_offsets": np.uint64(range(0, _N_HASHES * hash_rows, hash_rows)),
+        "ple.head_vocab_sizes": np.uint64([hash_rows] * _N_HASHES),
+    }  # fmt: skip
+    outer = {f"output_hc_{name}": shape for name, shape in head.items()}
+    outer["per_layer_token_embd.weight"] = (_N_HASHES * hash_rows, width // _N_HASHES)
+    return Recipe("qwen4exp", len(is_recurrent), width, 248320, keys, layer, outer_shapes=outer)
+
+
+def _nemochonk():
+    """Each layer has a gated delta product `M` or attention `*`, and then an MLP `-` or experts `E`."""
+    width, keys_size, values_size = 3072, 24 * 128, 24 * 64
+    kinds = re.findall("..?(?=[M*]|$)", "M-M-M*EMEMEM*E" + "MEMEMEM*E" * 5 + "MEMEM*EMEM-M-")
+    delta = _weights(attn_q=(keys_size, width), attn_k=(3 * keys_size, width), attn_v=(3 * values_size, width))
+    delta |= _weights(attn_output=(width, values_size), attn_gate=(values_size, width), ssm_norm=(values_size,))
+    delta |= _weights(ssm_conv1d=(4 * keys_size + 3 * values_size, 4), ssm_alpha=(24, width), ssm_beta=(72, width))
+    delta |= {"ssm_a.weight": (24,), "ssm_dt.bias": (24,)}
+    indexer = _weights(q_norm=(width,), k_norm=(128,), attn_q_b=(512, width), attn_k=(128, width), proj=(4, width))
+    indexer |= {"q_norm.bias": (width,), "k_norm.bias": (128,)}
+    attention = _attention(width, 16, 1, 256, has_norms=False)
+    attention |= {f"indexer.{name}": shape for name, shape in indexer.items()}
+    mixer = _weights(attn_norm=(width,), hc_attn_read=(3,), hc_attn_write=(3,), hc_attn_mix=(3, 3))
+    ffn = _weights(ffn_norm=(width,), hc_ffn_read=(3,), hc_ffn_write=(3,), hc_ffn_mix=(3, 3))
+    experts = _weights(hc_moe_read=(3,), ffn_pre_exp_norm=(width,), ffn_gate_inp=(512, width), ffn_routed_norm=(768,))
+    experts |= _weights(ffn_latent_down=(768, width), ffn_latent_up=(width, 768)) | {"exp_probs_b.bias": (512,)}
+    experts |= _weights(ffn_up_exps=(512, 4096, 768), ffn_down_exps=(512, 768, 4096))
+    experts |= _weights(ffn_up_shexp=(4096, width), ffn_down_shexp=(width, 4096))
+    mlp = _weights(ffn_up=(12288, width), ffn_down=(width, 12288))
+    blocks = {"M": mixer | delta, "*": mixer | attention, "-": ffn | mlp, "E": ffn | experts}
+
+    def layer(index):
+        return {name: shape for kind in kinds[index] for name, shape in blocks[kind].items()}
+
+    keys = _head_keys(16, [int("*" in kind) for kind in kinds], 256)
+    keys |= _expert_keys(512, 10, [4096 * ("E" in kind) for kind in kinds])
+    keys |= {
+        "feed_forward_length": [12288 * ("-" in kind) for kind in kinds], "attention.layer_norm_epsilon": 1e-6,
+        "attention.indexer.head_count": 4, "attention.indexer.key_length": 128, "attention.indexer.top_k": 2048,
+        "ssm.conv_kernel": 4, "ssm.inner_size": values_size, "ssm.state_size": 128, "ssm.time_step_rank": 24,
+        "ssm.group_count": 24, "hyper_connection.count": 3, "moe_latent_size": 768, "expert_shared_count": 1,
+        "expert_weights_scale": 3.16, "expert_weights_norm": True, "expert_gating_func": 2,
+        "router_bias_space": "score",
+    }  # fmt: skip
+    outer = _weights(output_norm=(width,), hc_head_read=(3,))
+    return Recipe("nemochonk", len(kinds), width, 262144, keys, layer, outer_shapes=outer)
+
+
+def _glimmer():
+    width, inner = 6656, 19968
+    norms = dict.fromkeys(("attn_norm", "post_attention_norm", "ffn_norm", "post_ffw_norm"), (width,))
+    layer = _weights(attn_gate=(4096, width), **norms) | _attention(width, 32, 2, 128) | _mlp(width, inner)
+    keys = _head_keys(32, 2, 128) | {"feed_forward_length": inner, "attention.sliding_window": 2048, "logit_scale": 0.2}
+    return Recipe("muse-glimmer", 52, width, 202048, keys, lambda _: layer)
+
+
 def _with_shared_caches(recipe, n_layers):
     return recipe._replace(keys=recipe.keys | {"attention.shared_kv_layers": n_layers})
 
@@ -222,6 +340,21 @@ RECIPES = {
 }
 LOOPED_RECIPES = {"inkling2-mini": _inkling2_mini(), "nanbeige": _nanbeige()}
 """These need the pinned llama.cpp. Nanbeige's dimensions are only plausible."""
+RECENT_RECIPES = {
+    "qwen4-35b-a3b": _qwen4(
+        40, 2048, 16, 32, 512, n_experts=256, n_used=8, rank=256, hash_rows=10_000_224, has_mtp=True
+    ),
+    "qwen3.8-flash-next": _qwen4(
+        48, 2560, 24, 48, 640, n_experts=512, n_used=10, rank=320, hash_rows=20_000_096, has_mtp=False
+    ),
+    "nemochonk-nano": _nemochonk(),
+    "glimmer1.5-30b": _glimmer(),
+}
+"""These have the names of their catalog entries."""
+RECENT_BUILD = 13445
+"""The first build of llama.cpp that loads all of them."""
+SMALL_QWEN4 = _qwen4(4, 256, 2, 16, 256, n_experts=32, n_used=4, rank=32, hash_rows=64, has_mtp=True)
+ALL_RECIPES = RECIPES | LOOPED_RECIPES | RECENT_RECIPES
 
 
 def _select_type(recipe, name, shape):
@@ -231,11 +364,17 @@ def _select_type(recipe, name, shape):
     if (
         len(shape) == 1
         or not name.endswith(".weight")
-        or re.search(r"gate_inp|conv1d|_conv\.|norm|clip|query|rel_bias", name)
+        or re.search(r"gate_inp|conv1d|_conv\.|norm|clip|query|rel_bias|_mix", name)
     ):
         return Type.F32
-    if recipe.architecture == "gpt-oss":
+    if recipe.architecture in {"gpt-oss", "nemochonk"}:
         return Type.MXFP4 if "_exps" in name else Type.Q8_0
+    if recipe.architecture == "qwen4exp":  # As in Unsloth's UD-Q4_K_XL.
+        if "token_embd" in name:
+            return Type.IQ4_NL
+        if "_exps" in name and shape[-1] % 256 == 0:
+            return Type.Q6_K if "down" in name else Type.Q4_K
+        return Type.Q5_1 if "_exps" in name else Type.Q8_0
     is_head = name == ("token_embd.weight" if recipe.is_tied else "output.weight")
     is_wider = is_head or ("ffn_down" in name and int(name.split(".")[1]) % 2 == 0)
     if shape[-1] % 256:
@@ -263,23 +402,18 @@ def write_sparse_gguf(folder, name, *, vocab_size=None, n_experts=None):
     import gguf
     import numpy as np
 
-    recipe, path = reduce_recipe((RECIPES | LOOPED_RECIPES)[name], vocab_size, n_experts), folder / f"{name}.gguf"
-    shapes = {"token_embd.weight": (recipe.vocab_size, recipe.width), "output_norm.weight": (recipe.width,)}
-    if not recipe.is_tied:
-        shapes["output.weight"] = shapes["token_embd.weight"]
+    recipe, path = reduce_recipe(ALL_RECIPES[name], vocab_size, n_experts), folder / f"{name}.gguf"
+    shapes = recipe.list_shapes()
     if recipe.architecture == "gemma4":
         shapes["rope_freqs.weight"] = (256,)
     if recipe.architecture == "inkling2_loop":
         shapes |= _norms(recipe.width, "token_embd_norm", "output_res_query")
         recipe.keys["vocab_size_unpadded"] = recipe.vocab_size
-    for index in range(recipe.n_layers):
-        shapes |= {f"blk.{index}.{tensor}": shape for tensor, shape in recipe.layer(index).items()}
     writer = gguf.GGUFWriter(path, recipe.architecture)
     keys = {"block_count": recipe.n_layers, "embedding_length": recipe.width, "vocab_size": recipe.vocab_size}
     keys |= {"context_length": 131072, "attention.layer_norm_rms_epsilon": 1e-6, "rope.freq_base": 1e6}
     for key, value in (keys | recipe.keys).items():
-        kind = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
-        writer.add_key_value(f"{recipe.architecture}.{key}", value, kind)
+        add_metadata(writer, f"{recipe.architecture}.{key}", value)
     writer.add_tokenizer_model("no_vocab")
     data_bytes = 0
     for tensor, shape in shapes.items():

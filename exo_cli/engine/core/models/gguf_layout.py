@@ -198,7 +198,7 @@ class _LayerReader:
 
     def _count_kv_elements(self, tensors: Tensors) -> int:
         """Return the cache elements per position of a layer, or 0 if it has no attention."""
-        indexer_size = self._get_size("attention.indexer.key_length")
+        indexer_size = self._count_indexer_elements(tensors)
         if key_size := _count_rows(tensors, "attn_k"):
             value_size = _count_rows(tensors, "attn_v") or key_size
             return key_size + value_size + indexer_size
@@ -210,6 +210,15 @@ class _LayerReader:
         value_dim = self._get_size("attention.value_length") or card.head_dim
         return card.n_kv_heads * (card.head_dim + value_dim) + indexer_size
 
+    def _count_indexer_elements(self, tensors: Tensors) -> int:
+        """Return the elements per position that the indexer of sparse attention caches."""
+        key_size = self._get_size("attention.indexer.key_length")
+        if self._get_size("attention.indexer.kpool"):  # GLM keeps a key, its gate, and the pooled key of its block.
+            return 3 * key_size
+        if "indexer.k_proj.weight" in tensors and self._get_size("attention.compress_ratios"):  # Qwen has no gate.
+            return 2 * key_size
+        return key_size
+
     def _count_state_elements(self, tensors: Tensors) -> int:
         """Return the elements of a recurrent layer's convolution state and recurrent state, per sequence."""
         conv_size = 0
@@ -217,8 +226,13 @@ class _LayerReader:
             is_conv_kernel = "conv" in name and "proj" not in name and len(tensor.shape) > 1
             if is_conv_kernel:  # Each channel keeps its last `kernel_size - 1` inputs.
                 *channels, kernel_size = tensor.shape
-                conv_size += math.prod(channels) * max(0, kernel_size - 1)
-        mamba_size = self._get_size("ssm.state_size") * self._get_size("ssm.inner_size")  # Also for gated delta.
+                dilation = self._get_size("ple.ngram_size") if name.startswith("ple_") else 1
+                conv_size += math.prod(channels) * max(0, kernel_size - 1) * dilation
+        state_size, n_heads = self._get_size("ssm.state_size"), self._get_size("ssm.time_step_rank")
+        mamba_size = state_size * self._get_size("ssm.inner_size")  # Also for gated delta.
+        # A gated delta product makes several updates per head, and pads its values to the size of its keys.
+        if _count_rows(tensors, "ssm_beta") > n_heads > 0:
+            mamba_size = state_size**2 * n_heads
         kimi_delta_size = self._get_size("kda.head_dim") ** 2 * self._card.n_heads
         rwkv_size = (self._get_size("wkv.head_size") + self._get_size("token_shift_count")) * self._card.hidden_size
         return conv_size + max(mamba_size, kimi_delta_size, rwkv_size)  # Only one of them is nonzero.

@@ -81,6 +81,7 @@ PRE_TOKENIZERS = {
     "kimi-k2": PreTokenizer(_KIMI_K2),
     "laguna": PreTokenizer((r"\n+", *_gpt4_pattern(_DIGIT))),
     "qwen35": PreTokenizer(_gpt4_pattern(_DIGIT, r"\p{L}\p{M}")),
+    "qwen4": PreTokenizer(_gpt4_pattern(_DIGIT, r"\p{L}\p{M}"), ignores_merges=True),
     **dict.fromkeys(("deepseek-v3", "hunyuan-dense"), PreTokenizer(_DEEPSEEK_V3)),
     **dict.fromkeys(("exaone4", "gpt-2", "olmo", "phi-2"), PreTokenizer((_GPT2,))),
     **dict.fromkeys(("command-r", "exaone", "mellum2", "refact", "smollm", "starcoder"), PreTokenizer((_DIGIT, _GPT2))),

@@ -83,15 +83,21 @@ def write_real_width_model(path, name, *, n_layers, n_experts):
     return write_recipe_model(path, recipe._replace(n_layers=n_layers))
 
 
-def write_recipe_model(path, recipe, context=4096):
-    n_layers = recipe.n_layers
-    shapes = dict.fromkeys(("token_embd.weight", "output.weight"), (len(VOCAB), recipe.width))
-    shapes["output_norm.weight"] = (recipe.width,)
-    shapes |= {f"blk.{index}.{key}": shape for index in range(n_layers) for key, shape in recipe.layer(index).items()}
-    tensors = _random_tensors(shapes, np.float16)
+def write_recipe_model(path, recipe, context=4096, tokenizer=None, successors=None):
+    """Write a recipe in float16. `tokenizer` replaces metadata of the byte tokenizer.
+
+    The model writes ASCII, except that after a token in `successors` it writes the token given there.
+    """
+    tokenizer = _TOKENIZER | (tokenizer or {})
+    n_layers, tokens = recipe.n_layers, tokenizer["tokenizer.ggml.tokens"]
+    tensors = _random_tensors(recipe._replace(vocab_size=len(tokens), is_tied=False).list_shapes(), np.float16)
     tensors["token_embd.weight"] *= recipe.width**0.5
     tensors["output.weight"] *= 4
     tensors["output.weight"][128:] = 0
+    for token, successor in (successors or {}).items():
+        embedding = tensors["token_embd.weight"][tokens.index(token)]
+        tensors["output.weight"][tokens.index(successor)] = embedding * 64 / recipe.width
+        embedding *= 64  # It outweighs what the layers add.
     for key, tensor in tensors.items():
         if key.endswith(("ssm_a", "gate_inp_shexp.weight")):  # A decay must be negative, and a gate small.
             tensor *= -0.05
@@ -100,7 +106,7 @@ def write_recipe_model(path, recipe, context=4096):
     keys = {"block_count": n_layers, "embedding_length": recipe.width, "context_length": context} | recipe.keys
     keys |= {"attention.layer_norm_rms_epsilon": 1e-6, "rope.freq_base": 1e6}
     metadata = {f"{recipe.architecture}.{key}": value for key, value in keys.items()}
-    return write_gguf(path, recipe.architecture, metadata | _TOKENIZER, tensors)
+    return write_gguf(path, recipe.architecture, metadata | tokenizer, tensors)
 
 
 def write_projector(path, *, hidden=64):
