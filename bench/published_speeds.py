@@ -51,7 +51,8 @@ def find_card(model: str, engine: str) -> ModelCard:
         "num_attention_heads": 32, "num_key_value_heads": 32, "vocab_size": 32000, "max_position_embeddings": 4096,
         "tie_word_embeddings": False, "quantization": {"bits": 4, "group_size": 64},
     }  # fmt: skip
-    return estimate_gguf_card(card_from_config("meta/llama2", config, int(3.56 * 2**30)), "meta/llama2:Q4_0", 0)
+    card = card_from_config("meta/llama2", config, int(3.56 * 2**30))
+    return estimate_gguf_card(card, config, "meta/llama2:Q4_0", 0, None, has_mtp_head=False)
 
 
 def predict_seconds(device: Table, row: Table, phase: str, rate: int) -> float:

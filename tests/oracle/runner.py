@@ -17,11 +17,11 @@ from tests.oracle import cases
 FLOAT32 = loader.Precision(True, "weights in float32")
 
 
-def load(path, stage_spec=None, shard_weights=lambda _: None):
+def load(path, stage_spec=None, shard_weights=lambda _: None, precision=FLOAT32):
     """Load a checkpoint as the engine does. By default, the stage has every layer that the model's card counts."""
     folder = loader.open_model_directory(path, path / "cache")
     stage_spec = stage_spec or StageSpec(range(card_from_config("org/tiny", folder.config, 1 << 20).n_layers))
-    model = loader.load_model(folder, stage_spec, FLOAT32, lambda *_: None, lambda: False, shard_weights)
+    model = loader.load_model(folder, stage_spec, precision, lambda *_: None, lambda: False, shard_weights)
     if folder.is_native:
         return Stage(model, stage_spec)
     return GenericModel(model, import_model_module("cache").make_prompt_cache)

@@ -1,5 +1,6 @@
 """Text halves of multimodal types, and types that only mlx-vlm implements. No list names either kind."""
 
+from dataclasses import replace
 from importlib.util import find_spec
 from itertools import pairwise
 
@@ -197,7 +198,9 @@ def test_logits_match_the_whole_model_of_mlx_vlm(tmp_path, model_type):
     else:  # A whole model numbers the positions of each call from 0, so it gets all tokens so far at once.
         outputs = [whole(mx.array([cases.TOKENS[:end]])) for end in cases.CHUNK_ENDS]
         expected = np.array([output.logits[0, -1, : cases.N_LOGITS] for output in outputs])
-    assert cases.relative_error(runner.compute_logits(runner.load(path)), expected) < cases.TOLERANCE
+    as_stored = replace(runner.FLOAT32, float32=False)  # The experts of mistral5 exist only in MXFP4.
+    model = runner.load(path, precision=as_stored if model_type == "mistral5" else runner.FLOAT32)
+    assert cases.relative_error(runner.compute_logits(model), expected) < cases.TOLERANCE
 
 
 @needs_mlx_vlm

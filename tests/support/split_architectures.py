@@ -70,6 +70,20 @@ _QWEN4_MOE = {
     "num_experts_per_tok": 2,
     "model_type": "qwen4_moe_text",
 }
+_MISTRAL5 = {
+    "model_type": "mistral5", "hidden_size": 64, "intermediate_size": 64, "vocab_size": 256, "head_dim": 32,
+    "num_attention_heads": 2, "num_key_value_heads": 1, "hybrid_layer_pattern": "M-M*EME*EM-", "num_residuals": 3,
+    "max_forget": 0.1, "dsa": {"n_heads": 2, "head_dim": 32, "topk": 8, "norm_eps": 1e-6},
+    "gdp": {
+        "n_qk_heads": 2, "n_v_heads": 2, "qk_head_dim": 32, "v_head_dim": 32, "num_householder": 3,
+        "conv_kernel_size": 4, "decay": {"lower_bound": None},
+    },
+    "moe": {
+        "num_experts": 4, "num_experts_per_tok": 2, "expert_hidden_dim": 64, "expert_latent_dim": 32,
+        "routed_scale": 3.16, "router_bias_space": "score",
+    },
+}  # fmt: skip
+_TINY_PIXTRAL = {"num_hidden_layers": 1, "hidden_size": 64, "intermediate_size": 32, "num_attention_heads": 1}
 _TINY_VISION = {"depth": 1, "hidden_size": 32, "intermediate_size": 32, "num_heads": 2, "out_hidden_size": 64}
 _NAS_BLOCK = {"attention": {"n_heads_in_group": 2}, "ffn": {"ffn_mult": 1.0}}
 _PHIXTRAL = {"num_vocab": 256, "model_dim": 64, "num_heads": 4, "num_layers": 6, "rotary_dim": 8, "vocab_size": 256}
@@ -201,6 +215,7 @@ _FIELDS = {
         | {"model_type": "glm5_next_text", "hc_sinkhorn_iters": 2, "num_hidden_layers": 8},
         "vision_config": _TINY_VISION,
     },
+    "mistral5": {"text_config": _MISTRAL5, "vision_config": _TINY_PIXTRAL},
     "qwen4": {"text_config": _QWEN4, "vision_config": _TINY_VISION},
     "qwen4_moe": {"text_config": _QWEN4_MOE, "vision_config": _TINY_VISION},
 }

@@ -4,9 +4,9 @@ Each row of `catalogue.json` has a repository, its short name (unsuffixed for th
 the config keys that determine them. `extra_bytes` covers what uniform quantization of the language model does not: a
 vision tower, or layers at higher precision. A downloaded model gets its card from its own files. `gguf` names the same
 model as a GGUF file with as many bits. `released` is the month in which the original weights were published, and
-`purposes` has some of chat, code, agent (trained for long tool use), vision and embedding. `lazy_bytes` is the part of
-the tensor bytes in a lookup table that llama.cpp leaves on disk. If exo can load no MLX conversion, `repository` is the
-GGUF file, and the sizes are those that a conversion would have. `has_mtp_head` says that `gguf` keeps the MTP head.
+`purposes` has some of chat, code, agent (trained for long tool use), vision and embedding. `gguf_sizes` has the fields
+of `GgufSizes`, and replaces an estimate. If exo can load no MLX conversion, `repository` is the GGUF file, and the row
+has either `gguf_sizes` or the `bytes` that a conversion would have. `has_mtp_head` says that `gguf` keeps the MTP head.
 If its publisher also offers a file without it, that is `headless_gguf`.
 """
 
@@ -21,7 +21,9 @@ from importlib.resources import files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from exo_cli.engine.core.models.gguf_sizes import GgufSizes
 from exo_cli.engine.core.models.hub_names import normalize_hub_name
+from exo_cli.engine.core.models.model_config import normalize_config
 from exo_cli.engine.core.models.weight_files import get_text_config
 from exo_cli.engine.system.home.paths import find_paths, is_missing
 
@@ -43,7 +45,7 @@ class CatalogEntry:
     released: str | None = None
     purposes: tuple[str, ...] = ()
     extra_bytes: int = 0
-    lazy_bytes: int = 0
+    gguf_sizes: GgufSizes | None = None
     has_mtp_head: bool = False
     headless_gguf: str | None = None
 
@@ -75,21 +77,26 @@ class CatalogEntry:
     def _estimate_gguf_card(self, model_id: str) -> ModelCard:
         from exo_cli.engine.core.cards import card_from_config
         from exo_cli.engine.core.models.gguf_estimate import estimate_gguf_card
+        from exo_cli.engine.core.models.gguf_projector import add_projector
 
         mlx_card = card_from_config(self.repository, self.config, self.storage_bytes)
         if mlx_card.layout is None:
             raise ValueError("only a language model can have a GGUF file")
-        # GGUF keeps a vision tower in a separate projector file, so estimate the text model and then add vision back.
-        projector_bytes = self.extra_bytes if mlx_card.supports("vision") else 0
-        resident_bytes = self.storage_bytes - projector_bytes - self.lazy_bytes
-        mlx_text_card = card_from_config(self.repository, self.config, resident_bytes)
+        if self.gguf_sizes:
+            text_bytes, projector_bytes = self.gguf_sizes.weight_bytes, self.gguf_sizes.projector_bytes
+        else:  # GGUF keeps a vision tower in a separate projector file.
+            projector_bytes = self.extra_bytes if mlx_card.supports("vision") else 0
+            text_bytes = self.storage_bytes - projector_bytes
+        mlx_text_card = card_from_config(self.repository, self.config, text_bytes)
         gguf_text_card = estimate_gguf_card(
-            mlx_text_card, model_id, self.routed_fraction, self.lazy_bytes, has_mtp_head=self.has_mtp_head
+            mlx_text_card,
+            self._text_config,
+            model_id,
+            self.routed_fraction,
+            self.gguf_sizes,
+            has_mtp_head=self.has_mtp_head,
         )
-        if not projector_bytes:
-            return gguf_text_card
-        vision_fields = {"projector_bytes": projector_bytes, "capabilities": mlx_card.capabilities}
-        return gguf_text_card.model_copy(update=vision_fields)
+        return add_projector(gguf_text_card, projector_bytes)
 
     @property
     def routed_fraction(self) -> float:
@@ -97,9 +104,12 @@ class CatalogEntry:
         n_experts = self._get_config_int("num_experts", "n_routed_experts", "num_local_experts")
         return self._get_config_int("num_experts_per_tok", "top_k_experts") / max(1, n_experts)
 
+    @cached_property
+    def _text_config(self) -> Mapping[str, object]:
+        return get_text_config(normalize_config(self.config))
+
     def _get_config_int(self, *keys: str) -> int:
-        config = get_text_config(self.config)
-        return next((value for key in keys if isinstance(value := config.get(key), int)), 0)
+        return next((value for key in keys if isinstance(value := self._text_config.get(key), int)), 0)
 
 
 @lru_cache(maxsize=1)
@@ -132,6 +142,9 @@ def load_catalog() -> Mapping[str, CatalogEntry]:
 
 def _read_fields(row: Mapping[str, Any]) -> dict[str, Any]:
     fields = {**row, "purposes": tuple(row.get("purposes", ["chat"]))}
+    if "gguf_sizes" in row:
+        sizes = fields["gguf_sizes"] = GgufSizes(**row["gguf_sizes"])
+        fields.setdefault("bytes", sizes.weight_bytes)
     fields["storage_bytes"] = fields.pop("bytes") + row.get("extra_bytes", 0)
     return fields
 

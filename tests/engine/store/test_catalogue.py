@@ -8,10 +8,14 @@ from importlib.resources import files
 import pytest
 
 from exo_cli.engine.core.ids import validate_model_name
+from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
+from exo_cli.engine.core.models.hub_names import gguf_variants, match_gguf_tag, parse_hub_name
 from exo_cli.engine.inference.mlx_lm_imports import build_model
 from exo_cli.engine.store import ModelStore
 from exo_cli.engine.store.catalogue import load_catalog, resolve_short_name
 from tests.support.fake_hub import write_imported_model, write_stub_model
+from tests.support.real_width_ggufs import RECENT_RECIPES, read_real_width_model
+from tests.support.tiers import sample
 
 # Fields that mlx-lm requires but that do not affect size.
 _CONFIG_DEFAULTS = {
@@ -49,7 +53,7 @@ def _parameter_bytes(config):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "row", [row for row in ROWS if "embedding" not in row["purposes"]], ids=lambda row: row["name"]
+    "row", [row for row in ROWS if "bytes" in row and "embedding" not in row["purposes"]], ids=lambda row: row["name"]
 )
 def test_catalog_entry_is_consistent_with_mlx_lm(row):
     name = row["name"]
@@ -72,7 +76,8 @@ def test_purposes_match_capabilities():
         assert re.fullmatch(r"20\d\d-(0[1-9]|1[0-2])", entry.released)
         assert set() < set(entry.purposes) <= {"chat", "code", "agent", "vision", "embedding"}
         for capability in ("vision", "embedding"):
-            assert (capability in entry.purposes) == entry.card.supports(capability), entry.name
+            is_supported = any(card.supports(capability) for card in filter(None, (entry.card, entry.gguf_card)))
+            assert (capability in entry.purposes) == is_supported, entry.name
 
 
 def test_names_are_unique():
@@ -155,7 +160,39 @@ def test_name_in_a_broken_user_catalog_does_not_mean_the_builtin_model(user_cata
     assert len(load_catalog()) == len(ROWS) - 1
 
 
-def test_gguf_estimate_leaves_the_lookup_table_on_disk():
-    card = load_catalog()["qwen3.8-flash-next"].gguf_card
-    published_resident_bytes = 111.3e9 - 28.8e9
-    assert 1 < (card.storage_bytes - card.gguf_layout.lazy_bytes) / published_resident_bytes < 1.1
+def summarize_layout(layout):
+    layers = layout.layers
+    return {
+        "weights for a card": sum(layer.dense_bytes for layer in layers) + layout.output_bytes,
+        "experts": sum(layer.expert_bytes for layer in layers),
+        "table": layout.lazy_bytes,
+        "full caches": sum(layer.kv_size for layer in layers if not layer.window),
+        "sliding caches": sum(layer.kv_size * layer.window for layer in layers if layer.window),
+        "states": sum(layer.state_size for layer in layers),
+        "cache of the MTP head": layout.draft_head.kv_size if layout.draft_head else 0,
+    }
+
+
+@pytest.mark.parametrize("name", sample(list(RECENT_RECIPES), "qwen4-35b-a3b"))
+def test_gguf_estimate_agrees_with_the_header(name):
+    entry = load_catalog()[name]
+    estimated = (entry.gguf_card or entry.card).gguf_layout
+    read = with_gguf_layout(*read_real_width_model(name)).gguf_layout
+    assert summarize_layout(estimated) == pytest.approx(summarize_layout(read), rel=0.1)
+    assert estimated.activation_size < 2.5 * read.activation_size, "llama.cpp has no logits for a prompt"
+
+
+@pytest.mark.parametrize(
+    ("name", "file"),
+    [
+        ("qwen4-35b-a3b", "UD-Q4_K_XL/Qwen4-35B-A3B-UD-Q4_K_XL-00001-of-00002.gguf"),
+        ("qwen3.8-flash-next-2bit", "Q2_0/Qwen3.8-Flash-Next-GSQ-RCO-Q2_0-00001-of-00002.gguf"),
+        ("qwen3.8-flash-next-3bit", "IQ3_XXS/Qwen3.8-Flash-Next-GSQ-RCO-IQ3_XXS-00001-of-00002.gguf"),
+        ("glimmer1.5-30b", "Muse-Glimmer-1.5-30B-UD-Q4_K_XL.gguf"),
+    ],
+)
+def test_tag_selects_the_published_file(name, file):
+    others = ["MTP/mtp-Qwen4-35B-A3B-Q8_0.gguf", "dflash-Muse-Glimmer-1.5-30B-Q4_K_M.gguf", "mmproj-BF16.gguf"]
+    repository, tag, _ = parse_hub_name(load_catalog()[name].model_ids[-1])
+    variants = gguf_variants([file, file.replace("00001-of", "00002-of"), *others])
+    assert [variants[variant] for variant in match_gguf_tag(list(variants), tag, repository)] == [file]

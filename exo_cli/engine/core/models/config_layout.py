@@ -10,12 +10,11 @@ and an MLP. A "scan" is the chunked pass of a recurrent module over a prompt. A 
 import re
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from exo_cli.engine.core.models.config_fields import as_mapping, as_sequence, read_size
 from exo_cli.engine.core.models.families import find_family
-from exo_cli.engine.core.models.families.record import CacheLayout, HeadShape
+from exo_cli.engine.core.models.families.record import Block, CacheLayout, HeadShape
 from exo_cli.engine.core.models.layout import (
     KV_GROUP_SIZE,
     AttentionSpec,
@@ -35,22 +34,6 @@ _ASSUMED_TOP_K = 8  # The number of experts per token, if the config does not sa
 _SHARED_EXPERT_WIDTH_KEYS = "shared_expert_intermediate_size", "moe_shared_expert_intermediate_size", "share_expert_dim"
 _SCALAR_GATE_COPIES, _CHANNEL_GATE_COPIES = 14, 28
 """The peak memory of the chunked gated delta rule, in multiples of its values."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Block:
-    """Half of a layer: its token mixer (attention or a recurrent module) or its MLP. Sizes count elements.
-
-    `n_replicated` weights are on every tensor-parallel rank, and `n_inactive` are in experts that a token skips.
-    """
-
-    n_weights: int = 0
-    activation_size: int = 0
-    n_replicated: int = 0
-    attention: AttentionSpec | None = None
-    conv_size: int = 0
-    state_size: int = 0
-    n_inactive: int = 0
 
 
 class CardDimensions(NamedTuple):
@@ -100,7 +83,13 @@ def layout_from_config(card: CardDimensions, fields: Mapping[str, object]) -> Mo
     return ModelLayout.from_layers(layers)
 
 
-def _apportion_storage(card: CardDimensions, config: _Config, blocks: list[tuple[_Block, _Block]]) -> list[int]:
+def count_activations(card: CardDimensions, fields: Mapping[str, object]) -> int:
+    """Return the most intermediate values per token that any layer needs, apart from logits."""
+    blocks = map(_Config(card, fields).blocks, range(card.n_layers))
+    return max(mixer.activation_size + mlp.activation_size for mixer, mlp in blocks)
+
+
+def _apportion_storage(card: CardDimensions, config: _Config, blocks: list[tuple[Block, Block]]) -> list[int]:
     """Return each layer's bytes: a share of the model's total size, in proportion to the layer's estimated bits."""
     mixer_bits_per_weight = config.layer_bits(_MIXER_MATRIX, n_matrices=4)  # query, key, value and output projections
     mlp_bits_per_weight = config.layer_bits(_MLP_MATRIX, n_matrices=3)  # gate, up and down projections
@@ -143,7 +132,12 @@ class _Config:
         self._hidden_size = card.hidden_size
         has_remote_code = "model_file" in fields
         self.is_known_architecture = not has_remote_code and is_known_architecture({"model_type": card.family})
-        self._layout = _find_layout(card.family, fields) if self.is_known_architecture else CacheLayout()
+        self._layout = CacheLayout()
+        family = find_family(card.family)
+        if self.is_known_architecture:
+            self._layout = _find_layout(card.family, fields)
+        elif not family.architectures and not has_remote_code:  # The record can only mean its unlisted types.
+            self._layout = family.layout
         # Nemotron-H lists one kind of block per layer. That list is valid even inside an unknown multimodal model.
         self._block_kinds = [] if has_remote_code else list_blocks(fields)
         self._n_experts = self._read_int("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
@@ -180,22 +174,25 @@ class _Config:
             mean_bits.append(default_bits + sum(deltas) / n_layer_matrices)
         return mean_bits
 
-    def blocks(self, index: int) -> tuple[_Block, _Block]:
+    def blocks(self, index: int) -> tuple[Block, Block]:
         """Return a layer's token mixer and MLP."""
         if self._block_kinds:  # Each layer has only one of the two, and the other half stays empty.
             block = self._block_kinds[index]
             if block in ("-", "E"):  # A dense MLP, or experts.
-                return _Block(), self._describe_mlp(index, is_moe=block == "E", n_matrices=2)
+                return Block(), self._describe_mlp(index, is_moe=block == "E", n_matrices=2)
             if block == "M":
-                return self._describe_mamba2(), _Block()
-            return self._describe_attention(index), _Block()
+                return self._describe_mamba2(), Block()
+            return self._describe_attention(index), Block()
         if self._layout.mixer in _LATENT_MIXERS:
             mixer = self._describe_latent_attention()
         elif self._layout.mixer == "gated_delta" and not self._is_full_attention(index):
             mixer = self._describe_gated_delta_net()
         else:
             mixer = self._describe_attention(index)
-        return mixer, self._describe_mlp(index, is_moe=self._is_moe(index))
+        mlp = self._describe_mlp(index, is_moe=self._is_moe(index))
+        if self._layout.amend_blocks:
+            return self._layout.amend_blocks(self._fields, index, mixer, mlp)
+        return mixer, mlp
 
     def _is_full_attention(self, index: int) -> bool:
         """Return whether a layer of a gated delta model has full attention instead."""
@@ -235,12 +232,12 @@ class _Config:
             return shape._replace(n_kv_heads=0)
         return shape
 
-    def _describe_attention(self, index: int) -> _Block:
+    def _describe_attention(self, index: int) -> Block:
         """Describe the grouped-query attention of the layer at `index`."""
         n_heads, n_kv_heads, head_dim = self._head_shape(index)
         window = self._read_int("sliding_window") if self._is_sliding(index) else 0
-        if read_window := find_family(self._card.family).layout.read_window:
-            window = read_window(self._fields, index)
+        if self._layout.read_window:
+            window = self._layout.read_window(self._fields, index)
         can_quantize = self.is_known_architecture and self._layout.can_quantize
         spec = grouped_query_attention(n_heads, n_kv_heads, head_dim, window or None, can_quantize=can_quantize)
         if (n_passes := self._count_passes(index)) > 1:
@@ -251,7 +248,7 @@ class _Config:
         # The query and output projections span all heads. A gated delta model's attention adds a gate of that width.
         n_full_width_projections = 3 if self._layout.mixer == "gated_delta" else 2
         projected_size = (n_full_width_projections * n_heads + 2 * n_kv_heads) * head_dim
-        return _Block(n_weights=self._hidden_size * projected_size, activation_size=projected_size, attention=spec)
+        return Block(n_weights=self._hidden_size * projected_size, activation_size=projected_size, attention=spec)
 
     def _count_passes(self, index: int) -> int:
         """Return how often a token passes through a layer, each time with another cache."""
@@ -260,7 +257,7 @@ class _Config:
             return read_size(loop, "num_passes", default=1)
         return self._read_int("num_loops", "loop_num", default=1)
 
-    def _describe_latent_attention(self) -> _Block:
+    def _describe_latent_attention(self) -> Block:
         """Describe multi-head latent attention. Every tensor-parallel rank holds its down projections and indexer."""
         n_heads = self._card.n_heads
         q_rank = self._read_int("q_lora_rank")
@@ -291,9 +288,9 @@ class _Config:
         output_weights = value_dim * self._hidden_size
         n_weights = n_replicated + n_heads * (query_weights + kv_weights + output_weights)
         activation_size = n_heads * (key_dim + rope_dim + value_dim)
-        return _Block(n_weights, activation_size, n_replicated, attention=attention)
+        return Block(n_weights, activation_size, n_replicated, attention=attention)
 
-    def _describe_gated_delta_net(self) -> _Block:
+    def _describe_gated_delta_net(self) -> Block:
         """Describe a gated delta mixer. The defaults are those of mlx-lm's Qwen3.5."""
         n_value_heads = self._read_int("linear_num_value_heads", default=64)
         return self._recurrent(
@@ -303,7 +300,7 @@ class _Config:
             kernel=self._read_int("linear_conv_kernel_dim", default=_DEFAULT_CONV_KERNEL),
         )
 
-    def _describe_mamba2(self) -> _Block:
+    def _describe_mamba2(self) -> Block:
         """Describe a Mamba-2 mixer."""
         n_heads = self._read_int("mamba_num_heads")
         # The scan works on blocks of tokens, with arrays that have a value for each head and pair of tokens in a block.
@@ -316,7 +313,7 @@ class _Config:
             scan_size=n_scan_arrays * n_heads * _SSM_BLOCK_TOKENS,  # per token
         )
 
-    def _recurrent(self, inner_dim: int, state_dim: int, n_groups: int, kernel: int, scan_size: int = 0) -> _Block:
+    def _recurrent(self, inner_dim: int, state_dim: int, n_groups: int, kernel: int, scan_size: int = 0) -> Block:
         """Describe a Mamba-2 or gated delta mixer of width `inner_dim`. All sizes count elements, not bytes.
 
         `kernel` is the number of positions that the convolution spans, or 0 if the config does not say. `scan_size` is
@@ -326,7 +323,7 @@ class _Config:
         conv_dim = inner_dim + 2 * n_groups * state_dim
         n_cached_positions = (kernel or _DEFAULT_CONV_KERNEL) - 1  # The cache keeps all positions but the newest.
         n_activation_copies = 3  # An estimate of how many arrays of each width exist at once.
-        return _Block(
+        return Block(
             n_weights=self._hidden_size * (conv_dim + 2 * inner_dim),  # the convolution, gate and output projections
             activation_size=n_activation_copies * (conv_dim + inner_dim) + scan_size,  # per token
             conv_size=n_cached_positions * conv_dim,  # per sequence
@@ -351,7 +348,7 @@ class _Config:
         is_last_of_period = (index + 1) % self._read_int("decoder_sparse_step", default=1) == 0
         return not is_last_of_period or str(index) in self._dense_layer_strings
 
-    def _describe_mlp(self, index: int, *, is_moe: bool, n_matrices: int = 3) -> _Block:
+    def _describe_mlp(self, index: int, *, is_moe: bool, n_matrices: int = 3) -> Block:
         """Describe a layer's dense MLP or its experts. Each MLP has `n_matrices` weight matrices."""
         hidden = self._hidden_size
         width = self._read_int("intermediate_size", default=4 * hidden)
@@ -361,9 +358,9 @@ class _Config:
             width *= 2
         if is_moe:
             return self._describe_experts(width, n_matrices)
-        return _Block(n_weights=n_matrices * hidden * width, activation_size=mlp_activation_size(hidden, width))
+        return Block(n_weights=n_matrices * hidden * width, activation_size=mlp_activation_size(hidden, width))
 
-    def _describe_experts(self, dense_width: int, n_matrices: int) -> _Block:
+    def _describe_experts(self, dense_width: int, n_matrices: int) -> Block:
         """Describe a router with its routed and shared experts. Each expert is an MLP of `n_matrices` matrices."""
         hidden = self._hidden_size
         expert_width = self._read_int("moe_intermediate_size", default=dense_width)
@@ -373,7 +370,7 @@ class _Config:
         router_weights = self._n_experts * hidden
         n_active = self._read_int("num_experts_per_tok", "moe_top_k", "top_k_experts", default=_ASSUMED_TOP_K)
         routed_activation_size = n_active * mlp_activation_size(hidden, expert_width)
-        return _Block(
+        return Block(
             n_weights=self._n_experts * weights_per_expert + n_matrices * hidden * shared_width + router_weights,
             activation_size=routed_activation_size + mlp_activation_size(hidden, shared_width),
             n_replicated=router_weights,

@@ -19,12 +19,16 @@ from exo_cli.engine.core.models.families import (
     minimax,
     mistral,
     moe,
+    nemochonk,
     qwen,
     recurrent,
 )
 from exo_cli.engine.core.models.families.record import Family
 
-_MODULES = (deepseek, dense, encoders, gemma, glm, gpt, granite, inkling, llama, minimax, mistral, moe, qwen, recurrent)
+_MODULES = (
+    deepseek, dense, encoders, gemma, glm, gpt, granite, inkling, llama, minimax, mistral, moe, nemochonk, qwen,
+    recurrent,
+)  # fmt: skip
 FAMILIES: tuple[Family, ...] = tuple(family for module in _MODULES for family in module.FAMILIES)
 _BY_MODEL_TYPE = {model_type: family for family in FAMILIES for model_type in family.model_types}
 

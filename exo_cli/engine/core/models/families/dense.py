@@ -164,6 +164,7 @@ FAMILIES = (
         "muse_glimmer",
         is_verified=True,
         limits=SettingLimits(fixed={"hidden_activation": ("silu",), **NO_ATTENTION_BIAS}),
+        layout=CacheLayout(window_period=4),
         gguf=(_MUSE_GLIMMER_GGUF,),
         tool_formats={
             "muse": replace(create_invoke_syntax("function_calls", "atem:"), recipient=f" to={NAME}<|message|>")

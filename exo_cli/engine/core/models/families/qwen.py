@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from exo_cli.engine.core.models import gguf_tensors as tensors
-from exo_cli.engine.core.models.config_fields import Config
+from exo_cli.engine.core.models.config_fields import Config, read_size
 from exo_cli.engine.core.models.families.common import (
     NO_ATTENTION_BIAS,
     is_even_layer_below_limit,
@@ -12,10 +12,12 @@ from exo_cli.engine.core.models.families.common import (
 )
 from exo_cli.engine.core.models.families.record import (
     Architecture,
+    Block,
     CacheLayout,
     ConfigRules,
     EmbeddingModel,
     Family,
+    Fields,
     MaskedWindow,
     OllamaVariant,
     SettingLimits,
@@ -136,6 +138,19 @@ _QWEN3_NEXT_GGUF = replace(
     },
 )
 
+
+def _amend_qwen4_blocks(fields: Fields, _index: int, mixer: Block, mlp: Block) -> tuple[Block, Block]:
+    """Add a layer's two hyper-connections, and any indexer's cache of a raw and a pooled key for each position."""
+    streams_size = read_size(fields, "hc_count") * read_size(fields, "hidden_size")
+    n_weights = 4 * streams_size * read_size(fields, "hc_lowrank")  # Each has a down and an up projection.
+    mixer = replace(mixer, n_weights=mixer.n_weights + n_weights, activation_size=mixer.activation_size + streams_size)
+    if attention := mixer.attention:
+        kv_size = attention.kv_size + 2 * read_size(fields, "indexer_head_dim") // attention.n_kv_heads
+        mixer = replace(mixer, attention=attention.model_copy(update={"kv_size": kv_size}))
+    return mixer, mlp
+
+
+_QWEN4_LAYOUT = CacheLayout(mixer="gated_delta", amend_blocks=_amend_qwen4_blocks)
 # `ple_storage` names files outside the checkpoint.
 _QWEN4_LIMITS = SettingLimits(fixed={"hidden_act": ("silu", "swish"), "ple_storage": ()})
 
@@ -225,6 +240,6 @@ FAMILIES = (
         gguf=(_QWEN3_5_GGUF, _QWEN3_5_MOE_GGUF),
         ollama=OllamaVariant(("qwen35", "qwen35moe"), "unsloth/Qwen3.5-9B-GGUF", tensors=("ssm_dt", "mtp.fc.weight")),
     ),
-    Family("qwen4_exp", vlm_reference="transformers", limits=_QWEN4_LIMITS),
-    Family("qwen4", aliases=("qwen4_moe",), vlm_reference="mlx-vlm", limits=_QWEN4_LIMITS),
+    Family("qwen4_exp", vlm_reference="transformers", limits=_QWEN4_LIMITS, layout=_QWEN4_LAYOUT),
+    Family("qwen4", aliases=("qwen4_moe",), vlm_reference="mlx-vlm", limits=_QWEN4_LIMITS, layout=_QWEN4_LAYOUT),
 )

@@ -5,11 +5,14 @@ Every field has a default that suits a plain decoder, so a record states only ho
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from exo_cli.engine.core.models.config_fields import Config
 from exo_cli.engine.core.models.gguf_architectures import GgufArchitecture
 from exo_cli.engine.core.models.tool_syntax import ToolSyntax
+
+if TYPE_CHECKING:  # It imports pydantic, which would slow down the CLI.
+    from exo_cli.engine.core.models.layout import AttentionSpec
 
 Fields = Mapping[str, object]
 """A language model's settings, not yet validated."""
@@ -139,8 +142,26 @@ class HeadShape(NamedTuple):
     head_dim: int
 
 
+@dataclass(frozen=True, slots=True)
+class Block:
+    """Half of a layer: its token mixer (attention or a recurrent module) or its MLP. Sizes count elements.
+
+    `n_replicated` weights are on every tensor-parallel rank, and `n_inactive` are in experts that a token skips.
+    """
+
+    n_weights: int = 0
+    activation_size: int = 0
+    n_replicated: int = 0
+    attention: AttentionSpec | None = None
+    conv_size: int = 0
+    state_size: int = 0
+    n_inactive: int = 0
+
+
 class CacheLayout(NamedTuple):
-    """The caches and modules that mlx-lm builds for a listed type, from which placement estimates memory.
+    """The caches and modules that mlx-lm builds, from which placement estimates memory.
+
+    It applies to the listed types of a family, or to all if the family lists none.
 
     Attributes:
         mixer: The token mixer. `expanded_latent` is latent attention that caches the expanded keys and values,
@@ -152,9 +173,10 @@ class CacheLayout(NamedTuple):
         kv_shared_layers_key: The setting that counts the last layers, which attend to the caches of earlier ones.
         has_mlp_beside_experts: Whether a layer with experts also has the dense MLP.
         read_head_shape: Corrects the usual shape, given the settings and whether the layer has a sliding window.
-        read_window: The sliding window of the layer with an index, or 0. It also applies to an unlisted type.
+        read_window: The sliding window of the layer with an index, or 0.
         has_experts: Whether the layer with an index has experts, if the usual settings do not tell.
         list_blocks: If each layer is one block: their kinds, from Mamba-2 `M`, attention `*`, MLP `-` and experts `E`.
+        amend_blocks: Corrects the usual token mixer and MLP of the layer with an index.
     """
 
     mixer: Literal["attention", "latent", "expanded_latent", "sparse_latent", "gated_delta"] = "attention"
@@ -167,6 +189,7 @@ class CacheLayout(NamedTuple):
     read_window: Callable[[Fields, int], int] | None = None
     has_experts: Callable[[Fields, int], bool] | None = None
     list_blocks: Callable[[Fields], list[str]] | None = None
+    amend_blocks: Callable[[Fields, int, Block, Block], tuple[Block, Block]] | None = None
 
 
 class EmbeddingModel(NamedTuple):
