@@ -8,6 +8,7 @@ from typing import NamedTuple
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.models.capabilities import Capability
+from exo_cli.engine.core.models.families import find_family
 from exo_cli.engine.core.placement import Plan, without_instances
 from exo_cli.engine.core.placement.capability_match import served_capabilities
 from exo_cli.engine.core.placement.common_scale import MIN_SPEED_RATIO
@@ -31,7 +32,7 @@ _MIN_CHAT_CONTEXT_TOKENS = 8192
 _SMALL_MODEL_BYTES = 4 << 30
 """Below this size, answers get worse so quickly that a slower model is the better choice."""
 _QUICK_RATIO = 3
-"""A model that is this much faster than the recommended one is worth naming."""
+"""A model that is this much faster than a better one is an alternative to it."""
 _SECOND_NODE_ID = "another-machine"
 _GIGABIT_LINK = Edge(source="a", sink="b", address="lan:1", rtt_seconds=5e-4, bytes_per_second=117_000_000)
 
@@ -50,7 +51,8 @@ class _Purpose(NamedTuple):
     """What a purpose needs, its command, and the models and options to try for it, best first.
 
     A model is fast enough if a request takes up to `max_seconds`, which is about 12 tokens per second on a Mac.
-    A small model may take `max_small_seconds`, which is about 5 on a CPU.
+    A small model may take `max_small_seconds`, which is about 5 on a CPU. A model that takes more than
+    `max_short_seconds` yields to a quick alternative.
     """
 
     capability: Capability
@@ -59,13 +61,18 @@ class _Purpose(NamedTuple):
     min_context_tokens: int = _MIN_CHAT_CONTEXT_TOKENS
     max_seconds: float = 30
     max_small_seconds: float = 90
+    max_short_seconds: float = 30
 
 
 # Each order prefers newer and larger models. It is a judgement, not a measurement.
 _GENERAL_MODELS = (
-    "qwen3.8-27b", "qwen3.6-35b-a3b", "gemma4-26b-a4b", "qwen3.5-9b", "qwen3.5-4b", "qwen3.5-2b", "qwen3.5-0.8b",
+    "qwen3.8-27b", "qwen4-35b-a3b", "qwen3.6-35b-a3b", "gemma4-26b-a4b", "qwen3.5-9b", "qwen3.5-4b", "qwen3.5-2b",
+    "qwen3.5-0.8b",
 )  # fmt: skip
-_AGENT_MODELS = ("glm5.1", "minimax-m2.7", "qwen3.8-27b", "qwen3.6-35b-a3b", "gpt-oss-20b", "qwen3.5-9b", "qwen3.5-4b")
+_AGENT_MODELS = (
+    "glm5.1", "minimax-m2.7", "qwen3.8-27b", "qwen4-35b-a3b", "qwen3.6-35b-a3b", "gpt-oss-20b", "qwen3.5-9b",
+    "qwen3.5-4b",
+)  # fmt: skip
 _DEFAULT = [_Options()]
 _ROOMY = [_Options(LAUNCH_CONTEXT_TOKENS), _Options(LAUNCH_CONTEXT_TOKENS, 8)]
 _TIGHT = [_Options(MIN_AGENT_CONTEXT_TOKENS, 8)]
@@ -100,6 +107,24 @@ class Recommender:
         return cls(without_instances(state, list(state.instances.values())), engine, stored_ids, can_overcommit(state))
 
     def recommend(self, purpose: str) -> rpc.Recommendation | None:
+        """Return the best model, or its quick alternative if it means a long wait. Return None if no model fits."""
+        best = self._find_best(purpose)
+        if best is None or _get_seconds(best) <= PURPOSES[purpose].max_short_seconds:
+            return best
+        return self._find_quick_alternative(best) or best
+
+    def _find_quick_alternative(self, best: rpc.Recommendation) -> rpc.Recommendation | None:
+        """Return the best model that is not small, and ends the long wait for `best` or is several times faster."""
+        short_seconds = PURPOSES[best["purpose"]].max_short_seconds
+        for item, _ in self._list_fitting(best["purpose"]):
+            if item["total_bytes"] < _SMALL_MODEL_BYTES:
+                return None
+            seconds = _get_seconds(item)
+            if 0 < seconds <= short_seconds < _get_seconds(best) or 0 < _QUICK_RATIO * seconds <= _get_seconds(best):
+                return item
+        return None
+
+    def _find_best(self, purpose: str) -> rpc.Recommendation | None:
         """Return the best model that is fast enough, else the fastest that fits, or None if none does."""
         slow = list[_Choice]()
         for choice in self._list_fitting(purpose):
@@ -117,10 +142,15 @@ class Recommender:
         return slow[seconds.index(min(seconds))].item if slow else None
 
     def list_choices(self, purpose: str) -> list[rpc.Recommendation]:
-        """Return the best model, the best one of at most half its size, and the best that fits the free memory."""
+        """Return the recommended model and its alternatives.
+
+        Those are a better but slower model, the best of at most half the size, and the best that fits the free memory.
+        """
         if (best := self.recommend(purpose)) is None:
             return []
         choices = [best]
+        if (slower := self._find_best(purpose)) and slower != best:
+            choices.append(slower)
         for item, _ in self._list_fitting(purpose):
             if 2 * item["total_bytes"] <= best["total_bytes"] and not _is_slow(item):
                 choices.append(item)
@@ -169,19 +199,19 @@ class Recommender:
             return gain
         return f"{gain}, or models up to {new_largest.name} ({format_bytes(new_largest.storage_bytes)})"
 
-    def describe_quicker_models(self) -> Iterator[str]:
-        """Yield a note for chat and for an agent if a model that is not small is several times faster than the best."""
+    def describe_alternatives(self) -> Iterator[str]:
+        """For chat and an agent, name whichever of the best model and its quick alternative is not recommended."""
         for purpose, unit in (("chat", "answer"), ("agent", "step")):
-            best = self.recommend(purpose)
-            if best is None:
+            best = self._find_best(purpose)
+            quick = self._find_quick_alternative(best) if best else None
+            if best is None or quick is None:
                 continue
-            for item, _ in self._list_fitting(purpose):
-                if item["total_bytes"] < _SMALL_MODEL_BYTES:
-                    break
-                if 0 < _QUICK_RATIO * _get_seconds(item) <= _get_seconds(best):
-                    times = f"{_get_seconds(item):.0f} s per {unit} instead of {_get_seconds(best):.0f} s"
-                    yield f"{item['name']} is quicker than {best['name']}, at {times}: {item['command']}"
-                    break
+            if self.recommend(purpose) == best:
+                named, recommended, relation = quick, best, "is quicker than"
+            else:
+                named, recommended, relation = best, quick, "may answer better than"
+            times = f"{_get_seconds(named):.0f} s per {unit} instead of {_get_seconds(recommended):.0f} s"
+            yield f"{named['name']} {relation} {recommended['name']}, at {times}: {named['command']}"
 
     def describe_second_machine(self) -> Iterator[str]:
         """Yield notes on what a second machine gains an agent. A lone machine is paired with a copy of itself."""
@@ -303,8 +333,11 @@ class Recommender:
         plan = default_context_plan(plan)
         card = plan.problem.card
         rank0_facts = self.state.nodes[plan.node_ids[0]].facts
+        # A model that only mlx-vlm implements needs an extra, saves no prefixes, and has no image input.
+        needs_mlx_vlm = card.source != "gguf" and find_family(card.family).vlm_reference is not None
         is_usable = (
             purpose.capability in served_capabilities(card, plan.problem.command.engine, [rank0_facts])
+            and not needs_mlx_vlm
             and plan.context_tokens >= purpose.min_context_tokens
             and (card.model_id in self.stored_ids or not plan.shards_without_disk)
         )

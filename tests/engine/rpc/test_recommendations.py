@@ -130,7 +130,7 @@ def test_context_lengths_are_those_of_launch():
 @pytest.mark.long
 def test_pc_gets_a_mixture_of_experts_that_also_places_from_its_header():
     item = best("pc")["agent"]
-    assert (item["name"], item["model"]) == ("qwen3.6-35b-a3b", load_catalog()["qwen3.6-35b-a3b"].gguf)
+    assert (item["name"], item["model"]) == ("qwen4-35b-a3b", load_catalog()["qwen4-35b-a3b"].gguf)
     plan = plan_real_model(state_of("pc"), item["name"], **parse_command(item["command"])[1])
     assert (plan.context_tokens, plan.uses_gpu) == (item["context_tokens"], True)
 
@@ -169,6 +169,12 @@ def test_model_must_fit_the_disk_unless_it_is_downloaded():
     state, usual = make_state(nodes={"a": make_mac("a", 128, 450, free_disk_bytes=4 * GIB)}), best("mac128")["chat"]
     assert Recommender(state, "auto", ()).recommend("chat")["total_bytes"] < 4 * GIB
     assert Recommender(state, "auto", {usual["model"]}).recommend("chat") == {**usual, "local": True}
+
+
+@pytest.mark.long
+def test_model_that_only_mlx_vlm_implements_is_not_recommended_on_mlx():
+    state = make_state(nodes={"a": make_mac("a", 128, 300, engines=("mlx",))})
+    assert Recommender(state, "auto", ()).recommend("agent")["name"] == "qwen3.6-35b-a3b"
 
 
 def test_purposes_that_need_a_missing_extra_get_no_model():

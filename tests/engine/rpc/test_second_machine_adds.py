@@ -109,11 +109,20 @@ def test_split_with_experts_in_ram_gets_the_large_batch():
 
 
 @pytest.mark.long
-def test_slow_recommendation_names_the_quick_model():
-    notes = Recommender(join_mac(32, 180), "auto", ()).describe_quicker_models()
-    assert any(
-        note.startswith("qwen3.6-35b-a3b is quicker than qwen3.8-27b") and "exo launch" in note for note in notes
-    )
+@pytest.mark.parametrize("mac", [(32, 180), (48, 230), (64, 400)])
+def test_agent_gets_the_quick_model_and_hears_of_the_slow_one(mac):
+    recommender = Recommender(join_mac(*mac), "auto", ())
+    assert [item["name"] for item in recommender.list_choices("agent")][:2] == ["qwen4-35b-a3b", "qwen3.8-27b"]
+    [note] = [note for note in recommender.describe_alternatives() if "exo launch" in note]
+    assert note.startswith("qwen3.8-27b may answer better than qwen4-35b-a3b, at ")
+    assert note.endswith("exo launch claude -m qwen3.8-27b")
+
+
+@pytest.mark.long
+def test_short_wait_keeps_the_better_model_and_names_the_quick_one():
+    recommender = Recommender(make_household(with_speed(make_mac("mac", 32, 800))), "auto", ())
+    assert recommender.recommend("agent")["name"] == "qwen3.8-27b"
+    assert any(" is quicker than qwen3.8-27b" in note for note in recommender.describe_alternatives())
 
 
 @pytest.mark.long

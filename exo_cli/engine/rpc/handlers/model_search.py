@@ -108,7 +108,7 @@ class ModelSearchHandlers:
         else:
             items, recommender_note = await trio.to_thread.run_sync(recommender.recommend_all)
             notes.append(recommender_note or "")
-            notes += await trio.to_thread.run_sync(lambda: list(recommender.describe_quicker_models()))
+            notes += await trio.to_thread.run_sync(lambda: list(recommender.describe_alternatives()))
             notes += await trio.to_thread.run_sync(lambda: list(recommender.describe_second_machine()))
             if state.instances:
                 notes.append("these figures assume that the placed models are deleted first")
