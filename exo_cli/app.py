@@ -35,7 +35,7 @@ from exo_cli.config.settings import (
     get_settings,
     option_source,
 )
-from exo_cli.engine.core.errors import ExoError, FailedError, InternalError, UsageError
+from exo_cli.engine.core.errors import BadStateError, ExoError, FailedError, InternalError, UsageError
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.units import parse_duration
 from exo_cli.engine.system.home.paths import find_paths
@@ -386,7 +386,7 @@ def main(argv: list[str]) -> int:
     host.json_output = _wants_json(argv)
     set_wait_listener(host.console.wait_notice.set_subject if host.console.can_redraw else None)
     try:
-        return run_command(host, argv)
+        return _run_and_offer_upgrade(host, argv)
     except KeyboardInterrupt:
         # A second Ctrl-C terminates immediately.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -408,6 +408,22 @@ def main(argv: list[str]) -> int:
         return _report_error(host, error)
     except Exception as error:
         return _report_error(host, _convert_missing_library(error) or _record_bug(error))
+
+
+def _run_and_offer_upgrade(host: Host, argv: list[str]) -> int:
+    """Like `run_command`. If llama.cpp was too old for a model, report that on a terminal and offer a newer build."""
+    try:
+        return run_command(host, argv)
+    except BadStateError as error:
+        from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP
+
+        if NEEDS_NEWER_LLAMACPP not in error.message or not host.is_interactive or host.selected_endpoint is not None:
+            raise
+        from exo_cli.commands.engine.first_run import GpuSetup
+
+        exit_code = _report_error(host, error)
+        GpuSetup(host, expects_peers=False).offer_newer_build()
+        return exit_code
 
 
 def _convert_os_error(error: OSError, argv: Sequence[str]) -> ExoError:

@@ -28,7 +28,7 @@ from exo_cli.engine.system.machine import wsl
 from exo_cli.engine.system.machine.memory_monitor import MemoryMonitor
 from exo_cli.engine.system.node_options import NodeOptions
 from exo_cli.engine.system.software.installation import backend_install_command, cpu_kernels_install_command
-from exo_cli.engine.system.software.llama_server import LLAMA_SERVER_ENV, LlamaBuild
+from exo_cli.engine.system.software.llama_server import LAST_ROCM_RELEASE, LLAMA_SERVER_ENV, LlamaBuild
 
 _RESTART_COMMAND = "exo node stop && exo node start --detach"
 """Unlike `exo node restart`, this gives the node the environment of this shell."""
@@ -63,7 +63,8 @@ def check_hardware(host: Host) -> Iterator[CheckResult]:
     if not gpu_results and wsl.has_wsl_gpu():
         # Under WSL2, an AMD GPU needs llama.cpp built with ROCm, and an Intel GPU needs llama.cpp built with SYCL.
         detail = "no engine uses a GPU of Windows. In WSL2, AMD's need a ROCm build of llama.cpp, and Intel's SYCL"
-        yield CheckResult("gpu", WARNING, detail, llamacpp_install_hint(options="--backend rocm"))
+        hint = llamacpp_install_hint(options=f"--backend rocm --release {LAST_ROCM_RELEASE}")
+        yield CheckResult("gpu", WARNING, detail, hint)
 
 
 def check_peer_gpus(state: State, local_ids: Collection[str]) -> Iterator[CheckResult]:

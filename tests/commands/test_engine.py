@@ -1,10 +1,9 @@
 """`exo engine`, with a mirror on loopback and scripts in place of llama.cpp."""
 
-import runpy
 import sys
 import tarfile
+from dataclasses import replace
 from itertools import count
-from pathlib import Path
 
 import pytest
 
@@ -13,6 +12,7 @@ from exo_cli.engine.core.errors import ExitCode
 from exo_cli.engine.store import llama_releases
 from exo_cli.engine.store.hub.retry import RetryPolicy
 from exo_cli.engine.store.llama_builds import InstalledBuilds
+from exo_cli.engine.store.llama_cuda import explain_cuda_mismatch
 from exo_cli.engine.system.gpu.gpus import Gpu
 from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.software import llama_server
@@ -311,17 +311,12 @@ def test_archives_are_kept_until_their_build_passes(install, mirror, wrong_devic
 
 
 @pytest.mark.long
-def test_shipped_digests_need_no_api(exo, mirror, monkeypatch, tmp_path):
-    monkeypatch.setattr(llama_releases, "PINNED_METADATA", tmp_path / "pinned.json")
-    mirror.publish({name: content for name, content in mirror.archives.items() if "cuda" not in name})
-    runpy.run_path(str(Path(__file__).parents[2] / "tools/pin_llama_release.py"))["main"](mirror.url)
+def test_digests_come_from_the_api_which_may_refuse(exo, mirror, monkeypatch):
     monkeypatch.setattr(llama_releases, "_DOWNLOAD_URL", mirror.url)
     monkeypatch.setattr(llama_releases, "_METADATA_URL", f"{mirror.url}/api")
     mirror.rate_limited.add(api := f"/api/{PINNED_RELEASE}")
-    assert (exo("engine", "install", "--backend", "vulkan").code, api in mirror.requests) == (0, False)
     result = exo("engine", "install")
-    assert (result.code, "warning: skipping cuda" in result.err, "for the hour" in result.err) == (0, True, True)
-    assert exo("engine", "install", "--backend", "cuda").code == ExitCode.FAILED
+    assert (result.code, "for the hour" in result.err, "--archive FILE" in result.err) == (ExitCode.FAILED, True, True)
     mirror.rate_limited.clear()
     mirror.files[api] = describe_release(mirror.archives)
     assert CUDA in exo("engine", "install").out
@@ -345,8 +340,35 @@ def test_latest_is_the_newest_build_with_all_its_archives(exo, mirror, monkeypat
     assert "b99999" in exo("engine", "install", "--release", "latest", "--mirror", mirror.url, "--dry-run").out
 
 
-def test_shipped_digests_are_those_of_the_pinned_release():
-    assert all(asset.sha256 and f"{TOP}-" in asset.name for asset in llama_releases.read_pinned_assets())
+@pytest.mark.parametrize(
+    ("capability", "driver", "variants"),
+    [
+        ((8, 6), (12, 2), ""),  # The driver cannot read compressed kernels.
+        ((8, 6), (12, 4), "cuda-12.8"),
+        ((8, 9), (13, 0), "cuda-12.8 cuda-13.5"),
+        ((7, 5), (12, 6), ""),  # This card needs PTX.
+        ((9, 0), (13, 0), "cuda-12.8"),
+        ((9, 0), (13, 5), "cuda-12.8 cuda-13.5"),
+        ((6, 1), (13, 5), "cuda-12.8"),
+        ((3, 7), (13, 5), ""),
+        ((12, 1), (13, 0), "cuda-12.8 cuda-13.5"),  # DGX Spark
+        ((8, 7), (12, 6), ""),  # Jetson Orin
+        (None, None, "cuda-12.8 cuda-13.5"),
+    ],
+)
+def test_cuda_builds_that_run_on_a_card(capability, driver, variants):
+    card = replace(NVIDIA, compute_capability=capability, cuda_version=driver)
+    assert [each for each in (CUDA, "cuda-13.5") if explain_cuda_mismatch(each, card) is None] == variants.split()
+
+
+@pytest.mark.long
+def test_cuda_is_not_downloaded_for_an_old_driver(install, mirror, monkeypatch):
+    card = replace(NVIDIA, compute_capability=(7, 5), cuda_version=(12, 2))
+    monkeypatch.setattr(installer, "list_gpus", lambda: [card])
+    result = install()
+    assert "cuda-12.8 build needs a driver for CUDA 12.8 on RTX 3060, but this one has 12.2" in result.err
+    assert (result.code, [name.split("-")[1] for name in list_builds()]) == (0, ["vulkan"])
+    assert not [path for path in mirror.requests if "cuda" in path]
 
 
 @pytest.mark.long

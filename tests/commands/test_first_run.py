@@ -11,19 +11,23 @@ from exo_cli.cmdutil.hardware_checks import check_peer_gpus
 from exo_cli.commands import cluster
 from exo_cli.commands.engine import installer
 from exo_cli.commands.engine.first_run import GpuSetup
-from exo_cli.engine.core.errors import ExitCode, FailedError, NotFoundError
+from exo_cli.engine.core.errors import BadStateError, ExitCode, FailedError, NotFoundError
+from exo_cli.engine.core.failure_causes import NEEDS_NEWER_LLAMACPP
 from exo_cli.engine.core.placement.capability_match import instance_capabilities
 from exo_cli.engine.core.protocol.instance_json import instance_item
 from exo_cli.engine.core.topology import LlamaRpcFacts
 from exo_cli.engine.rpc.handlers.model_search import ModelSearchHandlers
 from exo_cli.engine.store import llama_releases
 from exo_cli.engine.system.gpu.gpus import Gpu
+from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, LlamaBuild
 from exo_cli.ui.console import Console
 from tests.support.fake_gpus import write_program
+from tests.support.fake_llama_rpc import write_dated_program
 from tests.support.fake_rpc_server import HELLO, ON_DEMAND, reply_with, reply_with_chat
 from tests.support.first_steps import ONE_MACHINE, TUTORIAL, TWO_MACHINES
 from tests.support.households import make_gpu, make_household, make_mac, make_pc, with_speed
+from tests.support.llama_releases import describe_release
 from tests.support.stand_in_node import StandInNode
 
 pytestmark = pytest.mark.long
@@ -101,6 +105,11 @@ class Household:
         self.questions.append((self.name, question))
         return "1" if "model name" in question else self.answer(question)
 
+    def read_release(self):
+        assert "Download llama.cpp" in self.questions[-1][1], "GitHub is asked only after a yes"
+        systems = "macos-arm64", "ubuntu-x64", "ubuntu-vulkan-x64", "ubuntu-cuda-12.8-x64"
+        return describe_release({f"llama-{PINNED_RELEASE}-bin-{system}.tar.gz": b"archive" for system in systems})
+
     def install(self, packages):
         self.builds[self.name] = packages[0].backend
 
@@ -166,7 +175,7 @@ def household(exo, node, home, monkeypatch, tmp_path):
         (installer, "list_gpus", household.list_gpus),
         (installer, "choose_build", lambda _: LlamaBuild(None)),
         (installer, "_can_load", lambda _: True),
-        (llama_releases, "_get", lambda url: pytest.fail(f"an offer has requested {url}")),
+        (llama_releases.ReleaseSource, "_read_metadata", household.read_release),
         (Host, "_claim", lambda *_, **__: True),
         (Host, "keep_node", lambda *_: None),
         (cluster, "connect_if_lasting", lambda: None),
@@ -214,7 +223,7 @@ def test_only_yes_downloads_and_only_no_is_remembered(household, answer, n_offer
     household.answer = lambda _: answer
     household.follow("nvidia", CHAT)
     household.follow("nvidia", CHAT)
-    offers = [text for _, text in household.questions if "cuda-12.8 (776.8 MiB), or else vulkan (35.3 MiB)" in text]
+    offers = [text for _, text in household.questions if f"Download llama.cpp {PINNED_RELEASE}" in text]
     assert (len(offers), household.builds) == (n_offers, {})
 
 
@@ -247,10 +256,55 @@ def test_node_that_refuses_the_trust_option_is_reported(household, monkeypatch):
     assert household.output.count("warning: the node still lacks --trust-local-users") == 2
 
 
-def test_missing_library_replaces_the_question(household, monkeypatch):
+def link_installed_build(tag):
+    """Make a program that reports `tag` the build that exo has installed."""
+    folder = find_paths().llama_builds / f"{tag}-cuda-12.8-01234567"
+    folder.mkdir(parents=True)
+    write_dated_program(folder, int(tag[1:]), reported_number=int(tag[1:]))
+    folder.with_name("current").symlink_to(folder)
+
+
+@pytest.mark.parametrize(("tag", "n_offers"), [("b12651", 1), (PINNED_RELEASE, 0), ("b99999", 0)])
+def test_older_build_is_offered_its_upgrade_once(household, home, tag, n_offers):
+    link_installed_build(tag)
+    (home / "state/gpu-setup-declined").touch()  # A no to 0.9.0 was about another release.
+    household.builds["desk"], household.answer = "cuda", lambda _: "n"
+    household.follow("nvidia", CHAT)
+    household.follow("nvidia", CHAT)
+    assert sum("Download llama.cpp" in text for _, text in household.questions) == n_offers
+    assert household.output.count("is out of date") == n_offers
+
+
+def test_failed_upgrade_does_not_end_a_chat(household, monkeypatch):
+    def fail(*_):
+        raise FailedError("the engine is unchanged", "exo doctor")
+
+    monkeypatch.setattr(installer.Installer, "install", fail)
+    link_installed_build("b12651")
+    household.builds["desk"] = "cuda"
+    household.follow("nvidia", CHAT)
+    assert "warning: the engine is unchanged" in household.output
+
+
+@pytest.mark.parametrize(
+    ("tag", "builds"), [(None, {"desk": "cpu"}), ("b12651", {"desk": "cpu"}), (PINNED_RELEASE, {})]
+)
+def test_model_that_needs_a_newer_build_is_offered_one(household, monkeypatch, tag, builds):
+    def fail(*_, **__):
+        raise BadStateError(f"unknown model architecture: 'qwen4'; {NEEDS_NEWER_LLAMACPP}", "exo engine install")
+
+    if tag:
+        link_installed_build(tag)
+    monkeypatch.setattr(StandInNode, "place", fail)
+    household.follow("no-gpu", [("desk", ["place", "qwen3.5-4b"])], ExitCode.BAD_STATE)
+    assert household.builds == builds
+    assert ("run the command again" in household.output) == bool(builds)
+
+
+def test_missing_library_is_named_and_the_chat_goes_on(household, monkeypatch):
     monkeypatch.setattr(installer, "_can_load", lambda name: "gomp" not in name)
     household.follow("amd", CHAT)
-    assert (len(household.questions), "sudo apt install libgomp1" in household.output) == (1, True)
+    assert (household.builds, "sudo apt install libgomp1" in household.output) == ({}, True)
 
 
 def test_failed_installation_ends_a_chat_but_not_a_join(household, monkeypatch):

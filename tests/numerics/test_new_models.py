@@ -69,6 +69,6 @@ def test_unknown_architecture_ends_the_download(new_home, tmp_path, backend, mon
         result = home.exo("place", "org/tiny:Q4_K_M", seconds=LOAD_SECONDS)
         assert result.code == ExitCode.BAD_STATE
         assert "unknown model architecture: 'tomorrow9'" in result.err
-        assert "hint: exo engine install --release latest" in result.err
+        assert "hint: exo engine install" in result.err
         wait_until(lambda: not filter_by_argument(home.children(), "files"), "the download to end")
         assert "Completed" not in str(home.records())

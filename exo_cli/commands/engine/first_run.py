@@ -1,18 +1,25 @@
-"""Offer what the local node lacks to use the cluster's GPUs: a build of llama.cpp, and `--trust-local-users`."""
+"""Offer what the local node lacks to use the cluster's GPUs: a recent llama.cpp, and `--trust-local-users`."""
 
+import re
 import subprocess
 import sys
 import time
 from contextlib import suppress
 
-from exo_cli.api import ConflictError, ExoError, FailedError, Hint, Host, rpc
+from exo_cli.api import ConflictError, ExoError, FailedError, Hint, Host, UnavailableError, rpc
 from exo_cli.cmdutil.hardware_checks import check_peer_gpus, fetch_state, load_start_options
 from exo_cli.config.settings import Settings
 from exo_cli.engine.client.daemon import STOP_TIMEOUT_SECONDS, stop_node
-from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.core.state import State
 from exo_cli.engine.system.gpu.idle_gpus import EXPOSED_RPC_NOTICE, advise, lacks_nvidia_driver, splits_need_llamacpp
-from exo_cli.engine.system.software.llama_server import AUTO, PINNED_RELEASE, resolve_setting
+from exo_cli.engine.system.software.llama_server import (
+    AUTO,
+    PINNED_RELEASE,
+    find_installed_program,
+    find_llama_server,
+    resolve_setting,
+)
+from exo_cli.engine.system.software.llama_version import bound_build_number
 
 _FOUNDING_SECONDS = 5.0
 
@@ -26,10 +33,11 @@ class GpuSetup:
         self._expects_peers = expects_peers
         self._refusal_marker = host.paths.state / "gpu-setup-declined"
         self._was_stopped = False
+        self._tag = _read_install_setting("release") or PINNED_RELEASE
 
     def run(self) -> bool:
         """Ask, or in a script only warn. Return whether the node has closed its connections. Raises ExoError."""
-        if self._refusal_marker.exists() and not self._expects_peers:
+        if self._was_refused() and not self._expects_peers:
             return False
         with self._host.connect() as client:
             node_id = client.hello["node_id"]
@@ -43,14 +51,39 @@ class GpuSetup:
             self._console.warning(result.detail, result.remedy)
         return self._was_stopped
 
+    def offer_newer_build(self) -> None:
+        """After llama.cpp was too old for a model, offer the pinned release if this machine may have an older build."""
+        options = load_start_options(self._host)
+        if options.client or not self._can_offer_build():
+            return
+        program = find_llama_server()  # The wheel, for which this is None, is older.
+        if program is not None and not self._is_older(bound_build_number(program).start):
+            return
+        if self._ask_to_install() and self._try_upgrade():
+            self._console.hint(Hint.advice("run the command again"))
+
+    def _was_refused(self) -> bool:
+        """Whether the user has said no since the pinned release last changed."""
+        with suppress(OSError):
+            return self._refusal_marker.read_bytes() == PINNED_RELEASE.encode()
+        return False
+
+    def _can_offer_build(self) -> bool:
+        has_own_build = resolve_setting(load_start_options(self._host).llama_server) != AUTO
+        return self._host.is_interactive and not has_own_build
+
+    def _is_older(self, build_number: int) -> bool:
+        """Whether a build precedes the release on offer. `latest` counts as the pinned one."""
+        tag = self._tag if re.fullmatch(r"b[0-9]{1,9}", self._tag) else PINNED_RELEASE
+        return build_number < int(tag[1:])
+
     def _may_split(self, state: State) -> bool:
         """Whether a split may need llama.cpp here. The first node of a cluster cannot know who will join."""
         return splits_need_llamacpp(state) if len(state.nodes) > 1 else self._expects_peers
 
     def _offer_build(self, state: State, node_id: str) -> None:
         facts = state.nodes[node_id].facts
-        has_own_build = resolve_setting(load_start_options(self._host).llama_server) != AUTO
-        can_offer = self._host.is_interactive and not has_own_build
+        can_offer = self._can_offer_build()
         gpus = {gpu.device_id: gpu for gpu in facts.devices if gpu.backend != "metal"}  # MLX drives a Mac's GPU.
         reasons = list[str]()
         for device_id, advice in advise(list(gpus.values()), "llamacpp").items():
@@ -60,25 +93,55 @@ class GpuSetup:
                 self._console.warning(advice.message, advice.commands[0])
         if can_offer and facts.llama_rpc is None and self._may_split(state):
             reasons.append("To split a model with a PC's GPU, each machine needs llama.cpp. Macs alone do not.")
-        if not reasons:
-            return
+        for reason in reasons:
+            self._console.info(reason)
+        if reasons:
+            if self._ask_to_install():
+                self._install()
+        elif can_offer:
+            self._offer_upgrade(state)
 
+    def _offer_upgrade(self, state: State) -> None:
+        """Offer to replace a build that exo has installed, if it is older. Its folder is named after its tag."""
+        program = find_installed_program()
+        installed = re.match(r"b([0-9]{1,9})-", program.parent.name) if program else None
+        if installed is None or not self._is_older(int(installed[1])):
+            return
+        self._console.info(f"llama.cpp b{installed[1]} is out of date, and may not run the newest models.")
+        if len(state.nodes) > 1:
+            self._console.info("Upgrade the other machines too, because a split needs the same build on each.")
+        if self._ask_to_install():
+            self._try_upgrade()
+
+    def _ask_to_install(self) -> bool:
+        """Ask before the first request to GitHub, which alone knows the size of the download."""
+        return self._ask(f"Download llama.cpp {self._tag} (under 1 GB), and restart the node?", "exo engine install")
+
+    def _try_upgrade(self) -> bool:
+        """Like `_install`, but any failure is only a warning, because the old build remains."""
+        try:
+            return self._install()
+        except ExoError as error:
+            self._console.warning(error.message, *error.hints)
+            return False
+
+    def _install(self) -> bool:
+        """Install the release and restart the node. If no build for this machine is found, warn and return False."""
         from exo_cli.commands.engine.installer import Installer
 
         installer = Installer(self._host)
-        tag = _read_install_setting("release") or PINNED_RELEASE
         backend = _read_install_setting("backend") or AUTO
-        for reason in reasons:
-            self._console.info(reason)
         try:
-            packages = installer.drop_unfit(installer.select_release(tag, _read_install_setting("mirror"), backend))
-        except ExoError as error:  # Nobody has asked for the installation, so the command continues.
+            packages = installer.select_release(self._tag, _read_install_setting("mirror"), backend)
+            packages_to_try = installer.drop_unfit(packages)
+        except ExoError as error:
             self._console.warning(error.message, *error.hints)
-            return
-        sizes = ", or else ".join(f"{each.variant} ({format_bytes(each.size_bytes)})" for each in packages)
-        if self._ask(f"Download llama.cpp {tag} for {sizes}, and restart the node?", "exo engine install"):
-            installer.install(packages)
-            self._restart_node()
+            return False
+        for line in installer.describe(packages_to_try):
+            self._console.info(line)
+        installer.install(packages_to_try)
+        self._restart_node()
+        return True
 
     def _offer_trust(self, state: State, node_id: str) -> None:
         server = state.nodes[node_id].facts.llama_rpc if node_id in state.nodes else None
@@ -91,22 +154,26 @@ class GpuSetup:
                     self._console.warning("the node still lacks --trust-local-users, so a split may leave a GPU idle")
 
     def _ask(self, question: str, command: str) -> bool:
-        """Return whether the answer is yes. After an explicit no, chat and launch stop asking."""
+        """Return whether the answer is yes. After an explicit no, chat and launch stop asking until the pin moves."""
         answer = self._console.ask(f"{question} [y/N]").strip().lower()
         if answer in ("y", "yes"):
             return True
         if answer in ("n", "no"):
             with suppress(OSError):
-                self._refusal_marker.touch()
+                self._refusal_marker.write_text(PINNED_RELEASE)
         self._console.hint(Hint(command, "to do this later"))
         return False
 
     def _restart_node(self, *options: str) -> None:
         """Restart the node. An on-demand one is only stopped, because the command starts its own."""
         self._was_stopped = True
-        with self._host.connect() as client:
+        try:
+            client = self._host.connect()
+        except UnavailableError:  # An on-demand node has exited during the download.
+            return
+        with client:
             if "on_demand" in client.hello:
-                if client.call(rpc.instances())["items"]:
+                if any(each["status"] != "failed" for each in client.call(rpc.instances())["items"]):
                     raise ConflictError("another command is using the node with its old build", "exo node stop")
                 stop_node(client, STOP_TIMEOUT_SECONDS, self._console.progress)
                 return

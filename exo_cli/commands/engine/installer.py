@@ -16,6 +16,7 @@ from exo_cli.engine.client.daemon import check_no_node_running
 from exo_cli.engine.core.hints import Hint, quote
 from exo_cli.engine.core.lib.units import format_bytes
 from exo_cli.engine.store.llama_builds import InstalledBuilds, record_build, unpack_archive
+from exo_cli.engine.store.llama_cuda import explain_cuda_mismatch
 from exo_cli.engine.store.llama_releases import (
     METADATA_FILE,
     Asset,
@@ -23,7 +24,6 @@ from exo_cli.engine.store.llama_releases import (
     ReleaseSource,
     parse_assets,
     read_local_package,
-    read_pinned_assets,
     verify_asset,
 )
 from exo_cli.engine.system.filesystem.files import create_once
@@ -61,11 +61,22 @@ def _detect_backends() -> list[str]:
     return rank_backends(list_gpus(), has_engine=build is not None and not build.fault, has_rocm=has_rocm)
 
 
-def _check_system_libraries(package: Package) -> None:
-    """Raise FailedError if an official build could not load on this system."""
+def _explain_card_mismatch(package: Package) -> str | None:
+    """Return what a CUDA build needs and one of the visible cards lacks, or None."""
+    if package.backend != "cuda":
+        return None
+    mismatches = (explain_cuda_mismatch(package.variant, gpu) for gpu in list_gpus() if not gpu.is_hidden)
+    return next(filter(None, mismatches), None)
+
+
+def _check_system(package: Package) -> None:
+    """Raise FailedError if an official build could not run with this system's cards, driver and libraries."""
     if package.backend == "metal":
         return
     subject = f"llama.cpp's {package.variant} build"
+    if need := _explain_card_mismatch(package):
+        hint = Hint("exo engine install", "after updating NVIDIA's driver; until then, or on an older card, use Vulkan")
+        raise FailedError(f"{subject} needs {need}", hint)
     libc, version = platform.libc_ver()
     is_glibc_old = libc == "glibc" and [int(number) for number in version.split(".")[:2]] < [2, 38]
     is_from_ubuntu_24 = package.backend in ("cuda", "rocm") or platform.machine() == "aarch64"
@@ -122,13 +133,14 @@ class Installer:
         """
         self._source = ReleaseSource(tag, mirror, self._console.info)
         backends = _detect_backends() if backend == AUTO else [backend]
-        release_packages = self._source.fetch_packages(backends)
+        release_packages = self._source.fetch_packages(backends[0])
         packages = list[Package]()
         for name in backends:
             # A name is a backend such as `cuda`, or one of its variants such as `cuda-12.8`.
             matches = [package for package in release_packages if name in (package.backend, package.variant)]
             if matches:
-                packages.append(matches[0])
+                # If none suits the cards, `drop_unfit` says what the first one needs.
+                packages.append(next((each for each in matches if not _explain_card_mismatch(each)), matches[0]))
         if not packages:
             available = ", ".join(package.variant for package in release_packages) or "none"
             message = f"the release {tag} has no {backends[0]!a} build for this machine; it has: {available}"
@@ -136,7 +148,7 @@ class Installer:
         return packages
 
     def select_archive(self, archive: Path) -> Package:
-        """Make a local archive the source and return its package. Verify it if its digest is known."""
+        """Make a local archive the source and return its package. Verify it if its metadata lies beside it."""
         self._source = archive.absolute().parent
         metadata = archive.parent / METADATA_FILE
         if is_missing(archive):
@@ -149,7 +161,7 @@ class Installer:
         for asset in package.assets:
             if published_assets is not None:
                 verify_asset(asset, published_assets)
-            elif asset not in read_pinned_assets():
+            else:
                 self._console.info(f"warning: no {METADATA_FILE} to verify {asset.name}; its SHA-256 is {asset.sha256}")
         return package
 
@@ -167,7 +179,7 @@ class Installer:
         fit = list[Package]()
         for package in packages:
             try:
-                _check_system_libraries(package)
+                _check_system(package)
                 fit.append(package)
             except FailedError as error:
                 if package is packages[-1] and not fit:

@@ -1,7 +1,7 @@
 """llama.cpp's official releases: which archives suit this machine, and how to download and verify them.
 
 Sizes and digests come from a release's metadata, in the format of GitHub's API. A mirror has that as
-`TAG/release.json`, beside the archives. exo ships that of its pinned release, because the API is rate-limited.
+`TAG/release.json`, beside the archives.
 """
 
 import hashlib
@@ -19,19 +19,18 @@ from typing import Any, BinaryIO
 import httpx2
 
 from exo_cli import __version__
-from exo_cli.engine.core.errors import BadDataError, ExoError, FailedError, NotFoundError, UsageError
+from exo_cli.engine.core.errors import BadDataError, FailedError, NotFoundError, UsageError
 from exo_cli.engine.core.hints import Hint
 from exo_cli.engine.store.hub.retry import Retrier, RetryPolicy, TransientError
 
 METADATA_FILE = "release.json"
-PINNED_METADATA = Path(__file__).with_name("llama_release.json")
 RETRY_POLICY = RetryPolicy()
 _METADATA_URL = "https://api.github.com/repos/ggml-org/llama.cpp/releases/tags"
 _LATEST = "latest"
 _RECENT_RELEASES_URL = "https://api.github.com/repos/ggml-org/llama.cpp/releases?per_page=10"
 """GitHub's own `releases/latest` is a version without programs, because the builds are marked as prereleases."""
 _DOWNLOAD_URL = "https://github.com/ggml-org/llama.cpp/releases/download"
-ARCHIVE_NAME = re.compile(
+_ARCHIVE_NAME = re.compile(
     r"llama-(?P<tag>b\d{1,9})-bin-(?P<system>ubuntu|macos)"
     r"(?:-(?P<variant>vulkan|(?:cuda|rocm)-\d+\.\d+))?-(?P<machine>x64|arm64)\.tar\.gz",
     re.ASCII,
@@ -78,7 +77,7 @@ def list_packages(assets: Sequence[Asset]) -> list[Package]:
     machine = {"x86_64": "x64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
     packages = list[Package]()
     for asset in assets:
-        match = ARCHIVE_NAME.fullmatch(asset.name)
+        match = _ARCHIVE_NAME.fullmatch(asset.name)
         if match is None or (match["system"], match["machine"]) != (system, machine):
             continue
         cuda_runtimes = [other for other in assets if other.name == _CUDA_RUNTIME_PREFIX + asset.name]
@@ -112,11 +111,6 @@ def parse_assets(metadata: bytes, source: str) -> list[Asset]:
     if not assets:
         raise BadDataError(f"invalid release metadata: {source} lists no files", _OFFLINE_HINT)
     return assets
-
-
-def read_pinned_assets() -> list[Asset]:
-    """Return the files of the pinned release whose digests exo ships. `tools/pin_llama_release.py` writes the list."""
-    return parse_assets(PINNED_METADATA.read_bytes(), PINNED_METADATA.name)
 
 
 def read_local_package(archive: Path) -> Package:
@@ -154,7 +148,6 @@ class ReleaseSource:
             raise UsageError(message, "exo engine install --help")
         self.tag = tag
         self._log = log
-        self._pinned_assets = [] if mirror else read_pinned_assets()
         self._base_url = _validate_mirror(mirror) if mirror else _DOWNLOAD_URL
         api_url = _RECENT_RELEASES_URL if tag == _LATEST else f"{_METADATA_URL}/{tag}"
         self._metadata_url = f"{self.url}/{METADATA_FILE}" if mirror else api_url
@@ -163,26 +156,16 @@ class ReleaseSource:
     def url(self) -> str:
         return f"{self._base_url}/{self.tag}"
 
-    def fetch_packages(self, backends: Sequence[str] = ()) -> list[Package]:
-        """Return the release's builds for this machine. Ask the API only if one of `backends` has no shipped digest."""
-        pinned = [package for package in list_packages(self._pinned_assets) if package.tag == self.tag]
-        pinned_names = {name for package in pinned for name in (package.backend, package.variant)}
-        if backends and pinned_names.issuperset(backends):
-            return pinned
-        try:
-            published = list_packages(self.fetch_assets())
-        except ExoError as error:
-            if pinned_names.isdisjoint(backends):
-                raise
-            self._log(f"warning: skipping {', '.join(sorted({*backends} - pinned_names))}: {error.message}")
-            return pinned
+    def fetch_packages(self, best_backend: str) -> list[Package]:
+        """Return the release's builds for this machine."""
+        published = list_packages(self._fetch_assets())
         if self.tag == _LATEST and published:
             # The newest release may still be uploading, so prefer one that has the best backend with all its archives.
-            preferred = [each for each in published if {each.backend, each.variant} & {*backends[:1]}]
+            preferred = [each for each in published if best_backend in (each.backend, each.variant)]
             self.tag = max(preferred or published, key=lambda each: (len(each.assets), int(each.tag[1:]))).tag
-        return pinned + [each for each in published if each.tag == self.tag and each.variant not in pinned_names]
+        return [each for each in published if each.tag == self.tag]
 
-    def fetch_assets(self) -> list[Asset]:
+    def _fetch_assets(self) -> list[Asset]:
         """Download the release's list of files."""
         retrier = self._create_retrier(f"cannot read the release {self.tag}")
         while True:

@@ -41,7 +41,9 @@ _HINT_BY_CAUSE: Final[Mapping[FailureCause | None, str]] = {
 }
 _HINTS_BY_DEFECT: Final[Mapping[Defect | None, tuple[str, ...]]] = {
     Defect.UNSUPPORTED_MODEL: (Hint("exo models search", "find a supported model"), _LOGS),
-    Defect.OLD_LLAMACPP: (Hint("exo engine install --release latest", "on {host}, then restart the node"),),
+    Defect.OLD_LLAMACPP: (
+        Hint("exo engine install", "on {host}, then restart the node; if that is not enough, add --release latest"),
+    ),
     Defect.NO_BACKEND: (Hint("exo doctor", f"run this on {{host}}; {_THEN_RETRY}"),),
     Defect.PACKAGE_CHANGED: ("exo node restart {node_id}",),
     Defect.REMOTE_CODE: (Hint(f"{RESTART_HOST} {TRUST_REMOTE_CODE_FLAG}", f"run this on {{host}}, then {_RESTART}"),),

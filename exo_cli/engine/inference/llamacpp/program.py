@@ -27,7 +27,7 @@ from exo_cli.engine.inference.llamacpp.settings import (
 )
 from exo_cli.engine.inference.llamacpp.tokenizer_metadata import TokenizerMetadata
 from exo_cli.engine.system.software.llama_server import PINNED_RELEASE, VERSION_MARKERS, build_command, parse_help
-from exo_cli.engine.system.software.llama_version import may_send_unsupported_kv_rows
+from exo_cli.engine.system.software.llama_version import may_send_unsupported_kv_rows, may_share_prompts
 
 OLDEST_BUILD = 7880
 _LAUNCH_ATTEMPTS = 5
@@ -178,11 +178,15 @@ class ProgramBackend(Backend):
 def disables_kv_rows(program: Path, settings: ServerSettings, remote_gpus: Sequence[str]) -> bool:
     """Return whether attention must mask the whole KV cache, instead of reading each sequence's own rows.
 
-    To read rows, Metal reserves a copy of a layer's whole cache for each slot.
+    To read rows, Metal reserves a copy of a layer's whole cache for each slot. And with rows, a recent server shares
+    prompts among its slots, whatever their cache salts. It has no other switch for that which works with every model.
     """
     if settings.gpu_layers is None:  # The server picks the GPUs only on a Mac.
         return True
     if any(name.startswith("MTL") for name in (*settings.gpu_layers, *remote_gpus)):
+        return True
+    has_concurrent_completions = settings.plan.n_slots > 1 and settings.pooling is None
+    if has_concurrent_completions and may_share_prompts(program):
         return True
     return bool(remote_gpus) and may_send_unsupported_kv_rows(program)
 

@@ -25,11 +25,10 @@ from exo_cli.engine.system.machine.resources import ROOT
 
 LLAMA_SERVER_ENV = "EXO_LLAMA_SERVER"
 AUTO, WHEEL = "auto", "wheel"
-PINNED_RELEASE = "b12651"
-"""The release that `exo engine install` takes by default, so that machines match. It is llama.cpp 1.0.0.
-
-After changing it, run `tools/pin_llama_release.py`.
-"""
+PINNED_RELEASE = "b13520"
+"""The release that `exo engine install` takes by default, so that machines match."""
+LAST_ROCM_RELEASE = "b13468"
+"""Later releases have no ROCm build for Linux."""
 CURRENT_LINK = "current"
 SERVER_NAME, _MULTICALL_NAME = "llama-server", "llama"
 _RPC_SERVER_NAMES = ("ggml-rpc-server", "rpc-server", "llama-rpc-server")
@@ -167,8 +166,23 @@ def _contains(file: Path, text: bytes) -> bool:
 
 def build_command(program: Path, *arguments: str) -> list[str]:
     """Return the command line of a server. In `llama`, which has all of llama.cpp's tools, it is a subcommand."""
-    subcommand = ["serve"] if program.name == _MULTICALL_NAME else []
+    subcommand = [_find_subcommand(program, file_stamp(program))] if program.name == _MULTICALL_NAME else []
     return [str(program), *subcommand, *arguments]
+
+
+@lru_cache(maxsize=2)
+def _find_subcommand(program: Path, _stamp: tuple[int, ...]) -> str:
+    """Return the subcommand of `llama` that serves a model in its own process. `_stamp` only keys the cache.
+
+    Since b13446, `serve` hands the model to a background service, which opens a TCP port and outlives the command.
+    """
+    try:
+        run_listing((str(program), "serve-child", "--version"))
+    except ChildProcessError:  # An older build has no such subcommand.
+        return "serve"
+    except OSError:  # The caller's own run will report that the program is missing or hangs.
+        pass
+    return "serve-child"
 
 
 def choose_build(setting: str | None = None, root: Path = ROOT) -> LlamaBuild | None:

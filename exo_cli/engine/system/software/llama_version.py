@@ -27,6 +27,8 @@ _BUILDS_WITH_UNCHECKED_KV_ROWS = range(12059, 12931)
 """From llama.cpp's PR 29510 to its PR 32532."""
 _BUILDS_WITH_STALE_SCRATCH_SIZES = range(10637, 12971)
 """From llama.cpp's PR 18626 to its PR 33611."""
+_BUILDS_WITH_SHARED_PROMPTS = range(13445, sys.maxsize)
+"""From llama.cpp's PR 32358."""
 _VERSION = re.compile(r"version: (?:\S+ \(build )?(?P<number>\d{1,9})(?:, commit | \()(?P<commit>\w{1,7})", re.ASCII)
 
 
@@ -55,6 +57,11 @@ def may_send_unsupported_kv_rows(program: Path) -> bool:
 def may_overrun_scratch(program: Path) -> bool:
     """Return whether a build may reuse the scratch size of a remote GPU's attention for a longer context."""
     return _overlap(bound_build_number(program), _BUILDS_WITH_STALE_SCRATCH_SIZES)
+
+
+def may_share_prompts(program: Path) -> bool:
+    """Return whether a build may let a request skip the start of its prompt, if a running request has the same."""
+    return _overlap(bound_build_number(program), _BUILDS_WITH_SHARED_PROMPTS)
 
 
 def _overlap(first: range, second: range) -> bool:

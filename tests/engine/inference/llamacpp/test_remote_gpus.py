@@ -1,5 +1,6 @@
 """How rank 0 protects a split from the faults of its build, whichever release has placed it."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -29,20 +30,23 @@ def place(*gpu_names, **options):
 
 
 @pytest.mark.parametrize(
-    ("build", "gpu_names", "is_disabled"),
+    ("build", "gpu_names", "n_slots", "is_disabled"),
     [
-        (12651, (None, "Vulkan0"), True),
-        (12651, ("CUDA0", "CUDA0"), True),
-        (12651, ("CUDA0", None), False),
-        (13520, (None, "Vulkan0"), False),
-        (13520, ("CUDA0",), False),
-        (13520, ("MTL0",), True),
-        (13520, ("CUDA0", "MTL0"), True),
+        (12651, (None, "Vulkan0"), 1, True),
+        (12651, ("CUDA0", "CUDA0"), 4, True),
+        (12651, ("CUDA0", None), 4, False),
+        (13177, (None, "Vulkan0"), 4, False),
+        (13520, (None, "Vulkan0"), 1, False),
+        (13520, ("CUDA0",), 1, False),
+        (13520, ("CUDA0",), 4, True),  # The slots would share prompts across accounts.
+        (13520, ("MTL0",), 1, True),
+        (13520, ("CUDA0", "MTL0"), 1, True),
     ],
 )
-def test_kv_rows(tmp_path, build, gpu_names, is_disabled):
+def test_kv_rows(tmp_path, build, gpu_names, n_slots, is_disabled):
     instance = place(*gpu_names)
     settings = plan_settings(instance, instance.shards[0], Path("m"))
+    settings = replace(settings, plan=settings.plan.model_copy(update={"n_slots": n_slots}))
     program = write_dated_program(tmp_path, build, reported_number=1)
     assert disables_kv_rows(program, settings, list_remote_gpus(instance)) == is_disabled
 

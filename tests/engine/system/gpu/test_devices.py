@@ -124,9 +124,10 @@ def test_native_backend_or_rpc_breaks_a_tie(pc, monkeypatch, system, wheel_devic
     assert find_llama_server() == program
 
 
-def test_llama_is_run_with_its_serve_command(pc):
+@pytest.mark.parametrize("subcommand", ["serve", "serve-child"])
+def test_llama_is_run_with_the_subcommand_that_starts_no_service(pc, subcommand):
     server = write_llama_server(pc.root / "hidden", LAVAPIPE)
-    program = write_program(pc.bin / "llama", f'#!/bin/sh\n[ "$1" = serve ] && shift && exec {server} "$@"\n')
+    program = write_program(pc.bin / "llama", f'#!/bin/sh\n[ "$1" = {subcommand} ] && shift && exec {server} "$@"\n')
     assert find_llama_server() == program
     assert summarize(start_monitor(pc)) == [("vulkan0", "vulkan", "Vulkan0", False)]
 
