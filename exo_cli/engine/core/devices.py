@@ -117,7 +117,7 @@ class OffloadPlan(FrozenModel):
         n_checkpoints: How many copies of its sliding-window and recurrent state each slot keeps in RAM.
         cpu_expert_layers: The layers on a GPU whose experts are in RAM instead.
         expert_cache_bytes: The part of the GPU's reservation that caches those experts.
-        lent_cache_bytes: The part of its compute buffer that caches them too, between prefills. Absent before format 11.
+        lent_cache_bytes: What its compute buffer adds to that cache between prefills. Absent before format 11.
         mapped_bytes: The experts for which no RAM is reserved. They are paged in from the file.
         has_gpu_head: Whether the shard's last GPU, if any, holds the output head. In a split, only rank 0 has one.
         defaults_to_lookup: Whether prompt lookup is on without `--draft`. Absent before format 6.

@@ -302,10 +302,15 @@ class Instance(ResolvedOptions):
         return self.draft or ("lookup" if self.engine == "mlx" else "none")
 
     @property
+    def has_expert_cache(self) -> bool:
+        offload = self.shards[0].offload
+        return offload is not None and offload.expert_cache_bytes > 0
+
+    @property
     def effective_options(self) -> dict[str, object]:
         """The options in force, including the engine's defaults."""
         defaults = {"transport": self.effective_transport, "draft": self.effective_draft}
-        return {"expert_cache": self.wants_expert_cache} | option_values(self, InstanceOptions) | defaults
+        return {"expert_cache": self.has_expert_cache} | option_values(self, InstanceOptions) | defaults
 
     @property
     def placement_id(self) -> str:

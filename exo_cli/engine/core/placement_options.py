@@ -87,7 +87,7 @@ class InstanceOptions(EngineOptions):
             "--prefill-batch",
             "Prompt tokens that llama.cpp computes at once. Larger batches need more memory.",
             metavar="N",
-            default_help="512 on a CPU with enough memory, 512 to 2048 on a GPU",
+            default_help="512 on a CPU with enough memory, 512 to 8192 on a GPU",
             minimum=32,
             maximum=8192,
         ),
@@ -105,7 +105,7 @@ class InstanceOptions(EngineOptions):
         Option(
             "--expert-cache",
             "Keep all experts in RAM, and cache the recently used ones on the card. Needs a GGUF file.",
-            default_help="only if tuning chose it",
+            default_help="on for one NVIDIA card, if the RAM holds all experts",
         ),
     ]
     expert_cpu_percent: Annotated[

@@ -8,15 +8,16 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from exo_cli.engine.core.cards import ModelCard
-from exo_cli.engine.core.devices import OffloadPlan
+from exo_cli.engine.core.devices import Backend, OffloadPlan
 from exo_cli.engine.core.instance import Instance, Shard
 from exo_cli.engine.core.models.layout import DraftHead, GgufLayer, GgufLayout
 from exo_cli.engine.core.placement.runtime_memory import FLOAT32_BYTES
 
 _KV_BLOCK_VALUES, _KV_BLOCK_BYTES = 32, {None: 64, 8: 34, 4: 18}
+_FLOAT16_BYTES = 2
 _CACHE_ALIGNMENT_TOKENS = 256
 _MASK_BYTES = 6
-"""Per batch token and cache position: the attention mask in float32, and its float16 copy."""
+"""Per batch token and cache position: the attention mask in float32 and a float16 copy, or several GPUs' copies."""
 _ENCODER_MASK_BYTES = 16
 """Per pair of batch tokens: masks with and without a sliding window, and the weights of mean pooling."""
 _VECTOR_BYTES = 64 << 20
@@ -33,6 +34,7 @@ class GgufMemory:
 
     `n_snapshots` is how many earlier recurrent states each slot keeps, in order to reject the drafts of a head.
     `max_logit_rows` is the most positions of a batch that get logits, if the build has such a limit.
+    `has_single_mask` says that the attention mask exists only once, in float16.
     """
 
     card: ModelCard
@@ -42,6 +44,7 @@ class GgufMemory:
     kv_bits: int | None = None
     n_snapshots: int = 0
     max_logit_rows: int | None = None
+    has_single_mask: bool = False
 
     @classmethod
     def for_plan(cls, instance: Instance, card: ModelCard, plan: OffloadPlan) -> GgufMemory:
@@ -55,12 +58,25 @@ class GgufMemory:
 
     def cache_bytes(self, layer: GgufLayer) -> int:
         """Return the size of a layer's KV cache and recurrent state, for all slots."""
+        n_states = self.n_slots * (1 + self.n_snapshots)
+        return self._kv_bytes(layer, self._count_cells(layer)) + FLOAT32_BYTES * n_states * layer.state_size
+
+    def _count_cells(self, layer: GgufLayer) -> int:
         n_tokens = self.cache_tokens
         if layer.window is not None:
             n_tokens = min(n_tokens, self.n_slots * layer.window + self.batch_tokens)
-        n_tokens += -n_tokens % _CACHE_ALIGNMENT_TOKENS  # Round up.
-        n_states = self.n_slots * (1 + self.n_snapshots)
-        return self._kv_bytes(layer, n_tokens) + FLOAT32_BYTES * n_states * layer.state_size
+        return n_tokens + -n_tokens % _CACHE_ALIGNMENT_TOKENS  # Round up.
+
+    def attention_scratch_bytes(self, backend: Backend) -> int:
+        """Return the size of the float16 copy of one layer's whole cache that a GPU adds to its compute buffer.
+
+        CUDA and ROCm copy only a quantized cache. Metal copies any, in builds before b13057.
+        """
+        is_copied = backend == "metal" or (backend in {"cuda", "rocm"} and self.kv_bits is not None)
+        if not is_copied:
+            return 0
+        sizes = (self._count_cells(layer) * layer.kv_size for layer in self.layout.specs)
+        return _FLOAT16_BYTES * max(sizes)
 
     def _kv_bytes(self, layer: GgufLayer, n_tokens: int) -> int:
         return n_tokens * layer.kv_size * _KV_BLOCK_BYTES[self.kv_bits] // _KV_BLOCK_VALUES
@@ -98,7 +114,7 @@ class GgufMemory:
             n_rows = min(self.batch_tokens, self.max_logit_rows or self.batch_tokens)
             logit_values = -(-self.card.vocab_size * n_rows // self.batch_tokens)  # Per batch token, rounded up.
             values_per_token = max(values_per_token, logit_values + 2 * self.card.hidden_size)  # Two hidden states.
-        mask_bytes = _MASK_BYTES
+        mask_bytes = _FLOAT16_BYTES if self.has_single_mask else _MASK_BYTES
         if self.layout.has_head_masks:  # Two copies of each head's bias, and of the distances in both kinds of cache.
             mask_bytes += 2 * FLOAT32_BYTES * (self.card.n_heads + 2)
         return self.batch_tokens * (FLOAT32_BYTES * values_per_token + mask_bytes * self.cache_tokens)

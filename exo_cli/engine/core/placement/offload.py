@@ -7,7 +7,7 @@ layers, in consecutive ranges, and the last GPU to hold the output head. In a sp
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
 from typing import NamedTuple
@@ -43,6 +43,8 @@ SPLIT_CPU_BATCH_TOKENS = 128
 """The batch of a dense model on the CPUs of several nodes. A rank idles during a prompt's first or last batch."""
 EXPERT_BATCH_TOKENS = (2048, 1024)
 """The batches to try if experts stay in RAM beside a card. Prefill copies them to the card once per batch."""
+_LENDING_BATCH_TOKENS = 32
+"""From this size on, a batch needs the part of the compute buffer that is otherwise lent to the expert cache."""
 _HEAD_MASK_BATCH_TOKENS = 128
 """With the usual batch and a long context, a mask for each head would fill a whole card."""
 MAX_SLOTS = 8
@@ -57,6 +59,7 @@ class MachineBudget(NamedTuple):
     devices: Sequence[tuple[Device, int]] = ()
     total_bytes: int | None = None
     limits_logits: bool = False
+    caches_experts_in_graph: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +100,7 @@ class Settings(NamedTuple):
     cpu_batch_tokens: int = CPU_BATCH_TOKENS
     defaults_to_mtp: bool = False
     allows_lookup: bool = True
+    caches_experts: bool = False
 
 
 SETTINGS = (
@@ -146,6 +150,11 @@ def can_cache_experts(layout: GgufLayout, n_gpus: int, first_expert_layer: int) 
     return n_gpus == 1 and any(has_experts[:first_expert_layer]) and any(has_experts[first_expert_layer:])
 
 
+def runs_cache_in_graph(budget: MachineBudget, device: Device) -> bool:
+    """Return whether a GPU looks up and fills the expert cache itself. Others wait for the host at every layer."""
+    return budget.caches_experts_in_graph and device.backend == "cuda" and not device.shares_ram
+
+
 def _prefix_sums(pattern: Sequence[int], spec_bytes: Sequence[int], head_bytes: int = 0) -> list[int]:
     """Return the size of the first n layers for every n. Layer i takes `spec_bytes[pattern[i]]`; the head is last."""
     layer_bytes = [spec_bytes[index] for index in pattern]
@@ -182,6 +191,7 @@ class _Assignment(NamedTuple):
     first_expert_layer: int
     devices: tuple[_GpuPart, ...] = ()
     expert_cache_bytes: int = 0
+    lent_cache_bytes: int = 0
 
     @property
     def has_all_layers_on_gpus(self) -> bool:
@@ -252,6 +262,8 @@ class _Planner:
             # Any token from a draft head may be rejected, so a recurrent state is saved for each token of a draft.
             n_snapshots=count_draft_tokens(self._draft_head) if self._draft_head else 0,
             max_logit_rows=self._settings.n_slots * (1 + LOOKUP_DRAFT_TOKENS) if limits_logits else None,
+            # Every build that limits logits also has the float16 mask of b9410.
+            has_single_mask=limits_logits and on_gpu and len(self._select_devices()) == 1 and not self._is_split,
         )
 
     def _choose_batch_tokens(self, layout: GgufLayout | None, *, on_gpu: bool) -> int:
@@ -287,7 +299,7 @@ class _Planner:
             pages_experts_with_metal = has_metal and offload.devices and offload.plan.mapped_bytes
             return not pages_experts_with_metal
 
-        assignment = self._use_expert_cache(self._assign_layers(gpu_budgets))
+        assignment = self._use_expert_cache(self._assign_layers(gpu_budgets), gpu_budgets)
         most_on_gpus = self._to_offload(assignment)
         if most_on_gpus.excess_bytes == 0 and is_usable(most_on_gpus):
             return most_on_gpus
@@ -313,14 +325,28 @@ class _Planner:
         # Dense weights count before experts. A tie goes to the earlier option, which has fewer devices.
         return max(options, key=self._count_gpu_dense_and_expert_bytes)
 
-    def _use_expert_cache(self, assignment: _Assignment) -> _Assignment:
-        """If an expert cache is requested and possible, move all experts to RAM and cache them in the freed VRAM."""
-        if not self._command.wants_expert_cache or self._is_split:  # A split across machines has no expert cache.
+    def _use_expert_cache(self, assignment: _Assignment, gpu_budgets: Sequence[tuple[Device, int]]) -> _Assignment:
+        """If the settings have an expert cache and one is possible, fill the GPU with it, instead of experts."""
+        if not self._settings.caches_experts or self._is_split:  # A split across machines has no expert cache.
             return assignment
         if not can_cache_experts(self._layout, len(assignment.devices), assignment.first_expert_layer):
             return assignment
+        [part] = assignment.devices
         _, gpu_expert_bytes = self._count_gpu_dense_and_expert_bytes(assignment)
-        return assignment._replace(first_expert_layer=self._n_layers, expert_cache_bytes=gpu_expert_bytes)
+        spare_bytes = next(size for device, size in gpu_budgets if device == part.device) - part.memory_bytes
+        return assignment._replace(
+            first_expert_layer=self._n_layers,
+            devices=(part._replace(memory_bytes=part.memory_bytes + spare_bytes),),
+            expert_cache_bytes=gpu_expert_bytes + spare_bytes,
+            lent_cache_bytes=self._count_lent_bytes(part.device),
+        )
+
+    def _count_lent_bytes(self, device: Device) -> int:
+        """Return the part of a GPU's compute buffer that only large batches need, if the expert cache may borrow it."""
+        if not runs_cache_in_graph(self._budget, device) or self._gpu_sizing.batch_tokens <= _LENDING_BATCH_TOKENS:
+            return 0
+        small_batch = replace(self._gpu_sizing, batch_tokens=_LENDING_BATCH_TOKENS)
+        return self._gpu_sizing.compute_bytes(has_head=True) - small_batch.compute_bytes(has_head=True)
 
     def _list_assignments(
         self, gpu_budgets: Sequence[tuple[Device, int]], *, with_experts: bool
@@ -383,6 +409,7 @@ class _Planner:
 
     def _count_gpu_buffer_bytes(self, device: Device, *, is_last_gpu: bool) -> int:
         compute_bytes = self._gpu_sizing.compute_bytes(has_head=self._can_offload_output_head and is_last_gpu)
+        compute_bytes += self._gpu_sizing.attention_scratch_bytes(device.backend)
         margin_bytes = 0 if device.shares_ram else DEVICE_MARGIN_BYTES
         mtp_bytes = self._count_builtin_mtp_bytes(on_gpu=True) if is_last_gpu else 0
         return compute_bytes + margin_bytes + mtp_bytes
@@ -487,6 +514,7 @@ class _Planner:
             n_checkpoints=settings.n_checkpoints,
             cpu_expert_layers=cpu_expert_layers,
             expert_cache_bytes=assignment.expert_cache_bytes,
+            lent_cache_bytes=assignment.lent_cache_bytes,
             has_gpu_head=self._can_offload_output_head,  # Means that the last GPU, if there is any, holds the head.
             defaults_to_lookup=may_draft and defaults_to_lookup(self._command, self._layout, is_split=self._is_split),
             defaults_to_mtp=settings.defaults_to_mtp,

@@ -16,6 +16,7 @@ and the rates assumed for them. An *observation* holds a basis and the *slowdown
 actual time divided by the predicted time. `card` is always the model card, which describes the model.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from copy import copy
@@ -59,6 +60,8 @@ _SMALL_MODEL_BYTES = 1 << 30
 _KV_VALUE_BYTES = 2
 _ALL_REDUCES_PER_LAYER = 2
 _PIPELINE_CHUNK_TOKENS = 256
+_MAX_CACHED_SHARE = 0.99
+"""An expert cache starts empty, so it is never quite as good as a GPU that holds the experts."""
 
 _BASIC_GPU_SLOWDOWN = 2
 _CPU_PREFILL_COSTS = {8: 1.6, 16: 2.5, 32: 2.5}
@@ -83,6 +86,8 @@ _ATTENTION_COST = 1.5
 """The cost of a multiplication in attention, relative to one by a weight."""
 _UPLOAD_BYTES_PER_SECOND = 36e9
 """A discrete GPU prefills the weights in RAM too, and copies them per batch. This counts unused experts as copied."""
+_CACHE_MISS_BYTES_PER_SECOND = 25e9
+"""What PCIe 4.0 x16 carries. The expert cache's misses are copied at this rate, unless the CPU computes them."""
 
 # Assumptions about speculation. A coding agent copies about a third of its output, in runs of a few full windows.
 COPIED_FRACTION, _WINDOW_POSITIONS, _WINDOWS_PER_PASSAGE = 1 / 3, 8, 4
@@ -612,13 +617,21 @@ class SpeedModel:
         layer_bytes = prefix_sums[layers.stop] - prefix_sums[layers.stop - n_gpu_layers]
         # Some GPU layers leave their experts in RAM. The CPU reads those experts, except for hits in the GPU's cache.
         ram_expert_bytes = sum(self._active_expert_bytes[layer] for layer in offload.cpu_expert_layers)
-        cache_hit_bytes = 0.0
-        if offload.expert_cache_bytes and (layout := self._card.gguf_layout):
-            # Only a rank that has the whole model has this cache. Assume that all experts are used equally often.
-            hit_rate = offload.expert_cache_bytes / sum(layer.expert_bytes for layer in layout.layers)
-            cache_hit_bytes = hit_rate * sum(self._active_expert_bytes)
-        gpu_bytes = layer_bytes + gpu_head_bytes - max(0, ram_expert_bytes - cache_hit_bytes)
+        gpu_bytes = layer_bytes + gpu_head_bytes - ram_expert_bytes * (1 - self._estimate_hit_rate(offload))
         return _Reads(gpu_bytes, total_bytes - gpu_bytes, n_gpu_layers)
+
+    def _estimate_hit_rate(self, offload: OffloadPlan) -> float:
+        """Return the share of a token's experts that the expert cache holds. Its rank has the whole model.
+
+        Tokens favor some experts, the more so the sparser the mixture. This curve gives a tenth of Flash-Next's experts
+        the 72% that Strata reports, and a dense model no more than its cached share.
+        """
+        if not offload.expert_cache_bytes:
+            return 0.0
+        active_bytes = sum(self._active_expert_bytes)
+        expert_bytes = active_bytes + sum(self._inactive_bytes)
+        cached_share = (offload.expert_cache_bytes + offload.lent_cache_bytes) / expert_bytes
+        return math.pow(min(cached_share, _MAX_CACHED_SHARE), math.sqrt(active_bytes / expert_bytes))
 
     def _list_devices(self, rank: Rank) -> list[Device]:
         used_ids = {reservation.device_id for reservation in rank.devices}
@@ -648,7 +661,11 @@ class SpeedModel:
         cpu = self.cpu_rate(rank.node_id)
         read_seconds = reads.cpu_bytes / cpu.bytes_per_second
         n_cpu_layers = len(rank.layers) - reads.n_gpu_layers
-        if rank.offload:
+        if rank.offload and rank.offload.expert_cache_bytes:
+            cpu_share = (self._command.expert_cpu_percent or 0) / 100
+            upload_seconds = (1 - cpu_share) * reads.cpu_bytes / _CACHE_MISS_BYTES_PER_SECOND
+            read_seconds = max(cpu_share * read_seconds, upload_seconds)
+        if rank.offload and not rank.offload.lent_cache_bytes:  # Otherwise the GPU handles its cache without the CPU.
             n_cpu_layers += len(rank.offload.cpu_expert_layers)
         launch_seconds = n_cpu_layers * _CPU_LAYER_SECONDS
         if reads.gpu_bytes:
@@ -688,8 +705,8 @@ class SpeedModel:
         prefix_sums = self._cache_prefix_sums[context_tokens]
         return prefix_sums[rank.layers.stop] - prefix_sums[rank.layers.start]
 
-    def _prefill_stage_seconds(self, rank: Rank, context_tokens: int) -> float:
-        """Return a rank's time per prompt token: its multiplications, and any copy of weights from RAM to a GPU."""
+    def _prefill_stage_seconds(self, rank: Rank, n_tokens: int, context_tokens: int) -> float:
+        """Return a rank's time for each of `n_tokens`: its multiplications, and any copy of weights to a GPU."""
         reads = self._count_reads(rank, has_head=False)
         weights_per_byte = 8 / bits_per_weight(self._card)
         # Each query head multiplies by every value in its KV cache.
@@ -702,6 +719,8 @@ class SpeedModel:
 
         gpu_rate = self._find_gpu_rate(rank).prefill_weights_per_second
         batch_tokens = rank.offload.batch_tokens if rank.offload else MAX_CHUNK_TOKENS
+        if rank.offload and rank.offload.expert_cache_bytes:  # Its batch may be far larger than a prompt.
+            batch_tokens = min(batch_tokens, max(n_tokens, 1))
         inactive_bytes = sum(self._inactive_bytes[layer] for layer in rank.layers)
         padding_bytes = inactive_bytes * min(1, _EXPERT_PADDING_TOKENS / batch_tokens)
         gpu_weights = (
@@ -713,6 +732,8 @@ class SpeedModel:
             return seconds + cpu_seconds
         layers_in_ram = (*rank.layers[: len(rank.layers) - reads.n_gpu_layers], *rank.offload.cpu_expert_layers)
         ram_bytes: float = reads.cpu_bytes + sum(self._inactive_bytes[layer] for layer in layers_in_ram)
+        if rank.offload.expert_cache_bytes:  # A batch uses all experts, and takes back what it has lent to the cache.
+            ram_bytes = sum(self._active_expert_bytes) + inactive_bytes - rank.offload.expert_cache_bytes
         upload_seconds = ram_bytes / _UPLOAD_BYTES_PER_SECOND / batch_tokens
         return seconds + reads.cpu_bytes * weights_per_byte / gpu_rate + upload_seconds
 
@@ -850,7 +871,7 @@ class SpeedModel:
 
     def _prefill_seconds(self, ranks: Sequence[Rank], n_tokens: int, context_tokens: int) -> float:
         """Return the time to prefill `n_tokens` at a mean depth of `context_tokens`."""
-        stage_times = [self._prefill_stage_seconds(rank, context_tokens) for rank in ranks]
+        stage_times = [self._prefill_stage_seconds(rank, n_tokens, context_tokens) for rank in ranks]
         hops = self.list_hops([rank.node_id for rank in ranks])
         transfer_times = [
             self._hidden_state_bytes(source) / self.link(source, sink).bytes_per_second for source, sink in hops

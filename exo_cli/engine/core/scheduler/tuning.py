@@ -224,21 +224,17 @@ def _can_have_expert_cache(instance: Instance) -> bool:
     layout = instance.model_card.gguf_layout
     if other_shards or layout is None or shard.offload is None:  # Only llama.cpp on a single node has an expert cache.
         return False
-    if instance.wants_expert_cache:
-        return shard.offload.expert_cache_bytes > 0
+    if instance.wants_expert_cache or instance.has_expert_cache:
+        return instance.has_expert_cache
     # The CPU has the experts of the first layers, and the GPU has the rest. A cache is possible only if both have some.
     first_gpu_expert_layer = max(shard.offload.cpu_expert_layers, default=-1) + 1
     return can_cache_experts(layout, len(shard.devices), first_gpu_expert_layer)
 
 
-def _list_expert_cache_values(_state: State, instance: Instance) -> Iterator[bool | None]:
+def _list_expert_cache_values(_state: State, instance: Instance) -> Iterator[bool]:
     """Yield the setting that turns an instance's expert cache on or off, if it can have one."""
-    if not _can_have_expert_cache(instance):
-        return
-    if not instance.wants_expert_cache:
-        yield True
-    else:
-        yield False if instance.expert_cpu_percent else None
+    if _can_have_expert_cache(instance):
+        yield not instance.has_expert_cache
 
 
 def _list_expert_cpu_percents(_state: State, instance: Instance) -> Iterator[int | None]:

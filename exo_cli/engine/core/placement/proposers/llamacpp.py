@@ -35,7 +35,8 @@ MAX_DEVICES = 15
 _MAX_NODES = MAX_DEVICES // 2
 _SMALLEST_SETTINGS = SETTINGS[-1]
 _HEAD_RAM_READ_GROWTH = 1.15
-"""The experts that a default head displaces may raise a token's reads from RAM by this factor."""
+"""The experts that a default head displaces may raise a token's reads from RAM by this factor, or with an expert cache
+the time of a step."""
 
 
 class LlamaCppProposer:
@@ -132,7 +133,7 @@ class LlamaCppProposer:
 
     def build(self, layout: Layout, context_tokens: int) -> Plan:
         plan = self._stages.fit(layout, context_tokens, _SMALLEST_SETTINGS)
-        return self._stages.enlarge_batch(plan, layout, _SMALLEST_SETTINGS)
+        return self._stages.speed_up_experts(plan, layout, _SMALLEST_SETTINGS)
 
     def finish(self, plan: Plan, *, may_move_layers: bool) -> Plan:
         """Spend a plan's spare memory on an MTP head, concurrent requests, caches and, on CPUs, a larger batch.

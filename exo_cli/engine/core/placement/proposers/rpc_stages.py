@@ -26,14 +26,22 @@ from exo_cli.engine.core.placement.offload import (
     Settings,
     Stage,
     plan_stage,
+    runs_cache_in_graph,
 )
 from exo_cli.engine.core.placement.plan import PlacementProblem, Plan, PlannedShard
 from exo_cli.engine.core.placement.proposers.contract import Layout
 from exo_cli.engine.core.placement.proposers.cuts import align_to_cuts
+from exo_cli.engine.core.placement.proposers.expert_cache import (
+    estimate_step_seconds,
+    has_expert_cache,
+    plan_expert_cache,
+)
 from exo_cli.engine.core.placement.speed import MIN_ESTIMATED_RATIO, SpeedSource
 
 _MAX_RAM_READ_GROWTH = 1.25
 """A larger batch may raise the weights that a token reads from RAM by this factor, which bounds its cost to decode."""
+_MAX_CACHE_SLOWDOWN = 1.02
+"""Concurrent requests may take as much of an expert cache as slows an agent's step by this factor."""
 
 
 class _Segment(NamedTuple):
@@ -95,19 +103,50 @@ class StagePlanner:
 
     def improve(self, plan: Plan, layout: Layout, settings: Settings, max_ram_read_growth: float = 1) -> Plan | None:
         """Return an upgrade of `plan` to `settings` that need more memory, or None if it does not fit or is slower."""
+        plan_if_fits = partial(self._plan_if_fits, layout, plan.context_tokens)
+        if has_expert_cache(plan):  # The cache fills the GPU, so any upgrade there takes a little of it.
+            new_plan = plan_expert_cache(plan_if_fits, settings, plan.context_tokens)
+            max_seconds = max(max_ram_read_growth, _MAX_CACHE_SLOWDOWN) * estimate_step_seconds(plan)
+            return new_plan if new_plan and estimate_step_seconds(new_plan) <= max_seconds else None
         offload = plan.shards[0].offload
         # If the plan's prefill batch is one of the enlarged sizes for models with experts in RAM, keep that size.
         if offload and offload.batch_tokens in EXPERT_BATCH_TOKENS:
             settings = settings._replace(gpu_batch_tokens=offload.batch_tokens)
-        new_plan, is_within_budgets = self._plan_and_check_budgets(layout, plan.context_tokens, settings)
-        moves_weights_off_gpus = 1 - new_plan.gpu_fraction > max_ram_read_growth * (1 - plan.gpu_fraction)
-        pages_from_disk = bool(new_plan.mapped_bytes)
-        if moves_weights_off_gpus or pages_from_disk:
+        if (new_plan := plan_if_fits(settings)) is None:
             return None
-        # With concurrent requests, a rank's budget is only part of the free RAM, so check the budgets as well.
-        return new_plan if is_within_budgets and not new_plan.missing_bytes else None
+        moves_weights_off_gpus = 1 - new_plan.gpu_fraction > max_ram_read_growth * (1 - plan.gpu_fraction)
+        return None if moves_weights_off_gpus else new_plan
 
-    def enlarge_batch(self, plan: Plan, layout: Layout, settings: Settings) -> Plan:
+    def speed_up_experts(self, plan: Plan, layout: Layout, settings: Settings) -> Plan:
+        """Return the plan with an expert cache or a larger prefill batch, if it has experts in RAM that gain by it."""
+        command = self._problem.command
+        fixed = self._enlarge_batch(plan, layout, settings)
+        plan_if_fits = partial(self._plan_if_fits, layout, plan.context_tokens)
+        if command.wants_expert_cache:
+            cached = plan_expert_cache(plan_if_fits, settings, plan.context_tokens)
+            return cached or self._select_paged_cache(fixed, layout, settings)
+        if command.expert_cache is False or not self._runs_cache_in_graph(plan):
+            return fixed
+        if plan_if_fits(settings._replace(caches_experts=True, has_prompt_cache=True)) is None:
+            return fixed
+        cached = plan_expert_cache(plan_if_fits, settings, plan.context_tokens)
+        return min(fixed, cached or fixed, key=estimate_step_seconds)
+
+    def _select_paged_cache(self, fixed: Plan, layout: Layout, settings: Settings) -> Plan:
+        """Return a plan whose requested cache reads from disk, if `--mmap-experts` allows that, or else `fixed`."""
+        paged = self.fit(layout, fixed.context_tokens, settings._replace(caches_experts=True))
+        return paged if has_expert_cache(paged) and not paged.missing_bytes else fixed
+
+    def _runs_cache_in_graph(self, plan: Plan) -> bool:
+        """Return whether a plan has one node and one GPU, which would handle an expert cache without the CPU."""
+        shard, *other_shards = plan.shards
+        if other_shards or len(shard.devices) != 1:
+            return False
+        budget = self._to_machine_budget(shard.node_id, self._problem.ledger.budget(shard.node_id))
+        [device] = (device for device, _ in budget.devices if device.device_id == shard.devices[0].device_id)
+        return runs_cache_in_graph(budget, device)
+
+    def _enlarge_batch(self, plan: Plan, layout: Layout, settings: Settings) -> Plan:
         """Return the plan with a larger prefill batch if its experts are copied from RAM to a GPU, or else `plan`.
 
         Prefill copies those experts once per batch, so a larger batch speeds up prefill. But its larger buffers push
@@ -120,7 +159,8 @@ class StagePlanner:
         if (gguf_layout := self._problem.card.gguf_layout) and gguf_layout.is_looped:  # Its experts are not copied.
             return plan
         for batch_tokens in EXPERT_BATCH_TOKENS:  # The largest comes first.
-            if not self._fits_with_prompt_cache(layout, plan.context_tokens, batch_tokens):
+            with_prompt_cache = Settings(n_contexts=1, n_slots=1, has_prompt_cache=True, gpu_batch_tokens=batch_tokens)
+            if self._plan_if_fits(layout, plan.context_tokens, with_prompt_cache) is None:
                 continue  # A prompt that stays cached saves more than a faster prefill does.
             larger = self.fit(layout, plan.context_tokens, settings._replace(gpu_batch_tokens=batch_tokens))
             displaces_only_experts = _count_gpu_layers(larger) >= _count_gpu_layers(plan)
@@ -131,10 +171,11 @@ class StagePlanner:
                 return larger
         return plan
 
-    def _fits_with_prompt_cache(self, layout: Layout, context_tokens: int, batch_tokens: int) -> bool:
-        settings = Settings(n_contexts=1, n_slots=1, has_prompt_cache=True, gpu_batch_tokens=batch_tokens)
-        plan, is_within_budget = self._plan_and_check_budgets(layout, context_tokens, settings)
-        return is_within_budget and not plan.missing_bytes and not plan.mapped_bytes
+    def _plan_if_fits(self, layout: Layout, context_tokens: int, settings: Settings) -> Plan | None:
+        """Return the plan for a layout, or None if it exceeds a budget or pages weights from disk."""
+        # With concurrent requests, a rank's budget is only part of the free RAM, so check the budgets as well.
+        plan, is_within_budgets = self._plan_and_check_budgets(layout, context_tokens, settings)
+        return plan if is_within_budgets and not plan.missing_bytes and not plan.mapped_bytes else None
 
     def _copies_experts_to_gpu(self, shard: PlannedShard) -> bool:
         """Return whether prefill copies experts from RAM to a discrete GPU."""
@@ -170,7 +211,7 @@ class StagePlanner:
         # With less reserved, a model would just fit a GPU that shares the RAM, and lose most of its context on the CPU.
         has_only_shared_gpus = {device.shares_ram for device, _ in usable} == {True}
         limits_logits = facts.limits_logits and not has_only_shared_gpus
-        return MachineBudget(budget[RAM], usable, budget.get(NODE_LIMIT), limits_logits)
+        return MachineBudget(budget[RAM], usable, budget.get(NODE_LIMIT), limits_logits, facts.caches_experts_in_graph)
 
     def divide(
         self, node_ids: NodeSet, context_tokens: int, settings: Settings, *, gpus_first: bool

@@ -1,0 +1,53 @@
+"""When a mixture gets llama.cpp's expert cache, and with which prefill batch.
+
+llama.cpp's `--moe-cache-fit` makes the same choices from the memory that is free at that moment. These differ:
+
+- It takes the largest batch that costs at most half of the cache. Here the speed model chooses, because a draft head's
+  buffers grow with the batch too, and are never lent to the cache.
+- It caches on any number of GPUs of any kind. Here the default is one CUDA card: others wait for the host at every
+  layer, and several cards hold most of the experts anyway.
+- Without 4 GiB of RAM to spare, it leaves the experts in the mapped file, where the graph cannot read them. Here they
+  are always pinned, and a plan without RAM for them and for a prompt cache keeps fixed layers.
+- It reads the file with direct I/O if the page cache cannot hold a second copy. The system evicts that copy as needed.
+- It leaves 1,096 MiB of the card free after the driver's context. Here the ledger's headroom does that.
+"""
+
+from collections.abc import Callable
+
+from exo_cli.engine.core.placement.offload import Settings
+from exo_cli.engine.core.placement.plan import Plan
+from exo_cli.engine.core.placement.workloads import AGENT
+
+_BATCH_TOKENS = (1024, 2048, 4096, 8192)
+"""The larger batches to try. Prefill copies the uncached experts to the card once per batch."""
+
+PlanIfFits = Callable[[Settings], Plan | None]
+"""Plans one layout with some settings. The result is None if it exceeds a budget."""
+
+
+def has_expert_cache(plan: Plan) -> bool:
+    """Return whether a plan caches experts. Only one with a single shard can."""
+    offload = plan.shards[0].offload
+    return offload is not None and offload.expert_cache_bytes > 0
+
+
+def estimate_step_seconds(plan: Plan) -> float:
+    """Return the mean time of an agent's step without drafts, which depends on both the batch and the cache."""
+    return plan.problem.speed.estimate_mean(plan.shards, AGENT).seconds
+
+
+def plan_expert_cache(plan_if_fits: PlanIfFits, settings: Settings, context_tokens: int) -> Plan | None:
+    """Return the fastest plan with an expert cache and these settings, or None if there is no room for one."""
+    settings = settings._replace(caches_experts=True)
+    larger_batches = [batch_tokens for batch_tokens in _BATCH_TOKENS if batch_tokens <= context_tokens]
+    plans = list[Plan]()
+    for batch_tokens in (settings.gpu_batch_tokens, *larger_batches):
+        with_batch = settings._replace(gpu_batch_tokens=batch_tokens)
+        plan = plan_if_fits(with_batch)
+        if plan is None or not has_expert_cache(plan):
+            break
+        # A prompt that stays cached saves more than a faster prefill does.
+        if plans and plan_if_fits(with_batch._replace(has_prompt_cache=True)) is None:
+            break
+        plans.append(plan)
+    return min(plans, key=estimate_step_seconds, default=None)
