@@ -295,6 +295,8 @@ def test_cuda_rules():
                 multiply(x, *(part[:, :4] for part in matrix))
         with pytest.raises(RuntimeError, match="strided operand"):
             layer(x)
+        with pytest.raises(RuntimeError, match="only the first"):
+            mx.quantized_matmul(mx.stack([x, x]), *matrix)
 
 
 def parse_mlx_vlm(*patterns):

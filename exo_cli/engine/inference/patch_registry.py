@@ -46,7 +46,8 @@ PATCHES = {
     "attention_modules": Patch(
         "mlx-lm",
         ".inference.mlx.loading.latent_attention .inference.mlx.cpu.layers.attention_layers",
-        "Replaces attention that expands the whole latent cache, or stores all scores to apply a soft cap.",
+        "Replaces attention that expands the whole latent cache, or stores all scores to apply a soft cap. "
+        "Unbatches quantized per-head projections, which MLX broadcasts wrongly on CUDA.",
     ),
     "layer_kernels": Patch(
         "mlx-lm",
@@ -107,7 +108,7 @@ PATCHES = {
     "cuda_rules": Patch(
         "mlx",
         ".inference.mlx.emulated_gpu",
-        "Wraps the quantized matmuls of the emulated GPU, because MLX's CPU accepts strides that CUDA rejects.",
+        "Wraps the quantized matmuls of the emulated GPU, because MLX's CPU accepts operands that CUDA mishandles.",
     ),
     "stand_in_weights": Patch(
         "mlx",

@@ -8,11 +8,13 @@ exo's CPU kernels implement only the absorbed form. The dense kernels read all k
 """
 
 import inspect
+import math
 from typing import Any
 
 import mlx.core as mx
 
 from exo_cli.engine.inference import patches
+from exo_cli.engine.inference.mlx import device
 
 _MEMBERS = {"kv_a_proj_with_mqa", "kv_a_layernorm", "embed_q", "unembed_out", "o_proj"}
 _OPTIONAL_MEMBERS = {"q_proj", "q_a_proj", "q_a_layernorm", "q_b_proj", "rope", "indexer"}
@@ -24,6 +26,8 @@ def absorb_latent_attention(model: Any, *, has_kernels: bool) -> None:
     With `has_kernels`, the modules use the CPU kernels. So does a module's indexer, if it has one.
     """
     for module in model.modules():
+        if type(module).__name__ == "QuantizedMultiLinear" and device.on_gpu():  # mlx-lm and mlx-vlm each have one.
+            patches.override_method(module, "__call__", _project_heads_unbatched)
         if not _is_standard_latent_attention(module):
             continue
         # Model families order the arguments after the input differently, so `_forward_best_form` needs their names.
@@ -35,6 +39,18 @@ def absorb_latent_attention(model: Any, *, has_kernels: bool) -> None:
             from exo_cli.engine.inference.mlx.cpu.layers.sparse_attention import install_indexer
 
             install_indexer(module.indexer)
+
+
+def _project_heads_unbatched(_self: Any, inner: patches.Method, x: mx.array, *args: Any, **kwargs: Any) -> Any:
+    """Multiply `x` [..., H or 1, L, D] by one quantized matrix per head, with the batch folded into the positions.
+
+    If those matrices have to be broadcast over a batch, CUDA silently uses the first for every head.
+    """
+    if math.prod(x.shape[:-3]) == 1:
+        return inner(x, *args, **kwargs)
+    by_head = mx.moveaxis(x, -3, 0)
+    out = inner(by_head.reshape(len(by_head), -1, x.shape[-1]), *args, **kwargs)
+    return mx.moveaxis(out.reshape(len(out), *by_head.shape[1:-1], -1), 0, -3)
 
 
 def _is_standard_latent_attention(module: Any) -> bool:
