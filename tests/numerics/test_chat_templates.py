@@ -36,7 +36,7 @@ DIFFERENCES = {
     },
     "exo detects no call format, so it asks for its own": {
         "CohereForAI-c4ai-command-r-plus-tool_use", "GigaChat3-10B-A1.8B", "LFM2-8B-A1B", "LFM2.5-Instruct",
-        "ibm-granite-granite-3.3-2B-Instruct", "meetkai-functionary-medium-v3.2",
+        "OVHaiLLM-Olala-v1.0-mini", "ibm-granite-granite-3.3-2B-Instruct", "meetkai-functionary-medium-v3.2",
     },
     "transformers rejects a conversation": {
         "CohereForAI-c4ai-command-r-plus-tool_use", "IFM-K2-Horizon", "MiniMaxAI-MiniMax-Music3-tts",

@@ -11,7 +11,7 @@ from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.chat_template import ChatTemplate
 from exo_cli.engine.inference.text.control_tokens import ControlTokens
-from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS
+from exo_cli.engine.inference.text.output_parser import HARMONY_MARKERS, ReasoningMarkers
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tool_formats import TOOL_FORMATS, detect_tool_format
 from tests.engine.inference.llamacpp_env import require_llama_source
@@ -35,6 +35,8 @@ def check(source):
     template = ChatTemplate(source, {"bos_token": "<s>", "eos_token": "</s>"})
     tool_format = detect_tool_format(template)
     markers = HARMONY_MARKERS if tool_format is TOOL_FORMATS["harmony"] else None
+    if "[THINK]" in source:  # A call follows the reasoning directly.
+        markers = ReasoningMarkers("[THINK]", "[/THINK]")
     model = SimpleNamespace(
         template=template, control_tokens=ControlTokens(), reasoning_markers=markers, supports_grammar=True
     )

@@ -34,6 +34,7 @@ from exo_cli.engine.inference.text.tool_parser import CALL_ID_LENGTH, derive_cal
 
 THINKING_VARIABLES = ("enable_thinking", "thinking")
 """The variable that switches reasoning has different names in different templates."""
+_EFFORT_VARIABLES = ("reasoning_effort", "reasoning_strength")
 _MAX_RESULT_SIZE = 1 << 20
 _LIST_EDIT = re.compile(r"\.(?:append|pop)\(")
 _QUOTED_RESULT = re.compile(
@@ -81,15 +82,16 @@ class ChatTemplate:
     @cached_property
     def efforts(self) -> ReasoningLevels:
         """The template's reasoning levels."""
-        return ReasoningLevels(self._render_effort_probe, self.source, self._default_effort)
+        has_switch = self._render_effort_probe(None, think=False) != self._render_effort_probe(None)
+        return ReasoningLevels(self._render_effort_probe, self.source, self._default_effort, has_switch=has_switch)
 
-    def _render_effort_probe(self, level: str | None) -> str | None:
-        if not self.is_python and "reasoning_effort" not in self.source:
+    def _render_effort_probe(self, level: str | None, *, think: bool = True) -> str | None:
+        if not self.is_python and not any(name in self.source for name in _EFFORT_VARIABLES):
             return None
         variables = {**self._variables, "tools": None, "add_generation_prompt": True}
-        variables |= dict.fromkeys(THINKING_VARIABLES, True)
+        variables |= dict.fromkeys(THINKING_VARIABLES, think)
         if level is not None:
-            variables["reasoning_effort"] = level
+            variables |= dict.fromkeys(_EFFORT_VARIABLES, level)
         try:
             return _render_turns(self._override or self._get_compiled(self.source), variables, [PROBE_QUESTION])
         except EngineError:
@@ -138,7 +140,7 @@ class ChatTemplate:
         text = None
         if level := self.efforts.choose(reasoning_effort, think):
             with suppress(EngineError):  # A template may reject a level beside other options, such as no reasoning.
-                text = render_turns(turns, reasoning_effort=level)
+                text = render_turns(turns, **dict.fromkeys(_EFFORT_VARIABLES, level))
         if text is None:
             text = render_turns(turns)
         text = insert_interjections(text, interjections)

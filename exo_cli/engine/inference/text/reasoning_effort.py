@@ -20,8 +20,11 @@ RenderProbe = Callable[[str | None], str | None]
 class ReasoningLevels:
     """The `levels` of a template, fastest first, and the `default` for a request that names none, if that is known."""
 
-    def __init__(self, render: RenderProbe, source: str, preferred: str | None) -> None:
-        """Probe the template with the text `source`. `preferred` replaces its own default."""
+    def __init__(self, render: RenderProbe, source: str, preferred: str | None, *, has_switch: bool) -> None:
+        """Probe the template with the text `source`. `preferred` replaces its own default.
+
+        `has_switch` says whether turning reasoning off changes its prompt.
+        """
         self._render = render
         self._unset_prompt = render(None)
         self._unknown_prompt = render(_UNKNOWN_LEVEL)
@@ -37,13 +40,14 @@ class ReasoningLevels:
         own_defaults = levels_by_prompt.get(self._unset_prompt or "", [])
         if self.levels and not preferred and len(own_defaults) == 1:
             self.default = own_defaults[0]
+        self._always_reasons = not has_switch and bool(own_defaults) and "none" not in self.levels
 
     def choose(self, requested: str | None, think: bool | None = None) -> str | None:
         """Return the level to give the template for a `requested` one, or None to leave it unset."""
         if not self.levels or requested in self.levels:
             return requested
         if think is False:  # In some templates, any other level would turn reasoning back on.
-            return None
+            return self.levels[0] if self._always_reasons else None
         if requested is None:
             return self._preferred
         if requested.lower() in LEVELS:

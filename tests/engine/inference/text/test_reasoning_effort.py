@@ -46,8 +46,26 @@ def test_a_missing_level_maps_to_the_nearest_and_a_tie_to_the_faster(name, prefe
 
 
 def test_no_level_is_added_to_a_request_without_reasoning():
-    template = ChatTemplate(SOURCES["rejects"] + "[{{ reasoning_effort }}]", {}, default_effort="medium")
+    source = SOURCES["rejects"] + "[{{ reasoning_effort }}]{{ '<think>' if enable_thinking }}"
+    template = ChatTemplate(source, {}, default_effort="medium")
     assert {template.render(QUESTION, think=False, reasoning_effort=level) for level in (None, "none")} == {"[]"}
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        (SOURCES["rejects"] + "{{ level }}", "low"),
+        ("{{ reasoning_effort if reasoning_effort in ('low', 'high') else 'no_think' }}", "no_think"),
+    ],
+)
+def test_turning_reasoning_off_selects_the_fastest_level_only_if_the_model_always_reasons(source, expected):
+    assert ChatTemplate(source, {}).render(QUESTION, think=False) == expected
+
+
+def test_level_reaches_a_template_that_calls_it_strength():
+    template = ChatTemplate(make_source("rejects").replace("reasoning_effort", "reasoning_strength"), {})
+    assert template.efforts.levels == ("low", "medium", "xhigh")
+    assert template.render(QUESTION, reasoning_effort="low").startswith("low|")
 
 
 def test_a_catalog_model_gets_its_default_and_a_replaced_level_is_reported(tmp_path):
