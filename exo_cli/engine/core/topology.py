@@ -121,6 +121,8 @@ class NodeFacts(FrozenModel):
         limits_logits: Whether its llama.cpp allocates logits for sampled positions, and not for a whole batch.
         caches_experts_in_graph: Whether its llama.cpp runs the expert cache inside the graph, and also caches experts
             in its prefill buffers.
+        max_llama_build: The highest build number that its llama.cpp may have, if the user chose that program, so that
+            exo offers no upgrade. Absent before format 11.
         threads: The CPU threads of a runner that is alone. Null before protocol 6.
     """
 
@@ -165,6 +167,7 @@ class NodeFacts(FrozenModel):
     llama_rpc: LlamaRpcFacts | None = None
     limits_logits: bool = False
     caches_experts_in_graph: bool = False
+    max_llama_build: int | None = Field(default=None, ge=0, lt=1 << 31, exclude_if=is_none)
     threads: int | None = Field(default=None, ge=1)
 
     @property

@@ -23,7 +23,7 @@ from exo_cli.engine.core.scheduler.placement_request import plan_request
 from exo_cli.engine.core.state import Node, State
 from exo_cli.engine.core.topology import Edge, edge_key
 from exo_cli.engine.rpc.catalog_names import build_entry_request
-from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog
+from exo_cli.engine.store.catalogue import CatalogEntry, load_catalog, needs_newer_llamacpp
 from exo_cli.engine.system.gpu.idle_gpus import advise, may_be_slow
 
 LAUNCH_CONTEXT_TOKENS, MIN_AGENT_CONTEXT_TOKENS = 65_536, 40_960
@@ -338,6 +338,7 @@ class Recommender:
         is_usable = (
             purpose.capability in served_capabilities(card, plan.problem.command.engine, [rank0_facts])
             and not needs_mlx_vlm
+            and not needs_newer_llamacpp(card.model_id, rank0_facts.max_llama_build)
             and plan.context_tokens >= purpose.min_context_tokens
             and (card.model_id in self.stored_ids or not plan.shards_without_disk)
         )

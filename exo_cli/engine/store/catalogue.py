@@ -7,7 +7,8 @@ model as a GGUF file with as many bits. `released` is the month in which the ori
 `purposes` has some of chat, code, agent (trained for long tool use), vision and embedding. `gguf_sizes` has the fields
 of `GgufSizes`, and replaces an estimate. If exo can load no MLX conversion, `repository` is the GGUF file, and the row
 has either `gguf_sizes` or the `bytes` that a conversion would have. `has_mtp_head` says that `gguf` keeps the MTP head.
-If its publisher also offers a file without it, that is `headless_gguf`.
+If its publisher also offers a file without it, that is `headless_gguf`. `min_llama_build` is the first build of
+llama.cpp that loads the GGUF file, if that is recent.
 """
 
 import json
@@ -48,6 +49,7 @@ class CatalogEntry:
     gguf_sizes: GgufSizes | None = None
     has_mtp_head: bool = False
     headless_gguf: str | None = None
+    min_llama_build: int = 0
 
     @property
     def model_ids(self) -> tuple[str, ...]:
@@ -176,6 +178,13 @@ def _parse_user_entries(content: bytes, file: Path) -> dict[str, CatalogEntry]:
         except ValueError as error:
             raise ValueError(f"{file}: {name!a}: {' '.join(str(error).split())}") from None
     return entries
+
+
+def needs_newer_llamacpp(model_id: str, build: int | None) -> bool:
+    """Return whether the catalog knows that a build cannot load a model. None stands for a recent build."""
+    if build is None or ":" not in model_id:
+        return False
+    return any(build < load_catalog()[name].min_llama_build for name in short_names(model_id))
 
 
 def short_names(name: str) -> list[str]:

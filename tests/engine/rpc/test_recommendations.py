@@ -177,6 +177,13 @@ def test_model_that_only_mlx_vlm_implements_is_not_recommended_on_mlx():
     assert Recommender(state, "auto", ()).recommend("agent")["name"] == "qwen3.6-35b-a3b"
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("build", "name"), [(12968, "qwen3.6-35b-a3b"), (12969, "qwen4-35b-a3b")])
+def test_users_own_build_gets_only_models_that_it_loads(build, name):
+    state = make_state(nodes={"pc": MACHINES["pc"].model_copy(update={"max_llama_build": build})})
+    assert Recommender(state, "auto", ()).recommend("agent")["name"] == name
+
+
 def test_purposes_that_need_a_missing_extra_get_no_model():
     recommender = Recommender(make_state(nodes={"a": make_mac("a", 32, 180, engines=("mlx",))}), "auto", ())
     assert [purpose for purpose in PURPOSES if recommender.recommend(purpose)] == ["chat", "agent"]

@@ -21,7 +21,8 @@ _FIRST_BUILD_BY_OPTION = {
     "--mmproj-device": 10541,
 }
 """Options that date a build, the newest first."""
-_FIRST_BUILD_WITH_LIMITED_LOGITS = 11549
+_WHEEL_BUILD = 11549
+_FIRST_BUILD_WITH_LIMITED_LOGITS = _WHEEL_BUILD
 """The oldest that was checked: the wheel's."""
 _BUILDS_WITH_UNCHECKED_KV_ROWS = range(12059, 12931)
 """From llama.cpp's PR 29510 to its PR 32532."""
@@ -44,6 +45,14 @@ def caches_experts_in_graph(build: LlamaBuild | None) -> bool:
     if build is None or build.program is None:
         return False
     return bound_build_number(build.program).start >= _FIRST_BUILD_BY_OPTION["--moe-cache-fit"]
+
+
+def find_max_build(program: Path | None) -> int | None:
+    """Return the highest build number that a program, or with None the wheel, may have. None means any."""
+    if program is None:
+        return _WHEEL_BUILD
+    stop = bound_build_number(program).stop
+    return None if stop == sys.maxsize else stop - 1
 
 
 def may_send_unsupported_kv_rows(program: Path) -> bool:

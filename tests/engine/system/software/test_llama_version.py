@@ -51,6 +51,13 @@ def test_faults_and_features(tmp_path, build, reported, has_rows_fault, has_scra
     assert llama_version.caches_experts_in_graph(LlamaBuild(program)) == caches_in_graph
 
 
+@pytest.mark.parametrize(
+    ("build", "reported", "expected"), [(12651, 12651, 12651), (12651, 1, 13176), (13520, 1, None)]
+)
+def test_highest_possible_build(tmp_path, build, reported, expected):
+    assert llama_version.find_max_build(write_dated_program(tmp_path, build, reported)) == expected
+
+
 def test_program_that_does_not_answer_may_have_every_fault(tmp_path):
     program = tmp_path / "llama-server"
     assert llama_version.may_send_unsupported_kv_rows(program)
