@@ -46,4 +46,4 @@ def _is_complete(file: Path) -> bool:
     magic, segments_at, sections_at, segment_bytes, n_segments, section_bytes, n_sections = _ELF_HEADER.unpack(header)
     # A cubin is an ELF file that ends with these two tables.
     end = max(segments_at + n_segments * segment_bytes, sections_at + n_sections * section_bytes)
-    return magic == b"\x7fELF" and end <= file.stat().st_size
+    return bool(magic == b"\x7fELF" and end <= file.stat().st_size)

@@ -46,5 +46,5 @@ def _check_and_multiply(
 
 def _is_dense(array: mx.array) -> bool:
     """Evaluate `array`, and return whether it is one row-major block of memory."""
-    with memoryview(array) as view:  # type: ignore[arg-type]  # its stub lacks the buffer protocol
+    with memoryview(array) as view:
         return view.c_contiguous

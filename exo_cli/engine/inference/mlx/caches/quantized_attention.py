@@ -110,6 +110,9 @@ def _multiply_by_values(probs: mx.array, values: QuantizedArray) -> mx.array:
     n_splits = math.gcd(capacity, KV_SPLITS)
     split_len = capacity // n_splits
     rows = pad_axis(probs, capacity, axis=-1).reshape(batch, n_kv_heads, -1, n_splits, split_len).swapaxes(2, 3)
-    affine = [part.reshape(batch, n_kv_heads, n_splits, split_len, -1) for part in values.to_affine(mx.float32)]
-    partial_sums = mx.quantized_matmul(rows, *affine, transpose=False, group_size=KV_GROUP_SIZE, bits=values.bits)
+    split_shape = (batch, n_kv_heads, n_splits, split_len, -1)
+    words, scales, biases = (part.reshape(split_shape) for part in values.to_affine(mx.float32))
+    partial_sums = mx.quantized_matmul(
+        rows, words, scales, biases, transpose=False, group_size=KV_GROUP_SIZE, bits=values.bits
+    )
     return partial_sums.sum(axis=2).reshape(*probs.shape[:-1], -1)
