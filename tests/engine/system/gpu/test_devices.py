@@ -1,5 +1,6 @@
 """A node's devices and their memory, on fake PCs."""
 
+import copy
 import itertools
 import os
 import signal
@@ -43,8 +44,28 @@ def pc(tmp_path, monkeypatch):
     return pc
 
 
+@pytest.fixture(scope="module")
+def driver_answers():
+    return {}
+
+
 @pytest.fixture
-def two_cards(pc):
+def cached_driver(pc, driver_answers, monkeypatch):
+    """Ask the driver only once about each of its states, because every query starts a process."""
+    query_driver = nvidia._query_driver
+
+    def query_once(query, root):
+        files = [pc.driver / name for name in ("cards", "processes", "cuda-order")]
+        key = (query, *(file.read_bytes() for file in files if file.exists()))
+        if key not in driver_answers:
+            driver_answers[key] = query_driver(query, root)
+        return copy.deepcopy(driver_answers[key])
+
+    monkeypatch.setattr(nvidia, "_query_driver", query_once)
+
+
+@pytest.fixture
+def two_cards(pc, cached_driver):
     """CUDA puts the faster card first, and NVML second. llama.cpp has two backends."""
     pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
     pc.set_nvidia(0x0A, RTX_4090, 24564, 24000)
@@ -217,7 +238,7 @@ def test_invalid_selection_is_a_usage_error(two_cards, value, message):
     ("variable", "expected"),
     [("1", ["nvidia1"]), ("GPU-00000001", ["nvidia0"]), ("0,7,1", ["nvidia0"]), ("", []), ("-1", [])],
 )
-def test_cuda_visible_devices_hides_cards_from_vulkan_too(pc, monkeypatch, variable, expected):
+def test_cuda_visible_devices_hides_cards_from_vulkan_too(pc, cached_driver, monkeypatch, variable, expected):
     pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
     pc.set_nvidia(0x0A, RTX_4090, 24564, 24000)
     write_llama_server(pc.bin, ("Vulkan0", RTX_4090, 24564), ("Vulkan1", RTX_3060, 12288))
@@ -377,7 +398,7 @@ def test_unattributed_vram_keeps_the_figure_from_before_the_runner(pc, platform)
     [(0, 8000, 4000), (2000, 8000, 2000), (0, 1000, 4000), (0, 0, 12000), (2000, 0, 10000)],
     ids=["idle", "busy", "out of date", "unmeasured", "busy and unmeasured"],
 )
-def test_vram_of_another_node_is_free_as_soon_as_its_runner_exits(pc, own_mib, logged_mib, free_mib):
+def test_vram_of_another_node_is_free_as_soon_as_its_runner_exits(pc, cached_driver, own_mib, logged_mib, free_mib):
     """The runner of node `a` holds 8000 MiB, of which the log knows `logged_mib`."""
     pc.set_nvidia(0x01, RTX_3060, 12288, 12000)
     monitor = start_monitor(pc, clock=itertools.count(step=IDLE_QUERY_SECONDS).__next__)
