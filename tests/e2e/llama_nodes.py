@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -52,15 +53,33 @@ def place_across_devices(home, model, caps, *options):
 
 
 def measure_logprob_error(home, model, prompt, n_tokens):
-    """Return the largest difference from llama.cpp on the CPU, among the top tokens of each step."""
+    """Return the largest difference from llama.cpp on the CPU, for a prompt alone and then beside two others.
+
+    One conversation in a fresh cache is right even on a device that reads the wrong cells.
+    """
+    responses = [(prompt, complete(home, prompt, n_tokens))]
+    middle = len(prompt) // 2
+    prompts = [prompt[middle:] + prompt[: middle + 1], prompt[-1:] + prompt, prompt]
+    with ThreadPoolExecutor(len(prompts)) as pool:
+        responses += zip(prompts, pool.map(lambda each: complete(home, each, n_tokens), prompts), strict=True)
+    return max(compare_with_cpu(model, each, entries) for each, entries in responses)
+
+
+def complete(home, prompt, n_tokens):
+    """Return the logprob entries of a greedy completion."""
     request = {"raw": True, "prompt_token_ids": prompt, "top_logprobs": 5}
     request |= {"messages": [{"role": "user", "content": ""}], "sampling": {"temperature": 0, "max_tokens": n_tokens}}
     with home.client() as client:
         entries = [entry for event in client.stream("chat", **request) for entry in event.get("logprobs") or ()]
+    assert len(entries) == n_tokens
+    return entries
+
+
+def compare_with_cpu(model, prompt, entries):
+    """Return the largest difference from llama.cpp on the CPU, among the top tokens of each step."""
     completion = tuple(entry["token_id"] for entry in entries)
-    assert len(completion) == n_tokens
     # After its warm-up, which uses all experts, llama.cpp computes a prompt of two tokens differently.
-    options = ("--device", "none", "--no-warmup")
+    options = ("--device", "none", "--no-warmup", "--ctx-size", str(max(256, len(prompt) + len(entries) + 1)))
     expected = llama_cpp_logprobs(find_program("llama-server"), model, prompt, completion, options)
     pairs = zip(entries, expected, strict=True)
     return max(abs(top["logprob"] - row[top["token_id"]]) for entry, row in pairs for top in entry["top_logprobs"])
