@@ -31,7 +31,7 @@ unexport PYTHONDONTWRITEBYTECODE
 unexport PROMPT
 export CHAT_PROMPT := $(value PROMPT)
 
-.PHONY: help env llamacpp llama-server ready chat test test-long test-slow test-numerics test-arm explore check size plans lock bench oracle docs site sim clean
+.PHONY: help env llamacpp llama-server ready chat test test-long test-slow test-numerics test-gpu test-arm explore check size plans lock bench oracle docs site sim clean
 
 help:
 	@echo "make env      create .venv from the lock file"
@@ -43,6 +43,7 @@ help:
 	@echo "make check    run all CI checks without installing system packages"
 	@echo "make test-slow  run real processes under faults, real clients and real weights"
 	@echo "make test-numerics  sweep models, kernels and emulated platforms: make test-numerics TESTS=tests/oracle"
+	@echo "make test-gpu  check both engines on this machine's GPU: make test-gpu BACKEND=cuda"
 	@echo "make test-arm  run the kernel tests and a real model on emulated aarch64 CPUs"
 	@echo "make explore  look for new faults with fresh seeds: make explore MINUTES=30"
 	@echo "make size     print the change in source lines per package: make size BASE=main"
@@ -95,6 +96,10 @@ test-slow: llamacpp llama-server
 
 test-numerics: llamacpp llama-server
 	@$(PYTEST) $(XDIST) -n 2 --timeout 7200 -m "numerics and not explore" $(TESTS)
+
+# make test-long runs the same tests on lavapipe.
+test-gpu: ready
+	@EXO_TEST_REAL_GPU=1 $(PYTEST) -rA --tb=short -m "not slow" tests/gpu
 
 explore: llamacpp llama-server
 	@.venv/bin/python -m tests.explore --minutes $(MINUTES)

@@ -112,7 +112,7 @@ class RandomModel:
         self._config = _COMMON | recipe.config | {"num_hidden_layers": self.layers}
         self.folder, self.gguf = root / f"{name}-{self.layers}l", root / f"{name}-{self.layers}l.gguf"
         if not self.gguf.exists():
-            _write_mlx(self.folder, self._config, recipe.bits)
+            write_checkpoint(self.folder, *create_mlx_weights(self._config, recipe.bits))
             partial = self.gguf.with_suffix(".partial")
             with create_gguf(partial, recipe.gguf_architecture) as writer:
                 _GgufWriter(writer, recipe, self._config).add_model()
@@ -149,19 +149,26 @@ def random_blocks(kind: TensorType, shape: Sequence[int], step: float) -> np.nda
     """Return the bytes of a quantized matrix, whose weights are centered on zero."""
     values, size = gguf.GGML_QUANT_SIZES[kind]
     blocks = _random_bytes(*shape[:-1], shape[-1] // values, size)
+    if kind == TensorType.Q6_K:  # Its scales come last.
+        blocks[..., -18:] = np.frombuffer(bytes([1] * 16) + np.float16([step / 4]).tobytes(), np.uint8)
+        return blocks.reshape(*shape[:-1], -1)
     scales = {
         TensorType.Q8_0: np.float16([step / 16]).tobytes(),
         TensorType.Q4_0: np.float16([step]).tobytes(),
         TensorType.Q4_K: np.float16([step, 7.5 * step]).tobytes() + bytes([1] * 8 + [0x11] * 4),
+        TensorType.Q5_K: np.float16([step / 2, 7.75 * step]).tobytes() + bytes([1] * 8 + [0x11] * 4),
+        TensorType.IQ4_NL: np.float16([step / 14]).tobytes(),
         TensorType.MXFP4: bytes([MXFP4_EXPONENT]),
     }[kind]
     blocks[..., : len(scales)] = np.frombuffer(scales, np.uint8)
     return blocks.reshape(*shape[:-1], -1)
 
 
-def _write_mlx(folder: Path, config: dict[str, Any], bits: int) -> None:
+def create_mlx_weights(config: dict[str, Any], bits: int) -> tuple[dict[str, Any], dict[str, mx.array]]:
+    """Return the whole config of a checkpoint, and its weights."""
     from mlx_lm.utils import _get_classes
 
+    config = _COMMON | config
     if config["model_type"] == "gpt_oss":
         config = config | {"layer_types": ["sliding_attention", "full_attention"] * (config["num_hidden_layers"] // 2)}
     if (model_type := config["model_type"]).startswith("qwen3_5"):
@@ -178,7 +185,7 @@ def _write_mlx(folder: Path, config: dict[str, Any], bits: int) -> None:
 
     nn.quantize(model, 64, bits, class_predicate=select)
     weights = {name: _random_tensor(name, lazy, bits) for name, lazy in tree_flatten(model.parameters())}
-    write_checkpoint(folder, config | {"quantization": quantization}, weights)
+    return config | {"quantization": quantization}, weights
 
 
 def _random_tensor(name: str, lazy: mx.array, bits: int) -> mx.array:

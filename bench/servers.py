@@ -10,7 +10,7 @@ import time
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psutil
@@ -115,7 +115,7 @@ def _run_server(command: Sequence[object], port: int, gguf: Path, **env: str) ->
     with subprocess.Popen(argv, env=os.environ | env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
 
         def is_ready() -> bool:
-            assert process.poll() is None, f"llama.cpp exited: {' '.join(argv)}"
+            assert process.poll() is None, f"the server exited: {' '.join(argv)}"
             try:
                 urllib.request.urlopen(f"{url}/health", timeout=60).close()
             except OSError:
@@ -129,11 +129,20 @@ def _run_server(command: Sequence[object], port: int, gguf: Path, **env: str) ->
             process.kill()
 
 
-def llama_server(program: Path, gguf: Path, *options: object) -> AbstractContextManager[Server]:
+def llama_server(program: Path, gguf: Path, *options: object, **env: str) -> AbstractContextManager[Server]:
     """Run a `llama-server` program at its own defaults, except for `options`."""
     port = free_port()
     command = [program, "--model", gguf, "--host", "127.0.0.1", "--port", port, "--log-disable", *options]
-    return _run_server(command, port, gguf)
+    return _run_server(command, port, gguf, **env)
+
+
+@contextmanager
+def mlx_lm_server(folder: Path) -> Iterator[Server]:
+    """Run mlx-lm's own server at its defaults."""
+    port = free_port()
+    command = [sys.executable, "-m", "mlx_lm", "server", "--model", folder, "--host", "127.0.0.1", "--port", port]
+    with _run_server(command, port, folder) as server:
+        yield replace(server, model=str(folder))
 
 
 def llamacpp_server(gguf: Path, context: int = CONTEXT_TOKENS, threads: int = 0) -> AbstractContextManager[Server]:
