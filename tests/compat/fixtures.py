@@ -4,6 +4,7 @@ import json
 import os
 import pty
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,11 +12,12 @@ from pathlib import Path
 import pytest
 import zstandard
 
+from tests.e2e.cluster import Home
 from tests.support import fork_server
 
-RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8 = [
-    Path(__file__).parents[1] / "data" / "compat" / commit
-    for commit in ("579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d", "b0655c3a", "590ee9dd")
+COMMITS = "579156e", "f07effbc", "d938b0e8", "8d561d0d", "01cbafce", "b7df1a4d", "b0655c3a", "590ee9dd", "844a74c9"
+RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9 = [
+    Path(__file__).parents[1] / "data" / "compat" / commit for commit in COMMITS
 ]
 RELEASE = V0_1
 DROPPED_FIELD = re.compile(
@@ -24,13 +26,31 @@ DROPPED_FIELD = re.compile(
     r"|\.placement\.(min_nodes|nodes|node_names|layers|reschedule|is_auto|is_saved)\b"
     r"|^(state)?\.((pending|saved|ended)_placements|declarations)\b"
 )
+"""The fields that the upgrade to format 10 drops. Data of that format keeps every field."""
 PLUGIN_ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).with_name("plugin"))}
 EXO = Path(sys.executable).with_name("exo")
 
 
-def read_fixture(name, release=V0_1):
+def read_fixture_bytes(name, release):
     data = (release / name).read_bytes()
-    return json.loads(zstandard.decompress(data) if name.endswith(".zst") else data)
+    return zstandard.decompress(data) if name.endswith(".zst") else data
+
+
+def read_fixture(name, release=V0_1):
+    return json.loads(read_fixture_bytes(name, release))
+
+
+def update_json(file, **values):
+    file.write_text(json.dumps(json.loads(file.read_text()) | values))
+
+
+def restore_home(release, name, root):
+    """Return a copy of a released home, which remembers this run's port."""
+    path = shutil.copytree(release / name, root / name)
+    home = Home(path, root / f"{name}-scratch", forks=True)
+    home.environment |= {"EXO_OFFLINE": "1", "EXO_MODELS_READ_ONLY_DIRS": ""}
+    update_json(path / "data" / "options.json", listen=home.address)
+    return home
 
 
 def assert_superset(name, entries, releases=RELEASES):
@@ -59,15 +79,15 @@ def json_entries(value, path=""):
     return {key for key, _ in leaves} | {f"{key}={leaf}" for key, leaf in leaves if " " not in str(leaf)}
 
 
-def assert_keeps_values(actual, released, path=""):
-    """Assert that upgraded JSON has every value of the released JSON, except in the fields that an upgrade drops."""
+def assert_keeps_values(actual, released, path="", *, dropped=DROPPED_FIELD):
+    """Assert that upgraded JSON has every value of the released JSON, except at the paths that match `dropped`."""
     if isinstance(released, dict):
         for key, value in released.items():
-            if not DROPPED_FIELD.search(f"{path}.{key}"):
-                assert_keeps_values(actual.get(key), value, f"{path}.{key}")
+            if not (dropped and dropped.search(f"{path}.{key}")):
+                assert_keeps_values(actual.get(key), value, f"{path}.{key}", dropped=dropped)
     elif isinstance(released, list):
         for position, (item, released_item) in enumerate(zip(actual, released, strict=True)):
-            assert_keeps_values(item, released_item, f"{path}[{position}]")
+            assert_keeps_values(item, released_item, f"{path}[{position}]", dropped=dropped)
     else:
         assert actual == released, path
 

@@ -17,6 +17,7 @@ from tests.compat.fixtures import (
     V0_6,
     V0_7,
     V0_8,
+    V0_9,
     assert_keeps_values,
     assert_same_logprobs,
     read_fixture,
@@ -122,6 +123,8 @@ def test_log_ends_with_speeds_and_a_memory_limit():
         (V0_7 / "solo-home", {"--serve=http://0.0.0.0:11434", "--api-key-file=/tmp/exo-070/keys", "--keep-alive=10m"}),
         (V0_8 / "home", {"--engine=scripted:ok", "--max-memory=2GB", "--serve=0", "--api-key-file=/tmp/exo-080/keys"}),
         (V0_8 / "solo-home", {"--keep-alive=10m", "--save-prefixes=1MB", "--threads=1", "--no-beacon"}),
+        (V0_9 / "gpu-home", {"--device=Vulkan0=12MB", "--threads=1", "--name=pc"}),
+        (V0_9 / "solo-home", {"--keep-alive=10m", "--save-prefixes=1MB", "--threads=1", "--no-beacon"}),
     ],
 )
 def test_remembered_options(released_home, expected):

@@ -1,4 +1,4 @@
-"""The logs of every release give the records, incidents, findings and instances that 0.8.0 read from them.
+"""The logs of every release give the records, incidents, findings and instances that 0.8.0 or 0.9.0 read from them.
 
 Nothing here depends on a released state hash or on the wording of a message.
 """
@@ -6,20 +6,29 @@ Nothing here depends on a released state hash or on the wording of a message.
 from collections import Counter
 
 import pytest
-import zstandard
 
 from exo_cli.engine.core.desired_state import find_replica, iter_replicas
 from exo_cli.engine.core.protocol.upgrade import complete_state
 from exo_cli.engine.core.state import load
-from tests.compat.fixtures import V0_8, assert_keeps_values, read_fixture, run_exo_json
+from tests.compat.fixtures import V0_8, V0_9, assert_keeps_values, read_fixture, read_fixture_bytes, run_exo_json
 
-REPLAYS = read_fixture("replays.json.zst", V0_8)
-MOMENTS = [
-    pytest.param(log, moment, id=f"{log}-{name}")
-    for log, moments in read_fixture("moments.json.zst", V0_8).items()
-    for name, moment in moments.items()
-]
+REPLAYS = read_fixture("replays.json.zst", V0_8) | read_fixture("replays.json.zst", V0_9)
 PROSE_KEYS = {"cause", "consequences", "effect", "pattern", "why", "next", "look", "remedy", "advice"}
+
+
+def list_moments(release):
+    return [
+        pytest.param(release / log, moment, id=f"{log}-{name}")
+        for log, moments in read_fixture("moments.json.zst", release).items()
+        for name, moment in moments.items()
+    ]
+
+
+def replay_moment(log, moment):
+    """Return a moment's state as the end of one segment, and as the snapshot in the header of the next."""
+    index = moment["index"]
+    [segment] = log.rglob(f"{index + 1:020}.log*")
+    return [run_exo_json("replay", each, "--at", str(index))["item"]["state"] for each in (log, segment)]
 
 
 def assert_same_entries(actual, released):
@@ -89,28 +98,36 @@ def test_log_keeps_its_records_incidents_and_findings(log):
     assert_same_entries(item["downtime"], released["downtime"])
     assert_same_entries(item["findings"], check["findings"])
     assert describe_instances(item["state"]) == describe_instances(released["state"])
-    assert_keeps_values(item["state"], released["state"])
-    assert_keeps_placements(item["state"], released["state"])
+    if log.startswith(V0_9.name):
+        assert_keeps_values(item["state"], released["state"], dropped=None)
+    else:
+        assert_keeps_values(item["state"], released["state"])
+        assert_keeps_placements(item["state"], released["state"])
 
 
-@pytest.mark.parametrize(("log", "moment"), MOMENTS)
+@pytest.mark.parametrize(("log", "moment"), list_moments(V0_8))
 def test_records_and_snapshot_give_the_released_instances(log, moment):
-    """Each moment is the end of one segment, and the snapshot in the header of the next."""
-    index = moment["index"]
-    [segment] = (V0_8 / log).rglob(f"{index + 1:020}.log*")
-    folded, snapshot = (run_exo_json("replay", each, "--at", str(index))["item"] for each in (V0_8 / log, segment))
-    assert describe_replicas(folded["state"]) == describe_replicas(snapshot["state"])
-    assert_keeps_values(folded["state"], moment["state"])
-    assert describe_instances(snapshot["state"]) == describe_instances(moment["state"])
-    assert_keeps_values(snapshot["state"], moment["state"])
-    assert_keeps_placements(snapshot["state"], moment["state"])
+    folded, snapshot = replay_moment(log, moment)
+    assert describe_replicas(folded) == describe_replicas(snapshot)
+    assert_keeps_values(folded, moment["state"])
+    assert describe_instances(snapshot) == describe_instances(moment["state"])
+    assert_keeps_values(snapshot, moment["state"])
+    assert_keeps_placements(snapshot, moment["state"])
 
 
-def test_bug_report_keeps_its_incidents(tmp_path):
+@pytest.mark.parametrize(("log", "moment"), list_moments(V0_9))
+def test_records_and_snapshot_give_the_whole_released_state(log, moment):
+    folded, snapshot = replay_moment(log, moment)
+    assert load(folded).hash() == load(snapshot).hash()
+    assert_keeps_values(folded, moment["state"], dropped=None)
+
+
+@pytest.mark.parametrize("release", [V0_8, V0_9], ids=lambda path: path.name)
+def test_bug_report_keeps_its_incidents(tmp_path, release):
     file = tmp_path / "report.json"
-    file.write_bytes(zstandard.decompress((V0_8 / "report.json.zst").read_bytes()))
+    file.write_bytes(read_fixture_bytes("report.json.zst", release))
     item = run_exo_json("replay", file, "--strict")["item"]
-    released = read_fixture("report-replay.json.zst", V0_8)
+    released = read_fixture("report-replay.json.zst", release)
     assert item["events"] == released["events"]
     assert_same_entries(item["incidents"], released["incidents"])
     assert describe_instances(item["state"]) == describe_instances(released["state"])

@@ -7,13 +7,14 @@ import dataclasses
 import json
 from typing import Annotated, get_args, get_origin, get_type_hints
 
+import pytest
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from exo_cli.engine.core.events import Event
 from exo_cli.engine.core.state import State
 from exo_cli.engine.store.presets import Preset
-from tests.compat.fixtures import DROPPED_FIELD, V0_7, read_fixture
+from tests.compat.fixtures import DROPPED_FIELD, V0_7, V0_9, read_fixture
 
 STORED_TYPES = {"state": State, "event": Event, "preset": Preset}
 UPGRADED_DEFAULTS = ["state.instances.placement omits null", "event[NodeJoined].roster omits null"]
@@ -40,9 +41,17 @@ def describe_defaults(annotation, path):
             yield from describe_defaults(field.annotation, f"{path}.{key}")
 
 
-def test_stored_types_keep_their_defaults():
+@pytest.fixture(scope="module")
+def entries():
+    return {entry for name, stored in STORED_TYPES.items() for entry in describe_defaults(stored, name)}
+
+
+def test_stored_types_keep_the_defaults_of_0_9(entries):
     """To change one, write the old default into older data in `core/protocol/upgrade.py`."""
-    entries = {entry for name, stored in STORED_TYPES.items() for entry in describe_defaults(stored, name)}
+    assert [entry for entry in read_fixture("surface/defaults.json.zst", V0_9) if entry not in entries] == []
+
+
+def test_stored_types_keep_the_defaults_of_0_7(entries):
     released = read_fixture("surface/defaults.json", V0_7)
     omitted = [entry for entry in released if " omits " in entry and entry.startswith(tuple(STORED_TYPES))]
     changed = [entry for entry in omitted if entry not in entries and not DROPPED_FIELD.search(entry)]

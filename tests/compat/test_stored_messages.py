@@ -8,12 +8,13 @@ from pydantic import TypeAdapter
 from exo_cli.engine.core.events import Event
 from exo_cli.engine.core.ids import derive_id
 from exo_cli.engine.core.protocol.beacon import derive_beacon_key, encode_beacon
+from exo_cli.engine.core.protocol.log_format import decode_line, encode_record
 from exo_cli.engine.core.protocol.messages import Vote
 from exo_cli.engine.core.protocol.secret import parse_secret
 from exo_cli.engine.core.protocol.upgrade import upgrade
 from exo_cli.engine.net.pake import SessionKey
 from exo_cli.engine.system.home.known_peers import KnownPeers
-from tests.compat.fixtures import RELEASES, assert_keeps_values, assert_superset
+from tests.compat.fixtures import RELEASES, V0_9, assert_keeps_values, assert_superset, read_fixture_bytes
 
 MESSAGE_TYPES = {
     "vote-file": Vote,
@@ -45,6 +46,12 @@ def test_events_keep_their_values_through_any_number_of_upgrades():
         upgraded = adapter.dump_python(event, mode="json", exclude_none=True)
         assert_keeps_values(upgraded, json.loads(sample))
         assert adapter.validate_python(upgrade(upgraded, 1)) == event
+
+
+def test_records_of_format_10_keep_every_value():
+    for line in read_fixture_bytes("messages/records.jsonl.zst", V0_9).splitlines():
+        rewritten = encode_record(decode_line(line, 10))
+        assert_keeps_values(json.loads(rewritten)["event"], json.loads(line)["event"], dropped=None)
 
 
 def test_derived_keys_and_names():

@@ -1,4 +1,4 @@
-"""The conversations, models, presets and config of 0.7.0 and 0.8.0 keep their content. No test here starts a node."""
+"""The conversations, models, presets and config of 0.7.0 to 0.9.0 keep their content. No test here starts a node."""
 
 import os
 import shutil
@@ -6,12 +6,12 @@ import shutil
 import pytest
 
 from exo_cli.cmdutil.transcript import load_transcript
-from tests.compat.fixtures import V0_7, V0_8, read_fixture, run_exo, run_exo_json
+from tests.compat.fixtures import V0_7, V0_8, V0_9, read_fixture, run_exo, run_exo_json
 
-ONLY_0_8 = pytest.mark.parametrize("release", [V0_8], ids=lambda path: path.name, indirect=True)
+SINCE_0_8 = pytest.mark.parametrize("release", [V0_8, V0_9], ids=lambda path: path.name, indirect=True)
 
 
-@pytest.fixture(params=[V0_7, V0_8], ids=lambda path: path.name)
+@pytest.fixture(params=[V0_7, V0_8, V0_9], ids=lambda path: path.name)
 def release(request):
     return request.param
 
@@ -42,7 +42,7 @@ def test_conversations_keep_their_messages_and_settings(home, conversations):
             assert item[key] == released[key]
 
 
-@ONLY_0_8
+@SINCE_0_8
 @pytest.mark.parametrize(("name", "conversation_id"), [("café", 1), ("sums", 2)])
 def test_conversation_keeps_its_name(home, name, conversation_id):
     item = run_exo_json("history", "show", name)["item"]
@@ -79,7 +79,7 @@ def test_download_matches_its_manifest(home):
     run_exo("models", "verify", "org/tiny")
 
 
-@ONLY_0_8
+@SINCE_0_8
 @pytest.mark.parametrize("model", ["org/tiny", "imported-folder", "imported-gguf", "converted"])
 def test_recorded_files_are_deleted_without_a_question(home, model):
     folder = home / "models" / model.replace("/", "--")
