@@ -1,4 +1,4 @@
-"""Real nodes that lose voters, recover from a lost majority, and upgrade from 0.5.0."""
+"""Real nodes that lose voters, recover from a lost majority, and upgrade from 0.5.0 and 0.9.0."""
 
 import shutil
 import signal
@@ -14,7 +14,7 @@ from tests.e2e.cluster import wait_until
 from tests.support.tiers import sample
 
 pytestmark = pytest.mark.slow
-RELEASE_COMMIT = "01cbafce"
+PROTOCOL_BY_RELEASE_COMMIT = {"01cbafce": 6, "844a74c9": 10}
 
 
 @pytest.fixture
@@ -161,22 +161,24 @@ def test_majority_without_logs_waits_for_the_recovery_of_the_last_voter(start_cl
     wait_until(lambda: len(lap.nodes()) == 3 and list_ready(lap) == {"kept"}, "both to rejoin")
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    command = ["git", "archive", RELEASE_COMMIT, "exo_cli", "exo_serve"]
+@pytest.fixture(scope="module", params=PROTOCOL_BY_RELEASE_COMMIT)
+def release(request, tmp_path_factory):
+    """Return a folder with a release's code, and its peer protocol."""
+    command = ["git", "archive", request.param, "exo_cli", "exo_serve"]
     archive = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, check=False)
     if archive.returncode:
         pytest.skip("needs the repository's history")
     folder = tmp_path_factory.mktemp("release")
     subprocess.run(["tar", "x"], cwd=folder, input=archive.stdout, check=True)
-    return folder
+    return folder, PROTOCOL_BY_RELEASE_COMMIT[request.param]
 
 
 @pytest.mark.parametrize("mode", sample(["default", "strict", "shrunken"], "default", rest=pytest.mark.explore))
 def test_upgrade_keeps_placements(start_cluster, release, mode, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    desk, lap, mini = homes = start_cluster(*(() if mode == "default" else ("--strict",)), PYTHONPATH=str(release))
-    assert {event["facts"]["protocol"] for event in desk.events("NodeJoined")} == {6}
+    folder, protocol = release
+    desk, lap, mini = homes = start_cluster(*(() if mode == "default" else ("--strict",)), PYTHONPATH=str(folder))
+    assert {event["facts"]["protocol"] for event in desk.events("NodeJoined")} == {protocol}
     desk.exo("place", "split", "--nodes", "desk,lap").ok()
     if mode == "strict":
         for home in homes:

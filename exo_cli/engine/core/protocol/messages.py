@@ -29,8 +29,18 @@ from exo_cli.engine.core.tasks import (
 )
 from exo_cli.engine.core.topology import NodeFacts
 
-PROTOCOL_VERSION = 10
-RELEASES_BY_PROTOCOL = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0", 7: "0.6.0", 8: "0.7.0", 9: "0.8.0"}
+PROTOCOL_VERSION = 11
+RELEASES_BY_PROTOCOL = {
+    1: "0.1.0",
+    3: "0.2.0",
+    4: "0.3.0",
+    5: "0.4.0",
+    6: "0.5.0",
+    7: "0.6.0",
+    8: "0.7.0",
+    9: "0.8.0",
+    10: "0.9.0",
+}
 """The release behind each older protocol. The first two report their version as 0.1.0."""
 CLIENT_PROTOCOL_VERSION = 1
 """The version that remote RPC clients send, so that they can tell, stop and restart a node of any version."""

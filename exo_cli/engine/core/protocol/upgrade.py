@@ -128,6 +128,9 @@ def complete_state(state: State, log_format: int) -> None:
 
     A follower whose result differs from the master's takes the master's snapshot.
     """
+    if log_format >= 10:  # Its records state the declarations, the roster and the cordons in full.
+        return
+
     for model_id, declaration in list(state.declarations.items()):
         del state.declarations[model_id]
         if (completed := complete_declaration(state, declaration, log_format)).groups:
