@@ -415,6 +415,8 @@ def format_pools(item: rpc.Instance) -> list[str]:
             parts.append(format_count(pool["n_layers"], "layer"))
         if pool["n_expert_layers"]:
             parts.append(f"the experts of {format_count(pool['n_expert_layers'], 'layer')}")
+        if cache_bytes := pool.get("expert_cache_bytes"):
+            parts.append(f"a cache of {format_bytes(cache_bytes)} for experts")
         name = f"{pool['device_id']} ({pool['name']})" if pool["device_id"] else pool["name"]
         lines.append(f"  {format_cell(name)}: {', '.join(parts)}")
     return lines

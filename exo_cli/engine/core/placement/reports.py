@@ -29,6 +29,7 @@ class PoolFit(FrozenModel):
     usable_bytes: int
     n_layers: int
     n_expert_layers: int
+    expert_cache_bytes: int = 0
 
 
 class NodeFit(FrozenModel):
@@ -224,6 +225,7 @@ def _build_pool_fits(state: State, ledger: Ledger, instance: Instance, shard: Sh
             usable_bytes=ledger.device(shard.node_id, device).usable_bytes if device else 0,
             n_layers=len(layers),
             n_expert_layers=len(experts_on_gpus.intersection(layers)),
+            expert_cache_bytes=shard.offload.expert_cache_bytes if shard.offload else 0,
         )
     if shard.offload is not None:
         bytes_by_pool = ledger.list_charges(ledger.read_claim(instance, shard))

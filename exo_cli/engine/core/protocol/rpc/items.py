@@ -461,6 +461,7 @@ class PoolFit(TypedDict):
     usable_bytes: int
     n_layers: int
     n_expert_layers: int
+    expert_cache_bytes: NotRequired[int]
 
 
 class NodeFit(TypedDict):
