@@ -234,6 +234,16 @@ def test_accounts_in_flight_share_nothing(runner):
     assert count_cached(runner, *(send_as(account, request) for account in "abcdefghij")) == [0] * 10
 
 
+def test_account_shares_nothing_with_a_running_stream(runner):
+    """llama.cpp's own sharing would copy the prompt from a slot that is generating."""
+    [request] = invent_conversation("R", invent_text("running", 600), (0,), step_characters=40)
+    endless = {"sampling": Sampling(temperature=0, max_tokens=1000), "logit_bias": ((ord("z"), 100),)}
+    runner.send(Generate(task_id="t-running", params=request.model_copy(update=endless)))
+    runner.until(lambda _: runner.generated_text("t-running"))
+    assert count_cached(runner, send_as("guest", request)) == [0]
+    assert runner.wait_for_done("t-running").error is None
+
+
 def test_saved_prefix_serves_only_its_account(start, tmp_path):
     [request] = invent_conversation("G", invent_text("saved", 600), (0,), step_characters=40)
     options = "--prefixes", str(tmp_path), str(1 << 30)

@@ -34,6 +34,7 @@ from tests.engine.runner.child_harness import RunnerProcess, make_instance
 pytestmark = pytest.mark.long
 both_backends = pytest.mark.parametrize("backend", BACKEND_ENVS)
 CONTEXT = 256
+PROJECTOR_DEVICE = re.compile(r"(?:CLIP|mtmd_backends:) using (\w+) backend")
 PLAN = OffloadPlan(cache_tokens=2 * CONTEXT, n_slots=2, batch_tokens=64)
 
 
@@ -108,7 +109,7 @@ def test_each_device_gets_its_planned_layers_despite_the_environment(tmp_path):
     assert re.findall(r"\d assigned to device (\w+)", log) == [*planned, *["Vulkan1"] * 3], "then the draft model"
     assert re.findall(r"llama_kv_cache: layer +\d+: dev = (\w+)", log)[:12] == planned[:12]
     assert Counter(re.findall(r"blk\.(\d+)\.\S+ .* overridden to", log)) == {"1": 3, "10": 3}
-    assert re.findall(r"CLIP using (\w+) backend", log) == ["Vulkan1"]
+    assert PROJECTOR_DEVICE.findall(log) == ["Vulkan1"]
 
 
 def test_plan_without_devices_touches_no_gpu_and_keeps_experts_mapped(tmp_path):
@@ -122,7 +123,7 @@ def test_plan_without_devices_touches_no_gpu_and_keeps_experts_mapped(tmp_path):
     log = (tmp_path / "log").read_text(errors="replace")
     assert set(re.findall(r"(\w+) +model buffer size", log)) == {"CPU_Mapped"}
     assert set(re.findall(r"(\w+) +\w+ buffer size", log)) == {"CPU_Mapped", "CPU"}
-    assert re.findall(r"CLIP using (\w+) backend", log) == ["CPU"]
+    assert PROJECTOR_DEVICE.findall(log) == ["CPU"]
 
 
 @pytest.mark.numerics
