@@ -224,7 +224,8 @@ def _qwen4(n_layers, width, heads, value_heads, inner, *, n_experts, n_used, ran
     """Return a Qwen4 or Flash-Next: Qwen3.5's layers with hyper-connections, an indexer, and an n-gram table."""
     import numpy as np
 
-    streams, values, channels = _N_STREAMS * width, 128 * value_heads, 128 * (value_heads + 2 * 16)
+    key_heads = min(16, value_heads)
+    streams, values, channels = _N_STREAMS * width, 128 * value_heads, 128 * (value_heads + 2 * key_heads)
     rest = _experts(width, inner, n_experts) | _mlp(width, inner, suffix="_shexp")
     rest |= _weights(ffn_gate_inp_shexp=(width,))
     for name in ("hc_attn", "hc_ffn"):
@@ -255,7 +256,8 @@ def _qwen4(n_layers, width, heads, value_heads, inner, *, n_experts, n_used, ran
     keys |= {
         "expert_shared_feed_forward_length": inner, "nextn_predict_layers": int(has_mtp),
         "rope.dimension_count": 64, "rope.dimension_sections": [11, 11, 10, 0], "ssm.conv_kernel": 4,
-        "ssm.inner_size": values, "ssm.state_size": 128, "ssm.group_count": 16, "ssm.time_step_rank": value_heads,
+        "ssm.inner_size": values, "ssm.state_size": 128, "ssm.group_count": key_heads,
+        "ssm.time_step_rank": value_heads,
         "attention.recurrent_layers": is_recurrent, "hyper_connection.count": _N_STREAMS,
         "hyper_connection.low_rank": rank, "attention.indexer.head_count": 4, "attention.indexer.key_length": 128,
         "attention.indexer.top_k": 2048, "attention.compress_ratios": [0 if flag else 4 for flag in is_recurrent],
@@ -353,7 +355,7 @@ RECENT_RECIPES = {
 """These have the names of their catalog entries."""
 RECENT_BUILD = 13445
 """The first build of llama.cpp that loads all of them."""
-SMALL_QWEN4 = _qwen4(4, 256, 2, 16, 256, n_experts=32, n_used=4, rank=32, hash_rows=64, has_mtp=True)
+SMALL_QWEN4 = _qwen4(4, 256, 2, 2, 256, n_experts=32, n_used=4, rank=32, hash_rows=64, has_mtp=True)
 ALL_RECIPES = RECIPES | LOOPED_RECIPES | RECENT_RECIPES
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from exo_cli.engine.system.software.llama_server import find_rpc_server
+from exo_cli.engine.system.software.llama_version import bound_build_number
 from tests.support.system_requirements import skip_for_lack_of
 
 LLAMACPP_DIR = Path(__file__).parents[3] / ".venv" / "llamacpp"
@@ -42,6 +43,12 @@ def require_llama_server_env():
     """Return environment variables that select `llama-server` and hide its GPUs, or skip the test if it is missing."""
     program = require_program("llama-server")
     return {"EXO_LLAMA_SERVER": str(program), "GGML_VK_VISIBLE_DEVICES": "", "CUDA_VISIBLE_DEVICES": ""}
+
+
+def require_build(number):
+    """Skip the test even in CI if `llama-server` is older than a build."""
+    if number >= bound_build_number(require_program("llama-server")).stop:
+        pytest.skip(f"not run: needs llama.cpp b{number} or later, in LLAMACPP_PREFIX")
 
 
 def require_llama_source():

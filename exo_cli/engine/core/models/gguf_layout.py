@@ -56,6 +56,7 @@ def with_gguf_layout(card: ModelCard, headers: Sequence[Header]) -> ModelCard:
         largest_tensor_bytes=max(tensor_sizes, default=0),
         activation_size=_clamp_untrusted(max(map(reader.count_activations, by_layer))),
         has_head_masks="attn_rel_bias.weight" in by_layer[0],
+        has_index_scores=reader.has_index_scores(),
         is_tied=bool(tied_bytes),
         draft_head=reader.read_draft_head(by_layer, non_layer_sizes),
         pooling=pooling,
@@ -210,6 +211,11 @@ class _LayerReader:
         value_dim = self._get_size("attention.value_length") or card.head_dim
         return card.n_kv_heads * (card.head_dim + value_dim) + indexer_size
 
+    def has_index_scores(self) -> bool:
+        """Return whether sparse attention scores each position. The scores of blocks are smaller than a mask."""
+        scores_blocks = self._get_size("attention.indexer.kpool") or self._get_size("attention.compress_ratios")
+        return self._get_size("attention.indexer.top_k") > 0 and not scores_blocks
+
     def _count_indexer_elements(self, tensors: Tensors) -> int:
         """Return the elements per position that the indexer of sparse attention caches."""
         key_size = self._get_size("attention.indexer.key_length")
@@ -249,7 +255,8 @@ class _LayerReader:
                 mlp_width = tensors[name].shape[-1]  # A down projection has a column for each channel.
                 mlp_channels += mlp_width * n_uses
         inner_values = 3 * (mamba_channels + mlp_channels)  # Each channel has a gate, a value and their product.
-        n_hidden_states = _HIDDEN_STATES_PER_LAYER
+        n_extra_streams = max(0, self._get_size("hyper_connection.count") - 1)
+        n_hidden_states = _HIDDEN_STATES_PER_LAYER + 2 * n_extra_streams  # Each enters and leaves the layer.
         # Each active expert outputs a hidden state, which reuses the space of its gate and value if it fits there.
         if n_active_experts and self._card.hidden_size > 2 * tensors["ffn_down_exps.weight"].shape[-1]:
             n_hidden_states += n_active_experts

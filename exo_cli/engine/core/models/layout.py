@@ -177,6 +177,7 @@ class GgufLayout(FrozenModel):
         largest_tensor_bytes: The largest tensor of any layer. During prefill, a GPU copies such tensors from RAM.
         activation_size: The most intermediate values per token that any layer needs.
         has_head_masks: Whether a position bias gives each attention head its own mask. Absent before format 7.
+        has_index_scores: Whether an indexer scores every cached position for each token. Absent before format 11.
         is_tied: Whether the output head is that second copy.
         draft_head: The head that the file is or contains. Absent before format 6.
         pooling: Set for an embedding or reranking model. Absent before format 6.
@@ -190,6 +191,7 @@ class GgufLayout(FrozenModel):
     largest_tensor_bytes: Size
     activation_size: Size
     has_head_masks: bool = False
+    has_index_scores: bool = False
     is_tied: bool = False
     draft_head: DraftHead | None = None
     pooling: Pooling | None = None

@@ -115,6 +115,8 @@ class GgufMemory:
             logit_values = -(-self.card.vocab_size * n_rows // self.batch_tokens)  # Per batch token, rounded up.
             values_per_token = max(values_per_token, logit_values + 2 * self.card.hidden_size)  # Two hidden states.
         mask_bytes = _FLOAT16_BYTES if self.has_single_mask else _MASK_BYTES
+        if self.layout.has_index_scores:
+            mask_bytes += FLOAT32_BYTES
         if self.layout.has_head_masks:  # Two copies of each head's bias, and of the distances in both kinds of cache.
             mask_bytes += 2 * FLOAT32_BYTES * (self.card.n_heads + 2)
         return self.batch_tokens * (FLOAT32_BYTES * values_per_token + mask_bytes * self.cache_tokens)

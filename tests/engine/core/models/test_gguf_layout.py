@@ -19,6 +19,12 @@ def read_layout(shapes, keys):
     return with_gguf_layout(CARD, [header]).gguf_layout
 
 
+@pytest.mark.parametrize(("ratios", "has_scores"), [(None, True), ((1, 4), False)])
+def test_only_an_indexer_of_single_positions_has_large_scores(ratios, has_scores):
+    keys = {"attention.indexer.top_k": 8, "attention.compress_ratios": ratios}
+    assert read_layout({"attn_k": (32, 64)}, keys).has_index_scores == has_scores
+
+
 def read_layer(shapes, keys):
     [layer] = read_layout(shapes, keys).layers
     return layer.kv_size, layer.state_size
@@ -38,6 +44,24 @@ def read_layer(shapes, keys):
             {"attention.indexer.key_length": 12},
             (40 + 12, 0),
             id="an indexer has its own keys",
+        ),
+        pytest.param(
+            {"attn_k": (32, 64), "indexer.k_proj": (12, 64)},
+            {"attention.indexer.key_length": 12, "attention.compress_ratios": (1, 4)},
+            (2 * 32 + 2 * 12, 0),
+            id="an indexer of blocks also has pooled keys",
+        ),
+        pytest.param(
+            {"ssm_conv1d": (10, 4), "ple_conv1d": (20, 4)},
+            {"ple.ngram_size": 3},
+            (0, 3 * 10 + 3 * 3 * 20),
+            id="the convolution of n-grams is dilated",
+        ),
+        pytest.param(
+            {"attn_k": (96, 64), "ssm_beta": (3 * 2, 64)},
+            {"ssm.state_size": 16, "ssm.inner_size": 2 * 8, "ssm.time_step_rank": 2},
+            (0, 2 * 16 * 16),
+            id="a gated delta product pads its values",
         ),
         pytest.param(
             {"attn_k": (16, 64), "attn_v": (16, 64), "ssm_in": (300, 64), "ssm_conv1d": (160, 4)},

@@ -126,4 +126,5 @@ def compare_reservations(instance, path, max_ratio=1.15, options=()):
     if plan.defaults_to_lookup:  # Each slot saves its recurrent state before a draft.
         saved_bytes += plan.n_slots * 4 * sum(layer.state_size for layer in card.gguf_layout.layers)
     ram_bytes = shard.memory_bytes - saved_bytes - sum(each.memory_bytes for each in shard.devices)
-    assert reported["Host"] <= ram_bytes <= 1.15 * reported["Host"] + _HOST_MARGIN_BYTES
+    host_bytes = reported["Host"] - card.gguf_layout.lazy_bytes  # A table on disk is mapped, but not loaded.
+    assert host_bytes <= ram_bytes <= 1.15 * host_bytes + _HOST_MARGIN_BYTES
