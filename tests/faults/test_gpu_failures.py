@@ -1,6 +1,7 @@
 """Real nodes on lavapipe: a model goes on without an MTP head that fails it, and without its server or its node."""
 
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -85,6 +86,20 @@ def test_head_drafts_within_its_reservation_until_a_crash(new_home, tmp_path):
         client.call("delete", instance_id=model.stem, unload=True)
     home.exo("chat", "-m", model.stem, "--max-tokens", 2, PROMPT, seconds=LOAD_SECONDS).ok()
     assert "draft-mtp" not in " ".join(find_server(home).cmdline())
+
+
+@pytest.mark.needs("llama-rpc")  # b9222 serves one request at a time beside a head.
+def test_concurrent_requests_with_a_head_get_their_own_text(new_home, tmp_path):
+    home, model = new_home(), write_hybrid_model(tmp_path / "model.gguf", has_good_head=True)
+    # Vulkan's top-k aborts on a second row of logits unless that is aligned, which it is not with 258 tokens.
+    place(home, model, 'real "$@" --no-spec-draft-backend-sampling')
+    assert home.events("InstanceCreated")[-1]["instance"]["shards"][0]["offload"]["n_slots"] > 1
+    prompts = ["Tell me a story.", "What time is it?", "Count to ten, slowly."]
+    with ThreadPoolExecutor(len(prompts)) as pool:
+        together = list(pool.map(lambda prompt: chat(home, 12, prompt), prompts))
+    assert all(usage["draft_tokens"] for _, usage in together)
+    assert [text for text, _ in together] == [chat(home, 12, prompt)[0] for prompt in prompts]
+    assert len({text for text, _ in together}) > 1
 
 
 @pytest.mark.explore

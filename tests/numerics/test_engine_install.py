@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -92,6 +93,19 @@ def list_installed_programs(machine):
     return [path.name for path in paths if path.is_relative_to(machine.paths.llama_builds)]
 
 
+def assert_concurrent_answers(machine):
+    """Ask for three capitals at once, and check that each client gets its own."""
+    capitals = {"Italy": "Rome", "Japan": "Tokyo", "Germany": "Berlin"}
+
+    def ask(country):
+        question = QUESTION[-1].replace("France", country)
+        return machine.exo(*QUESTION[:-1], "--max-tokens", 12, question, seconds=SECONDS).ok().out
+
+    with ThreadPoolExecutor(len(capitals)) as pool:
+        for capital, answer in zip(capitals.values(), pool.map(ask, capitals), strict=True):
+            assert capital in answer
+
+
 def test_script_installs_and_splits_a_gguf_model(tmp_path):
     """The laptop computes on lavapipe if the RPC build has Vulkan, as that of `llamacpp-native.sh --vulkan` does."""
     require_rpc_env()
@@ -115,6 +129,7 @@ def test_script_installs_and_splits_a_gguf_model(tmp_path):
         assert (len(shards), any(shard.get("devices") for shard in shards)) == (2, has_vulkan)
         assert [list_installed_programs(machine) for machine in (desk, laptop)] == [["llama-server"], [rpc_server]]
         assert "Paris" in laptop.exo(*QUESTION, seconds=SECONDS).ok().out
+        assert_concurrent_answers(laptop)
         desk.exo("delete", read_instance(desk)["instance_id"]).ok()
         wait_until(lambda: not any(map(list_installed_programs, (desk, laptop))), "the servers to exit", 60)
 
@@ -185,6 +200,7 @@ def assert_on_the_card(desk, n_nodes):
     assert [part["device_id"] for shard in shards for part in shard.get("devices", ())] == ["nvidia0"]
     assert len(shards) == n_nodes
     assert "Paris" in desk.exo(*QUESTION, seconds=SECONDS).ok().out
+    assert_concurrent_answers(desk)
     assert {item["model"] for item in json.loads(desk.exo("models", "-o", "json").out)["items"]} == {
         f"{REPOSITORY}:F16"
     }
