@@ -83,8 +83,8 @@ def reject_rpc_nodes(state: State, node_ids: Sequence[str], command: PlaceInstan
         if rpc is None:
             return _reject_split(f"the llama.cpp of {name} has no RPC server", llamacpp_install_hint(name))
         if rpc.is_exposed:
-            command = fill_hint(f"{RESTART_HOST} --trust-local-users", host=name)
-            hint = Hint(command, f"on {name}, if you trust them all")
+            restart = fill_hint(f"{RESTART_HOST} --trust-local-users", host=name)
+            hint = Hint(restart, f"on {name}, if you trust them all")
             return _reject_split(f"every user of {name} could reach its RPC port and run code as you", hint)
         if rpc.build == UNKNOWN_BUILD:
             reason = f"the llama.cpp of {name} does not report its build, so it may not match the others"
