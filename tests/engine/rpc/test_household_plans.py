@@ -57,7 +57,7 @@ def test_documented_install_places_the_recommended_model_and_says_what_the_card_
     assert item["format_note"].endswith("because the MLX conversion does not fit in memory")
     assert "no installed llama.cpp build drives it" in item["gpu_warnings"][0]["message"]
     notes = list(Recommender(HOUSEHOLDS["nvidia-pc"](), "auto", ()).describe_unused_cards())
-    assert notes[-1] == "with a GPU build of llama.cpp, an agent would get qwen3.6-35b-a3b"
+    assert notes[-1] == "with a GPU build of llama.cpp, an agent would get qwen4-35b-a3b"
 
 
 def test_default_head_spreads_no_layers_to_a_second_card():
