@@ -159,7 +159,7 @@ def household(tmp_path, monkeypatch):
         del desk.environment["CUDA_VISIBLE_DEVICES"]
         (card := FakePc(tmp_path / "card")).set_nvidia(1, CARD, 12288, 12000)
         desk.environment["PATH"] = f"{card.bin}:{desk.environment['PATH']}"
-        desk.environment["LD_LIBRARY_PATH"] = str(card.lib)
+        desk.environment["LD_LIBRARY_PATH"] += f":{card.lib}"
         for machine in (desk, laptop):
             machine.questions, machine.hub = [], hub
             machine.environment |= {"HF_ENDPOINT": hub.url, "no_proxy": "*", "EXO_NODE_START_NAME": machine.name}
