@@ -142,8 +142,9 @@ def _make_facts(name, ram_gib, gpus, mlx_backends, overrides):
         "backends": (*mlx_backends, llamacpp_backend),
         "engines": (*MLX_ENGINES, "llamacpp", "scripted"),
     }
-    if "limits_logits" in NodeFacts.model_fields:  # `make plans` also runs this with earlier releases.
-        facts["limits_logits"] = True
+    for key in ("limits_logits", "caches_experts_in_graph"):
+        if key in NodeFacts.model_fields:  # `make plans` also runs this with earlier releases.
+            facts[key] = True
     return NodeFacts.model_validate(facts | overrides)
 
 

@@ -61,7 +61,7 @@ from exo_cli.engine.system.node_options import CPU_ONLY_ENV
 from exo_cli.engine.system.software.llama_server import find_llama_server
 
 _READ_BYTES = 16 << 20
-_CPU_IDLE_CHUNK_TOKENS, _GPU_IDLE_CHUNK_TOKENS = 64, 256
+_CPU_IDLE_CHUNK_TOKENS, _GPU_IDLE_CHUNK_TOKENS, _EXPERT_IDLE_CHUNK_TOKENS = 64, 256, 2048
 _MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.01, 0.08
 """The poll interval bounds admission latency. Backing off leaves the CPU to long steps."""
 _ADMISSION_POLL_SECONDS = 0.001
@@ -475,7 +475,7 @@ def _choose_idle_chunk_tokens(settings: ServerSettings) -> int:
     if settings.is_cpu_only:
         return _CPU_IDLE_CHUNK_TOKENS
     if settings.plan.cpu_expert_layers:  # Each batch copies those experts to the GPU, so a small one is no quicker.
-        return settings.plan.batch_tokens
+        return min(settings.plan.batch_tokens, _EXPERT_IDLE_CHUNK_TOKENS)
     return _GPU_IDLE_CHUNK_TOKENS
 
 

@@ -71,7 +71,10 @@ def test_reservations_cover_the_buffers_within_15_percent(name, size, tmp_path):
     path = write_sparse_gguf(tmp_path, name, vocab_size=vocab_size if SIZES[size] else None, n_experts=24)
     card = with_gguf_layout(*read_gguf(path, name))
     cards_gib = [share * SIZES[size] * card.storage_bytes / GIB + 2.4 for share in (0.6, 0.4) if SIZES[size]]
-    devices = [make_card_device(gib, index, llamacpp_name=f"Vulkan{index}") for index, gib in enumerate(cards_gib)]
+    devices = [
+        make_card_device(gib, index, backend="vulkan", llamacpp_name=f"Vulkan{index}")
+        for index, gib in enumerate(cards_gib)
+    ]
     kv_bits = 8 if size == "mostly in RAM" else None
     command = PlaceInstance(model_card=card, engine="llamacpp", context_tokens=16384, kv_bits=kv_bits)
     instance = plan_placement(make_state(nodes={"a": make_machine("a", 128, *devices)}), command).to_instance("x")
