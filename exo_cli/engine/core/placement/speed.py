@@ -718,9 +718,7 @@ class SpeedModel:
             return cpu_seconds + attention_weights * _CPU_PREFILL_COSTS[16] / cpu_rate
 
         gpu_rate = self._find_gpu_rate(rank).prefill_weights_per_second
-        batch_tokens = rank.offload.batch_tokens if rank.offload else MAX_CHUNK_TOKENS
-        if rank.offload and rank.offload.expert_cache_bytes:  # Its batch may be far larger than a prompt.
-            batch_tokens = min(batch_tokens, max(n_tokens, 1))
+        batch_tokens = min(rank.offload.batch_tokens, max(n_tokens, 1)) if rank.offload else MAX_CHUNK_TOKENS
         inactive_bytes = sum(self._inactive_bytes[layer] for layer in rank.layers)
         padding_bytes = inactive_bytes * min(1, _EXPERT_PADDING_TOKENS / batch_tokens)
         gpu_weights = (

@@ -158,6 +158,15 @@ def _build_rival(state: State, instance: Instance, plan: Plan) -> Rival:
     return Rival(rival, download_bytes)
 
 
+def order_tuned_keys(instance: Instance) -> list[str]:
+    """Return `TUNED_KEYS` in the order for an instance. A cache tries the CPU share before it is turned off."""
+    keys = list(TUNED_KEYS)
+    if instance.has_expert_cache:
+        keys.remove("expert_cpu_percent")
+        keys.insert(keys.index("expert_cache"), "expert_cpu_percent")
+    return keys
+
+
 def list_trial_values(state: State, instance: Instance, key: str) -> list[object]:
     """Return the other values of an option that may be faster for an instance. None stands for the default."""
     listers_by_key = {
@@ -238,7 +247,7 @@ def _list_expert_cache_values(_state: State, instance: Instance) -> Iterator[boo
 
 
 def _list_expert_cpu_percents(_state: State, instance: Instance) -> Iterator[int | None]:
-    """Yield the CPU's other shares of the cache's misses. With one, a cache may win that has lost without."""
+    """Yield the CPU's other shares of the cache's misses. With one, a cache may win that would lose without."""
     if _can_have_expert_cache(instance) and instance.expert_cache is not False:
         yield from (each for each in (None, *_EXPERT_CPU_PERCENTS) if each != instance.expert_cpu_percent)
 

@@ -16,7 +16,6 @@ from exo_cli.engine.core.protocol.commands import Command, ReconfigureInstance, 
 from exo_cli.engine.core.protocol.instance_json import instance_status
 from exo_cli.engine.core.scheduler.tuning import (
     MIN_TUNING_RUNS,
-    TUNED_KEYS,
     Profile,
     Rival,
     choose_trial_workload,
@@ -24,6 +23,7 @@ from exo_cli.engine.core.scheduler.tuning import (
     has_configuration,
     list_rivals,
     list_trial_values,
+    order_tuned_keys,
     predict_seconds,
 )
 from exo_cli.engine.rpc.context import RpcContext
@@ -148,7 +148,7 @@ class _TuningSession:
         for rival in self._skipped:
             self.add_untried_row(rival)
         best = winner = await self._challenge(best, [rival.instance for rival in self._rivals])
-        for key in TUNED_KEYS:
+        for key in order_tuned_keys(best.instance):
             values = list_trial_values(self._original_state, best.instance, key)
             best = await self._challenge(best, [copy_with(best.instance, {key: value}) for value in values])
         instance = await self._load(best.instance)

@@ -33,6 +33,12 @@ def make_node(*gpus):
     return StandInNode(make_household(make_pc("pc", 64, *gpus, cores=16, threads=8), make_pc("other", 32)))
 
 
+def make_node_with_old_build():
+    """Return a PC with a 12 GB card, whose llama.cpp caches experts only on request."""
+    pc = make_pc("pc", 64, make_gpu(12, llamacpp="cuda"), cores=16, threads=8, caches_experts_in_graph=False)
+    return StandInNode(make_household(pc))
+
+
 def make_cluster(**options):
     """Return a PC that runs a model, and a Mac that has joined it since."""
     pc = make_pc("pc", 64, make_gpu(12, llamacpp="cuda"), llama_rpc=RPC_BUILD)
@@ -128,7 +134,7 @@ def test_note_says_why_a_saved_draft_is_not_used(run_tune):
 
 @pytest.mark.long
 def test_expert_cache_is_tried_where_it_has_an_effect(run_tune):
-    node = make_node(make_gpu(12, llamacpp="cuda"))
+    node = make_node_with_old_build()
     node.place(MOE, context_tokens=16384)
     run_tune(node, lambda each: 20 if each.shards[0].offload.expert_cache_bytes else 10)
     delete(node)
@@ -136,16 +142,26 @@ def test_expert_cache_is_tried_where_it_has_an_effect(run_tune):
     assert "tuning_note" not in node.place(MOE, context_tokens=16384, expert_cache=False, dry_run=True)["item"]
     node = make_node(make_gpu(12, llamacpp="cuda"))
     placed = node.place(MOE)["item"]["instance_id"]
-    assert node.place(MOE, expert_cache=False, dry_run=True)["item"]["matching_instances"] == [placed]
+    assert node.place(MOE, expert_cache=True, dry_run=True)["item"]["matching_instances"] == [placed]
     [warning] = make_node(make_gpu(48, llamacpp="cuda")).place(MOE, expert_cache=True)["item"]["gpu_warnings"]
     assert warning["message"].startswith("--expert-cache has no effect")
+
+
+@pytest.mark.long
+def test_default_expert_cache_is_turned_off_if_it_loses(run_tune):
+    node = make_node(make_gpu(12, llamacpp="cuda"))
+    node.place(MOE, context_tokens=16384)
+    run_tune(node, lambda each: 10 if each.has_expert_cache else 20)
+    delete(node)
+    node.place(MOE, context_tokens=16384)
+    assert not find_instance(node).has_expert_cache
 
 
 @pytest.mark.long
 def test_expert_cache_that_wins_only_with_a_cpu_share_is_found(run_tune):
     node = make_node(make_gpu(12, llamacpp="cuda"))
     node.place(MOE, context_tokens=16384)
-    rates = {(False, None): 10, (True, None): 8, (True, 50): 14, (True, 95): 12}
+    rates = {(False, None): 10, (False, 50): 10, (True, None): 8, (True, 50): 14, (True, 95): 12}
     run_tune(node, lambda each: rates[each.shards[0].offload.expert_cache_bytes > 0, each.expert_cpu_percent])
     instance = find_instance(node)
     arguments = server_arguments(plan_settings(instance, instance.shards[0], Path("m.gguf")))
@@ -270,7 +286,7 @@ def test_replacement_on_a_smaller_machine_drops_too_many_threads(threads, kept):
 @pytest.mark.parametrize(("context_tokens", "is_faster"), [(8192, False), (32_768, True)])
 def test_only_an_agent_trades_decode_for_prefill(context_tokens, is_faster):
     node = make_node(make_gpu(12, llamacpp="cuda"))
-    node.place(MOE, context_tokens=context_tokens)
+    node.place(MOE, context_tokens=context_tokens, expert_cache=False, batch_tokens=512)
     workload = choose_trial_workload(find_instance(node), is_race=False)
     original, trial = (
         estimate_profile(node.state, find_instance(node), workload, RunRates([prefill], [decode], [decode]), 512)
