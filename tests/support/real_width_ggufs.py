@@ -174,6 +174,7 @@ def _nemotron_h():
     keys |= {"feed_forward_length": [1856 * (kind == "E") for kind in pattern], "expert_shared_count": 1}
     keys |= {"ssm.conv_kernel": 4, "ssm.inner_size": 4096, "ssm.state_size": 128, "ssm.group_count": 8}
     keys |= {"ssm.time_step_rank": 64, "expert_shared_feed_forward_length": 3712}
+    keys |= {"attention.layer_norm_epsilon": 1e-6}
     return Recipe("nemotron_h_moe", 52, 2688, 131072, keys, lambda i: _norms(2688, "attn_norm") | blocks[pattern[i]])
 
 

@@ -119,7 +119,14 @@ class GgufMemory:
             mask_bytes += FLOAT32_BYTES
         if self.layout.has_head_masks:  # Two copies of each head's bias, and of the distances in both kinds of cache.
             mask_bytes += 2 * FLOAT32_BYTES * (self.card.n_heads + 2)
-        return self.batch_tokens * (FLOAT32_BYTES * values_per_token + mask_bytes * self.cache_tokens)
+        return self.batch_tokens * (FLOAT32_BYTES * values_per_token + mask_bytes * self._count_mask_columns())
+
+    def _count_mask_columns(self) -> int:
+        """Return the cache positions in the masks. That of sliding windows fits in the slack of `_MASK_BYTES`."""
+        if not self.has_single_mask:
+            return self.cache_tokens
+        window_cells = (self._count_cells(layer) for layer in self.layout.specs if layer.window is not None)
+        return self.cache_tokens + max(window_cells, default=0)
 
     def pooling_bytes(self) -> int:
         """Return the RAM for the outputs of an embedding or reranking model, with unused logits for every token."""
