@@ -31,7 +31,7 @@ from exo_serve.apis.content import (
     TextPart,
     choose_fallbacks,
     convert_content,
-    flatten_content,
+    flatten_system_prompt,
 )
 from exo_serve.apis.opaque_reasoning import decode_reasoning, encode_reasoning
 from exo_serve.apis.streamed_call import StreamedCall
@@ -116,12 +116,12 @@ class ResultBlock(RequestModel):
         parts = (part.model_dump() for part in self.content)
         return [str(part.get("tool_name")) for part in parts if part.get("type") == "tool_reference"]
 
-    def to_parts(self, definitions: Mapping[str, str]) -> Parts:
+    def to_parts(self, fallback: Fallback, definitions: Mapping[str, str]) -> Parts:
         """Return the result's content, followed by the JSON `definitions` of the tools that it loads.
 
         A failed result is prefixed with "Error:" unless it already says so, because chat templates have no error flag.
         """
-        parts = convert_content(self.content)
+        parts = convert_content(self.content, fallback)
         parts += [definitions[name] for name in self.loaded_tools if name in definitions]
         says_error = any(isinstance(part, str) and "error" in part[:64].lower() for part in parts)
         if self.is_error and not says_error:
@@ -143,6 +143,12 @@ class Message(RequestModel):
         return [block for block in self.content if isinstance(block, ResultBlock)]
 
     @property
+    def author(self) -> str:
+        """The role, or "tool" for a user's message that only carries results."""
+        has_only_results = bool(self.content) and len(self.results) == len(self.content)
+        return "tool" if self.role == "user" and has_only_results else self.role
+
+    @property
     def calls(self) -> list[CallBlock]:
         return [block for block in self.content if isinstance(block, CallBlock)]
 
@@ -158,11 +164,14 @@ class Message(RequestModel):
         """
         if isinstance(self.content, str):
             return [build_message(self.role, self.content)]
-        result_messages = [build_tool_result(block.tool_use_id, block.to_parts(definitions)) for block in self.results]
+        # The result of a hosted tool is part of the assistant's message, but must not vanish without a note.
+        result_fallback: Fallback = "placeholder" if fallback == "skip" else fallback
+        result_messages = [
+            build_tool_result(block.tool_use_id, block.to_parts(result_fallback, definitions)) for block in self.results
+        ]
         calls = [build_tool_call(block.id, block.name, block.input) for block in self.calls]
         other_blocks = [block for block in self.content if isinstance(block, TextPart | OpaqueItem)]
-        # Agents send files along with tool results. There, replace an unsupported file with a placeholder text.
-        content = convert_content(other_blocks, "placeholder" if result_messages else fallback)
+        content = convert_content(other_blocks, fallback)
         is_tool_reply = bool(result_messages) and not calls  # Any calls must be sent, in a message with `self.role`.
         if is_tool_reply and not content:
             return result_messages
@@ -235,12 +244,12 @@ class MessagesRequest(GenerationRequest):
 
     def _convert_messages(self, loaded_tool_definitions: Mapping[str, str]) -> list[JsonObject]:
         """Convert the system prompt and the messages to the node's format."""
-        system = _BILLING_HEADER.sub("", flatten_content(self.system or ""))
+        system = _BILLING_HEADER.sub("", flatten_system_prompt(self.system or ""))
         # An explicitly empty system prompt replaces the default of the template or preset.
         is_explicitly_empty = self.system in ("", [])
         messages = [build_message("system", system)] if system or is_explicitly_empty else []
         # A message's fallback says whether content that the model cannot read is rejected, replaced or dropped.
-        fallbacks = choose_fallbacks([message.role for message in self.messages])
+        fallbacks = choose_fallbacks([message.author for message in self.messages])
         for message, fallback in zip(self.messages, fallbacks, strict=True):
             messages += message.to_node_messages(fallback, loaded_tool_definitions)
         return messages

@@ -358,7 +358,7 @@ class Message(RequestModel):
 
     def to_parts(self, fallback: Fallback) -> Parts:
         images = [part for image in self.images or () for part in convert_image(image, fallback)]
-        return images + convert_content(self.content, fallback) + convert_content(self.refusal)
+        return images + convert_content(self.content, fallback) + convert_content(self.refusal, fallback)
 
     def to_node_calls(self, message_index: int) -> list[JsonObject]:
         """Convert the tool calls, deriving missing IDs from their position."""

@@ -60,30 +60,34 @@ def accept_any_content() -> Iterator[list[str]]:
 def choose_fallbacks(roles: Sequence[str]) -> list[Fallback]:
     """Choose how each message's unsupported parts are handled, given the roles of a conversation.
 
-    Only the instructions and the latest user message can fail the request. Clients resend the history, so rejecting an
-    earlier turn would block every later one. Other user messages and tool results get a placeholder, and the
-    assistant's messages drop the part.
+    The instructions and the current turn can fail the request. That turn starts after the last reply that precedes the
+    latest user message, and includes the tool results that follow. Clients resend the history, so rejecting an earlier
+    turn would block every later one. Its messages get a placeholder, and the assistant's messages drop the part.
     """
-    latest_user_index = max((index for index, role in enumerate(roles) if role == "user"), default=None)
+    latest_user_index = max((index for index, role in enumerate(roles) if role == "user"), default=0)
+    turn_start = max((index + 1 for index in range(latest_user_index) if roles[index] == "assistant"), default=0)
     may_reject = _placeholders.get() is None
     fallbacks = list[Fallback]()
     for index, role in enumerate(roles):
-        if index == latest_user_index or role in {"system", "developer"}:
-            fallbacks.append("reject" if may_reject else "placeholder")
-        elif role in {"user", "tool", "function"}:
-            fallbacks.append("placeholder")
-        else:
+        if role == "assistant":
             fallbacks.append("skip")
+        elif may_reject and (index >= turn_start or role in {"system", "developer"}):
+            fallbacks.append("reject")
+        else:
+            fallbacks.append("placeholder")
     return fallbacks
 
 
-def flatten_content(content: Content) -> str:
-    """Return the text of content that cannot have images, such as a system prompt."""
-    parts = convert_content(content)
-    return "\n".join(part if isinstance(part, str) else _replace_unsupported("image", "placeholder") for part in parts)
+def flatten_system_prompt(content: Content) -> str:
+    """Return the text of a system prompt that cannot have images. Raises UsageError for a rejected part."""
+    [fallback] = choose_fallbacks(["system"])
+    parts = convert_content(content, fallback)
+    return "\n".join(
+        part if isinstance(part, str) else _replace_unsupported("system image", fallback) for part in parts
+    )
 
 
-def convert_content(content: str | Sequence[TextPart | OpaqueItem], fallback: Fallback = "placeholder") -> Parts:
+def convert_content(content: str | Sequence[TextPart | OpaqueItem], fallback: Fallback) -> Parts:
     """Return the non-empty texts and the images, in order. Raises UsageError for a rejected part."""
     if isinstance(content, str):
         return _non_empty_texts(content)

@@ -228,7 +228,7 @@ def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
         case Turn():
             return build_message(item.role, convert_content(item.content, fallback))
         case ResultTurn():
-            return build_tool_result(item.call_id, convert_content(item.output))
+            return build_tool_result(item.call_id, convert_content(item.output, fallback))
         case CallTurn():
             arguments = item.arguments if item.type == "function_call" else {"input": item.input}
             call = build_tool_call(item.call_id, _qualify(item.namespace, item.name), arguments)
@@ -241,6 +241,8 @@ def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
         case OpaqueItem(type="compaction"):
             reason = "the earlier conversation is in a compaction item that only its provider can decrypt"
             raise field_error("input", f"{reason}; resend the full history, or start a new conversation")
+        case OpaqueItem() if fallback == "reject":
+            raise UsageError(f"an input item of type {item.type!a:.64} is not supported", code="unsupported")
         case OpaqueItem():
             warn_ignored("input item of type", item.type)
         case _:
@@ -248,11 +250,19 @@ def _convert_item(item: InputItem, fallback: Fallback) -> JsonObject | None:
     return None
 
 
+def _find_author(item: InputItem) -> str:
+    """Return an item's role. The API names every tool's result `*_output`, and a user's parts `input_*`."""
+    if isinstance(item, Turn):
+        return item.role
+    if isinstance(item, ToolsTurn) or item.type.endswith("_output"):
+        return "tool"
+    return "user" if item.type.startswith("input_") else "assistant"
+
+
 def _convert_input(items: Sequence[InputItem]) -> list[JsonObject]:
     """Convert input items to node messages, merging consecutive assistant reasoning, text and tool calls."""
     messages = list[JsonObject]()
-    roles = [item.role if isinstance(item, Turn) else "" for item in items]
-    fallbacks = choose_fallbacks(roles)  # What to do with each item's unreadable parts: reject, replace or skip.
+    fallbacks = choose_fallbacks([_find_author(item) for item in items])
     for item, fallback in zip(items, fallbacks, strict=True):
         message = _convert_item(item, fallback)
         if message is None:

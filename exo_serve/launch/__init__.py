@@ -149,7 +149,13 @@ def _run_session(host: Host, request: ModelRequest) -> int:
         key = secrets.token_hex()
         policy = AccessPolicy(owner_key=key, admits_guests=False)
         server_state = SessionContext(
-            host.async_client(), policy, {alias: model}, model=alias, placement=placement, has_vision=backend.has_vision
+            host.async_client(),
+            policy,
+            {alias: model},
+            model=alias,
+            placement=placement,
+            has_vision=backend.has_vision,
+            is_agent=Path(agent.name).name in AGENTS,
         )
 
         def configure(url: str, directory: Path) -> AgentSettings:

@@ -4,7 +4,7 @@ import logging
 import os
 import signal
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -42,21 +42,26 @@ class _DeferredErrors(logging.Handler):
 
 @dataclass(slots=True, kw_only=True)
 class SessionContext(ServerContext):
-    """Server state that loads the session's model, and no other, on demand and with the session's context."""
+    """Server state that loads the session's model, and no other, on demand and with the session's context.
+
+    What the model cannot read becomes a note only for an agent: a known one (`is_agent`), or a request with tools.
+    """
 
     model: str
     placement: Mapping[str, object]
     has_vision: bool = False
+    is_agent: bool = False
     receipt: Receipt = field(default_factory=Receipt)
 
     def build_node_request(self, body: GenerationBody) -> NodeRequest:
         if body.model != self.model:
             return ServerContext.build_node_request(self, body)
-        with accept_any_content() as placeholders:
+        accepts_any_content = self.is_agent or getattr(body, "tools", None)
+        with accept_any_content() if accepts_any_content else nullcontext(list[str]()) as placeholders:
             request = ServerContext.build_node_request(self, body)
         for placeholder in placeholders:
             self.add_warning(f"part of a message was replaced with {placeholder!a}")
-        if not self.has_vision and _has_images(request):  # The node replaces these.
+        if not self.has_vision and _has_only_optional_images(request):  # The node replaces these.
             self.add_warning(f"{self.model}: images were replaced with a note, because this model reads only text")
         routing = rpc.RoutingParams(place=True, placement=drop_none(**self.placement))
         return request.with_params(routing)
@@ -67,9 +72,10 @@ class SessionContext(ServerContext):
             yield generation
 
 
-def _has_images(request: NodeRequest) -> bool:
+def _has_only_optional_images(request: NodeRequest) -> bool:
     messages = cast("list[JsonObject]", request.choices[0].get("messages", []) if request.choices else [])
-    return any("images" in message for message in messages)
+    images = [image for message in messages for image in message.get("images", ())]
+    return bool(images) and all(image["optional"] for image in images)
 
 
 def run_agent(

@@ -25,7 +25,8 @@ IMAGES = {
     "messages": {"content": [{"type": "image", "source": {"type": "base64", "data": "YQ=="}}]},
     "ollama": {"images": ["YQ=="]},
 }
-IMAGE = {"data": "YQ==", "offset": 0, "optional": True}
+IMAGE = {"data": "YQ==", "offset": 0, "optional": False}
+REPLY = {"role": "assistant", "content": "a"}
 SCHEMA = {"type": "object", "properties": {"a": {"const": None}}}
 FORMAT = {"type": "json_schema", "schema": SCHEMA}
 FUNCTIONS = [{"type": "function", "function": {"name": name}} for name in ("f", "none")]
@@ -148,6 +149,8 @@ def test_constraints_are_forwarded(api, fields, name, expected):
         ("completions", {"prompt_logprobs": 0}, "use echo with logprobs"),
         ("completions", {"add_special_tokens": False}, "^add_special_tokens: false"),
         ("responses", {"input": [{"type": "compaction", "encrypted_content": "x"}, *MESSAGES]}, "compaction item"),
+        ("responses", {"input": [*MESSAGES, {"type": "computer_call_output"}]}, "'computer_call_output' is not"),
+        ("messages", {"system": IMAGES["messages"]["content"]}, "system image input is not supported"),
         ("generate", {"context": [1]}, "resend the full history"),
         ("generate", {"images": ["cat.png"]}, "^an image must be base64"),
     ],
@@ -158,16 +161,17 @@ def test_unsupported_constraints_are_rejected(api, fields, message):
 
 
 @pytest.mark.parametrize("api", IMAGES)
-def test_only_the_latest_image_is_required(api):
+def test_every_image_of_the_current_turn_is_required(api):
     message = {"role": "user", **IMAGES[api]}
-    earlier, latest = convert_history(api, message, message)
-    assert (earlier["images"], latest["images"]) == ([IMAGE], [IMAGE | {"optional": False}])
+    earlier, _, first, second, *_ = convert_history(api, message, REPLY, message, message, *MESSAGES, REPLY)
+    assert earlier["images"] == [IMAGE | {"optional": True}]
+    assert first["images"] == second["images"] == [IMAGE]
 
 
 @pytest.mark.parametrize("api", ["chat", "responses"])
 def test_image_of_a_system_message_is_not_dropped(api):
     system, *_ = convert_history(api, {"role": "system", **IMAGES[api]}, *MESSAGES)
-    assert system["images"] == [IMAGE | {"optional": False}]
+    assert system["images"] == [IMAGE]
 
 
 @pytest.mark.parametrize("api", ["chat", "responses", "messages"])
@@ -178,11 +182,35 @@ def test_image_keeps_its_place_between_texts(api):
 
 
 @pytest.mark.parametrize("part", [{"type": "input_audio"}, {"type": "image_url", "image_url": {"url": "cat.png"}}])
-def test_unreadable_part_is_rejected_but_does_not_block_later_turns(part):
+@pytest.mark.parametrize("api", ["chat", "responses", "messages"])
+def test_unreadable_part_is_rejected_but_does_not_block_later_turns(api, part):
     message = {"role": "user", "content": [part]}
-    with pytest.raises(UsageError, match=r"not supported|must be base64"):
-        convert_history("chat", message)
-    assert " omitted: " in convert_history("chat", message, *MESSAGES)[0]["content"]
+    for turn in ([message], [message, *MESSAGES], [*MESSAGES, message]):
+        with pytest.raises(UsageError, match=r"not supported|must be base64"):
+            convert_history(api, *turn)
+    assert " omitted: " in convert_history(api, message, REPLY, *MESSAGES)[0]["content"]
+
+
+def build_tool_step(api, content):
+    """Return a call and its result."""
+    if api == "responses":
+        call = {"type": "function_call", "call_id": "c", "name": "f", "arguments": "{}"}
+        return call, {"type": "function_call_output", "call_id": "c", "output": content}
+    if api == "messages":
+        call = {"role": "assistant", "content": [{"type": "tool_use", "id": "c", "name": "f", "input": {}}]}
+        return call, {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "c", "content": content}]}
+    call = {"role": "assistant", "tool_calls": [{"id": "c", "function": {"name": "f", "arguments": "{}"}}]}
+    return call, {"role": "tool", "tool_call_id": "c", "content": content}
+
+
+@pytest.mark.parametrize("api", ["chat", "responses", "messages"])
+def test_tool_calls_do_not_end_a_turn(api):
+    audio = [{"type": "input_audio"}]
+    readable, unreadable = build_tool_step(api, "a"), build_tool_step(api, audio)
+    for turn in ([{"role": "user", "content": audio}, *readable], [*MESSAGES, *unreadable, *readable]):
+        with pytest.raises(UsageError, match="audio input is not supported"):
+            convert_history(api, *turn)
+        assert "[audio omitted: " in json.dumps(convert_history(api, *turn, REPLY, *MESSAGES))
 
 
 @pytest.mark.parametrize("api", IMAGES)
