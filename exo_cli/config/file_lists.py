@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from enum import StrEnum
-from functools import partial
+from functools import cache, partial
 from itertools import dropwhile
 from pathlib import Path
 from stat import S_IFDIR, S_IFMT, S_IFREG
@@ -29,9 +29,12 @@ _SECRET_NAME = re.compile(
     r"(.*\.(env|pem|key|ppk|p12|pfx|jks|kdbx|secret|token|tfvars|tfstate)|\.env\..*|\.(netrc|npmrc|pypirc|pgpass)"
     r"|kubeconfig|secret\.next|.*-key(\.previous)?|keys(\.txt)?|(.*[._-])?token(\.txt|\.json)?|env(?=\.)"
     r"|(.*[._-])?(secrets?|credentials?|passwords?|api[_-]?keys?)(([._-].*)?\.(json|ya?ml|toml|ini|txt|csv))?)"
-    r"(~|\.(bak|backup|old|orig|enc|local|dev|development|staging|prod|production))*",
+    r"(~|[._-](bak|backup|old|orig|enc|local|dev|development|staging|prod|production))*",
     re.IGNORECASE,
 )
+_COPY_MARK = re.compile(r"^copy of |(\s?\(\d+\)|(\s-)?\scopy|\s\d+)(?=[\s.(]|$)", re.IGNORECASE)
+"""What browsers and file managers add to the name of a second copy."""
+_WORD_SEPARATORS = re.compile(r"[\s()\[\]{}]+")
 _SECRET_TEXT = re.compile(
     r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY( BLOCK)?-----"
     r"|\b(AKIA[A-Z0-9]{16}|gh[opsu]_\w{36}|github_pat_\w{40}|hf_[A-Za-z0-9]{34}|xox[bp]-[\w-]{24}"
@@ -89,23 +92,60 @@ class FileLister:
         self.skipped = dict[str, SkipReason]()
         self._max_entries = max_entries
         self._encoding = encoding or "utf-8"
+        self._binding_rules = dict[str, list[_IgnoreRule]]()
+        """Git's rules for each folder that `check_names` has passed. They do not give way in its next walk."""
 
     def check_names(self, names: Sequence[str], hint: str) -> list[str]:
-        """Return names that a wildcard may have matched, without dependency and cache folders.
+        """Return names that a wildcard may have matched, without dependencies, caches and what Git ignores.
 
-        Raises BadDataError with `hint` if a file may be secret, because a named file is never skipped.
+        Raises BadDataError with `hint` if a file may be secret, because the user may have typed its name.
         """
         if secrets := [name for name in names if self._is_secret_file(name)]:
             raise BadDataError(f"possibly secret, so nothing is sent: {', '.join(secrets)}", hint)
         generated = dict.fromkeys(filter(_is_generated, names), SkipReason.GENERATED)
-        self.skipped |= generated
-        return [name for name in names if name not in generated]
+        skipped = dict.fromkeys(self._find_ignored(names), SkipReason.IGNORED) | generated
+        self.skipped |= skipped
+        return [name for name in names if name not in skipped]
+
+    def _find_ignored(self, names: Sequence[str]) -> list[str]:
+        """Return the names that Git ignores below their common folder, which the user must have typed.
+
+        Files count only if the names are all that their folders hold, as from `*`, and Git does not ignore them all.
+        """
+        paths = {name: _resolve_parent(name) for name in names if os.path.lexists(name)}
+        if not _lists_whole_folders(set(paths.values())):
+            paths = {name: path for name, path in paths.items() if os.path.isdir(name)}
+        if not paths:
+            return []
+        top = Path(os.path.commonpath([_resolve_parent(name).parent for name in names]))
+
+        @cache
+        def load_rules(folder: Path) -> list[_IgnoreRule]:
+            return _add_rules(folder, _load_outer_rules(top) if folder == top else load_rules(folder.parent))
+
+        def is_ignored(path: Path, *, is_folder: bool) -> bool:
+            if path == top:
+                return False
+            if is_ignored(path.parent, is_folder=True):
+                return True
+            return _is_ignored(path, load_rules(path.parent), is_folder=is_folder)
+
+        ignored = list[str]()
+        for name, path in paths.items():
+            if is_ignored(path, is_folder=os.path.isdir(name)):
+                ignored.append(name)
+            elif os.path.isdir(name):
+                is_inside = path != top and not os.path.islink(path)
+                self._binding_rules[name] = load_rules(path.parent) if is_inside else _load_outer_rules(path.resolve())
+        if len(ignored) == len(paths):
+            return list(filter(os.path.isdir, ignored))
+        return ignored
 
     def _is_secret_file(self, name: str) -> bool:
         if not os.path.isfile(name):
             return False
         paths = (Path(name), Path(os.path.realpath(name)))
-        return any(_SECRET_NAME.fullmatch(path.name) for path in paths) or self._inspect(name) is SkipReason.SECRET
+        return any(_is_secret_name(path.name) for path in paths) or self._inspect(name) is SkipReason.SECRET
 
     def walk(
         self, folder: str, pattern: str = "*", *, binary_suffixes: tuple[str, ...] = (), outputs: Collection[str] = ()
@@ -121,8 +161,13 @@ class FileLister:
         """
         real_folder = Path(os.path.realpath(folder))
         judge = partial(self._judge, binary_suffixes=binary_suffixes)
-        # Git's rules never empty a named folder. Those from above it give way first, and then its own.
-        for rules in (_load_outer_rules(real_folder), [], None):
+        self.skipped.pop(folder, None)  # It may be named alone after a wildcard.
+        attempts: list[list[_IgnoreRule] | None]
+        if folder in self._binding_rules:
+            attempts = [self._binding_rules.pop(folder)]
+        else:  # Git's rules never empty a folder that is named alone. Those from above it give way first.
+            attempts = [_load_outer_rules(real_folder), [], None]
+        for rules in attempts:
             scanned = self._scan(Path(folder), real_folder, rules)
             entries = {entry.real_path: entry for entry in scanned if entry.real_path not in outputs}
             has_ignored = any(entry.reason is SkipReason.IGNORED for entry in entries.values())
@@ -219,12 +264,38 @@ def _judge_name(real_path: Path, rules: Sequence[_IgnoreRule], *, is_folder: boo
         return SkipReason.HIDDEN
     if is_folder and _is_generated(str(real_path)):
         return SkipReason.GENERATED
-    if not is_folder and _SECRET_NAME.fullmatch(real_path.name):
+    if not is_folder and _is_secret_name(real_path.name):
         return SkipReason.SECRET
+    return SkipReason.IGNORED if _is_ignored(real_path, rules, is_folder=is_folder) else None
+
+
+def _is_ignored(real_path: Path, rules: Sequence[_IgnoreRule], *, is_folder: bool) -> bool:
     for rule in reversed(rules):  # As in Git, the last line of the innermost file decides.
         if rule.matches(str(real_path), is_folder=is_folder):
-            return SkipReason.IGNORED if rule.ignores else None
-    return None
+            return rule.ignores
+    return False
+
+
+def _is_secret_name(name: str) -> bool:
+    """Return whether a file's name suggests a secret. Spaces and brackets separate words as dashes do."""
+    parts = _COPY_MARK.sub("", name).split(".")
+    tidy_name = ".".join(_WORD_SEPARATORS.sub("-", part).strip("-") for part in parts)
+    return bool(_SECRET_NAME.fullmatch(name) or _SECRET_NAME.fullmatch(tidy_name))
+
+
+def _resolve_parent(name: str) -> Path:
+    """Return the real path of a directory entry, without following the entry itself if it is a link."""
+    path = Path(name)
+    return Path(os.path.normpath(Path(os.path.realpath(path.parent), path.name)))
+
+
+def _lists_whole_folders(paths: set[Path]) -> bool:
+    """Return whether paths include everything beside them that `*` would match."""
+    try:
+        siblings = (path for folder in {path.parent for path in paths} for path in folder.iterdir())
+        return all(path in paths or path.name.startswith(".") for path in siblings)
+    except OSError:
+        return False
 
 
 def _is_wanted(entry: _Entry, wanted: Sequence[_IgnoreRule]) -> bool:

@@ -1,12 +1,16 @@
 """What the reader of folders lists and skips, with Git as the reference for its ignore files."""
 
 import subprocess
+from glob import glob
 from pathlib import Path
 from random import Random
 
 import pytest
 
 from exo_cli.config.file_lists import FileLister, SkipReason
+from exo_cli.engine.core.errors import BadDataError
+
+# ruff: noqa: PTH207 - glob matches what a shell would
 
 
 @pytest.fixture(autouse=True)
@@ -132,3 +136,62 @@ def test_each_repository_and_worktree_has_its_own_rules():
     write({f"all/{folder}/x.{suffix}": "text" for folder in ("main", "tree") for suffix in ("c", "o", "tmp")})
     listed = [*list_with_git("all/main"), *list_with_git("all/tree")]
     assert list(FileLister().walk("all")) == listed == ["all/main/x.c", "all/tree/x.c"]
+
+
+def test_spaces_and_brackets_hide_no_secret():
+    private = (
+        "credentials (1).json", "credentials(1).json", "secrets copy.yaml", "Chrome Passwords.csv", "API key.txt",
+        "[old] secrets.txt", "my (token).txt", "token (2).json", "keys - Copy (2).txt", "prod.env copy 2",
+        "server.key (old)", "Copy of kubeconfig", "secrets\N{NO-BREAK SPACE}2026.toml",
+    )  # fmt: skip
+    public = ["env (1).py", "my secrets.md", "secretary (1).txt", "token counts.txt"]
+    write({f"a/{name}": "text" for name in (*private, *public)})
+    assert list(FileLister().walk("a")) == [f"a/{name}" for name in public]
+    with pytest.raises(BadDataError, match="possibly secret"):
+        FileLister().check_names([f"a/{public[0]}", f"a/{private[0]}"], "ls")
+
+
+def read_names(lister, names):
+    passed = lister.check_names(names, "ls")
+    return [file for name in passed for file in (lister.walk(name) if Path(name).is_dir() else [name])]
+
+
+@pytest.fixture(params=["repository", "plain folder"])
+def _project(request, monkeypatch):
+    names = (
+        "a.py",
+        "dump.sql",
+        "config/db.yml",
+        "logs/a",
+        "private/a.csv",
+        "private/old/b.csv",
+        "src/b.py",
+        "src/b.sql",
+    )
+    write({f"p/{name}": "text" for name in names})
+    write({"p/.gitignore": "private/\n*.sql\nconfig/db.yml", "p/logs/.gitignore": "*"})
+    monkeypatch.chdir("p")
+    if request.param == "repository":
+        git(".", "init", "-q")
+
+
+@pytest.mark.usefixtures("_project")
+def test_wildcard_sends_no_more_than_its_folder():
+    by_wildcard, by_folder = FileLister(), FileLister()
+    assert read_names(by_wildcard, sorted(glob("*"))) == list(by_folder.walk(".")) == ["a.py", "src/b.py"]
+    ignored = {name for name, reason in by_wildcard.skipped.items() if reason is SkipReason.IGNORED}
+    assert ignored == {"config/db.yml", "dump.sql", "logs/a", "private", "src/b.sql"}
+    assert read_names(FileLister(), sorted(glob("*/*"))) == ["src/b.py"]
+    assert read_names(FileLister(), ["private/", "./src"]) == ["src/b.py"]
+
+
+@pytest.mark.usefixtures("_project")
+def test_ignored_name_that_was_typed_is_read():
+    assert read_names(FileLister(), ["a.py", "dump.sql"]) == ["a.py", "dump.sql"]
+    assert read_names(FileLister(), sorted(glob("private/*"))) == ["private/a.csv", "private/old/b.csv"]
+    write({"logs/b": "text"})
+    assert read_names(FileLister(), sorted(glob("logs/*"))) == ["logs/a", "logs/b"]
+    lister = FileLister()
+    read_names(lister, sorted(glob("*")))
+    assert [*lister.walk("config"), *lister.walk("private")] == ["config/db.yml", "private/a.csv", "private/old/b.csv"]
+    assert "private" not in lister.skipped
