@@ -94,7 +94,10 @@ def test_unreadable_image_fails_only_its_own_turn(served, client):
     for model, url, reason in (("smollm2", URL, "does not support image input"), (served[2], "YQ==", "not a PNG")):
         with pytest.raises(openai.BadRequestError, match=reason):
             ask(client, model, url)
-        assert ask(client, model, url, {"role": "user", "content": "Go on."})[0]
+        prompt = {"role": "user", "content": "Go on."}
+        with pytest.raises(openai.BadRequestError, match=reason):
+            ask(client, model, url, prompt)
+        assert ask(client, model, url, {"role": "assistant", "content": "Yes."}, prompt)[0]
 
 
 def test_request_that_outgrows_the_node_limit_is_a_client_error(served, client):
