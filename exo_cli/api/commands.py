@@ -111,6 +111,7 @@ __all__ = [
     "describe_ollama_model",
     "ensure_dir",
     "find_context_length",
+    "find_preset",
     "format_count",
     "format_elapsed",
     "format_latency",
@@ -580,6 +581,18 @@ def call_model_rpc[ResultT](host: Host, request: rpc.Request[ResultT, Any]) -> R
         return handlers_models.call_without_node(request, host.show_progress)
     finally:
         host.console.end_progress()
+
+
+def find_preset(host: Host, name: str | None, client: Client | None = None) -> JsonObject:
+    """Return the preset that a model's name stands for, or {}. Without `client`, no node needs to run."""
+    if not name:
+        return {}
+    request = rpc.models(model=name)
+    try:
+        reply = client.call(request) if client else call_model_rpc(host, request)
+    except NotFoundError, UsageError:  # The command that uses the name reports that.
+        return {}
+    return next((dict(item) for item in reply["items"] if item.get("source") == "preset"), {})
 
 
 def _connect_for_models(host: Host, *, is_removal: bool) -> Client | None:

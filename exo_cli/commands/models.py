@@ -20,6 +20,7 @@ from exo_cli.api import (
     OutputOption,
     UsageError,
     call_model_rpc,
+    find_preset,
     normalize_model_name,
 )
 from exo_cli.cmdutil.option_flags import parse_option_flags
@@ -89,18 +90,26 @@ def add(
         params = _parse_preset_document(load_json(file, "--file", _EXPORT_HINT))
 
     # Command-line options override the values from either file. None marks an option that was not given.
+    names = {"name": name, "from": normalize_model_name(source) if source else source}
+    params |= {key: value for key, value in names.items() if value is not None}
     overrides = {
-        "name": name,
-        "from": normalize_model_name(source) if source else source,
         "system": chat_options.read_system_prompt(ctx),
         "stop": flags["stop"] or None,  # An empty list also counts as not given.
     } | parse_option_flags(flags)
-    params |= {key: value for key, value in overrides.items() if value is not None}
     if logit_bias := flags["logit_bias"]:
-        params["logit_bias"] = [
+        overrides["logit_bias"] = [
             chat_options.parse_logit_bias_option(bias, "exo models add NAME") for bias in logit_bias
         ]
-    if sampling := chat_options.build_sampling_params(flags):
+    sampling = chat_options.build_sampling_params(flags)
+    if configured_keys := chat_options.list_configured_keys(
+        ctx
+    ):  # These fill only what the file and the base leave open.
+        base = find_preset(host, params.get("from"))
+        for key in configured_keys & (chat_options.list_preset_keys(params) | chat_options.list_preset_keys(base)):
+            overrides.pop(key, None)
+            sampling.pop(key, None)
+    params |= {key: value for key, value in overrides.items() if value is not None}
+    if sampling:
         params["sampling"] = {**(params.get("sampling") or {}), **sampling}
 
     required_options = {"name": "NAME", "from": "--from"}

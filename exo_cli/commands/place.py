@@ -6,7 +6,17 @@ from typing import Annotated, Any, cast
 
 import typer
 
-from exo_cli.api import BadDataError, EndpointOption, ExitCode, Host, OutputOption, UsageError, normalize_model_name
+from exo_cli.api import (
+    BadDataError,
+    EndpointOption,
+    ExitCode,
+    Host,
+    OutputOption,
+    UsageError,
+    chat_options,
+    find_preset,
+    normalize_model_name,
+)
 from exo_cli.cmdutil.option_flags import parse_option_flags
 from exo_cli.cmdutil.watch_option import TimeoutOption
 from exo_cli.config.flag_parameters import with_option_flags
@@ -140,6 +150,10 @@ def place(
     host = Host.of(ctx)
     params = build_place_params(model, plan, flags | {"dry_run": dry_run, "every": every}, implicit_options(ctx))
     with host.connect_as_owner() as client:
+        if not plan and (configured_keys := chat_options.list_configured_keys(ctx)):
+            preset = find_preset(host, str(params["model"]), client)
+            for key in configured_keys & chat_options.list_preset_keys(preset):
+                params.pop(key, None)
         if dry_run:
             reply = host.send_place(client, rpc.place(**params))
             if (candidates := reply.get("items")) is not None:  # --all

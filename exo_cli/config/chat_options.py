@@ -13,11 +13,12 @@ import typer
 
 from exo_cli.config.flag_parameters import build_annotation
 from exo_cli.config.flag_parameters import with_option_flags as with_option_flags
-from exo_cli.config.settings import implicit_options
+from exo_cli.config.settings import implicit_options, option_source
 from exo_cli.config.short_schemas import build_field_schema, build_label_schema
 from exo_cli.engine.core.errors import BadDataError, UsageError
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import parse_logit_bias
+from exo_cli.engine.core.placement_options import PresetOptions, options_of
 from exo_cli.engine.core.sampling_options import SAMPLING_OPTIONS as SAMPLING_OPTIONS
 from exo_cli.engine.core.sampling_options import SamplingOptions
 from exo_cli.engine.store.parameters import WHOLE_CONTEXT as WHOLE_CONTEXT
@@ -142,6 +143,7 @@ def _unwrap_tool(entry: object) -> JsonObject:
 SCHEMA_OPTIONS = ("response_format", "json_schema", "schema", "labels")
 """Each of these sets the request's `json_schema`."""
 JSON_OBJECT_SCHEMA = '{"type": "object"}'
+_PRESET_KEYS = {*SAMPLING_OPTIONS, *options_of(PresetOptions), "system", "stop", "logit_bias"}
 
 
 def build_sampling_params(options: Mapping[str, Any]) -> JsonObject:
@@ -150,6 +152,25 @@ def build_sampling_params(options: Mapping[str, Any]) -> JsonObject:
     if options.get("labels"):
         params.setdefault("temperature", 0.0)
     return params
+
+
+def list_configured_keys(ctx: typer.Context) -> set[str]:
+    """Return the keys of a preset that the environment or a config file has set. A preset overrides these."""
+    keys = {name for name in ctx.params if option_source(ctx, name)}
+    if "system_file" in keys:
+        keys.add("system")
+    if {"system", "system_file"} & (ctx.params.keys() - implicit_options(ctx).keys()):
+        keys.discard("system")
+    return keys & _PRESET_KEYS
+
+
+def list_preset_keys(preset: Mapping[str, Any]) -> set[str]:
+    """Return the keys that a preset sets, with each sampling option as a key of its own."""
+    settings = {**preset, **(preset.get("sampling") or {})}
+    keys = {key for key, value in settings.items() if value not in (None, "", [], ())}
+    if any(message["role"] == "system" for message in preset.get("messages") or ()):
+        keys.add("system")
+    return keys & _PRESET_KEYS
 
 
 def list_input_files(options: Mapping[str, Any]) -> list[str | None]:

@@ -17,6 +17,7 @@ from exo_cli.api import (
     UsageError,
     catalog_name,
     chat_options,
+    find_preset,
     quote,
     read_lines,
 )
@@ -151,6 +152,7 @@ def batch(
         system=chat_options.read_system_prompt(ctx),
         chat_defaults=chat_defaults,
         embedding_defaults={name: ctx.params[name] for name in _EMBEDDING_OPTIONS if ctx.params[name]},
+        list_overridden=cache(partial(_list_overridden, host, chat_options.list_configured_keys(ctx))),
     )
     host.interrupt_message = "interrupted; run the same command to continue"
     note_once = cache(host.console.note)
@@ -188,6 +190,13 @@ def _is_on_command_line(ctx: typer.Context, name: str) -> bool:
     """Return whether an option is on the command line, as opposed to a setting or a default."""
     source = ctx.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
+
+
+def _list_overridden(host: Host, configured_keys: set[str], model: str) -> set[str]:
+    """Return the options from the config that the preset named `model` sets too."""
+    if not configured_keys:
+        return set()
+    return configured_keys & chat_options.list_preset_keys(find_preset(host, model))
 
 
 def _find_default_model(host: Host, *, embeds: bool) -> str:

@@ -3,7 +3,7 @@
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import cache
 from typing import ClassVar, NamedTuple, cast
@@ -319,6 +319,11 @@ def _shorten_model_name(name: str) -> str:
     return catalog_name(normalize_model_name(name))
 
 
+def _omit_options(params: JsonObject, keys: Set[str]) -> JsonObject:
+    sampling = {key: value for key, value in params["sampling"].items() if key not in keys}
+    return {key: value for key, value in params.items() if key not in keys} | {"sampling": sampling}
+
+
 @dataclass(frozen=True, slots=True)
 class RequestBuilder:
     """Builds each row's request from the command's options that affect the results."""
@@ -329,6 +334,8 @@ class RequestBuilder:
     system: str | None
     chat_defaults: JsonObject
     embedding_defaults: JsonObject
+    list_overridden: Callable[[str], Set[str]] = lambda _model: frozenset()
+    """Returns the options from the config that a model's preset overrides."""
 
     def list_properties(self) -> list[str]:
         """Return the top-level properties of the schema."""
@@ -347,10 +354,14 @@ class RequestBuilder:
         url, body, custom_id = self._unpack(row)
         name = self.model or body.get("model")
         model = _shorten_model_name(name) if name and isinstance(name, str) else self.find_default_model()
-        body = {**body, "model": model, **self._build_system_override(url, body)}
+        overridden = self.list_overridden(model)
+        body = {**body, "model": model}
+        if "system" not in overridden:
+            body |= self._build_system_override(url, body)
         body.pop("stream", None)
         _, capability = _ENDPOINTS[url]
-        defaults = {"completion": self.chat_defaults, "embedding": self.embedding_defaults}.get(capability, {})
+        chat_defaults = _omit_options(self.chat_defaults, overridden) if overridden else self.chat_defaults
+        defaults = {"completion": chat_defaults, "embedding": self.embedding_defaults}.get(capability, {})
         request = RowRequest(url, body, defaults, custom_id, row)
         if row.prompt is None:  # A body that was built from a prompt is always valid.
             try:

@@ -21,7 +21,9 @@ from exo_cli.api import (
     NotFoundError,
     UnavailableError,
     UsageError,
+    chat_options,
     find_context_length,
+    find_preset,
     normalize_model_name,
     quote,
     rpc,
@@ -57,10 +59,14 @@ def launch(
         str | None,
         typer.Option("--model", "-m", metavar="MODEL", help="Model to use.", show_default="the placed one, else ask"),
     ] = None,
-    context: Annotated[
+    context_tokens: Annotated[
         int | None,
         typer.Option(
-            metavar="TOKENS", min=1, help="Minimum context length.", show_default="65536, or the most that fits"
+            "--context",
+            metavar="TOKENS",
+            min=1,
+            help="Minimum context length.",
+            show_default="65536, or the most that fits",
         ),
     ] = None,
     kv_bits: Annotated[
@@ -95,10 +101,11 @@ def launch(
     request = ModelRequest(
         agent=describe_command(agent),
         model=normalize_model_name(model) if model else "",  # If this is empty, the model is chosen later.
-        context_tokens=context,
+        context_tokens=context_tokens,
         kv_bits=kv_bits,
         other_options=_list_options_for_hints(host, print_only, api_key_file),  # Suggested commands repeat these.
         arguments=tuple(arguments or ()),
+        configured_keys=frozenset(chat_options.list_configured_keys(ctx)),
     )
     is_after_dashes = ctx.meta["n_words_after_dashes"] > len(request.arguments)
     if agent not in AGENTS and not is_after_dashes:
@@ -138,6 +145,7 @@ def _run_session(host: Host, request: ModelRequest) -> int:
     with _connect(host, request, start=True) as client:
         if not request.model:
             request = _ask_for_model(host, client, request)
+        request = request.with_preset(find_preset(host, request.model, client))
         model, instances = find_instances(client, request)
         instance = prepare_instance(host, client, replace(request, model=model), instances)
         context_tokens = instance["context_tokens"]
@@ -234,6 +242,7 @@ def _print_script(host: Host, request: ModelRequest, api_key_file: Path | None) 
 
     Nothing is started. If the server or the model is not running, tell the user which commands would start them.
     """
+    request = request.with_preset(find_preset(host, request.model))
     report = _query_node(host, request)
     request = replace(request, model=report.model)  # Without --model, this fills in the placed model.
     api_key = _read_first_key(api_key_file) if api_key_file else None

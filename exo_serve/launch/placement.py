@@ -6,7 +6,7 @@ the node reports the limits that would, most precise cache first.
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import Self, cast
 
 from exo_cli.api import (
     Client,
@@ -40,6 +40,7 @@ class ModelRequest:
         context_tokens: The minimum context length from `--context`, if given.
         other_options: The command-line options that do not affect placement, for suggested commands to repeat.
         arguments: The arguments for the agent.
+        configured_keys: The options that come from the config, not from the command line.
     """
 
     agent: Agent
@@ -48,6 +49,18 @@ class ModelRequest:
     kv_bits: int | None = None
     other_options: tuple[str, ...] = ()
     arguments: tuple[str, ...] = ()
+    configured_keys: frozenset[str] = frozenset()
+
+    def with_preset(self, preset: JsonObject) -> Self:
+        """Let a preset override the config's options. Its context is a minimum, so it only raises exo's own default."""
+        request = self
+        if preset.get("kv_bits") and "kv_bits" in self.configured_keys:
+            request = replace(request, kv_bits=preset["kv_bits"])
+        if tokens := preset.get("context_tokens"):
+            raises_default = self.context_tokens is None and tokens > DEFAULT_CONTEXT_TOKENS
+            if raises_default or "context_tokens" in self.configured_keys:
+                request = replace(request, context_tokens=max(tokens, self.agent.min_context_tokens))
+        return request
 
     @property
     def min_tokens(self) -> int:

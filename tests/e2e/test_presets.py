@@ -1,5 +1,7 @@
 """Model presets in a two-node cluster."""
 
+import re
+
 import pytest
 
 from tests.e2e.cluster import wait_until
@@ -59,3 +61,16 @@ def test_preset_limits_a_chat_that_sets_no_limit(new_home, script, tmp_path):
     assert (result.out, result.err.splitlines()[-1]) == ("xxx\n", "stopped at 3 tokens (the preset's max_tokens)")
     result = home.exo("chat", "-m", "short", "hello", "--json-schema", tmp_path / "schema.json")
     assert (result.code, result.out) == (7, "xxx\n")
+
+
+def test_batch_prefers_the_preset_to_the_config(new_home, script):
+    home = new_home()
+    write_stub_model(home.path / "models/org--tiny")
+    home.start(engine=script("repeat forever token x"))
+    home.exo("models", "add", "short", "--from", "org/tiny", "--max-tokens", 3, "--system", "Be brief.").ok()
+    home.exo("config", "set", "batch.max-tokens", 7).ok()
+    home.exo("config", "set", "batch.system", "Be verbose.").ok()
+    for arguments, length in ((["short"], 3), (["org/tiny"], 7), (["short", "--max-tokens", 5], 5)):
+        preview = home.exo("batch", "-", "--preview", 1, "-m", *arguments, stdin="hello").ok().out
+        assert max(map(len, re.findall("x+", preview))) == length
+        assert ("Be verbose." in preview) == (arguments == ["org/tiny"])

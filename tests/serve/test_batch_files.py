@@ -542,3 +542,15 @@ def test_a_stored_answer_that_was_cut_for_a_loop_runs_again(tmp_path):
     [cut, _] = write_journal(path, None, ["cut", "whole"], finishes=True)
     path.write_text(path.read_text().replace(cut, f"{cut}_loop"))
     assert write_journal(path, None, ["cut", "whole"], finishes=True) == [cut]
+
+
+def test_preset_overrides_the_config_for_its_own_rows():
+    defaults = {"sampling": {"temperature": 1, "top_k": 5}, "stop": ["config"]}
+    overridden = {"brief": {"system", "temperature", "stop"}, "other": set()}
+    builder = RequestBuilder(None, str, False, "config", defaults, {}, overridden.__getitem__)
+    preset = {"system": "preset", "sampling": {"temperature": 0}, "stop": ["preset"]}
+    for model, source, temperature in (("brief", "preset", 0), ("other", "config", 1)):
+        row = Row("a", 1, {"model": model, "messages": [{"role": "user", "content": "hi"}]})
+        [params] = builder.build(row).to_node_request(preset).choices
+        assert (params["messages"][0]["content"], params["stop"]) == (source, [source])
+        assert params["sampling"] == {"temperature": temperature, "top_k": 5}

@@ -20,6 +20,7 @@ from exo_cli.commands.chat.file_names import NAME_SEPARATOR, FileListCommand, wa
 from exo_cli.commands.chat.history import (
     build_snapshot,
     check_last_chat_is_saved,
+    collect_settings,
     mark_unsaved,
     resume_chat,
     save_chat,
@@ -35,6 +36,7 @@ from exo_cli.commands.chat.request import (
 )
 from exo_cli.commands.chat.session import (
     Conversation,
+    apply_defaults,
     attach_named_images,
     choose_model,
     load_last_model,
@@ -203,6 +205,8 @@ def chat(
     if system_prompt := chat_options.read_system_prompt(ctx):
         conversation.set_system_prompt(system_prompt)
     conversation.initial_snapshot = build_snapshot(conversation)
+    settings = collect_settings(conversation) | {"system": system_prompt}
+    conversation.defaults = {key: settings.get(key) for key in chat_options.list_configured_keys(ctx)}
 
     resume = resume or conversation_id is not None
     if model is None and not resume:
@@ -413,5 +417,6 @@ def _connect_session(host: Host, conversation: Conversation, start: bool) -> Ite
             instance = require_model(host, client, conversation)  # This places a missing model, or raises.
             if conversation.keep_alive_seconds is not None:
                 set_keep_alive(host, client, instance["instance_id"], conversation.keep_alive_seconds)
+        apply_defaults(host, client, conversation)
         yield client
         _warn_if_keep_alive_is_cut(host, client, conversation)

@@ -5,11 +5,10 @@ import time
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from exo_cli.api import BadStateError, ExoError, Hint, Host
 from exo_cli.cmdutil.chat_store import SavedChat, open_store
-from exo_cli.commands.chat.session import Conversation
+from exo_cli.commands.chat.session import Conversation, apply_defaults
 from exo_cli.config.chat_options import SAMPLING_OPTIONS, SCHEMA_OPTIONS
 from exo_cli.engine.core.lib.json_values import JsonObject
 from exo_cli.engine.core.lib.units import format_count
@@ -128,8 +127,11 @@ def restore_snapshot(
         conversation.request_options.pop(key, None)
     conversation.stop = []
     _restore_settings(conversation, initial.get("settings", {}), cli_options=())
+    conversation.chosen_keys = set()
     configured_prompt = "".join(message["content"] for message in initial["messages"])
     conversation.start_over(snapshot["messages"])
+    if conversation.system_prompt:
+        conversation.chosen_keys.add("system")
     # The configured system prompt applies if it was typed, or if the saved messages have none.
     is_system_typed = "system" in typed_options or "system_file" in typed_options
     if configured_prompt and (is_system_typed or not conversation.system_prompt):
@@ -142,6 +144,7 @@ def restore_snapshot(
     if isinstance(settings, dict):
         for key in _restore_settings(conversation, settings, typed_options):
             host.console.warning(f"ignoring the setting {key!a:.40}")
+    apply_defaults(host, None, conversation)
     for line in _format_recap(conversation):
         host.console.info(line)
 
@@ -156,17 +159,8 @@ def _restore_settings(conversation: Conversation, settings: JsonObject, cli_opti
             continue
         is_overridden = any(name in cli_options for name in (key, *_CONFLICTING_OPTIONS.get(key, ())))
         if not is_overridden:
-            _restore_setting(conversation, key, value)
+            conversation.choose_setting(key, value)
     return invalid_keys
-
-
-def _restore_setting(conversation: Conversation, key: str, value: Any) -> None:
-    if key in SAMPLING_OPTIONS:
-        conversation.sampling[key] = value
-    elif key == "stop":
-        conversation.stop = value
-    else:
-        conversation.request_options[key] = value
 
 
 def _format_recap(conversation: Conversation) -> list[str]:

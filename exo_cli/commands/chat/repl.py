@@ -29,7 +29,13 @@ from exo_cli.commands.chat.history import (
 )
 from exo_cli.commands.chat.interrupts import InterruptGate
 from exo_cli.commands.chat.request import MAX_PROMPT_BYTES, PROMPT_TOO_LONG
-from exo_cli.commands.chat.session import Conversation, attach_named_images, require_model, stream_response
+from exo_cli.commands.chat.session import (
+    Conversation,
+    apply_defaults,
+    attach_named_images,
+    require_model,
+    stream_response,
+)
 from exo_cli.config.chat_options import JSON_OBJECT_SCHEMA, SAMPLING_OPTIONS
 from exo_cli.config.input_files import read_image
 from exo_cli.engine.client import Client
@@ -352,6 +358,7 @@ def _show_or_switch_model(repl: Repl, argument: str) -> str:
     conversation.model = switched.model
     conversation.requested_model = switched.requested_model
     conversation.n_omitted = 0  # This model may have a longer context.
+    apply_defaults(repl.host, repl.client, repl.conversation)
     return f"now chatting with {argument}"
 
 
@@ -389,7 +396,7 @@ def _show_system_prompt(repl: Repl, _argument: str) -> str:
 def _show_or_set_system_prompt(repl: Repl, argument: str) -> str:
     if not argument:
         return _show_system_prompt(repl, argument)
-    repl.conversation.set_system_prompt(_read_message(repl, argument))
+    repl.conversation.choose_setting("system", _read_message(repl, argument))
     return "system prompt updated"
 
 
@@ -428,6 +435,7 @@ def _load_conversation(repl: Repl, argument: str) -> str | None:
         restore_snapshot(repl.host, repl.conversation, snapshot, repl.typed_options)
     else:
         repl.conversation.start_over(messages)
+        repl.conversation.chosen_keys.add("system")
     repl.own_files.clear()
     with suppress(OSError):
         # Let /save overwrite this file without asking only if it is in exo's own format, so that no fields are lost.
@@ -460,16 +468,15 @@ def _set_parameter(repl: Repl, argument: str) -> str:
         raise UsageError(f"expected a value for one of {', '.join(SAMPLING_OPTIONS)}, stop", hint)
     try:
         if key == "stop":
-            conversation.stop = [word for word in shlex.split(value_text) if word]
+            conversation.choose_setting("stop", [word for word in shlex.split(value_text) if word])
             return f"stop set to {value_text}"
         # Some of Ollama's special values set another parameter: `top_p 0` means `temperature 0`.
         target_key, value = parse_sampling_parameter(key, value_text)
     except ValueError as error:
         raise UsageError(f"{key}: {str(error).lower()}", hint) from None
+    conversation.choose_setting(target_key, value)
     if value is None:
-        conversation.sampling.pop(target_key, None)
         return f"{target_key} reset to its default"
-    conversation.sampling[target_key] = value
     shown_value = value_text if target_key == key else value
     return f"{target_key} set to {shown_value}"
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from exo_cli.api import (
     PRODUCT,
@@ -19,6 +19,8 @@ from exo_cli.api import (
     NotFoundError,
     UsageError,
     WaitTimeoutError,
+    chat_options,
+    find_preset,
 )
 from exo_cli.cmdutil.chat_store import SavedChat
 from exo_cli.cmdutil.transcript import is_transcript
@@ -44,7 +46,8 @@ class Conversation:
     its response failed or never started; it stays out of the history unless retried with /again. Requests leave out the
     first `n_omitted` messages of the `dialogue`. `writer` has the current turn's response so far. `initial_snapshot`
     has what the command line and the config have set. `new_name` is given at the next save. `on_answer` receives a
-    usable answer before its output ends, and returns the ID under which it is saved.
+    usable answer before its output ends, and returns the ID under which it is saved. `defaults` has the settings from
+    the config, which a preset overrides, except for the `chosen_keys` that a session or a saved chat has set.
     """
 
     model: str | None
@@ -67,6 +70,8 @@ class Conversation:
     keep_alive_seconds: int | None = None
     last_warning: str | None = None
     initial_snapshot: JsonObject = field(default_factory=dict[str, object])
+    defaults: JsonObject = field(default_factory=dict[str, object])
+    chosen_keys: set[str] = field(default_factory=set[str])
     saved: SavedChat | None = None
     new_name: str | None = None
     on_answer: Callable[[str], int | None] | None = None
@@ -118,6 +123,25 @@ class Conversation:
     def set_system_prompt(self, text: str) -> None:
         self.messages = [{"role": "system", "content": text}, *self.dialogue]
 
+    def set_setting(self, key: str, value: Any) -> None:
+        """Set the system prompt, the stop sequences, or a sampling or request option. None unsets it."""
+        options = self.sampling if key in chat_options.SAMPLING_OPTIONS else self.request_options
+        if key == "system" and value:
+            self.set_system_prompt(value)
+        elif key == "system":
+            self.messages = self.dialogue
+        elif key == "stop":
+            self.stop = value or []
+        elif value is None:
+            options.pop(key, None)
+        else:
+            options[key] = value
+
+    def choose_setting(self, key: str, value: Any) -> None:
+        """Set a setting so that neither a preset nor the config overrides it."""
+        self.chosen_keys.add(key)
+        self.set_setting(key, value)
+
     def start_turn(self) -> None:
         """Start the timeout for one turn, which includes placing the model."""
         self.writer = None
@@ -149,6 +173,14 @@ def choose_model(host: Host, client: Client, conversation: Conversation) -> None
         placed = [item for item in client.list_default_instances() if "completion" in item["capabilities"]]
         if not placed:  # Without a name, the node would choose a leftover.
             conversation.requested_model = conversation.model = load_last_model(host) or DEFAULT_MODEL
+
+
+def apply_defaults(host: Host, client: Client | None, conversation: Conversation) -> None:
+    """Use the config's defaults for the settings that the model's preset leaves open, and unset the others."""
+    if keys := conversation.defaults.keys() - conversation.chosen_keys:
+        preset_keys = chat_options.list_preset_keys(find_preset(host, conversation.model, client))
+        for key in keys:
+            conversation.set_setting(key, None if key in preset_keys else conversation.defaults[key])
 
 
 def require_model(host: Host, client: Client, conversation: Conversation) -> rpc.Instance:
@@ -307,6 +339,7 @@ def _omit_messages(host: Host, conversation: Conversation, count: int, reason: s
 
 def _stream_response_once(host: Host, client: Client, conversation: Conversation, *, may_place: bool) -> str:
     """Send the chat request, print the response as it streams, and return its text."""
+    apply_defaults(host, client, conversation)
     remaining_seconds = conversation.remaining_seconds
     truncation: JsonObject = {"truncate": True} if len(conversation.dialogue) > 1 else {}
     stream = client.stream(
