@@ -101,9 +101,8 @@ def add(
             chat_options.parse_logit_bias_option(bias, "exo models add NAME") for bias in logit_bias
         ]
     sampling = chat_options.build_sampling_params(flags)
-    if configured_keys := chat_options.list_configured_keys(
-        ctx
-    ):  # These fill only what the file and the base leave open.
+    # The config's defaults fill only what the file and the base preset leave open.
+    if configured_keys := chat_options.list_configured_keys(ctx):
         base = find_preset(host, params.get("from"))
         for key in configured_keys & (chat_options.list_preset_keys(params) | chat_options.list_preset_keys(base)):
             overrides.pop(key, None)
@@ -574,9 +573,9 @@ def verify(
     host.show_item(views.MODEL, reply)
     item = reply["item"]
     if corrupt_files := item.get("damaged"):
-        raise BadDataError(
-            f"{corrupt_files[0]} in {item.get('path')} is corrupt", f"exo models rm {quote(item.get('model'))}"
-        )
+        # The name may be a preset's, or also that of an intact copy. By path, only this copy can be deleted.
+        path = item.get("path")
+        raise BadDataError(f"{corrupt_files[0]} in {path} is corrupt", f"exo models rm {quote(path)}")
     if missing_files := item.get("missing"):
         if not item.get("layers"):
             raise BadDataError(

@@ -100,7 +100,7 @@ class Dispatcher:
 
     def _record_failure(self, key: str, request: RowRequest, error: ExoError) -> JsonObject:
         if error.code == "missing_capability" and "capabilities" in error.details:
-            self.hints[error.code] = Hint.advice("these rows need another --model")
+            self.hints[error.code] = Hint.advice("these rows need a job of their own, with another --model")
         elif request.row.remedy:
             self.hints[request.row.remedy] = request.row.remedy
         elif error.hints and error.code in _CODES_WITH_REMEDY:

@@ -31,7 +31,7 @@ def place_model(host: Host, client: Client, name: str, capability: str, options:
         return host.ensure(client, {"model": name, "capability": capability})
     except ExoError as error:
         if not options.has_model:
-            hint = Hint.advice(f"add -m MODEL to use another model than {name}")
+            hint = Hint.advice(f"add -m MODEL to answer every row with another model than {name}")
             error.hints = (hint, MODELS_HINT) if error.code == NotFoundError.code else (hint, *error.hints)
         raise
 

@@ -226,7 +226,7 @@ class RowRequest(NamedTuple):
         Raises BadStateError if an answer was cut for a loop, or a flat result's answer was truncated and is unusable.
         """
         if any(end.item.get("cut_by") == "loop" for end in ends):
-            hint = Hint.advice("run it again with another --seed, or with --repetition-penalty 1.1")
+            hint = Hint.advice("give these rows a job of their own, with another --seed or --repetition-penalty 1.1")
             raise BadStateError("the answer fell into a repetition loop", hint, code="truncated")
         response = _build_response(key, body, deltas, ends)
         if self.custom_id is not None:

@@ -32,9 +32,9 @@ from exo_serve.batch.workbook import Cell, UncomputedFormula, read_sheets
 HELP_HINT = "exo batch --help"
 MODELS_HINT = Hint("exo models fit", "lists the models that fit")
 SKIP_HINT = Hint.advice("with --skip-bad, a bad row gets an error and the others run")
-ENCODING_HINT = Hint.advice(
-    "save it as UTF-8, or name its --encoding: cp1252 (Western), cp1250 (Central European), cp1254 (Turkish), "
-    "cp1251, gbk, shift_jis, mac_roman, utf-16-le, ..."
+_ENCODING_ADVICE = (
+    "correct the bad lines, or if none of the file is UTF-8, name its --encoding: cp1252 (Western), "
+    "cp1250 (Central European), cp1254 (Turkish), cp1251, gbk, shift_jis, mac_roman, utf-16-le, ..."
 )
 FORMULA_HINT = Hint.advice("to compute formulas, open the workbook in a spreadsheet program, recalculate and save it")
 RESULT_COLUMNS = ("output", "finish_reason", "error", "record_id")
@@ -124,6 +124,7 @@ class RowReader:
     """The input options. `note` reports each guess, and may get the same message many times.
 
     The readers yield each non-blank row or its error, and raise ExoError if the rest of a file cannot be read.
+    An option applies to all files, so with `has_several_files`, none is suggested as the cure for one of them.
     """
 
     note: Callable[[str], None]
@@ -136,6 +137,7 @@ class RowReader:
     skips_bad: bool = False
     embeds: bool = False
     lister: FileLister = field(default_factory=FileLister)
+    has_several_files: bool = False
 
     def read(self, paths: Sequence[str], out: Path | None = None) -> Iterator[Row | BadDataError]:
         """Read files and folders."""
@@ -147,14 +149,25 @@ class RowReader:
         if self.template is not None and "}" not in self.template and inputs and is_all_text:
             raise UsageError("the template has no {NAME}, so all prompts would be equal", HELP_HINT)
         named_files = set(paths)
+        reader = replace(self, has_several_files=len(inputs) > 1)
         for file, input_format in inputs:
-            for row in self._read_file(file, self.input_format or input_format):
+            for row in reader._read_file(file, self.input_format or input_format):
                 if isinstance(row, BadDataError):
                     yield row
                 elif file not in named_files and file.lower().endswith(IMAGE_SUFFIXES):
                     yield row._replace(is_optional=True)
                 else:
                     yield self._fail_if_marked(row) if self.skips_bad else row
+
+    def _format_option(self, option: str) -> str:
+        """Return how to apply an option to just the file in question."""
+        return f"{option} in a job for that file alone" if self.has_several_files else option
+
+    @property
+    def _encoding_advice(self) -> str:
+        if not self.has_several_files:
+            return _ENCODING_ADVICE
+        return f"convert that file to {self.encoding or 'UTF-8'}, and leave the others as they are"
 
     def _fail_if_marked(self, row: Row) -> Row:
         """Give a row its problem if one of its lines was unreadable."""
@@ -202,7 +215,7 @@ class RowReader:
             head = list(_strip_ends(head))
         if input_format is None:
             input_format = self._guess_format(file, head)
-            self.note(f"reading the input as {input_format}; --input-format changes that")
+            self.note(f"reading the input as {input_format}; {self._format_option('--input-format')} changes that")
         for flag, is_set, formats in (
             ("--no-header", not self.has_header, ("csv", "tsv", "xlsx")),
             ("--quotes/--no-quotes", self.quotes is not None, ("csv", "tsv")),
@@ -246,7 +259,7 @@ class RowReader:
             lines = replace(self, skips_bad=False)._read_lines(file)
             row.fields["text"] = _join_lines(file, _strip_ends(lines))
         except BadDataError as error:
-            remedy = next((hint for hint in error.hints if "--encoding" in hint), None)
+            remedy = next((hint for hint in error.hints if self._encoding_advice in hint), None)
             return row._replace(problem=strip_position(error, file), remedy=remedy)
         if not bound.columns:
             return row._replace(problem="not a picture, and the template has no {text}")
@@ -262,8 +275,8 @@ class RowReader:
 
         def replace_invalid(number: int, reason: str, text: str) -> str:
             if not self.skips_bad:
-                raise row_error(file, number, reason, ENCODING_HINT, SKIP_HINT)
-            self.note(f"warning: {file} has lines that are not text; save it as UTF-8, or name its --encoding")
+                raise row_error(file, number, reason, Hint.advice(self._encoding_advice), SKIP_HINT)
+            self.note(f"warning: {file} has lines that are not text; {self._encoding_advice}")
             return text.replace("\ufffd", _UNDECODABLE)
 
         return read_lines(
@@ -284,7 +297,8 @@ class RowReader:
 
     def _template_error(self, row: Row, placeholders: Iterable[str]) -> BadDataError:
         reason = f"no value for {', '.join(placeholders)}; the row has: {', '.join(row.fields)[:200]}"
-        return row_error(row.file, row.line, reason, Hint.advice("no row has one, so correct the --template"))
+        hint = Hint.advice(f"no row has one, so correct the {self._format_option('--template')}")
+        return row_error(row.file, row.line, reason, hint)
 
     def _reject(self, row: Row, reason: str) -> Row | BadDataError:
         return row._replace(problem=reason) if self.skips_bad else row_error(row.file, row.line, reason)
@@ -368,7 +382,7 @@ class RowReader:
             first_head = first_head or head
             if header := self._find_header(head):
                 if n_sheets > 1:
-                    self.note(f"reading only the sheet {name!r}; --sheet selects another")
+                    self.note(f"reading only the sheet {name!r}; {self._format_option('--sheet')} selects another")
                 yield from self._read_table(file, chain(head, records), header, None)
                 return
         if first_head:
@@ -393,7 +407,9 @@ class RowReader:
         if delimiter == "\t" and self.quotes is None and not is_own:
             records = self._split_tsv(file, lines, header)
         else:
-            records = _split_records(file, lines, delimiter, quotes=self.quotes is not False, bad_lines=bad_lines)
+            hint = Hint.advice(f"correct the row, or add {self._format_option('--no-quotes')} if all quotes are text")
+            quotes = self.quotes is not False
+            records = _split_records(file, lines, delimiter, hint, quotes=quotes, bad_lines=bad_lines)
         for row in self._read_table(file, records, header, delimiter):
             if bad_lines and isinstance(row, Row) and row.line in bad_lines:
                 yield row._replace(problem=_STRAY_QUOTE)
@@ -420,9 +436,12 @@ class RowReader:
                 except BadDataError:
                     quotes = False
                 if quotes:
-                    self.note(f"removing the quotes around cells of {file}; --no-quotes keeps them")
+                    self.note(
+                        f"removing the quotes around cells of {file}; {self._format_option('--no-quotes')} keeps them"
+                    )
                 else:
-                    self.note(f"warning: reading the quotes in {file} as text; with --quotes, they enclose cells")
+                    option = self._format_option("--quotes")
+                    self.note(f"warning: reading the quotes in {file} as text; with {option}, they enclose cells")
             yield from split(quotes=quotes)
 
     def _find_delimiter(self, file: str, head: list[Line], input_format: InputFormat) -> tuple[_Header, str] | None:
@@ -486,7 +505,8 @@ class RowReader:
         example = quote(f"Summarize: {{{columns[-1][:80]}}}")
         hint = Hint(f"exo batch {quote(file)} --template {example} --preview 3", "names the columns to use")
         advice = Hint.advice(
-            "with --no-header, the columns are {1}, {2}, ...; with --input-format files, a file is a row"
+            f"with {self._format_option('--no-header')}, the columns are {{1}}, {{2}}, ...; "
+            f"with {self._format_option('--input-format files')}, a file is a row"
         )
         return row_error(file, line, reason, hint, advice)
 
@@ -514,7 +534,8 @@ class RowReader:
                     continue
                 columns = self._name_columns([*header_cells, *[""] * (n_filled - len(header_cells))])
             if delimiter and self.quotes is None and columns[1:] and _may_be_merged(cells, delimiter, len(columns)):
-                self.note(f"warning: quotes in {file} join lines that look like rows; --no-quotes parts them")
+                option = self._format_option("--no-quotes")
+                self.note(f"warning: quotes in {file} join lines that look like rows; {option} parts them")
             names = columns[: max(n_named, n_filled)] if self.has_header else columns  # Drop trailing delimiters.
             stored = {name: cell for name, cell in zip(names, cells, strict=False) if isinstance(cell, Cell)}
             row = Row(file, line, dict(zip(names, values, strict=False)), cells=stored, delimiter=delimiter)
@@ -550,7 +571,7 @@ def _may_be_merged(cells: Sequence[object], delimiter: str, width: int) -> bool:
 
 
 def _split_records(
-    file: str, lines: Iterable[Line], delimiter: str, *, quotes: bool, bad_lines: set[int] | None = None
+    file: str, lines: Iterable[Line], delimiter: str, *hints: str, quotes: bool, bad_lines: set[int] | None = None
 ) -> Iterator[Record]:
     """Split lines into records. A stray quote raises BadDataError, unless `bad_lines` can take its line's number."""
     source = iter(lines)
@@ -572,8 +593,7 @@ def _split_records(
             yield number, next(reader)
         except csv.Error as error:
             if bad_lines is None:
-                hint = Hint.advice("correct the row, or add --no-quotes if all quotes are text")
-                raise row_error(file, number, f"{_STRAY_QUOTE}: {error}", hint, SKIP_HINT) from None
+                raise row_error(file, number, f"{_STRAY_QUOTE}: {error}", *hints, SKIP_HINT) from None
             returned.extendleft(reversed(list(islice(copies, reader.line_num - 1))))
             bad_lines.add(number)
             yield number, text.split(delimiter)

@@ -67,7 +67,7 @@ def test_path_requires_a_complete_model(exo, node, items, expected):
     ("overrides", "code", "expected"),
     [
         ({}, 0, ""),
-        ({"damaged": ["b"]}, 12, "error: b in /models/org--tiny is corrupt\nhint: exo models rm org/tiny\n"),
+        ({"damaged": ["b"]}, 12, "error: b in /models/org--tiny is corrupt\nhint: exo models rm /models/org--tiny\n"),
         ({"missing": ["c"]}, 12, "error: /models/org--tiny is missing c\nhint: exo models pull org/tiny\n"),
         ({"missing": ["c"], "layers": [[0, 3]]}, 0, PARTIAL_NOTICE),
     ],

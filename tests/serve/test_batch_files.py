@@ -554,3 +554,23 @@ def test_preset_overrides_the_config_for_its_own_rows():
         [params] = builder.build(row).to_node_request(preset).choices
         assert (params["messages"][0]["content"], params["stop"]) == (source, [source])
         assert params["sampling"] == {"temperature": temperature, "top_k": 5}
+
+
+def test_no_option_for_all_files_is_the_cure_for_one(tmp_path, capsys):
+    files = {"new.csv": "prompt\nZoë paid 5 €".encode(), "old.csv": "prompt\nZoë".encode("cp1252")}
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+    paths = [str(tmp_path / name) for name in files]
+    _, bad_row = RowReader(print).read([str(tmp_path)])
+    with pytest.raises(BadDataError) as caught:
+        list(RowReader(print).read(paths))
+    list(RowReader(print, skips_bad=True).read(paths))
+    for advice in (bad_row.remedy, caught.value.hints[0], capsys.readouterr().out):
+        assert "convert that file to UTF-8" in advice
+        assert "--encoding" not in advice
+
+    for content, option in (('n,prompt\n1,"a"b', "--no-quotes"), ("1,a", "--no-header")):
+        (tmp_path / "old.csv").write_text(content)
+        with pytest.raises(BadDataError) as caught:
+            list(RowReader(print).read(paths))
+        assert f"{option} in a job for that file alone" in " ".join(caught.value.hints)

@@ -30,9 +30,11 @@ from exo_cli.engine.store.files import (
     safetensors_size,
     weight_files,
 )
-from exo_cli.engine.store.manifest import read_manifest
+from exo_cli.engine.store.locations import model_locations, writable_folders
+from exo_cli.engine.store.manifest import is_commit, read_manifest
 from exo_cli.engine.store.snapshots import find_repository
 from exo_cli.engine.system.filesystem.files import editor_command, quote_path, read_json
+from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.software.installation import hf_command
 
 MODEL_NAME_HINT = Hint("exo place smollm2", "or org/name[@revision], ./folder, /a/file.gguf")
@@ -65,12 +67,29 @@ def _list_hint(path: Path) -> str:
 def _download_hint(file: Path) -> str:
     """Return the command that downloads a file again: into exo's store, the Hugging Face cache or a plain directory."""
     folder = file.parent
-    if manifest := read_manifest(folder):
-        return f"exo models rm {quote(manifest.repository)} && exo models pull {quote(manifest.repository)}"
+    manifest = read_manifest(folder)
+    if manifest and is_commit(manifest.commit):  # A copy of a peer's local model has a digest, unknown to the hub.
+        if name := _find_download_name(folder, manifest.repository):
+            return f"exo models rm {quote(name)} && exo models pull {quote(name)}"
+        hub_id, _, _gguf_tag = manifest.repository.partition(":")
+        download = f"download {quote_path(hub_id)} {quote_path(file.name)} --revision {manifest.commit}"
+        return hf_command(f"{download} --local-dir {quote_path(folder)} --force-download")
     if repository := find_repository(folder):
         download = f"download {quote_path(repository)} {quote_path(file.name)} --revision {quote_path(folder.name)}"
         return hf_command(f"{download} --force-download")
     return hf_command(f"download ORG/NAME {quote_path(file.name)} --local-dir {quote_path(folder)} --force-download")
+
+
+def _find_download_name(folder: Path, repository: str) -> str | None:
+    """Return the name by which `exo models rm` deletes this download and nothing else, or None if there is none.
+
+    A copy of a download has the same manifest, so only the folder's location tells which one it is.
+    """
+    locations = model_locations(find_paths().models, os.environ)
+    _, at_sign, revision = folder.name.partition("@")
+    name = f"{repository}{at_sign}{revision}"
+    copies = [path.resolve() for path in writable_folders(locations, name) if path.exists()]
+    return name if copies == [folder.resolve()] else None
 
 
 def diagnose_path(path: Path) -> ExoError:
@@ -279,7 +298,7 @@ def _explain_misnamed(folder: Path, names: list[str], expected: str) -> ExoError
             return _bad_data(message, Hint(_download_hint(folder / expected), "or wait for it"))
         renamed = _RENAMED.fullmatch(name)
         if renamed and name != expected and (renamed["stem"] + renamed["suffix"]).lower() == expected:
-            hint = f"mv {quote_path(folder / name)} {quote_path(folder / expected)}"
+            hint = f"mv -i {quote_path(folder / name)} {quote_path(folder / expected)}"
             return _bad_data(f"{folder / name} must be named {expected}", hint)
     return None
 

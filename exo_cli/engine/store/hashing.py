@@ -7,6 +7,7 @@ digest that this machine already had, and a *replica* is one that peers transfer
 import logging
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 import trio
 
@@ -87,10 +88,22 @@ async def check_files(
                 clear_path(folder, relative_name(folder, file), manifest)
             integrity.fill_checksums(lookup.checksums, folder, manifest, save=True)
         elif damaged:
-            hint = Hint(f"rm {quote_path(damaged[0].resolve())}", "then place the model again")
+            hint = Hint(_suggest_removal(damaged[0]), "then place the model again")
             raise BadDataError(f"{damaged[0]} does not match its checksum", hint, details=PERMANENT)
 
     await trio.to_thread.run_sync(act_on_checksums)
+
+
+def _suggest_removal(file: Path) -> str:
+    """Return the command that takes another program's file out of a model.
+
+    Only a blob of the Hugging Face cache is deleted. Any other file may be the user's only copy of edited weights, or a
+    link to those of another model.
+    """
+    target = file.resolve()
+    if target.parent.name == "blobs" and target.parent.parent.name.startswith("models--"):
+        return f"rm {quote_path(target)}"
+    return f"mv -i {quote_path(file)} {quote_path(f'{file}.damaged')}"
 
 
 async def _has_original(lookup: ModelLookup, card: ModelCard, on_progress: Callable[[int, int], None]) -> bool:

@@ -103,16 +103,15 @@ class ModelLibrary(ModelLookup):
         if ":" in name:
             raise UsageError(f"{name!a} has a tag, which only hub models can have", details=PERMANENT)
         self.check_name(name)
+        rename_hint = Hint.advice("choose another name")
         if preset := self.presets.get(name):
-            raise ConflictError(
-                f"{name} is a preset for {preset.model}", f"exo models rm {quote(name)}", details=PERMANENT
-            )
+            raise ConflictError(f"{name} is a preset for {preset.model}", rename_hint, details=PERMANENT)
         if (repository := resolve_short_name(name)) != name:
             raise UsageError(f"{name} is the short name of {repository}", "exo models search", details=PERMANENT)
         paths = [find_gguf_file(self.locations, name), *self.find_folders(name)]
         paths += writable_folders(self.locations, name)  # A file or a broken link may be in the way.
         if existing := next((path for path in paths if path and os.path.lexists(path)), None):
-            hints = (f"exo models rm {quote(name)}", f"ls -l {quote(existing)}")
+            hints = (rename_hint, f"ls -l {quote(existing)}")
             raise ConflictError(f"{name} already exists in {existing}", *hints, details=PERMANENT)
 
     def is_download(self, name: str) -> bool:

@@ -114,9 +114,11 @@ class PresetStore:
                 return Preset.model_validate_json(stream.read(_MAX_FILE_BYTES)).model_copy(update={"name": name})
         except FileNotFoundError:
             return None
-        except (OSError, ValidationError) as error:
-            problem = format_validation_error(error) if isinstance(error, ValidationError) else error.strerror
-            raise BadDataError(f"{file}: {problem}", f"rm {quote(file)}") from None
+        except OSError as error:
+            raise BadDataError(f"{file}: {error.strerror}", f"ls -l {quote(file)}") from None
+        except ValidationError as error:  # The file may be the only copy of a long prompt.
+            hint = f"mv -i {quote(file)} {quote(f'{file}.damaged')}"
+            raise BadDataError(f"{file}: {format_validation_error(error)}", hint) from None
 
     def all(self) -> list[Preset]:
         """Load all presets, skipping corrupt files."""

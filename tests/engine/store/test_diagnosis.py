@@ -8,8 +8,10 @@ import shutil
 import pytest
 
 from exo_cli.engine.core.errors import AuthError, BadDataError, NotFoundError
-from exo_cli.engine.store import diagnosis
+from exo_cli.engine.core.hints import quote
+from exo_cli.engine.store import diagnosis, hashing
 from exo_cli.engine.store.inventory import card_from_path
+from exo_cli.engine.system.home.paths import find_paths
 from exo_cli.engine.system.software.installation import hf_command
 from tests.engine.store.test_store import make_store
 from tests.support.fake_hub import COMMIT, WEIGHTS_FILE, make_safetensors, write_stub_model
@@ -172,3 +174,32 @@ async def test_damaged_copy_in_the_store_is_explained_by_name(tmp_path, name):
     (write_stub_model(tmp_path / "models" / name.replace("/", "--")) / WEIGHTS_FILE).write_bytes(POINTER)
     with pytest.raises(BadDataError, match="Git LFS pointer"):
         await make_store(tmp_path, EXO_OFFLINE="1").resolve(name)
+
+
+@pytest.mark.parametrize(
+    ("damaged", "removed"),
+    [("org--tiny@v1", "org/tiny@v1"), ("org--tiny", "org/tiny"), ("copy", None), ("../org--tiny", None)],
+)
+def test_hint_deletes_only_the_download_at_fault(damaged, removed):
+    models = find_paths().models
+    manifest = {"repository": "org/tiny", "commit": COMMIT, "files": {WEIGHTS_FILE: len(WEIGHTS)}, "hashes": {}}
+    manifest["hashes"][WEIGHTS_FILE] = "a" * 64
+    for name in ("org--tiny", damaged):
+        (models / name).mkdir(parents=True, exist_ok=True)
+        (models / name / ".exo-files.json").write_text(json.dumps(manifest))
+    (file := models / damaged / WEIGHTS_FILE).write_bytes(WEIGHTS[:-100])
+    [hint] = diagnosis.diagnose_file(file).hints
+    if removed:
+        assert hint == f"exo models rm {quote(removed)} && exo models pull {quote(removed)}"
+    else:
+        download = f"download org/tiny {WEIGHTS_FILE} --revision {COMMIT} --local-dir {file.parent} --force-download"
+        assert hint == hf_command(download)
+
+
+def test_hint_for_a_wrong_checksum_deletes_only_a_cached_blob(tmp_path):
+    link = tmp_path / WEIGHTS_FILE
+    link.symlink_to(tmp_path / "other-model" / WEIGHTS_FILE)
+    assert hashing._suggest_removal(link) == f"mv -i {link} {link}.damaged"
+    link.unlink()
+    link.symlink_to(blob := tmp_path / "models--org--tiny/blobs/a")
+    assert hashing._suggest_removal(link) == f"rm {blob.resolve()}"

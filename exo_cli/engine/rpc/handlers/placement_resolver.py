@@ -140,8 +140,8 @@ def check_same_files(card: ModelCard, existing: Instance) -> None:
         if not Path(card.path).samefile(placed_card.path):
             raise ConflictError(
                 f"a model named {card.model_id} is already placed from {placed_card.path}",
-                f"exo delete {existing.instance_id}",
                 Hint(f"exo models import {quote(card.path)} NAME", "to run both"),
+                Hint(f"exo delete {existing.instance_id}", "to stop the other one instead"),
             )
 
 
