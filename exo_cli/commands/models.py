@@ -92,24 +92,7 @@ def add(
     # Command-line options override the values from either file. None marks an option that was not given.
     names = {"name": name, "from": normalize_model_name(source) if source else source}
     params |= {key: value for key, value in names.items() if value is not None}
-    overrides = {
-        "system": chat_options.read_system_prompt(ctx),
-        "stop": flags["stop"] or None,  # An empty list also counts as not given.
-    } | parse_option_flags(flags)
-    if logit_bias := flags["logit_bias"]:
-        overrides["logit_bias"] = [
-            chat_options.parse_logit_bias_option(bias, "exo models add NAME") for bias in logit_bias
-        ]
-    sampling = chat_options.build_sampling_params(flags)
-    # The config's defaults fill only what the file and the base preset leave open.
-    if configured_keys := chat_options.list_configured_keys(ctx):
-        base = find_preset(host, params.get("from"))
-        for key in configured_keys & (chat_options.list_preset_keys(params) | chat_options.list_preset_keys(base)):
-            overrides.pop(key, None)
-            sampling.pop(key, None)
-    params |= {key: value for key, value in overrides.items() if value is not None}
-    if sampling:
-        params["sampling"] = {**(params.get("sampling") or {}), **sampling}
+    params |= _build_overrides(ctx, flags, params)
 
     required_options = {"name": "NAME", "from": "--from"}
     for key, option in required_options.items():
@@ -121,6 +104,28 @@ def add(
     if parsed_modelfile is not None and (line := parsed_modelfile.lines.get("template")):
         host.console.info(f"warning: {parsed_modelfile.locate(line)}: ignoring TEMPLATE; exo uses the model's own")
     host.show_field(views.MODEL, reply, "model")
+
+
+def _build_overrides(ctx: typer.Context, flags: JsonObject, params: JsonObject) -> JsonObject:
+    """Return the settings that options add to a new preset's `params`.
+
+    The config's defaults fill only what `params` and a base preset leave open.
+    """
+    biases = [chat_options.parse_logit_bias_option(bias, "exo models add NAME") for bias in flags["logit_bias"] or ()]
+    overrides = {
+        "system": chat_options.read_system_prompt(ctx),
+        "stop": flags["stop"] or None,  # An empty list also counts as not given.
+        "logit_bias": biases or None,
+    } | parse_option_flags(flags)
+    sampling = chat_options.build_sampling_params(flags)
+    if configured_keys := chat_options.list_configured_keys(ctx):
+        base = find_preset(Host.of(ctx), params.get("from"))
+        for key in configured_keys & (chat_options.list_preset_keys(params) | chat_options.list_preset_keys(base)):
+            overrides.pop(key, None)
+            sampling.pop(key, None)
+    if sampling:
+        overrides["sampling"] = {**(params.get("sampling") or {}), **sampling}
+    return {key: value for key, value in overrides.items() if value is not None}
 
 
 def load_modelfile(file: str, warn: Callable[[str], None]) -> Modelfile:

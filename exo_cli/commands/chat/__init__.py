@@ -205,8 +205,7 @@ def chat(
     if system_prompt := chat_options.read_system_prompt(ctx):
         conversation.set_system_prompt(system_prompt)
     conversation.initial_snapshot = build_snapshot(conversation)
-    settings = collect_settings(conversation) | {"system": system_prompt}
-    conversation.defaults = {key: settings.get(key) for key in chat_options.list_configured_keys(ctx)}
+    conversation.defaults = _collect_defaults(ctx, conversation)
 
     resume = resume or conversation_id is not None
     if model is None and not resume:
@@ -235,6 +234,12 @@ def chat(
     set_history_tag(host, conversation, is_saved=is_saved)
     conversation.on_answer = partial(_end_exchange, host, conversation, history, is_saved)
     _run_single_prompt(host, conversation, start, typed_text)
+
+
+def _collect_defaults(ctx: typer.Context, conversation: Conversation) -> dict[str, Any]:
+    """Return the settings of a new conversation that come from the config, and that a preset may override."""
+    settings = collect_settings(conversation) | {"system": conversation.system_prompt}
+    return {key: settings.get(key) for key in chat_options.list_configured_keys(ctx)}
 
 
 def _is_worth_saving(host: Host, conversation: Conversation, cli_option_names: set[str]) -> bool:
