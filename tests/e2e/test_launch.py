@@ -97,3 +97,26 @@ def test_launch_runs_any_command_and_counts_only_its_requests(new_home, script):
     assert "exo: 3 requests took" in result.err
     result = home.exo("launch", "--", "sh", "-c", 'echo "$@"; kill -TERM $$', "sh", "--", "--help")
     assert (result.code, result.out, "took" in result.err) == (128 + signal.SIGTERM, "-- --help\n", False), result
+
+
+PICTURE_SENDER = """\
+import json, os, urllib.error, urllib.request
+picture = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": "YQ=="}}
+body = {"model": os.environ["ANTHROPIC_MODEL"], "messages": [{"role": "user", "content": [picture]}]}
+request = urllib.request.Request(os.environ["ANTHROPIC_BASE_URL"] + "/v1/messages", json.dumps(body).encode())
+request.add_header("x-api-key", os.environ.get("ANTHROPIC_AUTH_TOKEN") or os.environ["ANTHROPIC_API_KEY"])
+try:
+    print(urllib.request.urlopen(request).status)
+except urllib.error.HTTPError as error:
+    print(error.code)
+"""
+
+
+@pytest.mark.long
+def test_only_an_agent_gets_an_answer_about_a_picture_that_the_model_cannot_see(new_home, script, tmp_path):
+    home = new_home()
+    home.start(engine=script("token hello"))
+    for name, status in (("app", "400\n"), ("claude", "200\n")):
+        (tmp_path / name).write_text(f"#!{sys.executable}\n{PICTURE_SENDER}")
+        (tmp_path / name).chmod(0o755)
+        assert home.exo("launch", "-m", "coder", "--", tmp_path / name).ok().out == status

@@ -55,7 +55,7 @@ def project(cluster, tmp_path, monkeypatch):
         (["src"], ["src/main.py"]),
         (["**/*.py"], ["src/main.py", "test/t.py"]),
         (["*/**/t.py"], ["test/t.py"]),
-        (["*"], ["Makefile", "a.md", "b c.md", "build/x.py", "logs/a.log", "logs/b.log", "src/main.py", "test/t.py"]),
+        (["*"], ["Makefile", "a.md", "b c.md", "src/main.py", "test/t.py"]),
         (["src/main.py", "logs/a.log", ".notes"], ["src/main.py", "logs/a.log", ".notes"]),
         (["a.md", "src/empty.py", "node_modules"], ["a.md", "src/empty.py"]),
         (["logs"], ["logs/a.log", "logs/b.log"]),

@@ -15,7 +15,7 @@ import pytest
 from exo_cli.engine.core.errors import BadStateError, UsageError
 from tests.e2e.cluster import wait_until
 from tests.support import fork_server
-from tests.support.fake_rpc_server import STARTED, make_chunk_events, reply_with_chat, reply_with_events
+from tests.support.fake_rpc_server import STARTED, make_chunk_events, reply_with, reply_with_chat, reply_with_events
 
 
 class Session:
@@ -329,3 +329,23 @@ def test_interactive_session_rejects_tools(start_session, node, tmp_path):
     chat = start_session("--tools", str(tmp_path / "tools"))
     chat.expect("--tools requires a prompt")
     assert chat.process.wait(timeout=60) == 2
+
+
+@pytest.mark.long
+def test_config_gives_way_to_a_preset_until_the_model_changes(start_session, node, monkeypatch):
+    preset = {"model": "brief", "source": "preset", "system": "preset", "sampling": {"temperature": 0}}
+
+    def list_models(params):
+        return reply_with({"revision": 1, "items": [preset] if params["model"] == "brief" else []})(params)
+
+    requests = node(chat=reply_with_chat("Hello."), models=list_models).requests
+    monkeypatch.setenv("EXO_CHAT_SYSTEM", "config")
+    monkeypatch.setenv("EXO_CHAT_TEMPERATURE", "1")
+    chat = start_session("-m", "brief")
+    chat.expect("> ")
+    for command in ("/model brief", "/model other", "/model brief", "/set parameter temperature 1"):
+        chat.type(f"{command}\nhi\n")
+        chat.expect("Hello.")
+    chats = [request["params"] for request in requests if request["method"] == "chat"]
+    sent = [(params["messages"][0]["content"], params["sampling"].get("temperature")) for params in chats]
+    assert sent == [("hi", None), ("config", 1), ("hi", None), ("hi", 1)]
