@@ -20,6 +20,7 @@ from exo_cli.commands.chat.file_names import NAME_SEPARATOR, FileListCommand, wa
 from exo_cli.commands.chat.history import (
     build_snapshot,
     check_last_chat_is_saved,
+    collect_settings,
     mark_unsaved,
     resume_chat,
     save_chat,
@@ -35,6 +36,7 @@ from exo_cli.commands.chat.request import (
 )
 from exo_cli.commands.chat.session import (
     Conversation,
+    apply_defaults,
     attach_named_images,
     choose_model,
     load_last_model,
@@ -162,8 +164,8 @@ def chat(
     a typed message names is attached, if the model accepts images.
 
     --file also takes the file names that follow it, as in --file *.md; put -- before a prompt that may be a file's
-    name. In a folder, it skips what is hidden, ignored by Git, possibly secret or not text. A named file is never
-    skipped, but a possible secret among several names is an error.
+    name. In a folder, it skips what is hidden, ignored by Git, possibly secret or not text. Among several names, an
+    ignored folder is skipped too, and a possible secret is an error. A file that is named alone is always sent.
 
     Conversations are saved, and exo history lists them. If neither stdin, stdout nor stderr is a terminal, that takes
     --history or --save-as. With --conversation NAME --save-as NAME, a conversation is continued, or started if it does
@@ -203,6 +205,7 @@ def chat(
     if system_prompt := chat_options.read_system_prompt(ctx):
         conversation.set_system_prompt(system_prompt)
     conversation.initial_snapshot = build_snapshot(conversation)
+    conversation.defaults = _collect_defaults(ctx, conversation)
 
     resume = resume or conversation_id is not None
     if model is None and not resume:
@@ -231,6 +234,12 @@ def chat(
     set_history_tag(host, conversation, is_saved=is_saved)
     conversation.on_answer = partial(_end_exchange, host, conversation, history, is_saved)
     _run_single_prompt(host, conversation, start, typed_text)
+
+
+def _collect_defaults(ctx: typer.Context, conversation: Conversation) -> dict[str, Any]:
+    """Return the settings of a new conversation that come from the config, and that a preset may override."""
+    settings = collect_settings(conversation) | {"system": conversation.system_prompt}
+    return {key: settings.get(key) for key in chat_options.list_configured_keys(ctx)}
 
 
 def _is_worth_saving(host: Host, conversation: Conversation, cli_option_names: set[str]) -> bool:
@@ -413,5 +422,6 @@ def _connect_session(host: Host, conversation: Conversation, start: bool) -> Ite
             instance = require_model(host, client, conversation)  # This places a missing model, or raises.
             if conversation.keep_alive_seconds is not None:
                 set_keep_alive(host, client, instance["instance_id"], conversation.keep_alive_seconds)
+        apply_defaults(host, client, conversation)
         yield client
         _warn_if_keep_alive_is_cut(host, client, conversation)
