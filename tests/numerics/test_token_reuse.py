@@ -154,6 +154,6 @@ def test_turn_boundaries_are_where_whole_later_prompts_diverge():
             for messages in later_messages:
                 later = render(params.model_copy(update={"messages": messages}), formats)
                 position = len(commonprefix([prompt, later])) - 1  # noqa: RUF071  # text, not paths
-                if position not in boundaries:
+                if min(position, boundaries[-1]) not in boundaries:  # The last one precedes the assistant's header.
                     misses.append((name, seed, position, boundaries))
     assert not misses

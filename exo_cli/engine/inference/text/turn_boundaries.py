@@ -14,6 +14,7 @@ _USER, _ASSISTANT = ChatMessage(role="user", content="\u2063"), ChatMessage(role
 _REPLY = ChatMessage(role="user", content="\u2064")
 """Real messages do not start with these invisible characters."""
 _CONTEXT_CHARS = 80
+_Messages = tuple[ChatMessage, ...]
 
 
 def find_turn_boundaries(
@@ -22,8 +23,8 @@ def find_turn_boundaries(
     """Return up to four ascending token positions at which later prompts are likely to diverge from `prompt`.
 
     They are the end of the system prompt and tools, the start of the latest user message (a rewind replaces it), the
-    end of the part that survives another user turn (templates drop earlier reasoning), and the start of the generation
-    suffix. Each leaves at least one of `n_tokens` after it.
+    end of the part that survives another user turn (templates drop earlier reasoning), and the end of the last
+    message, where a user may interrupt. Each leaves at least one of `n_tokens` after it.
     """
     if params.raw:
         return [n_tokens - 1]
@@ -53,13 +54,22 @@ def find_turn_boundaries(
         tails.append(
             context[len(context_before) :] + rest if is_found else find_tail(prompt, params, [*history, _USER])
         )
+
+    def find_tail_after(edit: Callable[[_Messages], _Messages]) -> str:
+        tail = find_tail(excerpt_prompt, excerpt, edit(excerpt.messages))
+        return tail if prompt.endswith(tail) else find_tail(prompt, params, edit(params.messages))
+
+    # A user who interrupts the reply adds to their last message, or sends a new one after a result.
+    interrupted_tail = find_tail_after(_extend_last_message)
+    if params.messages[-1].role == "tool":  # The template may show another result last, or start a new turn.
+        new_message_tail = find_tail_after(lambda messages: (*messages, _USER))
+        interrupted_tail = min(interrupted_tail, new_message_tail, key=len)
     # A plain answer would not do for the next step: gpt-oss's template drops a turn's reasoning as soon as it has one.
     next_step = _create_tool_step(excerpt.enabled_tools[0]) if excerpt.enabled_tools else (_ASSISTANT,)
-    for continuation in (next_step, (_ASSISTANT, _USER)):
-        tail = find_tail(excerpt_prompt, excerpt, excerpt.messages + continuation)
-        if not prompt.endswith(tail):
-            tail = find_tail(prompt, params, params.messages + continuation)
-        tails.append(tail)
+    next_step_tail = find_tail_after(lambda messages: (*messages, *next_step))
+    next_turn_tail = find_tail_after(lambda messages: (*messages, _ASSISTANT, _USER))
+    # One checkpoint before the assistant's header also serves the prompts that diverge inside it.
+    tails += [max(tail, interrupted_tail, key=len) for tail in (next_step_tail, next_turn_tail)]
     # The token before a boundary may merge with different text after it.
     return sorted({n_tokens - len(encode(tail)) - 1 for tail in tails})
 
@@ -80,6 +90,11 @@ def append_reply(params: ChatParams, answer: ChatMessage) -> ChatParams:
 def _render(formats: ModelFormats, request: ChatParams, messages: Sequence[ChatMessage]) -> str:
     rendered, _parser = prepare_prompt("", request.model_copy(update={"messages": tuple(messages)}), formats)
     return str(rendered.content)
+
+
+def _extend_last_message(messages: _Messages) -> _Messages:
+    *earlier, last = messages
+    return (*earlier, last.model_copy(update={"content": last.content + _USER.content}))
 
 
 def _create_tool_step(tool: Tool) -> tuple[ChatMessage, ...]:

@@ -29,6 +29,8 @@ from tests.support.tiny_architectures import CONFIGS, VARIANTS, write_tiny_model
 pytestmark = pytest.mark.long
 
 TEMPLATE = "{% for m in messages %}[{{ m.role[0] }}]{{ m.content }}{% endfor %}[a]{{ '(hm' if add_generation_prompt }}"
+HEADER_TOKENS = len("[a](hm") + 1
+"""How far the last checkpoint lies before the end of a prompt."""
 SYSTEM = "Answer briefly and politely."
 
 
@@ -118,12 +120,12 @@ def test_conversation_that_fills_the_context_is_reused_within_the_reservation(tm
     server, turns = Server(write_model(tmp_path / "m", name), context=512), ["word " * 60]
     previous = server.run(chat(*turns))
     for _ in range(5):
-        turns += ["Done.", "Go on."]
+        turns += ["Done.", "Go on now."]
         request = server.submit(chat(*turns))
         while server.scheduler.has_unfinished_requests:
             server.step()
             assert server.runner.kv_caches.size_bytes <= server.budget.reserved_bytes[0]
-        assert request.cached_tokens >= len(previous.prompt) - 4
+        assert request.cached_tokens >= len(previous.prompt) - HEADER_TOKENS
         previous = request
     assert server.run(OTHER).cached_tokens > len(SYSTEM)
 
@@ -142,7 +144,7 @@ def test_siblings_that_differ_in_their_last_word_keep_their_own_checkpoints(tmp_
     for question in questions:
         first = server.run(chat(question))
     for question in questions:
-        assert server.run(chat(question, "Done.", "Go on.")).cached_tokens >= len(first.prompt) - 4
+        assert server.run(chat(question, "Done.", "Go on.")).cached_tokens >= len(first.prompt) - HEADER_TOKENS
 
 
 def test_user_turn_keeps_its_checkpoint_through_tool_steps(tmp_path):
@@ -179,7 +181,7 @@ def test_checkpoints_in_a_system_prompt_give_way_to_the_conversation(tmp_path, m
     server.scheduler._cache_manager.set_spare_bytes([0])
     second = server.run(params := chat("What is a cat?", "A pet.", "Why?", system=system))
     assert server.runner.kv_caches.size_bytes <= server.budget.reserved_bytes[0]
-    assert second.cached_tokens >= len(first.prompt) - 4
+    assert second.cached_tokens >= len(first.prompt) - HEADER_TOKENS
     server.assert_matches_cold_run(second, params)
 
 

@@ -5,7 +5,7 @@ import pytest
 from exo_cli.engine.inference.mlx.caches import rank_cache
 from exo_cli.engine.inference.mlx.caches.prefix_cache import PrefixIndex, Trim
 from exo_cli.engine.inference.prefixes import PrefixEntry
-from tests.engine.inference.mlx.test_checkpoints import Server, chat, write_model
+from tests.engine.inference.mlx.test_checkpoints import HEADER_TOKENS, Server, chat, write_model
 from tests.support.tiers import sample
 
 pytestmark = pytest.mark.long
@@ -55,7 +55,7 @@ def test_spare_memory_keeps_a_conversation_until_it_is_withdrawn(tmp_path, name)
     scheduler.set_spare_bytes([1 << 30])
     first = server.run(chat(MAIN[0]))
     server.run(SUBAGENT)
-    assert server.run(chat(*MAIN)).cached_tokens >= len(first.prompt) - 4
+    assert server.run(chat(*MAIN)).cached_tokens >= len(first.prompt) - HEADER_TOKENS
     assert store.size_bytes > reserved_bytes
 
     scheduler.prepare_idle()

@@ -47,7 +47,25 @@ def test_boundaries_of_a_turn_with_tool_steps(tmp_path):
     formats = load_formats(tmp_path, DROPS_REASONING_AT_AN_ANSWER)
     prompt = prepare_prompt("t", REQUEST, formats)[0].content
     boundaries = find_turn_boundaries(REQUEST, prompt, formats, list, len(prompt))
-    assert [prompt[position + 1 :][:6] for position in boundaries] == ["First ", "Second", "(I mus", ""]
+    assert [prompt[position + 1 :][:6] for position in boundaries] == ["First ", "Second", "(I mus", "|[assi"]
+
+
+@pytest.mark.parametrize("template", [KEEPS_REASONING, DROPS_REASONING_AT_AN_ANSWER])
+@pytest.mark.parametrize("n_messages", [2, 4, 6, 14])
+def test_last_boundary_survives_an_interruption(tmp_path, template, n_messages):
+    formats = load_formats(tmp_path, template)
+    *earlier, last = messages = REQUEST.messages[:n_messages]
+
+    def render(*messages):
+        return prepare_prompt("t", REQUEST.model_copy(update={"messages": messages}), formats)[0].content
+
+    prompt = render(*messages)
+    request = REQUEST.model_copy(update={"messages": messages})
+    kept = prompt[: find_turn_boundaries(request, prompt, formats, list, len(prompt))[-1] + 1]
+    assert last.content in kept[-40:]
+    assert render(*messages, ChatMessage(role="user", content="Stop.")).startswith(kept)
+    if last.role == "user":
+        assert render(*earlier, last.model_copy(update={"content": f"{last.content}\n\nStop."})).startswith(kept)
 
 
 @pytest.mark.parametrize(("template", "expected"), [(KEEPS_REASONING, False), (DROPS_REASONING_AT_AN_ANSWER, True)])

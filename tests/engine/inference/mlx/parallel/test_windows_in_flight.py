@@ -163,7 +163,7 @@ def test_rank_that_fails_between_windows_fails_only_that_request(monkeypatch, ge
 def test_further_windows_do_not_evict_another_conversation(monkeypatch, get_folder):
     """The first conversation nearly fills the cache, and each window of a recurrent model needs a snapshot."""
     server = enable_speculation(create_server(get_folder("qwen3_5"), 2))
-    other = make_conversation("hi", system="").model_copy(update={"sampling": REQUESTS[0].sampling})
+    other = make_conversation("hello", system="").model_copy(update={"sampling": REQUESTS[0].sampling})
     script = create_server(get_folder("qwen3_5")).run(other).output_tokens
     first = server.run(make_conversation("a" * 560))
     force_drafts(monkeypatch, random.Random(0), script, 0)
