@@ -338,6 +338,16 @@ def test_generated_text_has_the_markup_and_the_last_token(child):
 
 
 @every_real_engine
+@pytest.mark.parametrize(("n_missing", "ending"), [(0, "</tool_call>"), (1, "")])
+def test_single_call_ends_at_its_end_marker_or_limit(child, n_missing, ending):
+    tool = Tool(name="look", parameters={"type": "object", "properties": {"days": {"type": "string"}}})
+    n_tokens = len(TOOL_RESPONSE_TOKENS) - n_missing
+    done, texts = generate(child, tools=(tool,), several_calls=False, sampling={"max_tokens": n_tokens})
+    assert ([text.call.name for text in texts if text.call], done.reason) == (["look"], "stop")
+    assert done.generated_text == "".join(["<look>", *TOOL_RESPONSE_TOKENS[:-1], ending])
+
+
+@every_real_engine
 @pytest.mark.parametrize(("budget", "reasoning"), [(0, ""), (1, "hm")])
 def test_reasoning_ends_at_its_budget(child, budget, reasoning):
     bias = ((GGUF_VOCAB.index("</think>"), 100),)  # The model must not spell the marker in characters.

@@ -5,11 +5,14 @@ import signal
 
 import pytest
 
+from exo_cli.engine.core.chunks import GeneratedToken
 from exo_cli.engine.core.models.gguf_layout import with_gguf_layout
 from exo_cli.engine.core.models.gguf_mlx import converted_card
 from exo_cli.engine.core.placement.offload import FULL_CPU_BATCH_TOKENS
 from exo_cli.engine.core.sampling import Sampling
-from exo_cli.engine.core.tasks import ChatMessage, TokenizerQuery
+from exo_cli.engine.core.stable_prompts import digest_message
+from exo_cli.engine.core.tasks import ChatMessage, PartialResponse, TokenizerQuery
+from exo_cli.engine.core.tools import Tool
 from exo_cli.engine.inference.llamacpp.settings import default_plan
 from exo_cli.engine.inference.prefixes import MIN_IDLE_PREFILL_TOKENS
 from exo_cli.engine.runner.protocol import Generate, LimitCache, Memory, PauseIdlePrefill, Step
@@ -116,6 +119,36 @@ def test_rewind_keeps_all_before_the_latest_user_message(runner):
     for request in requests:
         count_prefilled(runner, request)
     assert count_prefilled(runner, rewind(requests[-1])) < 30
+
+
+@pytest.mark.parametrize("n_steps", [0, 3])
+def test_message_in_place_of_an_interrupted_reply_keeps_the_turn(runner, n_steps):
+    requests = invent_conversation("E", invent_text(f"escape {n_steps}", 200), (n_steps,))
+    for request in requests:
+        count_prefilled(runner, request)
+    messages = (*request.messages, ChatMessage(role="user", content="No."))
+    interruption = request.model_copy(update={"messages": messages})
+    assert count_prefilled(runner, interruption) < 50
+    assert score(runner, interruption) == pytest.approx(score(runner, interruption, benchmark=True), abs=0.02)
+
+
+def test_single_call_that_exo_ended_is_not_prefilled_again(runner):
+    """The model is made to resume a call without the template's spaces, and would never end its turn."""
+    [request] = invent_conversation("O", invent_text("single", 100), (0,))
+    request = request.model_copy(update={"tools": (Tool(name="edit"),), "several_calls": False})
+    output = f'<tool_call>{{"name":"edit","arguments":{{"text":"{invent_text("call", 300)}"}}}}</tool_call>'
+    tokens = tuple(GeneratedToken(ord(character), text=character) for character in output[:-1])
+    checkpoint = PartialResponse(request_id="r", seed=0, prompt_tokens=len(tokenize(runner, request)), tokens=tokens)
+    forced = {"checkpoint": checkpoint, "logit_bias": ((ord(">"), 100),)}
+    runner.send(Generate(task_id="t-single", params=request.model_copy(update=forced)))
+    done = runner.wait_for_done("t-single")
+    parts = [part for step in runner.reports if isinstance(step, Step) for part in step.texts]
+    [call] = [part.call for part in parts if part.task_id == "t-single" and part.call]
+
+    reply = ChatMessage(role="assistant", content="", calls=(call,))
+    messages = (*request.messages, reply, ChatMessage(role="tool", content="ok", call_id=call.id))
+    next_step = {"messages": messages, "generated_replies": {digest_message(reply): done.generated_text}}
+    assert count_prefilled(runner, request.model_copy(update=next_step)) < 90
 
 
 def test_spare_memory_keeps_the_checkpoints_of_earlier_turns(runner):

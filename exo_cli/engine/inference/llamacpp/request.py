@@ -445,6 +445,8 @@ class Request:
             }
         )
         pieces = [*self._output_texts, self._eos_text]
+        if self._finish_reason == "length" and self._parser.is_finished:  # The buffered text has ended the response.
+            self._finish_reason = "stop"
         yield GenerationResult(
             self._finish_reason,
             usage,

@@ -2,8 +2,9 @@
 
 A template may write a reply unlike its model: with another header, other spaces in JSON, or a client's added defaults.
 An engine therefore reports each reply's *generated text*, which the node returns in `ChatParams.generated_replies`.
-That text runs from the prompt's last control token to the control token that ended the reply. It replaces the
-template's own text of the whole reply, so a reply whose reasoning the template has dropped stays as it is.
+That text runs from the prompt's last control token to the control token that ended the reply, or to the end marker of
+the only call that its request allowed. It replaces the template's own text of the whole reply, so a reply whose
+reasoning the template has dropped stays as it is.
 """
 
 import re
@@ -22,6 +23,7 @@ from exo_cli.engine.inference.text.chat_template import ChatTemplate, to_templat
 from exo_cli.engine.inference.text.control_tokens import BREAK, ControlTokens
 from exo_cli.engine.inference.text.conversation import PROBE_QUESTION
 from exo_cli.engine.inference.text.output_parser import OutputParser
+from exo_cli.engine.inference.text.tool_formats import detect_tool_format
 
 _MAX_OPENING_CHARS = 64
 _MAX_CACHED_REPLIES = 4096
@@ -42,7 +44,7 @@ class ReplyRecorder:
     def join(self, pieces: Sequence[str], parser: OutputParser) -> str:
         """Return the generated text, given that of each token, or "" if the template should render this reply."""
         was_edited = parser.stopped_by or {"repaired", "stray_marker"} & parser.call_issues.keys()
-        if was_edited:
+        if was_edited or parser.has_dropped_output:
             return ""
         output = "".join(pieces)
         # A control token that the model has spelled with ordinary tokens must not become one in the next prompt.
@@ -94,7 +96,8 @@ def restore_replies(
             replacement = _replacements[key]
         except KeyError:
             render_excerpt = partial(_render_excerpt, params, render, follows_result)
-            replacement = _find_replacement(reply, generated, control_tokens, render_excerpt)
+            call_end = detect_tool_format(template).end if reply.calls else ""
+            replacement = _find_replacement(reply, generated, call_end, control_tokens, render_excerpt)
             _cache_replacement(key, replacement)
         if replacement and (start := prompt.rfind(replacement.rendered, 0, end)) >= 0:
             pieces += [prompt[start + len(replacement.rendered) : end], replacement.generated]
@@ -110,13 +113,17 @@ def _cache_replacement(key: tuple[ChatTemplate, bytes], replacement: _Replacemen
 
 
 def _find_replacement(
-    reply: ChatMessage, generated: str, control_tokens: ControlTokens, render: Callable[[ChatMessage | None], str]
+    reply: ChatMessage,
+    generated: str,
+    call_end: str,
+    control_tokens: ControlTokens,
+    render: Callable[[ChatMessage | None], str],
 ) -> _Replacement | None:
     """Return the template's text of a reply with its generated text, or None if the template's has to stay."""
-    tokens = control_tokens.find_all(generated)
-    if not tokens or not generated.endswith(tokens[-1]):
+    endings = [*control_tokens.find_all(generated)[-1:], call_end]
+    last_token = next(filter(generated.endswith, endings), "")
+    if not last_token:
         return None
-    last_token = tokens[-1]
     prompt = render(None)
     opening = find_opening(prompt, control_tokens)
     if not opening or not generated.startswith(opening):  # The request's options may have changed since.

@@ -228,6 +228,7 @@ class OutputParser:
       in the same response. A *closer* is a wrapper that follows the content.
     - A call in reasoning, in a quotation, or copied from the input is text. A *held* call may be either: it lacks its
       start marker, or follows text that may be quoting it. It counts as a call only if the response ends with it.
+    - A call in reasoning that has been closed does count if the model wrote nothing else at all.
     - A *guide* exists while a grammar constrains tool calls. It collects their text, and supplies the next grammar.
     - `_calls` is the parser for tool calls. Its matchers return `Partial.MATCH` if more text could complete a match.
 
@@ -279,6 +280,9 @@ class OutputParser:
 
         # The progress of the response.
         self.is_finished = False  # The parser itself has ended the response, for example at a stop string.
+        self.has_dropped_output = False  # It did so at output that the client does not get, such as a second call.
+        self._has_last_call = False  # The only call that the request allows has been emitted.
+        self._reasoning_pieces: list[str] = []
         self._pending = ""
         self._at_eof = False  # No more text will arrive.
         self._was_truncated = False
@@ -366,8 +370,6 @@ class OutputParser:
             return _LOOP_WARNINGS[self.loop]
         if self._was_reasoning_cut and self._is_budget_automatic:
             return REASONING_CUT_WARNING
-        if self._issues["unfinished_reasoning"] and not self._was_truncated:
-            return "the model stopped inside its reasoning, without an answer"
         return self.effort_warning if self.reasoning_tokens else self._explain_missing_reasoning()
 
     @property
@@ -504,7 +506,20 @@ class OutputParser:
         has_answer = self._has_content or (self._tool_parser and self._tool_parser.n_calls)
         if self._state == "reasoning" and not has_answer:
             self._issues["unfinished_reasoning"] = 1
+        elif is_complete and self._tool_parser and self._markers and not has_answer:
+            yield from self._emit_reasoning_as_calls()
+        self.is_finished |= self._has_last_call  # A limit that cuts only the call's end marker truncates nothing.
         yield from self._flush_stop_filter()
+
+    def _emit_reasoning_as_calls(self) -> Iterator[ParsedOutput]:
+        """Yield the calls of closed reasoning that consists only of whole calls. Among prose, one may be a thought."""
+        reasoning = "".join(self._reasoning_pieces).strip()
+        if not reasoning.endswith(self._calls.end):
+            return
+        call_texts = self._calls.split_sections(reasoning, fillers=(), is_complete=True)
+        if tool_calls := self._calls.parse_held(call_texts or (), may_be_bare=False):
+            self._issues["repaired"] = len(tool_calls)
+            yield from self._emit_up_to_call_limit(tool_calls)
 
     def _parse(self, text: str) -> Iterator[ParsedOutput]:
         """Append `text` to the pending text, and parse until the response is finished or more text is needed."""
@@ -822,6 +837,11 @@ class OutputParser:
             yield from self._emit_calls([call])
             if self.is_finished:
                 return False
+        if self._has_last_call and guide.state != "between":
+            has_next_call = guide.state in ("open", "abandoned")
+            self.has_dropped_output = has_next_call or guide.text.strip() not in ("", _CALL_END)
+            self.is_finished = True
+            return False
         guide_expects_text = guide.state in ("open", "between")  # The guide is within a call, or between two calls.
         if guide_expects_text and not self._at_eof:
             return False
@@ -857,9 +877,10 @@ class OutputParser:
             self._call_text += text
         elif self._state == "reasoning":
             self._quote_tracker.feed(text)  # The tracker can then tell whether a later marker is quoted.
+            self._reasoning_pieces.append(text)
             yield TextDelta(text, _NO_TOKENS, "reasoning")
         elif self._forbids_further_content:  # The earlier tool calls must end the response, so drop the text.
-            self.is_finished = True
+            self.is_finished = self.has_dropped_output = True
         else:
             self._quote_tracker.feed(text)
             self._has_content = True
@@ -901,13 +922,20 @@ class OutputParser:
         return self._emit_up_to_call_limit(outputs)
 
     def _emit_up_to_call_limit(self, outputs: Iterable[ParsedOutput]) -> Iterator[ParsedOutput]:
-        """Pass outputs through, and finish the response after one complete call unless parallel calls are allowed."""
+        """Pass outputs through, and finish the response after one complete call unless parallel calls are allowed.
+
+        A guide reports a call before its end marker. The model may still write that, so that the next prompt can repeat
+        the reply as it is cached.
+        """
         for output in outputs:
+            if self._has_last_call:
+                self.is_finished = self.has_dropped_output = True
+                return
             yield output
             is_whole_call = isinstance(output, ToolCall) and output.arguments  # A streamed header has no arguments.
             if is_whole_call and not self._parallel_tool_calls:
-                self.is_finished = True
-                return
+                self._has_last_call = True
+                self.is_finished = self._guide is None
 
 
 def _closes_quotation(text: str, quote_character: str, *, at_eof: bool) -> bool:
@@ -956,7 +984,8 @@ def annotate_last_delta(
 
 
 _MESSAGE = "<|message|>"
-_MESSAGE_ENDS = MarkerFinder(("<|end|>", "<|call|>", "<|return|>"))
+_CALL_END = "<|call|>"
+_MESSAGE_ENDS = MarkerFinder(("<|end|>", _CALL_END, "<|return|>"))
 _MESSAGE_START = "<|start|>assistant"
 _NEXT_HEADERS = (_MESSAGE_START, "<|channel|>")
 _HEADERS_WITHOUT_CALL = Choice((HARMONY_MARKERS.start, HARMONY_MARKERS.content_start))

@@ -114,6 +114,45 @@ def test_call_in_reasoning_never_runs(name):
             assert run_parser(create_parser(name, [WRITE], THINK), pieces) == (reasoning, "", [])
 
 
+@pytest.mark.parametrize("name", ["hermes", "qwen3_coder", "kimi_k2", "mistral"])
+def test_call_counts_if_it_is_all_that_the_model_wrote(name):
+    call = render_call(name, "write", {"text": "a"})
+    parser = create_parser(name, [WRITE], THINK)
+    assert run_parser(parser, f"<think>\n{call}\n</think>\n")[1:] == ("", [("write", {"text": "a"})])
+    assert parser.call_issues == {"repaired": 1}
+
+
+CALL = render_call("hermes", "write", {"text": "a"})
+
+
+@pytest.mark.parametrize(
+    ("output", "options", "is_complete"),
+    [
+        (f"{CALL}</think>No.", {}, True),
+        (f"{CALL} Or not.</think>", {}, True),
+        (f"{CALL.removesuffix('</tool_call>')}</think>", {}, True),
+        (f"{CALL}</think>", {}, False),
+        (f"{CALL}</think>", {"messages": [ChatMessage(role="user", content=f"Explain {CALL}")]}, True),
+    ],
+    ids=["answered", "doubted", "unfinished", "cut off", "copied"],
+)
+def test_other_reasoning_that_starts_with_a_call_is_no_call(output, options, is_complete):
+    parser = create_parser("hermes", [WRITE], THINK, initial_state="reasoning", **options)
+    assert run_parser(parser, [output], is_complete=is_complete)[2] == []
+
+
+@pytest.mark.parametrize("name", EVERY_FORMAT)
+@pytest.mark.parametrize("is_constrained", [False, True])
+def test_single_call_is_not_followed_by_another(name, is_constrained):
+    first, second = (render_call(name, "write", {"text": text}) for text in "ab")
+    if name == "harmony":
+        first, second = (f"<|start|>assistant{call}<|call|>" for call in (first, second))
+    for pieces in ([first + second], first + second):
+        parser = create_parser(name, [WRITE], is_constrained=is_constrained, parallel_tool_calls=False)
+        assert run_parser(parser, pieces) == ("", "", [("write", {"text": "a"})])
+        assert parser.is_finished
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("name", EVERY_FORMAT)
 def test_call_after_prose_runs_despite_stray_delimiters(name):
@@ -208,4 +247,3 @@ def test_faults_of_reasoning_are_counted(output, has_reasoned, reasoning, conten
         parser = OutputParser((), THINK, has_reasoned=has_reasoned)
         assert run_parser(parser, pieces) == (reasoning, content, [])
         assert parser.call_issues == ({issue: 1} if issue else {})
-        assert bool(parser.warning) == (issue == "unfinished_reasoning")

@@ -216,7 +216,7 @@ def test_tiktoken_tokenizer_supports_grammars_and_keeps_text_as_text(tmp_path, m
     tool = Tool(name="weather", parameters={"properties": {"c": {"enum": ["Köln"]}}, "required": ["c"]}, strict=True)
     _, parser = prepare(tokenizer, "u", (tool,), tool_choice="required", several_calls=False)
     rng, detokenizer, outputs, tokens, constraint = random.Random(0), tokenizer.create_detokenizer(), [], [], None
-    while not parser.is_finished:
+    while not outputs:
         if parser.constraint is not constraint:
             constraint, matcher = parser.constraint, tokenizer.grammar_compiler.compile(parser.constraint).deep_copy()
         allowed = [token for token, bias in enumerate(matcher.compute_logit_bias()) if bias]

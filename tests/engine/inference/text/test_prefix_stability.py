@@ -112,7 +112,13 @@ class Client:
         request, prompt, parser = self.prepare(**fields)
         pieces = pieces or re.findall(rf"{CONTROL}|\w+|.", output, re.DOTALL)
         fed = pieces[:-1] if pieces[-1] in {"<|im_end|>", "<|return|>"} else pieces
-        parts = [part for piece in fed for part in parser.feed(piece, 1)] + list(parser.close(is_complete=True))
+        parts = []
+        for n_fed, piece in enumerate(fed, 1):
+            parts += parser.feed(piece, 1)
+            if parser.is_finished:
+                pieces = pieces[:n_fed]
+                break
+        parts += parser.close(is_complete=True)
         calls = tuple(part for part in parts if isinstance(part, ToolCall))
         text, reasoning = (
             "".join(part.text for part in parts if part not in calls and part.kind == kind)
@@ -121,7 +127,7 @@ class Client:
         reply = say("assistant", text, reasoning=reasoning or None, calls=calls)
         self.stabilizer.record(request, "m", reply, prompt.recorder.join(pieces, parser))
         self.messages.append(reply)
-        return prompt.content + output
+        return prompt.content + "".join(pieces)
 
     def write(self, reasoning, text, arguments=()):
         """Return a reply as the model writes it, which is not how its template does."""
@@ -252,6 +258,32 @@ def test_doubtful_markup_is_not_replayed(pieces):
     client = start()
     client.generate("".join(pieces), pieces)
     assert client.messages[-1].calls
+    client.answer_calls()
+    assert client.render() == client.render(cache_salt="another account")
+
+
+@pytest.mark.parametrize("name", ["chatml", "harmony"])
+@pytest.mark.parametrize("supports_grammar", [False, True])
+@pytest.mark.parametrize("are_tags_tokens", [False, True])
+def test_single_call_is_replayed_up_to_where_it_was_ended(name, supports_grammar, are_tags_tokens):
+    client = start(name)
+    client.formats.supports_grammar = supports_grammar
+    if not are_tags_tokens:
+        client.formats.control_tokens = ControlTokens(t for t in client.formats.control_tokens.tokens if "|" in t)
+    cached = client.generate(client.write("Why.", "", ["first", "second"]), several_calls=False)
+    client.edit_arguments(all=False)
+    client.answer_calls()
+    assert client.render().startswith(cached)
+    assert "second" not in client.render()
+
+
+@pytest.mark.parametrize("rest", ["<tool_call>", "<tool_response>", '{"name":"edit","arguments":{}}</tool_call>'])
+def test_what_follows_a_single_call_is_not_replayed(rest):
+    client = start("chatml")
+    client.formats.supports_grammar = True
+    call = '<tool_call>{"name":"edit","arguments":{"text":"a"}}'
+    client.generate("", ["Why.", "</think>", *re.findall(rf"{CONTROL}|.+", call), rest], several_calls=False)
+    assert len(client.messages[-1].calls) == 1
     client.answer_calls()
     assert client.render() == client.render(cache_salt="another account")
 

@@ -124,7 +124,7 @@ def test_random_tokens_make_valid_call_among_many_tools(tmp_path, name):
     tools = [Tool(name=f"mcp__a-{n}", parameters={**schema, "$defs": {"n": {"const": n}}}) for n in range(512)]
     parser = make_parser(TOOL_FORMATS[name], tools, tool_choice="required", several_calls=False)
     outputs, tokens, constraint = [], [], None
-    while not parser.is_finished:
+    while not outputs:
         if parser.constraint is not constraint:
             constraint, matcher = parser.constraint, compiler.compile(parser.constraint).deep_copy()
         allowed = [token for token, bias in enumerate(matcher.compute_logit_bias()) if bias]
