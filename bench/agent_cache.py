@@ -137,6 +137,15 @@ class Replayer:
             GeneratedToken(token, text=text) for token, text in zip(answer["tokens"], answer["pieces"], strict=True)
         ]
 
+    def _list_generated_tokens(self, exchange: Exchange) -> list[GeneratedToken]:
+        """Return a response's tokens up to its interruption, or to the end marker at which exo ends a single call."""
+        tokens = self.tokenize_response(exchange.response)
+        if exchange.is_interrupted:
+            return tokens[: len(tokens) * 3 // 4]
+        if not exchange.request.several_calls and tokens[-2].text == "</tool_call>":
+            return tokens[:-1]
+        return tokens
+
     def count_tokens(self, message: ChatMessage) -> int:
         """Return the tokens of a message's text and markers. The escapes that a template adds are no new text."""
         earlier = (ChatMessage(role="user", content="Hello"),)
@@ -152,19 +161,23 @@ class Replayer:
     def replay(self, exchange: Exchange) -> tuple[list[int], int, int]:
         """Return a request's prompt, how much of it was prefilled, and the runner's count of idle prefill so far.
 
-        The response is forced: the runner resumes it from all tokens but the last, as after a migration.
+        The response is forced: the runner resumes it from all tokens but the last, as after a migration. A token limit
+        stands in for an interruption, since both leave a part of the response in the cache.
         """
         request = self._stabilizer.stabilize(exchange.request, self._template, exchange.now)
         prompt = self.tokenize(request)
-        *tokens, last = self.tokenize_response(exchange.response)
+        *tokens, last = output = self._list_generated_tokens(exchange)
         checkpoint = PartialResponse(request_id="r", seed=0, prompt_tokens=len(prompt), tokens=tuple(tokens))
         forced = {"checkpoint": checkpoint, "logit_bias": ((last.token_id, 100),)}
+        if exchange.is_interrupted:
+            forced["sampling"] = request.sampling.model_copy(update={"max_tokens": len(output)})
         done, _, memory = self._run(request.model_copy(update=forced))
         parts = [part for report in self._runner.reports if isinstance(report, Step) for part in report.texts]
-        _check_response(done, parts, exchange.response)
+        if not exchange.is_interrupted:
+            _check_response(done, parts, exchange.response)
+            self._stabilizer.record(request, self._template, exchange.response, done.generated_text)
         # For a resumed response, llama.cpp reports what was cached only in its progress.
         n_cached = next((part.progress.cached_tokens for part in parts if part.progress), done.usage.cached_tokens)
-        self._stabilizer.record(request, self._template, exchange.response, done.generated_text)
         while exchange.is_read and memory.idle_prefills:
             memory = self._runner.until(lambda each: isinstance(each, Memory), TIMEOUT_SECONDS)
         return prompt, len(prompt) - min(len(prompt), n_cached), memory.idle_prefilled_tokens

@@ -56,6 +56,7 @@ class Exchange(NamedTuple):
         event: What led to the request, such as "step" or "follow-up".
         rewrite: What the agent itself has rewritten for this request, if anything.
         is_read: Whether the user reads the response before the next request.
+        is_interrupted: Whether the user stops the response midway, so that the agent drops it.
     """
 
     request: ChatParams
@@ -64,6 +65,7 @@ class Exchange(NamedTuple):
     event: str
     rewrite: str
     is_read: bool
+    is_interrupted: bool = False
 
 
 class _Session:
@@ -90,6 +92,7 @@ class _Session:
             )
         self._unsearched_tools = list(self._deferred_tools)
         self._has_searched = False
+        self._several_calls = True
         self._system = ChatMessage(role="system", content=self._write(sizes.system))
         self._preamble = self._write_preamble()
         self._history = [*self._preamble]
@@ -119,8 +122,9 @@ class _Session:
             lines.append(f'\t{" ".join(words)} "{quoted}"\n')
         return "".join(lines)
 
-    def run_turn(self) -> None:
+    def run_turn(self, *, is_interrupted: bool = False, several_calls: bool = True) -> None:
         """Ask a question, which the model answers after some tool calls."""
+        self._several_calls = several_calls
         self._turn_start = len(self._history)
         self._question = self._say("user", _QUESTION_TOKENS)
         self._history.append(self._question)
@@ -128,9 +132,19 @@ class _Session:
             self._search_tool()
         for _ in range(self._random.randint(*_STEPS_PER_TURN)):
             self._call_tool()
+        if is_interrupted:
+            self._interrupt()
+            self._call_tool()
         answer = self._request(content=self._write(_ANSWER_TOKENS), is_read=True)  # It may replace the history.
         self._history.append(answer)
         self._event = "follow-up"
+
+    def _interrupt(self) -> None:
+        """Press Escape during a response, and send a message in its place."""
+        self._request(content=self._write(_ANSWER_TOKENS))
+        self.exchanges[-1] = self.exchanges[-1]._replace(is_interrupted=True)
+        self._history.append(self._say("user", _QUESTION_TOKENS))
+        self._event = "interruption"
 
     def _search_tool(self) -> None:
         """Load a deferred tool. The next compaction removes the result, but the agent still sends the tool."""
@@ -162,12 +176,14 @@ class _Session:
         return self._send(request, content, calls, is_read=is_read)
 
     def _convert(self, messages: Sequence[ChatMessage], tools: tuple[Tool, ...]) -> ChatParams:
-        return convert_request(_APIS[self._agent], messages, tools + self._deferred_tools)
+        request = convert_request(_APIS[self._agent], messages, tools + self._deferred_tools)
+        return request.model_copy(update={"several_calls": self._several_calls})
 
     def _send(self, request: ChatParams, content: str, calls: tuple[ToolCall, ...], *, is_read: bool) -> ChatMessage:
         response = ChatMessage(role="assistant", content=content, reasoning=self._write(_REASONING_TOKENS), calls=calls)
         self.exchanges.append(Exchange(request, response, self._now, self._event, self._rewrite, is_read))
-        self._event, self._rewrite = "step", ""
+        self._event = "step" if self._several_calls else "step after a single call"
+        self._rewrite = ""
         return response
 
     def _count_tokens(self) -> int:
@@ -236,6 +252,8 @@ def invent_session(agent: str, words: Sequence[str]) -> list[Exchange]:
     session.run_turn()
     session.run_turn()
     session.rewind()
+    session.run_turn(is_interrupted=True)
+    session.run_turn(several_calls=False)
     work_until(1)
     for _ in ("enter", "leave"):
         session.switch_mode()
