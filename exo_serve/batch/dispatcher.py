@@ -46,7 +46,16 @@ _STALL_SECONDS = 15.0
 _OUTAGE_CODES = frozenset({"instance_deleted", "node_lost", "node_stopping", "not_ready"})
 _CRASH_CODES = frozenset({"group_lost", "runner_failed"})
 _CODES_WITH_REMEDY = frozenset(
-    {"context_overflow", "truncated", "unsupported", "bad_label", "bad_template", "missing_capability", "missing_extra"}
+    {
+        "context_overflow",
+        "truncated",
+        "no_answer",
+        "unsupported",
+        "bad_label",
+        "bad_template",
+        "missing_capability",
+        "missing_extra",
+    }
 )
 _MAX_CRASHES = 2
 """Retries per row. A runner crash fails all its rows, so a single crash does not show which row caused it."""
@@ -263,7 +272,7 @@ class Dispatcher:
                 if any(source["context_tokens"] > cut_at for source in model.sources):
                     with suppress(NotFoundError):  # That replica is gone, so the row is reported as cut.
                         return await self._generate(model, key, request, cut_at + 1)
-            if warning := result.item["usage"].get("warning"):
+            if (warning := result.item["usage"].get("warning")) and not result.item.get("is_empty"):  # That row fails.
                 self._warn_once(f"warning: {warning}")
             if labels := short_schemas.list_labels(generation.request.choices[result.choice]):
                 _unquote_label(deltas, result, labels)

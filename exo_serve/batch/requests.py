@@ -223,11 +223,15 @@ class RowRequest(NamedTuple):
     def format_result(self, key: str, body: Body, deltas: list[ChoiceDelta], ends: list[ChoiceResult]) -> JsonObject:
         """Build the result of a finished row: in OpenAI's batch format if it has a `custom_id`, else flat.
 
-        Raises BadStateError if an answer was cut for a loop, or a flat result's answer was truncated and is unusable.
+        Raises BadStateError if an answer is missing or was cut for a loop, or a flat result's answer was truncated and
+        is unusable.
         """
         if any(end.item.get("cut_by") == "loop" for end in ends):
             hint = Hint.advice("run it again with another --seed, or with --repetition-penalty 1.1")
             raise BadStateError("the answer fell into a repetition loop", hint, code="truncated")
+        for end in ends:
+            if end.item.get("is_empty"):
+                raise self._explain_empty_answer(end.item)
         response = _build_response(key, body, deltas, ends)
         if self.custom_id is not None:
             return {"id": key, "response": {"status_code": 200, "request_id": key, "body": response}, "error": None}
@@ -241,15 +245,23 @@ class RowRequest(NamedTuple):
         is_structured = {"json_schema", "response_format", "tools"} & {*self.defaults, *self.body}
         # Truncated prose is still usable, unlike truncated JSON, a truncated tool call or no text at all.
         if reason == "length" and (is_structured or not message["content"]):
-            item = ends[0].item
-            context_tokens = item["source"]["context_tokens"] if item.get("cut_by") == "context" else None
-            cause = "context" if context_tokens else "token limit"
-            is_adopted = bool(context_tokens and item["source"]["adopted_model"])
-            hint = suggest_more_room(self.body["model"], context_tokens, is_adopted=is_adopted)
-            raise BadStateError(f"the {cause} cut off the answer", hint, code="truncated")
+            raise self._explain_truncation(ends[0].item)
         details = drop_none(reasoning=message.get("reasoning_content"), tool_calls=message.get("tool_calls"))
         answer = {"output": message["content"], **details, "finish_reason": reason, "usage": response["usage"]}
         return {"id": key, **answer, "error": None}
+
+    def _explain_empty_answer(self, item: rpc.Generation) -> BadStateError:
+        if item["finish_reason"] == "length":
+            return self._explain_truncation(item)
+        hint = Hint.advice("reword these rows, and run the same command again")
+        return BadStateError(item["usage"]["warning"], hint, code="no_answer")
+
+    def _explain_truncation(self, item: rpc.Generation) -> BadStateError:
+        context_tokens = item["source"]["context_tokens"] if item.get("cut_by") == "context" else None
+        cause = "context" if context_tokens else "token limit"
+        is_adopted = bool(context_tokens and item["source"]["adopted_model"])
+        hint = suggest_more_room(self.body["model"], context_tokens, is_adopted=is_adopted)
+        return BadStateError(f"the {cause} cut off the answer", hint, code="truncated")
 
     def fill_echoed_fields(self, result: JsonObject) -> JsonObject:
         """Return a result with this row's values of the fields that a response repeats. They are not in the key."""

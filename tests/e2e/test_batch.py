@@ -306,6 +306,14 @@ def test_only_pending_rows_wait_for_the_model_and_its_failure_ends_the_job(new_h
     home.exo(*argv, stdin="a\nb").failed(7, "broken weights")
 
 
+def test_empty_answer_fails_a_row_and_a_chat(home, script, tmp_path):
+    instance_id = home.place("mute", script("token <think>Hm.</think>"))
+    home.exo("chat", "-m", "mute", "hello").failed(7, "error: the model gave no answer", "--no-think")
+    home.exo("batch", "-", "--out", tmp_path / "out.jsonl", "-m", "mute", stdin="row").failed(7, "gave no answer")
+    assert [record["error"]["code"] for record in read_jsonl(tmp_path / "out.jsonl")] == ["no_answer"]
+    home.delete(instance_id)
+
+
 def test_job_yields_a_slot_excludes_a_second_copy_and_stops_on_ctrl_c(home, script, tmp_path):
     instance_id = home.place("slow", script("slots 3", "request 3:", "echo", "always:", "block"))
     argv = ("batch", "-", "--out", tmp_path / "out.jsonl", "-m", "slow")

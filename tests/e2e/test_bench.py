@@ -105,5 +105,5 @@ def test_race_times_each_node_and_the_split(home, tmp_path):
     rows, _ = tune("--yes")
     assert len({frozenset(row["node_names"]) for row in rows if row["measured_seconds"]}) == 3
     assert home.exo("apply", "--export").ok().out == declared
-    home.exo("chat", "--max-tokens", 2, "hi").ok()
+    home.exo("chat", "--max-tokens", 2, "--logit-bias", "97=100", "hi").ok()
     home.exo("replay", "--check").ok()

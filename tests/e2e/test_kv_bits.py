@@ -20,7 +20,7 @@ def test_kv_bits_in_place_presets_and_placement_files(new_home, tmp_path):
 
     home.exo("models", "add", "small", "--from", model, "--kv-bits", 4).ok()
     assert home.exo("place", "small", "-o", "json", seconds=200).ok().item["kv_bits"] == 4
-    home.exo("chat", "-m", "small", "--max-tokens", 2, "hello").ok()
+    home.exo("chat", "-m", "small", "--max-tokens", 2, "--logit-bias", "97=100", "hello").ok()
 
     file = tmp_path / "models.toml"
     for bits, actions in ((4, ["unchanged"]), (8, ["created", "deleted"])):

@@ -15,7 +15,7 @@ def test_suspect_import_runs_only_without_the_model_check(new_home):
     home, config = new_home(), LEGACY_CONFIG | {"vocab_size": 256, "max_position_embeddings": 512}
     folder = write_tiny_model(home.path / "models/old", "llama", narrow=True, dtype="float16", head_dim=32, **config)
     (folder / "config.json").write_text(json.dumps(config))
-    chat = ("chat", "-m", "old", "hi", "--max-tokens", 1)
+    chat = ("chat", "-m", "old", "hi", "--logit-bias", "97=100", "--max-tokens", 1)
     home.start()
     for command in (("place", "old", "--dry-run"), ("place", "old"), chat):
         outcome = home.exo(*command)

@@ -31,4 +31,4 @@ def test_unloadable_model_is_refused_or_fails_once(new_home, tmp_path):
     (folder / "config.json").write_text(config)
     [instance] = home.call("instances")["items"]
     home.exo("runners", "restart", instance["instance_id"]).ok()
-    home.exo("chat", "hello", "--max-tokens", 2).ok()
+    home.exo("chat", "hello", "--logit-bias", "97=100", "--max-tokens", 2).ok()

@@ -66,4 +66,4 @@ def test_interrupted_tuning_restores_the_options(new_home, model):
     command.process.send_signal(signal.SIGINT)
     assert command.wait().code != 0
     wait_until(lambda: list_threads() == [None], "the original options")
-    home.exo("chat", "--max-tokens", 2, "hi").ok()
+    home.exo("chat", "--max-tokens", 2, "--logit-bias", "97=100", "hi").ok()

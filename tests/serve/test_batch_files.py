@@ -537,6 +537,18 @@ def test_a_row_that_was_cut_for_a_loop_fails(fields):
         request.format_result("key", request.parse(), [], [ChoiceResult(0, item)])
 
 
+@pytest.mark.parametrize(
+    "fields", [{"prompt": "hi"}, {"custom_id": "a", "body": {"messages": [{"role": "user", "content": "hi"}]}}]
+)
+@pytest.mark.parametrize(("reason", "code"), [("stop", "no_answer"), ("length", "truncated")])
+def test_a_row_without_an_answer_fails(fields, reason, code):
+    request = BUILDER.build(Row("in", 1, fields, fields.get("prompt")))
+    item = {"finish_reason": reason, "is_empty": True, "usage": {"tokens": 90, "warning": "the model gave no answer"}}
+    with pytest.raises(BadStateError) as raised:
+        request.format_result("key", request.parse(), [], [ChoiceResult(0, item)])
+    assert raised.value.code == code
+
+
 def test_a_stored_answer_that_was_cut_for_a_loop_runs_again(tmp_path):
     path = tmp_path / "out.jsonl"
     [cut, _] = write_journal(path, None, ["cut", "whole"], finishes=True)

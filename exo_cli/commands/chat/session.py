@@ -359,20 +359,25 @@ def _stream_response_once(host: Host, client: Client, conversation: Conversation
 def _finish_response(
     host: Host, client: Client, conversation: Conversation, writer: AnswerWriter, generation: rpc.Generation
 ) -> None:
-    """End the output, apply the keep-alive, and report any new warning, truncation and statistics."""
+    """End the output, apply the keep-alive, and report any new warning, truncation and statistics.
+
+    Raises BadStateError if the response is unusable.
+    """
     if n_dropped := generation.pop("dropped_messages", 0):
         n_omitted = len(conversation.dialogue) - generation.pop("kept_messages")
         _omit_messages(host, conversation, n_omitted, "the context is full")
     if conversation.n_omitted or n_dropped:
         generation["dropped_messages"] = conversation.n_omitted or n_dropped
     is_cut = generation.get("finish_reason") == "length"
+    is_empty = generation.get("is_empty")
+    is_unusable = is_empty or (is_cut and _explain_unusable_truncation(generation, writer, conversation))
     conversation_id = None
-    if conversation.on_answer and not (is_cut and _explain_unusable_truncation(generation, writer, conversation)):
+    if conversation.on_answer and not is_unusable:
         conversation_id = conversation.on_answer(writer.text)
     writer.finish(generation, conversation_id, conversation.skipped_files)
     conversation.skipped_files = []
     warning = generation["usage"].get("warning")
-    if warning and warning != conversation.last_warning:
+    if warning and warning != conversation.last_warning and not is_empty:
         conversation.last_warning = warning
         host.console.warning(warning)
     if conversation.keep_alive_seconds is not None:
@@ -380,7 +385,11 @@ def _finish_response(
     try:
         if is_cut:
             _report_truncation(host, generation, writer, conversation)
-    finally:  # Print the statistics even if the truncation raises an error.
+        if is_empty:
+            hints = ["exo chat --no-think"] if writer.reasoning else []
+            advice = Hint.advice("ask again, or reword the prompt")
+            raise BadStateError(str(warning), *hints, advice, code="no_answer", details={"begun": True})
+    finally:  # Print the statistics even if the response is unusable.
         if conversation.stats:
             host.console.info(views.format_chat_stats(generation))
 

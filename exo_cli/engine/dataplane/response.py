@@ -77,6 +77,16 @@ class ResponseTracker:
         reasoning = self._delivered["reasoning"].getvalue() or None
         return ChatMessage(role="assistant", content=self.text, reasoning=reasoning, calls=tuple(self.calls))
 
+    @property
+    def lacks_answer(self) -> bool:
+        """Whether a new reply has neither text nor a call. A text that the model only continues may be complete."""
+        request = self.request
+        if not isinstance(request, ChatParams) or request.count_only or request.benchmark:
+            return False
+        last = request.messages[-1]
+        continues_text = request.raw or (last.role == "assistant" and last.content and not last.calls)
+        return not (continues_text or self.text.strip() or self.calls)
+
     def start_attempt(self, engine: str) -> GenerationParams:
         """Start a new attempt on `engine`, and return the parameters to send to it.
 

@@ -77,6 +77,16 @@ def test_answer_cut_for_a_loop_fails_but_is_printed(exo, node, output):
     assert "incomplete answer: stopped at 3 tokens (a repetition loop)" in outcome.err
 
 
+@pytest.mark.parametrize("output", [[], ["-o", "json"], ["-o", "jsonl"]])
+def test_empty_answer_fails_and_is_not_saved(exo, node, output):
+    item = {**CHAT_RESULT, "is_empty": True, "usage": {"tokens": 3, "warning": "the model gave no answer"}}
+    node(chat=reply_with_events(STARTED, REASONING, outcome={"item": item}))
+    outcome = exo("chat", "hi", "--history", *output)
+    assert (outcome.code, outcome.err.count("the model gave no answer")) == (7, 1)
+    assert "--no-think" in outcome.err
+    assert json.loads(exo("history", "-o", "json").out)["items"] == []
+
+
 def test_complete_response_prints_no_truncation_notice(exo, node):
     node(chat=reply_with_events(STARTED, *make_chunk_events("done"), outcome={"item": CHAT_RESULT}))
     assert exo("chat", "hi", "--max-tokens", "3").err == ""

@@ -532,7 +532,10 @@ class _Generation:
                 finish = response.finish(last_frame, trio.current_time())
                 if turn is not None:
                     self._router.conversations.record(turn, finish, response.text, response.calls)
-                return await _result_or_raise(self._node, finish, task_id, instance, started["max_tokens"])
+                result = await _result_or_raise(self._node, finish, task_id, instance, started["max_tokens"])
+                if response.lacks_answer:
+                    _flag_empty_reply(result["item"])
+                return result
         except BaseException as error:
             # A node that loses contact ends the task by itself. Cancelling would wrongly blame the client in the log.
             is_node_lost = isinstance(error, ExoError) and error.code == "node_lost"
@@ -698,6 +701,16 @@ def _generation_item(frame: Finish, task_id: str, instance: Instance) -> rpc.Gen
         if frame.embeddings.decoded:
             item["decoded"] = list(frame.embeddings.decoded)
     return item
+
+
+def _flag_empty_reply(item: rpc.Generation) -> None:
+    """Flag a result without an answer, unless the caller's own token limit or stop string explains that."""
+    reached_token_limit = item["finish_reason"] == "length" and item.get("cut_by") == "max_tokens"
+    if reached_token_limit or "stopped_by" in item:
+        return
+    item["is_empty"] = True
+    warnings = ["the model gave no answer", item["usage"].get("warning")]
+    item["usage"]["warning"] = "; ".join(filter(None, warnings))
 
 
 async def _result_or_raise(

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from exo_cli.engine.core.cache_misses import CacheMiss
-from exo_cli.engine.core.chunks import Finish, GeneratedToken, TokenChunk
+from exo_cli.engine.core.chunks import CallChunk, Finish, GeneratedToken, TokenChunk, Usage
 from exo_cli.engine.core.declaration import PendingReason
 from exo_cli.engine.core.errors import BadStateError, NotFoundError, UnavailableError, UsageError
 from exo_cli.engine.core.events import DeleteReason, InstanceCreated, InstanceDeleted, RunnerStatusUpdated
@@ -15,6 +15,7 @@ from exo_cli.engine.core.reducer import apply
 from exo_cli.engine.core.runners import RunnerReady
 from exo_cli.engine.core.scheduler.request_migration import Abort
 from exo_cli.engine.core.tasks import ChatParams
+from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.rpc.handlers.generate import GenerationHandlers
 from exo_cli.engine.rpc.handlers.router import RequestRouter, Route
 from exo_cli.engine.rpc.server import discard_event
@@ -161,6 +162,34 @@ RESTARTED = RunnerStatusUpdated(runner_id="i-0", runner_status=RunnerReady(), at
 
 def make_chunk(text, *token_ids):
     return TokenChunk(task_id="t", sequence=0, text=text, generated=tuple(map(GeneratedToken, token_ids)))
+
+
+CALL = CallChunk(task_id="t", sequence=0, call=ToolCall(id="c", name="go", arguments="{}"))
+REASONING = TokenChunk(task_id="t", sequence=0, text="Hm.", kind="reasoning")
+CUT = {"reason": "length", "usage": Usage(tokens=3)}
+PREFILL = {"messages": [*CHAT_PARAMS["messages"], {"role": "assistant", "content": "Hello."}]}
+
+
+@pytest.mark.parametrize(
+    ("params", "frames", "finish", "warning"),
+    [
+        ({}, [], {}, "the model gave no answer"),
+        ({}, [REASONING, make_chunk(" \n")], {}, "the model gave no answer"),
+        ({}, [], {"usage": Usage(warning="it looped")}, "the model gave no answer; it looped"),
+        ({"sampling": {"max_tokens": 9}}, [REASONING], CUT, "the model gave no answer"),
+        ({"sampling": {"max_tokens": 3}}, [REASONING], CUT, None),
+        ({"stop": ["x"]}, [], {"stopped_by": "x"}, None),
+        ({}, [make_chunk("so")], {}, None),
+        ({}, [CALL], {}, None),
+        ({"raw": True}, [], {}, None),
+        ({"count_only": True}, [], {}, None),
+        (PREFILL, [], {}, None),
+    ],
+)
+async def test_reply_without_text_or_call_is_flagged(params, frames, finish, warning):
+    node = FakeNode("Ready", streams=[[*frames, SUCCESS.model_copy(update=finish)]])
+    item = (await GenerationHandlers(node).chat(CHAT_PARAMS | params, discard_event))["item"]
+    assert (item["usage"].get("warning"), item.get("is_empty", False)) == (warning, bool(warning))
 
 
 @pytest.mark.parametrize(

@@ -882,7 +882,7 @@ class Usage(TypedDict):
     Speculative decoding proposed `draft_tokens`, of which the model kept `accepted_draft_tokens`.
     `call_issues` counts the tool calls that were repaired, unknown_tool, malformed, truncated, fenced or
     unconstrained, and each stray_marker and unfinished_reasoning.
-    `warning` says why requested reasoning is missing or, with `reasoning_tokens`, that it was cut short.
+    `warning` says that the answer is missing, why requested reasoning is or, with `reasoning_tokens`, that it was cut.
     `loop` is `reasoning` or `answer`, if that was ended for repeating itself.
     """
 
@@ -912,7 +912,8 @@ class Completion(TypedDict):
     """A finished request. `stopped_by` is the stop string that matched.
 
     `cut_by` is `max_tokens` or `context`, if that cut off the answer, its reasoning or a text to embed. It is `loop`
-    if the answer was ended for repeating itself.
+    if the answer was ended for repeating itself. `is_empty` marks a reply that has neither text nor a call, although
+    neither its token limit nor a stop string ended it.
     """
 
     task_id: str
@@ -923,6 +924,7 @@ class Completion(TypedDict):
     seed: int | None
     stopped_by: NotRequired[str]
     cut_by: NotRequired[str]
+    is_empty: NotRequired[bool]
     source: NotRequired[AnswerSource]
     cache_miss: NotRequired[CacheMiss]
 
