@@ -389,6 +389,8 @@ def convert_messages(messages: Sequence[Message]) -> list[JsonObject]:
             converted.append(build_tool_result(call_id, content))
         else:
             calls = message.to_node_calls(index)
+            if calls and index and messages[index - 1].role != "assistant":
+                unanswered_calls.clear()  # A result without an ID answers the latest reply.
             unanswered_calls |= {call["id"]: call["name"] for call in calls}
             reasoning = message.reasoning_content or message.reasoning or message.thinking
             reasoning_text = reasoning if isinstance(reasoning, str) else None

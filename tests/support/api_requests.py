@@ -39,11 +39,27 @@ def _define(tool):
     return {"name": tool.name, "description": tool.description, "parameters": tool.parameters}
 
 
+def _write_content(message, text_type, image_type):
+    """Return a message's text, as a list of parts if images follow it."""
+    if not message.images:
+        return message.content
+    parts = [{"type": text_type, "text": message.content}]
+    for image in message.images:
+        url = f"data:image/png;base64,{image.data}"
+        source = {
+            "image_url": {"image_url": {"url": url}},
+            "input_image": {"image_url": url},
+            "image": {"source": {"type": "base64", "media_type": "image/png", "data": image.data}},
+        }[image_type]
+        parts.append({"type": image_type, **source})
+    return parts
+
+
 def _write_chat(messages, tools):
     items = [
         {
             "role": message.role,
-            "content": message.content,
+            "content": _write_content(message, "text", "image_url"),
             "reasoning_content": message.reasoning,
             "tool_call_id": message.call_id,
             "tool_calls": [
@@ -60,12 +76,13 @@ def _write_responses(messages, tools):
     definitions = {tool.name: {"type": "function", **_define(tool)} for tool in tools}
     items = []
     for message in messages:
+        content = _write_content(message, "input_text", "input_image")
         if message.reasoning:
             items.append({"type": "reasoning", "content": [{"type": "reasoning_text", "text": message.reasoning}]})
         if message.role == "tool":
-            items.append({"type": "function_call_output", "call_id": message.call_id, "output": message.content})
+            items.append({"type": "function_call_output", "call_id": message.call_id, "output": content})
         elif message.content:
-            items.append({"role": message.role, "content": message.content})
+            items.append({"role": message.role, "content": content})
         if name := _find_loaded_name(message):
             items.append({"type": "additional_tools", "tools": [definitions[name]]})
         items += [
@@ -79,10 +96,12 @@ def _write_responses(messages, tools):
 def _write_blocks(message):
     if message.role == "tool":
         name = _find_loaded_name(message)
-        content = [{"type": "tool_reference", "tool_name": name}] if name else message.content
+        content = [{"type": "tool_reference", "tool_name": name}] if name else _write_content(message, "text", "image")
         return [{"type": "tool_result", "tool_use_id": message.call_id, "content": content}]
     blocks = [{"type": "thinking", "thinking": message.reasoning}] if message.reasoning else []
-    if message.content:
+    if message.images:
+        blocks += _write_content(message, "text", "image")
+    elif message.content:
         blocks.append({"type": "text", "text": message.content})
     return blocks + [
         {"type": "tool_use", "id": call.id, "name": call.name, "input": json.loads(call.arguments)}

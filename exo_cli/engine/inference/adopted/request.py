@@ -3,13 +3,14 @@
 import json
 import re
 from collections.abc import Collection
+from itertools import pairwise
 from typing import Any
 
 from exo_cli.engine.core.adoption import OLLAMA_LEVELS, OPTION_NAMES, collect_options, find_unsupported_feature
 from exo_cli.engine.core.tasks import ChatParams
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.chat_template import THINKING_VARIABLES, to_template_messages, with_string_arguments
-from exo_cli.engine.inference.text.conversation import normalize_for_unknown_template
+from exo_cli.engine.inference.text.conversation import Feature, rewrite_conversation
 from exo_cli.engine.inference.text.json_schema import build_portable_parameters
 from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT
 from exo_cli.engine.inference.text.tool_parser import to_openai_tools
@@ -19,6 +20,12 @@ from exo_cli.engine.system.server_probe import OLLAMA_NO_TRUNCATION
 
 OVERFLOW = re.compile(r"context (?:length|size|window)|maximum model length|max_model_len", re.IGNORECASE)
 _TOOL_CONSTRAINTS = "the patterns and bounds of tool arguments"
+ROLE_ORDER = "role_order"
+"""Stands for a user's message directly after a tool result, among the options that a server has refused."""
+_ASSUMED_FEATURES = frozenset({
+    Feature.SYSTEM_PROMPT, Feature.CALLS, Feature.PARALLEL_CALLS, Feature.USER_AFTER_RESULT, Feature.REPLY_AFTER_REPLY,
+})  # fmt: skip
+"""What a server's template is taken to support, since exo cannot try it."""
 
 
 def build_request(
@@ -40,7 +47,8 @@ def build_request(
         # Nothing could keep the server from calling a disabled tool, so none is listed.
         params = params.model_copy(update={"tools": params.enabled_tools, "kept_tools": ()})
         params = inline_tools(params, lambda: GENERIC_FORMAT, lambda: "")
-    body: dict[str, Any] = {"model": server.model, "messages": _build_messages(server, params), "stream": True}
+    messages = _build_messages(server, params, dropped)
+    body: dict[str, Any] = {"model": server.model, "messages": messages, "stream": True}
     for tool in to_openai_tools(params.enabled_tools):
         function = tool["function"]
         function["parameters"] = build_portable_parameters(function["parameters"], relax=_TOOL_CONSTRAINTS in dropped)
@@ -81,6 +89,9 @@ def find_refused_option(body: dict[str, Any], message: str) -> str | None:
         return "reasoning_effort"
     if "tools" in body and re.search(r"schema|grammar", message, re.IGNORECASE):
         return _TOOL_CONSTRAINTS
+    roles = [turn["role"] for turn in body.get("messages", ())]
+    if ("tool", "user") in pairwise(roles) and re.search(r"\broles?\b", message, re.IGNORECASE):  # as Mistral's do
+        return ROLE_ORDER
     return None
 
 
@@ -101,8 +112,9 @@ def _build_options(server: RemoteServer, params: ChatParams, seed: int, dropped:
     return options
 
 
-def _build_messages(server: RemoteServer, params: ChatParams) -> list[dict[str, Any]]:
-    messages = to_template_messages(normalize_for_unknown_template(params.messages))
+def _build_messages(server: RemoteServer, params: ChatParams, dropped: Collection[str]) -> list[dict[str, Any]]:
+    features = _ASSUMED_FEATURES - {Feature.USER_AFTER_RESULT} if ROLE_ORDER in dropped else _ASSUMED_FEATURES
+    messages = to_template_messages(rewrite_conversation(params.messages, features.__contains__))
     for message in messages:
         reasoning = message.pop("reasoning", None)
         tool_name = message.pop("name", None)

@@ -26,10 +26,10 @@ from exo_cli.engine.core.lib.json_values import SURROGATE_ESCAPE, parse_untruste
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
-from exo_cli.engine.inference.text.conversation import PROBE_QUESTION, normalize_conversation
+from exo_cli.engine.inference.text.conversation import PROBE_QUESTION
 from exo_cli.engine.inference.text.image_markers import with_image_parts
-from exo_cli.engine.inference.text.interjections import Interjection, extract_interjections, insert_interjections
 from exo_cli.engine.inference.text.reasoning_effort import ReasoningLevels
+from exo_cli.engine.inference.text.template_fit import FittedConversation, fit_conversation
 from exo_cli.engine.inference.text.tool_parser import CALL_ID_LENGTH, derive_call_id, to_openai_tools
 
 THINKING_VARIABLES = ("enable_thinking", "thinking")
@@ -131,10 +131,15 @@ class ChatTemplate:
             variables |= {name: think and (variables.get(name) or True) for name in THINKING_VARIABLES}
         render_turns = partial(_render_turns, render_function, variables)
 
-        turns, interjections = list(messages), list[Interjection]()
+        def render_probe(turns: Sequence[ChatMessage], *, add_generation_prompt: bool = True) -> str:
+            probe_tools = variables["tools"] and variables["tools"][:1]  # An agent's tools take long to render.
+            overrides = {"tools": probe_tools, "add_generation_prompt": add_generation_prompt}
+            return _render_turns(render_function, variables | overrides, turns)
+
+        fitted = FittedConversation(list(messages))
         if normalize:
-            turns, interjections = extract_interjections(turns, render_turns)
-            turns = normalize_conversation(turns, render_turns, prefill=prefill)
+            fitted = fit_conversation(messages, render_probe, prefill=prefill)
+        turns = fitted.messages
         if prefill:  # Mark where the prefill ends, to cut off what the template writes after it.
             turns[-1] = turns[-1].model_copy(update={"content": f"{turns[-1].content}{_PREFILL_END} "})
         text = None
@@ -143,7 +148,7 @@ class ChatTemplate:
                 text = render_turns(turns, **dict.fromkeys(_EFFORT_VARIABLES, level))
         if text is None:
             text = render_turns(turns)
-        text = insert_interjections(text, interjections)
+        text = fitted.complete(text)
         return _truncate_after_prefill(text) if prefill else text
 
     def _get_compiled(self, source: str) -> RenderFunction:
@@ -303,12 +308,8 @@ class _GenerationTag(Extension):
 
 def to_template_messages(messages: Sequence[ChatMessage]) -> list[dict[str, Any]]:
     """Convert messages to the transformers format, adding the tool name to each tool result."""
-    tool_names = dict[str, str]()
-    converted = []
-    for message in messages:
-        tool_names |= {call.id: call.name for call in message.calls}  # Some clients use an ID again in a later turn.
-        converted.append(_to_template_message(message, tool_names))
-    return converted
+    tool_names = {call.id: call.name for message in messages for call in message.calls}
+    return [_to_template_message(message, tool_names) for message in messages]
 
 
 def with_string_arguments(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:

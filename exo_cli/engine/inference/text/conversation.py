@@ -1,56 +1,69 @@
-"""Normalize a conversation so that a chat template renders all of it.
+"""Rewrite a conversation so that it uses only the features that a chat template supports.
 
-Templates reject or silently drop messages that their authors did not expect, and do not declare which. Rewrites are
-therefore tried from least to most invasive, by rendering the conversation with a marker in place of each text.
+Every prompt must satisfy three rules:
+
+1. Each text appears once, in order, and under its own author.
+2. Each tool result belongs to its call.
+3. The prompt ends in an open turn of the assistant.
+
+An order of roles that the template cannot express gets a *bridge*, a minimal message in between. A role that the
+template lacks is named by a tag around the text. A rewrite does not depend on later steps, so the prefix is stable.
 """
 
-import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
-from itertools import groupby, pairwise
+from enum import Enum
+from itertools import groupby
 
 from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.tasks import ChatMessage, count_system_messages
-from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT
+from exo_cli.engine.inference.text.tool_results import pair_results
 
-Renderer = Callable[[Sequence[ChatMessage]], str]
-MARKER = re.compile(r"exo\d+marker")
-_INSTRUCTION_ROLES = ("system", "developer")
 PROBE_QUESTION = ChatMessage(role="user", content="exo0marker")
 PROBE_SYSTEM = ChatMessage(role="system", content="exo3marker")
+_INSTRUCTION_ROLES = ("system", "developer")
+_USER_BRIDGE = ChatMessage(role="user", content="...")
+_ASSISTANT_BRIDGE = ChatMessage(role="assistant", content="OK.")
 
 
-def normalize_conversation(
-    messages: Sequence[ChatMessage], render: Renderer, *, prefill: bool = False
-) -> list[ChatMessage]:
-    """Rewrite a conversation as little as needed for `render` to keep every text, tool call and tool result.
+class Feature(Enum):
+    """Something that not every template can render. The value has the conversations that test for it.
 
-    `render` raises EngineError to reject a conversation. With `prefill`, the last message stays an assistant message.
+    Each letter is a message: s(ystem), u(ser), a(ssistant), e(mpty reply), c(all), p(arallel calls) or t(ool result).
     """
-    merged = _merge_repeated_roles(_label_instructions(messages))
-    roles = [message.role for message in merged]
-    if roles == ["user"]:  # A lone user message has nothing to rewrite.
-        return merged
-    if "developer" in roles and not _allows_later_system(render):
-        merged = _convert_system_to_user(merged, start=1)
-    rejected: list[list[ChatMessage]] = []
-    for rewrite in _generate_rewrites(merged, render):
-        candidate = list(map(_convert_developer_to_system, rewrite))
-        if candidate in rejected:  # Different rewrites may give the same result.
-            continue
-        if _is_lossless(candidate, render):
-            return candidate
-        rejected.append(candidate)
-    # No rewrite is lossless, so put the whole conversation into one user message.
-    if prefill:
-        return [_build_transcript(merged[:-1]), *merged[-1:]]
-    return [_build_transcript(merged)]
+
+    SYSTEM_PROMPT = ("suau",)
+    LATER_SYSTEM = ("ssuasusasaus",)
+    CALLS = ("uctctauct",)
+    PARALLEL_CALLS = ("upttauptt",)
+    USER_AFTER_RESULT = ("uctuctuau",)
+    SYSTEM_AFTER_RESULT = ("uctscts",)
+    EMPTY_REPLY = ("ueu",)
+    GREETING = ("au", "sau")
+    NO_USER = ("s", "sa")
+    REPLY_AFTER_REPLY = ("ua",)
 
 
-def normalize_for_unknown_template(messages: Sequence[ChatMessage]) -> list[ChatMessage]:
-    """Rewrite a conversation for a template that cannot be tried: one system message, then turns that a user opens."""
-    merged = _merge_repeated_roles(_label_instructions(messages))
-    return _start_with_user(_convert_system_to_user(_append_to_results(merged), start=1))
+Supports = Callable[[Feature], bool]
+
+
+def rewrite_conversation(
+    messages: Sequence[ChatMessage], supports: Supports, *, prefill: bool = False
+) -> list[ChatMessage]:
+    """Return the conversation without the features that the template lacks.
+
+    With `prefill`, the last message stays an assistant message.
+    """
+    turns = _merge_repeated_roles(_label_instructions(pair_results(messages)))
+    if any(turn.calls for turn in turns) and not supports(Feature.CALLS):
+        turns = list(map(inline_tool_message, turns))
+    if any(len(turn.calls) > 1 for turn in turns) and not supports(Feature.PARALLEL_CALLS):
+        turns = list(_split_parallel_calls(turns))
+    turns = _merge_repeated_roles(_tag_instructions(turns, supports))
+    turns = list(_add_bridges(_start_with_user(turns, supports), supports))
+    if turns[-1].role == "assistant" and not prefill and not supports(Feature.REPLY_AFTER_REPLY):
+        turns.append(_USER_BRIDGE)
+    return [copy_with(turn, {"role": "system"}) if turn.role == "developer" else turn for turn in turns]
 
 
 def _label_instructions(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage]:
@@ -63,86 +76,6 @@ def _label_instructions(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage
             yield message
 
 
-def _convert_developer_to_system(message: ChatMessage) -> ChatMessage:
-    return message.model_copy(update={"role": "system"}) if message.role == "developer" else message
-
-
-def _build_transcript(messages: list[ChatMessage]) -> ChatMessage:
-    transcript = join_texts(f"{message.role}: {message.content}" for message in _inline_tool_history(messages))
-    return ChatMessage(role="user", content=transcript)
-
-
-def _generate_rewrites(messages: list[ChatMessage], render: Renderer) -> Iterator[list[ChatMessage]]:
-    """Yield rewrites of a conversation's tool calls and system messages, from least to most invasive."""
-    tool_rewrites: tuple[Callable[[list[ChatMessage]], list[ChatMessage]], ...] = (
-        list,  # no change
-        lambda turns: _separate_text_from_calls(turns, render),
-        _split_parallel_calls,
-        lambda turns: _separate_text_from_calls(_split_parallel_calls(turns), render),
-        _inline_tool_history,
-    )
-    # Where to start converting system messages to user text. Moving one to the top would invalidate the prefix cache.
-    convert_none, convert_all_but_first, convert_all = len(messages), 1, 0
-    for rewrite_tools in tool_rewrites:
-        for start in (convert_none, convert_all_but_first, convert_all):
-            candidate = rewrite_tools(_convert_system_to_user(messages, start))
-            yield candidate
-            yield _start_with_user(candidate)
-
-
-def _is_lossless(messages: Sequence[ChatMessage], render: Renderer) -> bool:
-    """Whether rendering keeps every text and call, and moves no later system message to the top.
-
-    Reasoning is not checked, because templates drop earlier reasoning by design.
-    """
-    probe, markers = _replace_with_markers(messages)
-    try:
-        rendered_markers = MARKER.findall(render(probe))
-    except EngineError:
-        return False
-    positions = {marker: index for index, marker in enumerate(rendered_markers)}
-    if any(marker not in positions for marker in markers):
-        return False
-    system_markers = {message.content for message in probe if message.role == "system"}
-    return all(positions[earlier] < positions[later] for earlier, later in pairwise(markers) if later in system_markers)
-
-
-def _replace_with_markers(messages: Sequence[ChatMessage]) -> tuple[list[ChatMessage], list[str]]:
-    """Return a copy with a unique marker in place of each text and each call's arguments, and the markers in order."""
-    markers: list[str] = []
-
-    def add_marker() -> str:
-        markers.append(f"exo{len(markers)}marker")
-        return markers[-1]
-
-    probe = []
-    for message in messages:
-        calls = tuple(copy_with(call, {"arguments": f'{{"key": "{add_marker()}"}}'}) for call in message.calls)
-        content = add_marker() if message.content else ""
-        probe.append(copy_with(message, {"content": content, "calls": calls}))
-    return probe, markers
-
-
-def _allows_later_system(render: Renderer) -> bool:
-    """Whether system messages after the first stay in place.
-
-    The probe is fixed, so that the answer, and with it the prompt's prefix, does not change as a conversation grows.
-    """
-    answer = copy_with(PROBE_QUESTION, {"role": "assistant"})
-    return _is_lossless([PROBE_SYSTEM, PROBE_SYSTEM, PROBE_QUESTION, answer, PROBE_SYSTEM, PROBE_QUESTION], render)
-
-
-def _append_to_results(messages: list[ChatMessage]) -> list[ChatMessage]:
-    """Append the user and system messages after a tool result to it. A template may reject them or end the turn."""
-    folded = messages[:1]
-    for message in messages[1:]:
-        if folded[-1].role == "tool" and message.role in {"user", "developer"}:
-            folded[-1] = folded[-1].model_copy(update={"content": join_texts([folded[-1].content, message.content])})
-        else:
-            folded.append(message)
-    return folded
-
-
 def _merge_repeated_roles(messages: Iterable[ChatMessage]) -> list[ChatMessage]:
     """Merge consecutive messages of the same role into one, except for tool results."""
     merged: list[ChatMessage] = []
@@ -151,80 +84,82 @@ def _merge_repeated_roles(messages: Iterable[ChatMessage]) -> list[ChatMessage]:
         if role == "tool" or len(run) == 1:
             merged += run
             continue
-        content = join_texts(message.content for message in run)
-        reasoning = join_texts(message.reasoning for message in run) or None
+        content = _join_texts(message.content for message in run)
+        reasoning = _join_texts(message.reasoning for message in run) or None
         calls = tuple(call for message in run for call in message.calls)
         merged.append(ChatMessage(role=role, content=content, reasoning=reasoning, calls=calls))
     return merged
 
 
-def _convert_system_to_user(messages: list[ChatMessage], start: int) -> list[ChatMessage]:
-    return _merge_repeated_roles(
-        copy_with(message, {"role": "user"}) if message.role in _INSTRUCTION_ROLES and index >= start else message
-        for index, message in enumerate(messages)
-    )
+def inline_tool_message(message: ChatMessage) -> ChatMessage:
+    """Rewrite a tool result, or a message's calls, as plain text in the generic format."""
+    if message.role == "tool":
+        return ChatMessage(role="user", content=f"<tool_response>\n{message.content}\n</tool_response>")
+    calls = []
+    for call in message.calls:
+        json_prefix = GENERIC_FORMAT.format_header(call.name)  # For example: {"name": "get_time", "arguments":
+        call_json = json_prefix + " " + call.arguments + "}"
+        calls.append(f"{GENERIC_FORMAT.start}\n{call_json}\n{GENERIC_FORMAT.end}")
+    return message.model_copy(update={"content": "\n".join(filter(None, [message.content, *calls])), "calls": ()})
 
 
-def _start_with_user(messages: list[ChatMessage]) -> list[ChatMessage]:
-    """Insert a placeholder user turn before an opening assistant message."""
-    index = 1 if messages[0].role == "system" else 0
-    if index == len(messages) or messages[index].role == "user":
-        return messages
-    return [*messages[:index], ChatMessage(role="user", content="..."), *messages[index:]]
-
-
-def _separate_text_from_calls(messages: list[ChatMessage], render: Renderer) -> list[ChatMessage]:
-    """Give a text its own message wherever the template drops it, or a call beside it.
-
-    gpt-oss's does that only in finished turns. In the current one, such a message would drop the reasoning before it.
-    """
-    probe, _ = _replace_with_markers(list(map(_convert_developer_to_system, messages)))
-    rendered_markers = set[str]()
-    with suppress(EngineError):
-        rendered_markers.update(MARKER.findall(render(probe)))
-    separated: list[ChatMessage] = []
-    for message, marked in zip(messages, probe, strict=True):
-        markers = MARKER.findall(" ".join([marked.content, *(call.arguments for call in marked.calls)]))
-        if message.calls and message.content and not rendered_markers.issuperset(markers):
-            separated.append(ChatMessage(role=message.role, content=message.content))
-            separated.append(message.model_copy(update={"content": ""}))
-        else:
-            separated.append(message)
-    return separated
-
-
-def _split_parallel_calls(messages: list[ChatMessage]) -> list[ChatMessage]:
-    """Give each of several parallel calls its own turn, followed by its result."""
-    turns: list[list[ChatMessage]] = []
-    turn_by_call_id: dict[str | None, list[ChatMessage]] = {}
-    for message in messages:
+def _split_parallel_calls(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage]:
+    """Give each of several parallel calls its own message, followed by its result. The first keeps the text."""
+    remaining = iter(messages)
+    for message in remaining:
+        if not message.calls:
+            yield message
         for index, call in enumerate(message.calls):
-            # Only the turn of the first call keeps the message's text.
-            base = message if index == 0 else ChatMessage(role=message.role, content="")
-            call_turn = [base.model_copy(update={"calls": (call,)})]
-            turns.append(call_turn)
-            turn_by_call_id[call.id] = call_turn
-        if message.role == "tool" and message.call_id in turn_by_call_id:  # A result joins the turn of its call.
-            turn_by_call_id.pop(message.call_id).append(message)
-        elif not message.calls:  # Any other message is a turn of its own.
-            turns.append([message])
-    return [message for turn in turns for message in turn]
+            base = message if index == 0 else ChatMessage(role="assistant", content="")
+            yield copy_with(base, {"calls": (call,)})
+            yield next(remaining)
 
 
-def _inline_tool_history(messages: list[ChatMessage]) -> list[ChatMessage]:
-    """Rewrite calls and results as user text. In assistant text, the model would copy a format we do not parse."""
-    inlined: list[ChatMessage] = []
+def _tag_instructions(messages: Sequence[ChatMessage], supports: Supports) -> Iterator[ChatMessage]:
+    """Put each instruction that the template would reject, move or drop into a user's turn, inside a tag."""
+    follows_result = False
     for message in messages:
-        has_only_calls = message.calls and not message.content
-        if message.role == "tool":
-            inlined.append(ChatMessage(role="user", content=f"Tool result: {message.content}"))
-        elif not has_only_calls:
-            inlined.append(message.model_copy(update={"calls": ()}))
-        descriptions = (f"You called the tool {call.name} with {call.arguments}" for call in message.calls)
-        inlined += (ChatMessage(role="user", content=description) for description in descriptions)
-    return _merge_repeated_roles(inlined)
+        needs = list[Feature]()
+        if message.role == "system":
+            needs = [Feature.SYSTEM_PROMPT]
+        elif message.role == "developer":
+            needs = [Feature.LATER_SYSTEM, Feature.SYSTEM_AFTER_RESULT] if follows_result else [Feature.LATER_SYSTEM]
+        elif message.role != "user":
+            follows_result = message.role == "tool"
+        if all(map(supports, needs)):
+            yield message
+        elif message.content:
+            yield ChatMessage(role="user", content=f"<system_message>\n{message.content}\n</system_message>")
 
 
-def join_texts(texts: Iterable[str | None]) -> str:
+def _start_with_user(messages: list[ChatMessage], supports: Supports) -> list[ChatMessage]:
+    """Insert a bridge after the opening instructions if the template needs a user's message there."""
+    start = next((index for index, message in enumerate(messages) if message.role not in _INSTRUCTION_ROLES), None)
+    if start is None:
+        return messages if messages and supports(Feature.NO_USER) else [*messages, _USER_BRIDGE]
+    if messages[start].role == "user":
+        return messages
+    is_greeting = [message.role for message in messages[start : start + 2]] == ["assistant", "user"]
+    if supports(Feature.GREETING) and (is_greeting or supports(Feature.NO_USER)):
+        return messages
+    return [*messages[:start], _USER_BRIDGE, *messages[start:]]
+
+
+def _add_bridges(messages: Sequence[ChatMessage], supports: Supports) -> Iterator[ChatMessage]:
+    """Supply the assistant's message that the template needs between a result or a user's message and the next one."""
+    follows_result = False
+    for index, message in enumerate(messages):
+        if message.role == "user" and follows_result and not supports(Feature.USER_AFTER_RESULT):
+            yield _ASSISTANT_BRIDGE
+        is_empty_reply = message.role == "assistant" and not message.content and not message.calls
+        if is_empty_reply and index + 1 < len(messages) and not supports(Feature.EMPTY_REPLY):
+            yield copy_with(message, {"content": _ASSISTANT_BRIDGE.content})
+        else:
+            yield message
+        if message.role not in _INSTRUCTION_ROLES:
+            follows_result = message.role == "tool"
+
+
+def _join_texts(texts: Iterable[str | None]) -> str:
     """Join the texts that are not empty, as paragraphs."""
     return "\n\n".join(filter(None, texts))

@@ -139,7 +139,7 @@ def _find_replacement(
     call_ids = [call["id"] for call in to_template_messages([reply])[0].get("tool_calls", ())]
     if any(call_id in rendered and call_id not in output for call_id in call_ids):  # Its result will name that ID.
         return None
-    if reply.calls:  # `normalize_conversation` may divide a reply, and Gemma 4's template puts its text after results.
+    if reply.calls:  # `fit_conversation` may divide a reply.
         marked_call = copy_with(reply.calls[-1], {"arguments": f'{{"key": "{_ARGUMENT_TEXT}"}}'})
         marked_text = _CONTENT_TEXT if reply.content.strip() else ""
         marked = render_output(copy_with(reply, {"content": marked_text, "calls": (*reply.calls[:-1], marked_call)}))

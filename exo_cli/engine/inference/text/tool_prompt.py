@@ -6,9 +6,11 @@ from itertools import count
 
 from exo_cli.engine.core.tasks import ChatMessage, ChatParams, count_system_messages
 from exo_cli.engine.core.tools import Tool
+from exo_cli.engine.inference.text.conversation import inline_tool_message
 from exo_cli.engine.inference.text.tool_formats import GENERIC_FORMAT
 from exo_cli.engine.inference.text.tool_grammar import requires_tool_grammar
 from exo_cli.engine.inference.text.tool_parser import ToolCallFormat, to_openai_tools
+from exo_cli.engine.inference.text.tool_results import pair_results
 
 _INSTRUCTIONS = """\
 You have access to the following tools:
@@ -53,11 +55,11 @@ def inline_tools(
         return params
     tool_format = select_tool_format(params, get_tool_format())
     tools = params.listed_tools
-    messages = list(params.messages)
+    messages = pair_results(params.messages)  # The steps below replace the IDs that pair them.
     if tool_format.call_id:  # The model writes call IDs in a form of its own.
         messages = list(_renumber_calls(messages, tool_format))
     if tool_format.is_generic:
-        messages = [_inline_message(message) for message in messages]
+        messages = [inline_tool_message(message) for message in messages]
     if not tool_format.needs_tool_prompt:  # The template describes the tools, so it must still receive them.
         return params.model_copy(update={"messages": tuple(messages)})
     if tools:
@@ -94,15 +96,3 @@ def _describe_tools(tools: Sequence[Tool], tool_format: ToolCallFormat) -> str:
     )
     header = tool_format.format_header("tool_call_name")
     return _SECTION_INSTRUCTIONS.format(tools="\n\n".join(sections), format=tool_format, header=header)
-
-
-def _inline_message(message: ChatMessage) -> ChatMessage:
-    """Rewrite a tool result, or a message's calls, as plain text in the generic format."""
-    if message.role == "tool":
-        return ChatMessage(role="user", content=f"<tool_response>\n{message.content}\n</tool_response>")
-    calls = []
-    for call in message.calls:
-        json_prefix = GENERIC_FORMAT.format_header(call.name)  # For example: {"name": "get_time", "arguments":
-        call_json = json_prefix + " " + call.arguments + "}"
-        calls.append(f"{GENERIC_FORMAT.start}\n{call_json}\n{GENERIC_FORMAT.end}")
-    return message.model_copy(update={"content": "\n".join(filter(None, [message.content, *calls])), "calls": ()})

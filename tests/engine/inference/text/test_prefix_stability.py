@@ -39,7 +39,8 @@ CHATML = """\
 {{ '</think>\n' if enable_thinking is false }}"""
 HARMONY = """\
 {% set turns = messages | rejectattr('role', 'eq', 'system') | list %}
-<|start|>system<|message|>A model trained by OpenAI. {{ messages[0].content }}{{ tools | tojson }}<|end|>
+<|start|>system<|message|>A model trained by OpenAI. {{ messages[0].content if messages[0].role == 'system' }}
+{{- tools | tojson }}<|end|>
 {%- for message in turns %}
 {%- set is_current = not turns[loop.index:] | selectattr('role', 'eq', 'assistant') | rejectattr('tool_calls') | list %}
 {%- if message.tool_calls %}{% set call = message.tool_calls[0].function %}
@@ -59,7 +60,7 @@ VARIANTS = {
     ),
     # As in Gemma 4's, the text beside a call follows the result.
     "late text": CHATML.replace("m.content | trim", "m.content | trim if not m.tool_calls").replace(
-        CALLS, CALLS + "{{ '<|gap|>' ~ messages[loop.index0 - 1].content if m.role == 'tool' }}"
+        CALLS, CALLS + "{{ '<|gap|>' ~ (loop.previtem.content if loop.previtem.tool_calls) if m.role == 'tool' }}"
     ),
     # As in DeepSeek R1's, a text hides the calls beside it.
     "text or calls": CHATML.replace("in m.tool_calls", "in m.tool_calls if not m.content"),
@@ -306,12 +307,12 @@ def test_text_that_the_template_puts_after_the_result_is_not_repeated():
     assert client.render().count("I will look.") == 1
 
 
-def test_user_after_a_result_follows_the_text_that_the_template_puts_there():
+def test_text_that_the_template_puts_after_the_result_stays_before_the_call():
     client = start("late text")
     client.generate(client.write("Why.", "I will look.", ["a"]))
     client.answer_calls()
     client.messages.append(say("user", "Stop."))
-    assert "ok<|gap|>I will look.<|im_end|>\n<|im_start|>user\nStop.<|im_end|>" in client.render()
+    assert re.search(r"I will look\..*<tool_call>.*ok<\|gap\|><\|im_end\|>\n<\|im_start\|>user\nStop", client.render(), re.DOTALL)
 
 
 def test_calls_that_a_text_would_hide_keep_the_model_s_format():

@@ -11,7 +11,6 @@ from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.model_capabilities import inspect_model
 from exo_cli.engine.inference.text.chat_template import ChatTemplate
-from exo_cli.engine.inference.text.conversation import normalize_for_unknown_template
 from exo_cli.engine.inference.text.prompt import prepare_prompt
 from exo_cli.engine.inference.text.tokenizer import load_tokenizer
 from tests.engine.inference.tiny_models import CONFIGS, write_tokenizer
@@ -24,15 +23,18 @@ def make_source(body="m.content ~ m.tool_calls", messages="messages"):
     return "{% for m in " + messages + " %}[{{ m.role }}]{{ " + body + " }};{% endfor %}[assistant]"
 
 
+def tag(text):
+    return f"<system_message>\n{text}\n</system_message>"
+
+
 SOURCES = {
     "complete": make_source(),
     "first_system": make_source("m.content ~ m.tool_calls if loop.first or m.role != 'system'"),
     "alternating": make_source("m.content if m.role == loop.cycle('user', 'assistant') else raise_exception('no')"),
     "first_call": make_source("m.tool_calls[0] if m.tool_calls else m.content"),
-    "content_parts": make_source("m.content[0].text"),
+    "content_parts": make_source("m.content | map(attribute='text') | join"),
     "needs_tools": "{{ tools | length }}" + make_source(),
     "needs_reasoning": make_source("m.reasoning_content + m.content"),
-    "no_history": make_source(messages="messages[-2:]"),
 }
 
 
@@ -84,10 +86,10 @@ def test_no_message_is_lost(name):
     [
         ("complete", "sduu", "[system]Text0Z;[system]Text1Z;[user]Text2Z\n\nText3Z;[assistant]"),
         ("complete", "dssu", "[system]Text0Z\n\nText1Z\n\nText2Z;[user]Text3Z;[assistant]"),
-        ("first_system", "sdu", "[system]Text0Z;[user]Text1Z\n\nText2Z;[assistant]"),
+        ("first_system", "sdu", f"[system]Text0Z;[user]{tag('Text1Z')}\n\nText2Z;[assistant]"),
         ("complete", "sus", "[system]Text0Z;[user]Text1Z;[system]Text2Z;[assistant]"),
-        ("first_system", "sus", "[system]Text0Z;[user]Text1Z\n\nText2Z;[assistant]"),
-        ("alternating", "su", "[user]Text0Z\n\nText1Z;[assistant]"),
+        ("first_system", "sus", f"[system]Text0Z;[user]Text1Z\n\n{tag('Text2Z')};[assistant]"),
+        ("alternating", "su", f"[user]{tag('Text0Z')}\n\nText1Z;[assistant]"),
         ("complete", "ua", "[user]Text0Z;[assistant]Text1Z"),
     ],
 )
@@ -199,7 +201,7 @@ def test_infill_requires_its_tokens(load, tmp_path):
 
 def test_system_prompt_becomes_user_text_if_the_template_rejects_it(load):
     source = "{% for m in messages %}{{ raise_exception('no') if m.role == 'system' else m.content }}{% endfor %}"
-    assert load(source).template.render(make_conversation("su")) == "Text0Z\n\nText1Z"
+    assert load(source).template.render(make_conversation("su")) == f"{tag('Text0Z')}\n\nText1Z"
 
 
 AGENT_SOURCES = {
@@ -222,14 +224,7 @@ def test_later_system_message_keeps_the_prefix_and_the_reasoning(name):
     template = ChatTemplate(AGENT_SOURCES[name], {})
     prompts = [template.render(make_reasoned(shape)) for shape in ("sus", "suscts", "susctscts")]
     assert all(later.startswith(earlier) for earlier, later in pairwise(prompts))
-    assert all(text in prompts[-1] for text in ("Why3Z", "Why6Z", "[tool]Text4Z;[user]Text5Z;"))
-
-
-def test_user_message_joins_the_result_if_the_template_rejects_it_there():
-    rejection = "raise_exception('no') if m.role == 'user' and not loop.first else m.content ~ m.tool_calls"
-    prompt = ChatTemplate(make_source(rejection), {}).render(make_conversation("uctu"))
-    assert prompt.endswith("[tool]Text2Z\n\nText3Z;[assistant]")
-    assert normalize_for_unknown_template(make_conversation("uctsu"))[-1].content == "Text2Z\n\nText3Z\n\nText4Z"
+    assert all(text in prompts[-1] for text in ("Why3Z", "Why6Z", f"[tool]Text4Z;[user]{tag('Text5Z')};"))
 
 
 def test_reused_call_id_does_not_rename_an_earlier_result():
