@@ -30,6 +30,7 @@ class Text(NamedTuple):
     word: str
     author: str
     rank: int
+    result_rank: int = 0
 
 
 class Conversation:
@@ -56,8 +57,8 @@ class Conversation:
             if not is_last or rng.random() < 0.15:
                 self.say("assistant")
 
-    def _write(self, author, rank):
-        self.texts.append(Text(next(self._words), author, rank))
+    def _write(self, author, rank, result_rank=0):
+        self.texts.append(Text(next(self._words), author, rank, result_rank))
         return self.texts[-1].word
 
     def _compose(self, role, **fields):
@@ -84,18 +85,23 @@ class Conversation:
         id_format = rng.choice([f"call_{rank}_{{}}", "call_{}", "call"])
         calls = tuple(
             ToolCall(
-                id=id_format.format(n), name=TOOL.name, arguments=json.dumps({"city": self._write("call", rank)})
+                id=id_format.format(n), name=TOOL.name, arguments=json.dumps({"city": self._write("call", rank, rank + n + 1)})
             )
             for n in range(n_calls)
         )
         reply = ChatMessage(role="assistant", content=content, reasoning=reasoning, calls=calls)
         has_unique_ids = id_format != "call"
         skipped = rng.choice(calls) if has_unique_ids and n_calls > 1 and rng.random() < 0.3 else None
-        results = [self._compose("tool", call_id=call.id) for call in calls if call is not skipped]
+        results = []
+        self.tidy.append(reply)
+        for call in calls:
+            if call is skipped:
+                next(self._ranks)
+                self.tidy.append(ChatMessage(role="tool", content="No result.", call_id=call.id))
+            else:
+                results.append(self._compose("tool", call_id=call.id))
+                self.tidy.append(results[-1])
         self.messages += [reply, *(rng.sample(results, len(results)) if has_unique_ids else results)]
-        if skipped:
-            results.insert(calls.index(skipped), ChatMessage(role="tool", content="No result.", call_id=skipped.id))
-        self.tidy += [reply, *results]
 
 
 def create_tokenizer(source):
@@ -126,8 +132,11 @@ class PromptChecker:
             raise ValueError("the template cannot render a chat")
         start, _, before_question, before_reply, _, end = gaps
         n_shared = len(commonprefix([before_reply, before_question]))  # noqa: RUF071  # tokens, not paths
-        self._user_header = commonprefix([start[::-1], before_question[n_shared:][::-1]])[::-1]  # noqa: RUF071
-        self._assistant_header = commonprefix([before_reply, end])[n_shared:]  # noqa: RUF071
+        user_opening = before_question[max(n_shared - 1, 0) :]
+        self._user_header = commonprefix([start[::-1], user_opening[::-1]])[::-1]  # noqa: RUF071
+        generation_prompt = end.removeprefix(self._render_gaps(chat, add_generation_prompt=False)[-1])
+        prefixes = (opening[:n] for opening in (generation_prompt, before_reply) for n in range(len(opening) + 1))
+        self._assistant_header = next(each for each in prefixes if each in before_reply and each not in before_question)
         self._chat = chat
 
     def _encode(self, text):
@@ -150,8 +159,8 @@ class PromptChecker:
         """Return how the template ends a prompt after a user's message or, if one came last, after a result."""
         endings = []
         for variables in ({}, {"tools": tools}):
-            if gaps := self._render_gaps(self._chat[:1], **variables):
-                closed = self._render_gaps(self._chat[:1], add_generation_prompt=False, **variables)[-1]
+            if gaps := self._render_gaps(self._chat, **variables):
+                closed = self._render_gaps(self._chat, add_generation_prompt=False, **variables)[-1]
                 endings.append(gaps[-1].removeprefix(closed) or gaps[-1])
         for arguments in ({}, "{}") if last_author == "tool" else ():
             call = {"id": "a" * 9, "type": "function", "function": {"name": TOOL.name, "arguments": arguments}}
@@ -171,17 +180,24 @@ class PromptChecker:
         found = sorted((tokens.find(self._encode(text.word)), text) for text in texts)
         # A template may put the system prompt anywhere.
         found = [(at, text) for at, text in found if at >= 0 and (text.author, text.rank) != ("system", 0)]
+        self._check_order([text for _, text in found])
         for (start, first), (end, second) in pairwise(found):
-            assert first.rank <= second.rank, f"{first} comes before {second}"
-            if first.rank < second.rank and (first.author != second.author or first.author == "tool"):
+            if first.rank != second.rank and (first.author != second.author or first.author == "tool"):
                 assert tokens[start + 1 : end].strip(self._spaces), f"nothing separates {first} from {second}"
-        calls = [text.word for _, text in found if text.author == "call"]
-        assert calls == sorted(calls)
         for position, text in found:
             self._check_author(tokens[:position], text)
         function = {"name": TOOL.name, "description": TOOL.description, "parameters": TOOL.parameters}
         endings = self._list_open_endings(found[-1][1].author, [{"type": "function", "function": function}])
         assert tokens.endswith(tuple(endings)), "the assistant's turn is not open"
+
+    def _check_order(self, texts):
+        """Parallel calls may become sequential, so a call may also come just before its result."""
+        calls = [text.word for text in texts if text.author == "call"]
+        assert calls == sorted(calls)
+        rank = 0
+        for text in texts:
+            assert rank <= text.rank or rank < text.result_rank, f"{text} is too late"
+            rank = max(rank, text.rank)
 
     def _check_author(self, before, text):
         user_start, assistant_start = before.rfind(self._user_header), before.rfind(self._assistant_header)

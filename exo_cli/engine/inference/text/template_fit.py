@@ -82,7 +82,7 @@ def fit_conversation(messages: Sequence[ChatMessage], render: Renderer, *, prefi
 
     @cache
     def supports(feature: Feature) -> bool:
-        if feature is Feature.SYSTEM_AFTER_RESULT and not _keeps_reasoning(render, "s"):
+        if feature is Feature.SYSTEM_AFTER_RESULT and not all(_keeps_reasoning(render, role) for role in "su"):
             return False
         return supports_feature(render, feature)
 
@@ -168,19 +168,20 @@ def _move_texts_before_calls(fitted: FittedConversation, indexes: set[int], rend
 def _find_call_start(render: Renderer) -> str:
     """Return what the template writes between the place of a reply's text and the name of its first call.
 
-    Return "" if no text can go there: text and calls have different headers, a call's ID precedes its name, or a call
-    is bare JSON, which must be the whole reply.
+    Return "" if no text can go there: text and calls have different headers, a call is bare JSON, which must be
+    the whole reply, or that start depends on the call's ID or reasoning.
     """
     _, answer, call, result = build_probe("uact")
-    call = copy_with(call, {"reasoning": None})
+    plain_call = copy_with(call, {"reasoning": None})
     other_call = copy_with(call, {"calls": (copy_with(call.calls[0], {"id": "other"}),)})
 
     def render_header(end: str, *messages: ChatMessage) -> str:
         return render([PROBE_QUESTION, *messages]).partition(PROBE_QUESTION.content)[2].partition(end)[0]
 
-    text_header = render_header(PROBE_TEXT, answer, PROBE_QUESTION)
-    call_header = render_header(PROBE_NAME, call, result)
-    if call_header != render_header(PROBE_NAME, other_call, copy_with(result, {"call_id": "other"})):
-        return ""
+    text_header = render_header(PROBE_TEXT, answer)
+    call_header = render_header(PROBE_NAME, plain_call, result)
     call_start = call_header.removeprefix(text_header)
-    return call_start if call_header.startswith(text_header) and not call_start.startswith("{") else ""
+    if not call_header.startswith(text_header) or call_start.startswith("{"):
+        return ""
+    other_header = render_header(PROBE_NAME, other_call, copy_with(result, {"call_id": "other"}))
+    return call_start if other_header.endswith(call_start) else ""

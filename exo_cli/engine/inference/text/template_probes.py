@@ -34,7 +34,8 @@ def build_probe(shape: str) -> list[ChatMessage]:
         fields: dict[str, object] = {"role": _ROLES.get(letter, "assistant")}
         if letter in "cp":
             n_calls = 2 if letter == "p" else 1
-            unanswered = [ToolCall(id=f"probe{index}-{number}", name=PROBE_NAME) for number in range(n_calls)]
+            ids = (f"probe{index}-{number}" for number in range(n_calls))
+            unanswered = [ToolCall(id=call_id, name=PROBE_NAME, arguments='{"key": "value"}') for call_id in ids]
             fields |= {"calls": tuple(unanswered), "reasoning": PROBE_REASONING}
         elif letter == "t":
             fields["call_id"] = unanswered.pop(0).id
@@ -53,9 +54,9 @@ def supports_feature(render: Renderer, feature: Feature) -> bool:
                 return False
             if messages[-1].role in {"system", "assistant"} and not render(messages).endswith(_find_opening(render)):
                 return False
+        return feature is not Feature.GREETING or _opens_greeting(render)
     except EngineError:
         return False
-    return True
 
 
 def find_misplaced(messages: Sequence[ChatMessage], render: Renderer) -> set[int]:
@@ -83,6 +84,16 @@ def find_misplaced(messages: Sequence[ChatMessage], render: Renderer) -> set[int
             misplaced.add(index)
         next_start = min([next_start, *found])
     return misplaced
+
+
+def _opens_greeting(render: Renderer) -> bool:
+    """Whether a reply that no user precedes gets the assistant's header. DeepSeek's reads as the system prompt."""
+    question, reply = build_probe("ua")
+    _, before_reply, *_ = render([question, reply, question]).split(PROBE_TEXT)
+    header = _find_opening(render)
+    while header not in before_reply:  # A new turn may also open the reasoning.
+        header = header[:-1]
+    return header in render([reply, question]).partition(PROBE_TEXT)[0]
 
 
 def _find_opening(render: Renderer) -> str:

@@ -24,7 +24,7 @@ from tests.engine.inference import tiny_models
 from tests.engine.inference.llamacpp_env import require_llama_source
 from tests.engine.inference.text import test_control_tokens, test_native_tools, test_prefix_stability, test_prompt
 from tests.engine.inference.text.test_turn_boundaries import DROPS_REASONING_AT_AN_ANSWER, KEEPS_REASONING
-from tests.support import agent_traffic, foreign_servers, tiers
+from tests.support import agent_traffic, tiers
 from tests.support.api_requests import APIS, convert_request
 from tests.support.conversations import TOOL, make_conversation
 from tests.support.prompt_rules import SPECIAL_TOKENS, Conversation, PromptChecker
@@ -61,11 +61,10 @@ SOURCES = {
     "keeps reasoning": KEEPS_REASONING,
     "drops reasoning": DROPS_REASONING_AT_AN_ANSWER,
     "agent traffic": agent_traffic.TEMPLATE,
-    "foreign server": foreign_servers.JINJA_TEMPLATE,
     "tiny": tiny_models.CHAT_TEMPLATE,
 }
-UNSTABLE = set()
-"""These templates themselves move earlier text within a turn."""
+UNSTABLE = {"agent traffic", "Mistral-Small-3.2-24B-Instruct-2506", "mistralai-Mistral-Nemo-Instruct-2407"}
+"""These change earlier text at a user's message: the first, which lacks a tool role, its reasoning, the others the tools."""
 
 
 def create_formats(source):
