@@ -68,6 +68,10 @@ def check(template, shape, tools):
         return "FAIL: lost a message"
     if find_lost_texts(messages, expected):
         return "repaired"
+    if shape == "utu" or actual.count("...") > expected.count("..."):
+        return "bridged"
+    if "x" in shape and expected.index("Text2Z") > expected.index("Text3Z") and actual != expected:
+        return "text moved before its call"
     if re.search(r"d|ss|uu|aa", shape):
         return "merged"
     if actual != expected and "s" in shape[1:]:

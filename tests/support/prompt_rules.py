@@ -85,7 +85,9 @@ class Conversation:
         id_format = rng.choice([f"call_{rank}_{{}}", "call_{}", "call"])
         calls = tuple(
             ToolCall(
-                id=id_format.format(n), name=TOOL.name, arguments=json.dumps({"city": self._write("call", rank, rank + n + 1)})
+                id=id_format.format(n),
+                name=TOOL.name,
+                arguments=json.dumps({"city": self._write("call", rank, rank + n + 1)}),
             )
             for n in range(n_calls)
         )
@@ -215,4 +217,6 @@ class PromptChecker:
         """Assert that a later prompt starts with an earlier one, up to its last word."""
         earlier, later = ("".join(map(chr, ids)) for ids in (earlier_ids, later_ids))
         *_, last_word = self._word_pattern.finditer(earlier)
-        assert later.startswith(earlier[: last_word.end()]), f"the prefix has changed: {self.tokenizer.decode(earlier_ids)}"
+        assert later.startswith(earlier[: last_word.end()]), (
+            f"the prefix has changed: {self.tokenizer.decode(earlier_ids)}"
+        )

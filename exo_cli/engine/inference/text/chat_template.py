@@ -27,7 +27,7 @@ from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import Tool, ToolCall
 from exo_cli.engine.inference import EngineError
 from exo_cli.engine.inference.text.conversation import PROBE_QUESTION
-from exo_cli.engine.inference.text.image_markers import IMAGE_MARKER, with_image_parts
+from exo_cli.engine.inference.text.image_markers import renders_parts, with_image_parts
 from exo_cli.engine.inference.text.reasoning_effort import ReasoningLevels
 from exo_cli.engine.inference.text.template_fit import FittedConversation, fit_conversation
 from exo_cli.engine.inference.text.tool_parser import CALL_ID_LENGTH, derive_call_id, to_openai_tools
@@ -173,9 +173,8 @@ def _render_accepted_form(render: RenderFunction, variables: dict[str, Any], mes
     if image_messages != messages:
         with suppress(Exception):  # The templates of some fine-tunes accept only strings.
             prompt = render({**variables, "messages": image_messages})
-            markers = (marker for turn in messages for marker in IMAGE_MARKER.finditer(turn["content"]))
-            if {marker["index"] for marker in markers} <= {marker["index"] for marker in IMAGE_MARKER.finditer(prompt)}:
-                return prompt  # Other templates drop a message that has parts.
+            if renders_parts(prompt, messages):
+                return prompt
     try:
         return render({**variables, "messages": messages})
     except TypeError, jinja2.TemplateError:  # DeepSeek's concatenate the arguments, and Apertus's rejects `{}`.

@@ -40,7 +40,7 @@ class Feature(Enum):
     SYSTEM_AFTER_RESULT = ("uctscts",)
     EMPTY_REPLY = ("ueu",)
     GREETING = ("au", "sau")
-    NO_USER = ("s", "sa")
+    NO_USER = ("s",)
     REPLY_AFTER_REPLY = ("ua",)
 
 

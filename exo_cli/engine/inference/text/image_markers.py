@@ -11,6 +11,7 @@ _PREFIX = f"exoimage{secrets.token_hex(8)}"
 IMAGE_MARKER = re.compile(rf"{_PREFIX}(?P<index>\d+)(?P<kind>text|part)")
 KIND_AFTER_PLACEHOLDER = "part"
 """The kind of a marker that follows an image part, for which the chat template writes its own placeholder token."""
+_PRINTED_PART = re.compile(rf"""text["']: ?["']{_PREFIX}\d+{KIND_AFTER_PLACEHOLDER}""")
 
 
 def format_marker(index: int) -> str:
@@ -21,6 +22,14 @@ def format_marker(index: int) -> str:
 def with_image_parts(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Convert the markers of user messages to image parts. Many templates drop such parts for other roles."""
     return [turn | {"content": _to_parts(turn["content"])} if turn["role"] == "user" else turn for turn in messages]
+
+
+def renders_parts(prompt: str, messages: list[dict[str, Any]]) -> bool:
+    """Whether a prompt has the images of the messages. A template for strings drops parts, or prints their list."""
+    user_texts = (turn["content"] for turn in messages if turn["role"] == "user")
+    indexes = {marker["index"] for text in user_texts for marker in IMAGE_MARKER.finditer(text)}
+    rendered_indexes = {marker["index"] for marker in IMAGE_MARKER.finditer(prompt)}
+    return indexes <= rendered_indexes and not _PRINTED_PART.search(prompt)
 
 
 def _to_parts(content: str) -> str | list[dict[str, str]]:

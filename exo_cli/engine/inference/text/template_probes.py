@@ -11,6 +11,7 @@ from exo_cli.engine.core.lib.frozen import copy_with
 from exo_cli.engine.core.tasks import ChatMessage
 from exo_cli.engine.core.tools import ToolCall
 from exo_cli.engine.inference import EngineError
+from exo_cli.engine.inference.prefixes import common_prefix_length
 from exo_cli.engine.inference.text.control_tokens import BREAK
 from exo_cli.engine.inference.text.conversation import PROBE_QUESTION, Feature
 
@@ -97,7 +98,8 @@ def _opens_greeting(render: Renderer) -> bool:
 
 
 def _find_opening(render: Renderer) -> str:
-    """Return the text that opens the assistant's turn: the generation prompt, or else all that follows a user's text."""
+    """Return the text that opens the assistant's turn: the generation prompt, or else what follows a user's text."""
     prompt = render([PROBE_QUESTION])
-    generation_prompt = prompt.removeprefix(render([PROBE_QUESTION], add_generation_prompt=False))
+    closed = render([PROBE_QUESTION], add_generation_prompt=False)
+    generation_prompt = prompt[common_prefix_length(prompt, closed) :]
     return (generation_prompt or prompt).rpartition(PROBE_QUESTION.content)[2]

@@ -312,7 +312,9 @@ def test_text_that_the_template_puts_after_the_result_stays_before_the_call():
     client.generate(client.write("Why.", "I will look.", ["a"]))
     client.answer_calls()
     client.messages.append(say("user", "Stop."))
-    assert re.search(r"I will look\..*<tool_call>.*ok<\|gap\|><\|im_end\|>\n<\|im_start\|>user\nStop", client.render(), re.DOTALL)
+    assert re.search(
+        r"I will look\..*<tool_call>.*ok<\|gap\|><\|im_end\|>\n<\|im_start\|>user\nStop", client.render(), re.DOTALL
+    )
 
 
 def test_calls_that_a_text_would_hide_keep_the_model_s_format():

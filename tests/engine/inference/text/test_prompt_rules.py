@@ -1,4 +1,4 @@
-"""Every prompt has each text once, in order and under its author, pairs results with calls, and ends in an open turn."""
+"""A prompt has each text once, in order and under its author, pairs results with calls, and ends in an open turn."""
 
 import json
 import random
@@ -64,7 +64,7 @@ SOURCES = {
     "tiny": tiny_models.CHAT_TEMPLATE,
 }
 UNSTABLE = {"agent traffic", "Mistral-Small-3.2-24B-Instruct-2506", "mistralai-Mistral-Nemo-Instruct-2407"}
-"""These change earlier text at a user's message: the first, which lacks a tool role, its reasoning, the others the tools."""
+"""At a user's message, the first drops its reasoning, since it has no tool role, and the others move the tools."""
 
 
 def create_formats(source):
@@ -135,7 +135,9 @@ def test_prompts_of_real_templates_follow_the_rules(subtests):
 
 def render_as_server(body):
     """Render a request's messages as they are, in order and without IDs."""
-    turns = (f"<|start|>{turn['role']}:{turn['content']}{json.dumps(turn.get('tool_calls'))}" for turn in body["messages"])
+    turns = (
+        f"<|start|>{turn['role']}:{turn['content']}{json.dumps(turn.get('tool_calls'))}" for turn in body["messages"]
+    )
     return "".join(turns) + "<|start|>assistant:"
 
 
@@ -149,7 +151,9 @@ def test_adopted_servers_get_messages_that_follow_the_rules(kind, lacks):
         if conversation.messages[-1].role == "assistant":  # Few servers can continue one.
             conversation.say("user")
         api = APIS[seed % 3]
-        sent, tidy = (convert_request(api, messages, (TOOL,)) for messages in (conversation.messages, conversation.tidy))
+        sent, tidy = (
+            convert_request(api, messages, (TOOL,)) for messages in (conversation.messages, conversation.tidy)
+        )
         body = build_request(server, sent, 0)[1]
         checker.check(checker.tokenizer.encode(render_as_server(body)).ids, conversation.texts)
         assert body == build_request(server, tidy, 0)[1]
@@ -170,6 +174,24 @@ def test_text_precedes_its_call_inside_the_turn():
 
 def test_bridge_lets_a_user_follow_a_result():
     assert render(ALTERNATING, make_conversation("uctu")).endswith("Text2Z[/tool]OK.</s>[INST]Text3Z[/INST]")
+
+
+def test_bridges_open_the_turns_of_a_greeting_and_of_a_second_answer():
+    params = ChatParams(messages=make_conversation("aua"), template_kwargs={"add_generation_prompt": True})
+    prompt = prepare_prompt("t", params, create_formats(ALTERNATING))[0].content
+    assert prompt.endswith("[INST]...[/INST]Text0Z</s>[INST]Text1Z[/INST]Text2Z</s>[INST]...[/INST]")
+
+
+@pytest.mark.parametrize("body", ["m.content", "m.content if m.content is string"])
+def test_template_for_strings_keeps_a_message_with_an_image(body):
+    content = f"Look: {mlx_images.format_marker(0)}"
+    prompt = ChatTemplate(test_prompt.make_source(body), {}).render([ChatMessage(role="user", content=content)])
+    assert prompt == f"[user]{content};[assistant]"
+
+
+def test_result_without_an_id_answers_the_latest_reply():
+    messages = [*make_conversation("u"), call("a"), STOP, call("b"), answer(None, "R1")]
+    assert convert_request("chat", messages).messages[-1].call_id == "b"
 
 
 def call(*ids):
