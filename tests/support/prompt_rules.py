@@ -136,7 +136,8 @@ class PromptChecker:
         n_shared = len(commonprefix([before_reply, before_question]))  # noqa: RUF071  # tokens, not paths
         user_opening = before_question[max(n_shared - 1, 0) :]
         self._user_header = commonprefix([start[::-1], user_opening[::-1]])[::-1]  # noqa: RUF071
-        generation_prompt = end.removeprefix(self._render_gaps(chat, add_generation_prompt=False)[-1])
+        closed_end = self._render_gaps(chat, add_generation_prompt=False)[-1]
+        generation_prompt = end.removeprefix(commonprefix([end, closed_end]))  # noqa: RUF071
         prefixes = (opening[:n] for opening in (generation_prompt, before_reply) for n in range(len(opening) + 1))
         self._assistant_header = next(each for each in prefixes if each in before_reply and each not in before_question)
         self._chat = chat

@@ -302,9 +302,10 @@ def test_reply_without_the_id_that_its_result_names_is_not_replayed():
 
 def test_text_that_the_template_puts_after_the_result_is_not_repeated():
     client = start("late text")
-    client.generate(client.write("Why.", "I will look.", ["a"]))
+    cached = client.generate(client.write("Why.", "I will look.", ["a"]))
     client.answer_calls()
     assert client.render().count("I will look.") == 1
+    assert client.render().startswith(cached)
 
 
 def test_text_that_the_template_puts_after_the_result_stays_before_the_call():
