@@ -156,4 +156,5 @@ def test_a_default_request_renders_the_prompt_of_transformers(tmp_path):
             if TOOL.name not in expected:
                 reason = "the template omits the tools, so exo lists them"
             differences.setdefault(reason, set()).add(file.stem)
-    assert differences == DIFFERENCES
+    present = {file.stem for file in require_llama_source().glob("models/templates/*.jinja")}
+    assert differences == {reason: names & present for reason, names in DIFFERENCES.items()}
