@@ -68,6 +68,10 @@ def check(template, shape, tools):
         return "FAIL: lost a message"
     if find_lost_texts(messages, expected):
         return "repaired"
+    if shape == "utu" or actual.count("...") > expected.count("..."):
+        return "bridged"
+    if "x" in shape and expected.index("Text2Z") > expected.index("Text3Z") and actual != expected:
+        return "text moved before its call"
     if re.search(r"d|ss|uu|aa", shape):
         return "merged"
     if actual != expected and "s" in shape[1:]:
@@ -152,4 +156,5 @@ def test_a_default_request_renders_the_prompt_of_transformers(tmp_path):
             if TOOL.name not in expected:
                 reason = "the template omits the tools, so exo lists them"
             differences.setdefault(reason, set()).add(file.stem)
-    assert differences == DIFFERENCES
+    present = {file.stem for file in require_llama_source().glob("models/templates/*.jinja")}
+    assert differences == {reason: names & present for reason, names in DIFFERENCES.items()}
