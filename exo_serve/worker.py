@@ -1,11 +1,12 @@
 """Run an ASGI application on the connection handler of Hypercorn's trio worker.
 
-`hypercorn.trio.serve` cannot take a connection subclass, and Hypercorn 0.18 needs one:
+`hypercorn.trio.serve` cannot take a connection subclass, and Hypercorn 0.19 needs one:
 
 - Writes have no timeout and cannot be canceled, so a client that stops reading blocks shutdown.
 - A connection that the client closed keeps its file descriptor until the keep-alive timeout.
 - Closing with unread input resets the connection, which can discard an early error response.
-- An exception in one connection stops the server.
+- A connection stays open after a response that is unfinished, or that came before the end of its request.
+- A client that has stopped sending gets no response.
 - Idle connections can take every file descriptor.
 """
 
@@ -26,6 +27,7 @@ from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.events import Closed, Event, RawData, Updated
 from hypercorn.protocol.h11 import H11Protocol
+from hypercorn.protocol.http_stream import HTTPStream
 from hypercorn.trio.task_group import TaskGroup
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
@@ -99,6 +101,24 @@ async def serve_app(
 
 class _Http1Protocol(H11Protocol):
     """HTTP/1 without upgrades to HTTP/2 or WebSocket, where the limits and timeouts would not apply."""
+
+    async def handle(self, event: Event) -> None:
+        """Tell the application when its input ends, but let it respond, as to a truncated body."""
+        stream = self.stream
+        if isinstance(event, Closed) and isinstance(stream, HTTPStream):
+            self.stream = None
+            await stream.app_put({"type": "http.disconnect"})
+        else:
+            await super().handle(event)
+
+    async def _maybe_recycle(self) -> None:
+        """Once the application has returned, await the next request if both messages were complete, or else close."""
+        if self.stream is not None:
+            return
+        if self.connection.our_state is h11.DONE and self.connection.their_state is h11.DONE:
+            await super()._maybe_recycle()
+        else:
+            await self.send(Closed())
 
     async def _check_protocol(self, event: h11.Request) -> None:
         """Ignore requests to switch to HTTP/2."""

@@ -451,12 +451,13 @@ def test_http_connection():
     from exo_serve import worker
 
     protocol, connection = worker._Http1Protocol.__base__, worker._Connection.__base__
-    for name in ("_check_protocol", "_create_stream", "_send_error_response"):
+    for name in ("_check_protocol", "_create_stream", "_maybe_recycle", "_send_error_response"):
         ours, theirs = (inspect.signature(getattr(cls, name)).parameters for cls in (worker._Http1Protocol, protocol))
         assert list(ours) == list(theirs)
         assert f"self.{name}(" in inspect.getsource(protocol)
     assert list(inspect.signature(connection._read_data).parameters) == ["self"]
     assert "self._task_group" in inspect.getsource(connection.protocol_send)
+    assert 'self.app_put({"type": "http.disconnect"})' in inspect.getsource(worker.HTTPStream.handle)
 
 
 @pytest.mark.long

@@ -14,10 +14,15 @@ POST = b"POST / HTTP/1.1\r\nHost: h\r\n"
 
 
 async def echo(exchange: Exchange) -> None:
-    """Echo the method, path and body size. `/flood` streams forever and `/bug` raises."""
+    """Echo the method, path and body size. `/flood` streams forever, `/bug` raises and `/cut` stops halfway."""
     request, path = exchange.request, exchange.request["path"]
     if path == "/bug":
         raise RuntimeError("handler bug")
+    if path == "/cut":
+        await exchange.read_body()
+        exchange.start_response(200)
+        await exchange.write(b"half")
+        return
     if path == "/flood":
         exchange.start_response(200)
         while True:
@@ -199,6 +204,11 @@ async def test_handler_exception_closes_only_its_connection(server, stream, capl
     async with await server.connect() as other:
         await other.send_all(GET)
         assert b" 200 " in await other.receive_some()
+
+
+async def test_unfinished_response_closes_its_connection(stream):
+    await stream.send_all(GET.replace(b"a%20b", b"cut"))
+    assert (await read_to_eof(stream)).endswith(b"half\r\n")
 
 
 # Timeouts, using a mock clock

@@ -10,7 +10,7 @@ from exo_cli.engine.core.errors import FailedError
 from exo_cli.engine.system.software.installation import pip_command
 
 PINNED_VERSIONS = {
-    "hypercorn": "0.18.0",
+    "hypercorn": "0.19.2",
     "mlx-lm": "0.32.2",
     "mlx-vlm": "0.8.6",
     "pynng": "0.9.0",
